@@ -22,18 +22,18 @@ use super::tls::Acceptor;
 use crate::base::net::{BoundedListener, Connection};
 
 /// Clients that do not finish the handshake within this time are disconnected.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between two warnings about the same failure from the same address.
-const LOG_AGAIN: Duration = Duration::from_secs(600);
+const WARN_INTERVAL: Duration = Duration::from_secs(600);
 const LOGGED_MAX: usize = 256;
 /// Limits on reading from a rejected client. Its input is drained so that closing the socket does not discard the
 /// response.
-const TURN_AWAY_MAX: Duration = Duration::from_secs(1);
-const TURN_AWAY_BYTES: usize = 64 << 10;
+const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
+const REJECT_BYTES_MAX: usize = 64 << 10;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-const SPEAK_TLS: &str = "this port speaks TLS, and this connection does not";
+const TLS_REQUIRED_MESSAGE: &str = "this port speaks TLS, and this connection does not";
 /// HTTP/2 constants: the length of the client preface, the HEADERS frame type, and an empty SETTINGS frame.
 const PREFACE_BYTES: usize = 24;
 const HEADERS: u8 = 1;
@@ -90,19 +90,19 @@ impl Incoming {
             let failures = self.failures.clone();
             match self.tls.clone() {
                 None => return Accepted::Plain(connection, Some((peer, failures))),
-                Some(tls) => drop(self.handshakes.spawn(shake_hands(tls, connection, peer, failures))),
+                Some(tls) => drop(self.handshakes.spawn(handshake(tls, connection, peer, failures))),
             }
         }
     }
 }
 
-async fn shake_hands(
+async fn handshake(
     tls: Acceptor,
     mut connection: Connection,
     peer: SocketAddr,
     failures: Arc<FailureLog>,
 ) -> Option<Accepted> {
-    let shaken = async {
+    let handshake = async {
         let mut first = [0; 3];
         let read = connection.peek(&mut first).await.map_err(|error| error.to_string())?;
         if read == 0 {
@@ -111,13 +111,13 @@ async fn shake_hands(
         }
         if first[0].is_ascii_uppercase() {
             // Best effort: the client may ignore the response.
-            let _ = tokio::time::timeout(TURN_AWAY_MAX, turn_away(&mut connection, &first)).await;
+            let _ = tokio::time::timeout(REJECT_TIMEOUT, reject_plaintext(&mut connection, &first)).await;
             return Err("the client speaks no TLS, but this port requires it".to_owned());
         }
         let stream = tls.accept(connection).await?;
         Ok(Some(Accepted::Tls(Box::new(stream))))
     };
-    let shaken = tokio::time::timeout(HANDSHAKE_MAX, shaken).await;
+    let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
     shaken
         .unwrap_or_else(|_| Err(format!("the TLS handshake timed out after {HANDSHAKE_MAX:?}")))
         .unwrap_or_else(|reason| {
@@ -127,34 +127,34 @@ async fn shake_hands(
 }
 
 /// Sends an error to a plaintext client, in the HTTP version that the client uses.
-async fn turn_away(connection: &mut Connection, first: &[u8]) -> io::Result<()> {
+async fn reject_plaintext(connection: &mut Connection, first: &[u8]) -> io::Result<()> {
     if first == b"PRI" {
         connection.write_all(&SETTINGS).await?;
         let mut seen = Vec::new();
         // Wait for a request, because a response to no request would not reach the caller.
         let stream = loop {
-            if let Some(stream) = requested(&seen) {
+            if let Some(stream) = first_request_stream(&seen) {
                 break stream;
             }
-            if seen.len() > TURN_AWAY_BYTES || connection.read_buf(&mut seen).await? == 0 {
+            if seen.len() > REJECT_BYTES_MAX || connection.read_buf(&mut seen).await? == 0 {
                 return Ok(());
             }
         };
-        connection.write_all(&refusal(stream)).await?;
+        connection.write_all(&tls_required_frame(stream)).await?;
     } else {
-        let length = SPEAK_TLS.len() + 1;
+        let length = TLS_REQUIRED_MESSAGE.len() + 1;
         let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close";
-        let answer = format!("{head}\r\ncontent-length: {length}\r\n\r\n{SPEAK_TLS}\n");
-        connection.write_all(answer.as_bytes()).await?;
+        let response = format!("{head}\r\ncontent-length: {length}\r\n\r\n{SPEAK_TLS}\n");
+        connection.write_all(response.as_bytes()).await?;
     }
     connection.shutdown().await?;
-    let mut rest = connection.take(TURN_AWAY_BYTES as u64);
+    let mut rest = connection.take(REJECT_BYTES_MAX as u64);
     tokio::io::copy(&mut rest, &mut tokio::io::sink()).await?;
     Ok(())
 }
 
 /// Returns the stream id of the first request in an HTTP/2 client's bytes, which start with the preface.
-fn requested(sent: &[u8]) -> Option<[u8; 4]> {
+fn first_request_stream(sent: &[u8]) -> Option<[u8; 4]> {
     let mut rest = sent.get(PREFACE_BYTES..)?;
     loop {
         let [a, b, c, kind, _, stream @ ..] = *rest.first_chunk::<9>()?;
@@ -166,7 +166,7 @@ fn requested(sent: &[u8]) -> Option<[u8; 4]> {
 }
 
 /// Encodes a trailers-only gRPC response that says that TLS is required.
-fn refusal(stream: [u8; 4]) -> Vec<u8> {
+fn tls_required_frame(stream: [u8; 4]) -> Vec<u8> {
     // `:status: 200` is in HPACK's static table; the other headers are sent as literals.
     let mut headers = vec![0x88];
     let text = |text: &str| [&[text.len() as u8][..], text.as_bytes()].concat();
@@ -174,7 +174,7 @@ fn refusal(stream: [u8; 4]) -> Vec<u8> {
         ("content-type", "application/grpc"),
         // FAILED_PRECONDITION, because a retry cannot succeed.
         ("grpc-status", "9"),
-        ("grpc-message", SPEAK_TLS),
+        ("grpc-message", TLS_REQUIRED_MESSAGE),
     ] {
         headers.push(0);
         headers.extend(text(name));
@@ -202,7 +202,7 @@ impl FailureLog {
             report(peer.ip(), reason);
         }
         let mut logged = self.logged.lock();
-        logged.retain(|_, at| at.elapsed() < LOG_AGAIN);
+        logged.retain(|_, at| at.elapsed() < WARN_INTERVAL);
         let key = (peer.ip(), reason.to_owned());
         if logged.contains_key(&key) || logged.len() >= LOGGED_MAX {
             tracing::debug!(%peer, "a connection failed: {reason}");
@@ -253,11 +253,11 @@ impl AsyncRead for Accepted {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
             Accepted::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
-            Accepted::Plain(connection, unheard) => {
+            Accepted::Plain(connection, first_read) => {
                 let before = buf.filled().len();
                 let polled = Pin::new(connection).poll_read(cx, buf);
                 if polled.is_ready()
-                    && let Some((peer, failures)) = unheard.take()
+                    && let Some((peer, failures)) = first_read.take()
                     && buf.filled().get(before) == Some(&TLS_HANDSHAKE)
                 {
                     failures.warn_once(peer, "the client speaks TLS, but this port does not");

@@ -11,7 +11,7 @@ use tonic::transport::Server;
 
 use super::accept::Incoming;
 use super::config::Config;
-use super::config::rules::is_private;
+use super::config::rules::is_loopback;
 use super::tls::{Acceptor, Callers, Certificates};
 use crate::base::Tasks;
 use crate::base::net::BoundedListener;
@@ -25,10 +25,10 @@ use crate::wire::internal::JoinNode;
 /// Maximum number of peer connections. Each peer uses two, and more while it reconnects.
 pub const PEER_CONNECTIONS_MAX: usize = 4_096;
 /// Time for in-flight join responses to finish after the node has found its cluster.
-const LAST_ANSWERS_MAX: Duration = Duration::from_secs(1);
+const JOIN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum and maximum backoff between searches for unreachable peers at the `--join` addresses.
-const SEARCH_MIN: Duration = Duration::from_secs(2);
-const SEARCH_MAX: Duration = Duration::from_secs(30);
+const SEARCH_DELAY_MIN: Duration = Duration::from_secs(2);
+const SEARCH_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// A bound peer listener. The task that serves it takes it out of the option.
 pub type PeerListener = Arc<Mutex<Option<BoundedListener>>>;
@@ -69,7 +69,7 @@ fn dial(certificates: Option<&Arc<Certificates>>) -> Option<Arc<dyn Dial>> {
 }
 
 /// Checks that the store can be used by a standalone node.
-pub fn may_be_alone(store: &Store) -> Result<(), String> {
+pub fn check_standalone(store: &Store) -> Result<(), String> {
     match ClusterHints::load(&store.options().dir) {
         Ok(None) => Ok(()),
         Ok(Some(_)) => Err(
@@ -124,18 +124,18 @@ impl ClusterNode {
             (Some(hints), _) => hints,
             // The node was admitted but lost the response before it took part in anything. The cluster sends it again.
             (None, _) if identity.cluster_id.is_some() => {
-                let addresses = ways_in(config, rebuild.as_ref());
+                let addresses = join_addresses(config, rebuild.as_ref());
                 if addresses.is_empty() {
                     return Err(
                         "the file `cluster` is missing: pass the peer address of a member with --join HOST:PORT".into(),
                     );
                 }
                 let joined = joining(addresses, identity.cluster_id.clone()).run(stop).await;
-                enter(store, joined.map_err(|e| e.to_string())?).await?
+                record_join(store, joined.map_err(|e| e.to_string())?).await?
             }
-            (None, None) if alone => found(store).await?,
+            (None, None) if alone => bootstrap(store).await?,
             (None, _) => {
-                let addresses = ways_in(config, rebuild.as_ref());
+                let addresses = join_addresses(config, rebuild.as_ref());
                 if addresses.is_empty() {
                     return Err(
                         "this node is not in a cluster yet: create one with --bootstrap, or join one with --join \
@@ -150,19 +150,19 @@ impl ClusterNode {
                     Some(_) => joining.run(stop).await.map(Some),
                     None => {
                         let seeker = UnjoinedNode::new(&facts.peer_address);
-                        let room = JoinServer::unjoined(&seeker, config.cluster.name.clone(), token.clone());
-                        let look = async {
+                        let join_server = JoinServer::unjoined(&seeker, config.cluster.name.clone(), token.clone());
+                        let join = async {
                             match config.cluster.bootstrap {
                                 true => joining.run_or_found(&seeker, stop).await,
                                 false => joining.run(stop).await.map(Some),
                             }
                         };
-                        answering(listener, tls.clone(), &room, look).await?
+                        serve_joins_during(listener, tls.clone(), &join_server, join).await?
                     }
                 };
                 match joined.map_err(|e| e.to_string())? {
-                    Some(joined) => enter(store, joined).await?,
-                    None => found(store).await?,
+                    Some(joined) => record_join(store, joined).await?,
+                    None => bootstrap(store).await?,
                 }
             }
         };
@@ -187,7 +187,7 @@ impl ClusterNode {
             token.clone(),
         );
         // The configuration check allows an empty token only on a loopback address.
-        peer_config.allow_empty_token = config.listen.peer.is_some_and(is_private);
+        peer_config.allow_empty_token = config.listen.peer.is_some_and(is_loopback);
         peer_config.dial = dial;
         peer_config.snapshot_bytes_per_second = config.raft.snapshot_rate.0;
         let (meta_replica, founder) = (hints.meta_replica, hints.founder);
@@ -231,7 +231,7 @@ impl ClusterNode {
         });
         if let Some(joining) = self.search.clone() {
             let peers = self.peers.clone();
-            tasks.spawn_vital("search for peers", search(joining, peers, tasks.token()));
+            tasks.spawn_vital("search for peers", search_for_peers(joining, peers, tasks.token()));
         }
         Ok(())
     }
@@ -249,10 +249,10 @@ impl ClusterNode {
 
 /// Runs `work` while serving join requests on the peer listener. Afterwards the listener stays bound, so new
 /// connections queue until it is served again.
-async fn answering<T>(
+async fn serve_joins_during<T>(
     listener: &PeerListener,
     tls: Option<Acceptor>,
-    room: &JoinServer,
+    join_server: &JoinServer,
     work: impl Future<Output = T>,
 ) -> Result<T, String> {
     let taken = listener.lock().take();
@@ -261,7 +261,7 @@ async fn answering<T>(
     let done = {
         let incoming = Incoming::new(taken.clone(), tls);
         let serving = Server::builder()
-            .add_service(room.service())
+            .add_service(join_server.service())
             .add_service(NoPeer::service())
             .serve_with_incoming_shutdown(incoming.stream(), over.cancelled());
         let mut serving = pin!(serving);
@@ -271,7 +271,7 @@ async fn answering<T>(
         };
         over.cancel();
         // A request that gets no response in time is retried by its sender.
-        let _ = tokio::time::timeout(LAST_ANSWERS_MAX, serving).await;
+        let _ = tokio::time::timeout(JOIN_DRAIN_TIMEOUT, serving).await;
         done
     };
     *listener.lock() = Arc::into_inner(taken);
@@ -280,12 +280,12 @@ async fn answering<T>(
 
 /// Searches the `--join` addresses for unreachable peers. If all nodes change their addresses together, no node can tell
 /// the others the new ones.
-async fn search(joining: Joining, peers: Peers, token: CancellationToken) {
+async fn search_for_peers(joining: Joining, peers: Peers, token: CancellationToken) {
     let lost = || peers.links().into_iter().filter(|link| !link.up).map(|link| link.node);
-    let mut pause = SEARCH_MIN;
+    let mut pause = SEARCH_DELAY_MIN;
     while token.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
         if lost().next().is_none() {
-            pause = SEARCH_MIN;
+            pause = SEARCH_DELAY_MIN;
             continue;
         }
         for address in &joining.addresses {
@@ -298,12 +298,12 @@ async fn search(joining: Joining, peers: Peers, token: CancellationToken) {
                 peers.map().set_moved(node, address);
             }
         }
-        pause = (pause * 2).min(SEARCH_MAX);
+        pause = (pause * 2).min(SEARCH_DELAY_MAX);
     }
 }
 
 /// Returns the addresses to send join requests to, without duplicates.
-fn ways_in(config: &Config, rebuild: Option<&Rebuild>) -> Vec<String> {
+fn join_addresses(config: &Config, rebuild: Option<&Rebuild>) -> Vec<String> {
     let configured = config.cluster.join.iter().flat_map(|join| join.0.iter());
     let known = rebuild.iter().flat_map(|rebuild| rebuild.peers.iter());
     let mut all: Vec<String> = Vec::new();
@@ -317,14 +317,14 @@ fn ways_in(config: &Config, rebuild: Option<&Rebuild>) -> Vec<String> {
 
 /// Asks the cluster to remove this node, whose data is damaged, and to add `node` in its place. Waits until a member
 /// agrees or `stop` is cancelled.
-pub async fn give_up(
+pub async fn request_replacement(
     config: &Config,
     certificates: Option<&Arc<Certificates>>,
     rebuild: &Rebuild,
     node: JoinNode,
     stop: &CancellationToken,
 ) -> Result<(), String> {
-    let addresses = ways_in(config, Some(rebuild));
+    let addresses = join_addresses(config, Some(rebuild));
     if addresses.is_empty() {
         return Err("no other node of the cluster is known; pass one with --join HOST:PORT".into());
     }
@@ -378,7 +378,7 @@ fn founder() -> ClusterHints {
 }
 
 /// Bootstraps a new cluster.
-async fn found(store: &Arc<Store>) -> Result<ClusterHints, String> {
+async fn bootstrap(store: &Arc<Store>) -> Result<ClusterHints, String> {
     let cluster_id = uuid::Uuid::now_v7().simple().to_string();
     tracing::info!(cluster_id, "bootstrapping a new cluster");
     record(store, founder(), cluster_id, store.identity().node_id).await?;
@@ -386,7 +386,7 @@ async fn found(store: &Arc<Store>) -> Result<ClusterHints, String> {
 }
 
 /// Stores the membership from a successful join response.
-async fn enter(store: &Arc<Store>, joined: Joined) -> Result<ClusterHints, String> {
+async fn record_join(store: &Arc<Store>, joined: Joined) -> Result<ClusterHints, String> {
     let peers = joined.peers.into_iter().map(|(node, address, meta_replica)| PeerHint {
         node,
         address,
@@ -422,7 +422,7 @@ mod tests {
     use crate::storage::StoreOptions;
 
     #[test]
-    fn without_the_file_of_its_cluster_only_the_first_node_is_a_founder() {
+    fn only_first_node_is_founder_without_hints_file() {
         for (node, expected) in [(FIRST_NODE, Some(founder())), (NodeId::new(2), None)] {
             let dir = tempfile::tempdir().unwrap();
             let store = Store::open(StoreOptions::new(dir.path()), None).unwrap();

@@ -9,15 +9,15 @@ use tokio_util::sync::CancellationToken;
 use super::config::{Config, DevArgs, Effective, ServerArgs, table};
 use super::ports::Ports;
 use super::run::{Exit, run};
-use super::say::{complain, say};
+use super::say::{print_error, print_line};
 use super::scratch::{self, TemporaryDir};
-use super::signals::{self, Ends};
+use super::signals::{self, StopSignals};
 use super::{dev_cluster, logging, start};
 use crate::base::Tasks;
 
 /// Runs `mainstem server` until it is asked to stop.
 pub fn server(args: &ServerArgs) -> ExitCode {
-    command(args, &[], None, |_, _| {}).into()
+    run_node(args, &[], None, |_, _| {}).into()
 }
 
 /// State specific to `mainstem dev`, which also exits when its terminal closes.
@@ -30,14 +30,14 @@ struct Dev {
 /// environment overrides the default server, so the examples include `--server`.
 pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
     if args.nodes > 1 || !args.regions.is_empty() {
-        return several(args).into();
+        return run_dev_cluster(args).into();
     }
     let mut dir = None;
     if args.ephemeral {
-        match TemporaryDir::make() {
+        match TemporaryDir::create() {
             Ok(made) => dir = Some(made),
             Err(error) => {
-                complain(format_args!("cannot create a temporary directory: {error}"));
+                print_error(format_args!("cannot create a temporary directory: {error}"));
                 return Exit::Failed.into();
             }
         }
@@ -60,16 +60,16 @@ pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
     let mode = Dev {
         scratch: dir.as_ref().map(|dir| dir.path().to_owned()),
     };
-    command(&args.server, &presets, Some(mode), move |config, ports| {
-        say(welcome(config, ports, ephemeral, named));
+    run_node(&args.server, &presets, Some(mode), move |config, ports| {
+        print_line(welcome(config, ports, ephemeral, named));
     })
     .into()
 }
 
 /// Runs `mainstem dev --nodes N` or `--regions`.
-fn several(args: &DevArgs) -> Exit {
+fn run_dev_cluster(args: &DevArgs) -> Exit {
     if args.server.print_config {
-        complain("--print-config shows the configuration of a single node; omit --nodes");
+        print_error("--print-config shows the configuration of a single node; omit --nodes");
         return Exit::Usage;
     }
     let given = args
@@ -81,15 +81,15 @@ fn several(args: &DevArgs) -> Exit {
     let dir = match given {
         Some((_, dir)) => {
             if let Err(error) = std::fs::create_dir_all(dir) {
-                complain(format_args!("cannot create {dir}: {error}"));
+                print_error(format_args!("cannot create {dir}: {error}"));
                 return Exit::Failed;
             }
             PathBuf::from(dir)
         }
-        None => match TemporaryDir::make() {
+        None => match TemporaryDir::create() {
             Ok(made) => temporary.insert(made).path().to_owned(),
             Err(error) => {
-                complain(format_args!("cannot create a temporary directory: {error}"));
+                print_error(format_args!("cannot create a temporary directory: {error}"));
                 return Exit::Failed;
             }
         },
@@ -97,7 +97,7 @@ fn several(args: &DevArgs) -> Exit {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            complain(format_args!("cannot start: {error}"));
+            print_error(format_args!("cannot start: {error}"));
             return Exit::Failed;
         }
     };
@@ -130,7 +130,7 @@ fn welcome(config: &Config, ports: &Ports, ephemeral: bool, named: bool) -> Stri
     )
 }
 
-fn command(
+fn run_node(
     args: &ServerArgs,
     presets: &[(&'static table::Setting, String, &'static str)],
     dev: Option<Dev>,
@@ -144,9 +144,9 @@ fn command(
     };
     effective.note_misspelt(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()));
     if args.print_config {
-        say(effective.print().trim_end());
+        print_line(effective.print().trim_end());
         for warning in &effective.warnings {
-            complain(format_args!("warning: {warning}"));
+            print_error(format_args!("warning: {warning}"));
         }
         return match effective.check() {
             Ok(()) => Exit::Done,
@@ -159,9 +159,9 @@ fn command(
     let config = effective.config;
     if let Some(why) = dev
         .as_ref()
-        .and_then(|_| dev_cluster::refuse_one(&config.node.data_dir))
+        .and_then(|_| dev_cluster::single_node_conflict(&config.node.data_dir))
     {
-        complain(why);
+        print_error(why);
         return Exit::Failed;
     }
     logging::install(&config.log);
@@ -176,7 +176,7 @@ fn command(
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            complain(format_args!("cannot start threads: {error}"));
+            print_error(format_args!("cannot start threads: {error}"));
             return Exit::Failed;
         }
     };
@@ -184,7 +184,7 @@ fn command(
         let stop = CancellationToken::new();
         let signals = Tasks::new("signals");
         if let Err(error) = watch_signals(&signals, &stop, !outlives_terminal, dev) {
-            complain(format_args!("cannot install signal handlers: {error}"));
+            print_error(format_args!("cannot install signal handlers: {error}"));
             return Exit::Failed;
         }
         let ready_config = config.clone();
@@ -197,9 +197,9 @@ fn command(
 
 fn usage(error: &dyn std::fmt::Display) -> Exit {
     for line in error.to_string().lines() {
-        complain(line);
+        print_error(line);
     }
-    complain("see `mainstem server --help`, or `mainstem server --print-config`");
+    print_error("see `mainstem server --help`, or `mainstem server --print-config`");
     Exit::Usage
 }
 
@@ -210,13 +210,13 @@ fn watch_signals(
     with_terminal: bool,
     dev: Option<Dev>,
 ) -> std::io::Result<()> {
-    let mut ends = Ends::watch(with_terminal)?;
+    let mut signals = StopSignals::watch(with_terminal)?;
     let stop = stop.clone();
     tasks.spawn("signals", async move {
-        ends.next().await;
+        signals.next().await;
         stop.cancel();
-        ends.next().await;
-        complain("received a second signal: exiting immediately");
+        signals.next().await;
+        print_error("received a second signal: exiting immediately");
         if let Some(scratch) = dev.and_then(|dev| dev.scratch) {
             scratch::remove(&scratch);
         }

@@ -16,11 +16,11 @@ use futures_util::future::{join_all, select_all};
 use tokio::process::{Child, Command};
 
 use self::regions::Region;
-use self::tour::tour;
+use self::tour::banner;
 use super::config::{DevArgs, ServerArgs};
 use super::run::Exit;
-use super::say::{complain, say};
-use super::signals::{self, Ends};
+use super::say::{print_error, print_line};
+use super::signals::{self, StopSignals};
 use crate::storage::IDENTITY_FILE;
 use crate::wire::v1;
 use v1::cluster_service_client::ClusterServiceClient;
@@ -29,15 +29,15 @@ use v1::cluster_service_client::ClusterServiceClient;
 const FIRST_PORT: u16 = 7411;
 const PORTS_APART: u16 = 10;
 /// Maximum time for all nodes to become ready and form a healthy cluster.
-const START_MAX: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time for a node to stop. It is longer than the node's drain timeout.
-const STOP_MAX: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of log lines shown when a node exits.
 const LOG_LINES: usize = 8;
 
 /// Flags that are set per node, and so are not passed through.
-const OWN_FLAGS: [&str; 12] = [
+const PER_NODE_FLAGS: [&str; 12] = [
     "data-dir",
     "name",
     "zone",
@@ -84,7 +84,7 @@ struct Member {
 }
 
 /// Returns the value of a server flag, if it was passed.
-fn given<'a>(args: &'a ServerArgs, flag: &str) -> Option<&'a str> {
+fn flag_value<'a>(args: &'a ServerArgs, flag: &str) -> Option<&'a str> {
     let found = args.settings.iter().find(|(setting, _)| setting.flag == flag);
     found.map(|(_, text)| text.as_str())
 }
@@ -92,10 +92,10 @@ fn given<'a>(args: &'a ServerArgs, flag: &str) -> Option<&'a str> {
 /// Runs the cluster in `dir` until a signal arrives or all nodes have exited. `kept` means that the directory is not
 /// temporary.
 pub(super) async fn run(args: &DevArgs, dir: &Path, kept: bool) -> Exit {
-    let mut ends = match Ends::watch(!signals::ignore_others()) {
+    let mut ends = match StopSignals::watch(!signals::ignore_others()) {
         Ok(ends) => ends,
         Err(error) => {
-            complain(format_args!("cannot install signal handlers: {error}"));
+            print_error(format_args!("cannot install signal handlers: {error}"));
             return Exit::Failed;
         }
     };
@@ -105,9 +105,9 @@ pub(super) async fn run(args: &DevArgs, dir: &Path, kept: bool) -> Exit {
         () = ends.next() => return Exit::Failed,
     };
     match started {
-        Ok(members) => live(args, members, dir, kept, ends).await,
+        Ok(members) => supervise(args, members, dir, kept, ends).await,
         Err((members, text)) => {
-            complain(text);
+            print_error(text);
             stop(members).await;
             Exit::Failed
         }
@@ -120,9 +120,9 @@ fn loopback(port: u16) -> SocketAddr {
 
 /// Chooses the nodes' addresses: those of the previous run, or the default ports if all are free, or else any free
 /// ports.
-fn places(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, String> {
+fn choose_addresses(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, String> {
     let (nodes, dir) = (u16::from(args.nodes), region.dir.as_path());
-    let saved = places_file(dir);
+    let saved = addresses_file(dir);
     if let Ok(text) = std::fs::read(&saved) {
         let places: Vec<Addresses> = serde_json::from_slice(&text).map_err(|e| {
             format!(
@@ -146,7 +146,7 @@ fn places(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, String> {
             dir = dir.display()
         ));
     }
-    let first = match given(&args.server, "listen") {
+    let first = match flag_value(&args.server, "listen") {
         None => loopback(FIRST_PORT),
         Some(text) => text
             .parse()
@@ -187,7 +187,7 @@ fn places(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, String> {
     Ok(usual.filter(|places| places.iter().all(free)).unwrap_or(anywhere))
 }
 
-fn places_file(dir: &Path) -> PathBuf {
+fn addresses_file(dir: &Path) -> PathBuf {
     dir.join("dev-cluster.json")
 }
 
@@ -198,14 +198,14 @@ fn holds_node(dir: &Path) -> bool {
 
 /// Returns an error message if `dir` holds a development cluster. A single node started there would appear to have lost
 /// the cluster's data.
-pub(super) fn refuse_one(dir: &Path) -> Option<String> {
+pub(super) fn single_node_conflict(dir: &Path) -> Option<String> {
     if let Err(text) = regions::check(dir, &[]) {
         return Some(text);
     }
     if holds_node(dir) {
         return None;
     }
-    let text = std::fs::read(places_file(dir)).ok()?;
+    let text = std::fs::read(addresses_file(dir)).ok()?;
     let nodes = serde_json::from_slice::<Vec<Addresses>>(&text).ok()?.len();
     Some(format!(
         "{dir} holds a cluster of {nodes} nodes: start it with `mainstem dev --nodes {nodes} --data-dir {dir}`, or \
@@ -218,16 +218,16 @@ type Started = Result<Vec<Member>, (Vec<Member>, String)>;
 
 async fn start(args: &DevArgs, region: &Region, kept: bool) -> Started {
     let (mut members, dir) = (Vec::new(), region.dir.as_path());
-    let places = match places(args, region) {
+    let places = match choose_addresses(args, region) {
         Ok(places) => places,
         Err(text) => return Err((members, text)),
     };
-    let again = places_file(dir).exists();
+    let is_restart = addresses_file(dir).exists();
     for (i, place) in places.iter().enumerate() {
         let member = Member::new(i, region, *place, args);
         members.push(member);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     // In a new cluster, the first node bootstraps and the others join it. Existing nodes start in parallel.
     let first_peer = places.first().map(|place| place.peer).filter(|peer| peer.port() != 0);
     for i in 0..members.len() {
@@ -244,20 +244,20 @@ async fn start(args: &DevArgs, region: &Region, kept: bool) -> Started {
             return Err((members, text));
         }
         // Start new nodes one at a time, so that their ids follow the order of their names.
-        if !again && let Err(text) = members[i].ready(begun).await {
+        if !is_restart && let Err(text) = members[i].ready(started).await {
             return Err((members, text));
         }
     }
     for i in 0..members.len() {
-        if let Err(text) = members[i].ready(begun).await {
+        if let Err(text) = members[i].ready(started).await {
             return Err((members, text));
         }
     }
     if kept && let Err(text) = save(&members, dir) {
         return Err((members, text));
     }
-    if let Err(text) = healthy(&members, begun).await {
-        complain(format_args!(
+    if let Err(text) = wait_until_healthy(&members, started).await {
+        print_error(format_args!(
             "the nodes are running, but the cluster is not healthy yet: {text}"
         ));
     }
@@ -275,7 +275,7 @@ fn save(members: &[Member], dir: &Path) -> Result<(), String> {
             gateway: ports.gateway,
         })
     });
-    let path = places_file(dir);
+    let path = addresses_file(dir);
     let text = serde_json::to_vec_pretty(&addresses.collect::<Vec<_>>()).map_err(|e| e.to_string())?;
     std::fs::write(&path, text).map_err(|e| format!("cannot write {}: {e}", path.display()))
 }
@@ -308,7 +308,7 @@ impl Member {
                 gateway,
             ]);
         }
-        if given(&args.server, "drain-timeout").is_none() {
+        if flag_value(&args.server, "drain-timeout").is_none() {
             flags.extend(["--drain-timeout".to_owned(), "3s".to_owned()]);
         }
         if let Some(config) = &args.server.config {
@@ -316,7 +316,7 @@ impl Member {
         }
         for (setting, value) in &args.server.settings {
             let is_regions = region.name.is_some() && setting.flag == "cluster-name";
-            if !OWN_FLAGS.contains(&setting.flag) && !is_regions {
+            if !PER_NODE_FLAGS.contains(&setting.flag) && !is_regions {
                 flags.push(format!("--{}={value}", setting.flag));
             }
         }
@@ -347,7 +347,7 @@ impl Member {
             // Use a separate process group, so that Ctrl-C reaches only the supervisor, which forwards it once.
             .process_group(0)
             .kill_on_drop(true);
-        end_with_parent(&mut command);
+        terminate_with_parent(&mut command);
         self.child = Some(command.spawn()?);
         Ok(())
     }
@@ -365,20 +365,20 @@ impl Member {
                 && let Ok(Some(status)) = child.try_wait()
             {
                 self.child = None;
-                return Err(self.ended(&status.to_string()));
+                return Err(self.exit_report(&status.to_string()));
             }
-            if begun.elapsed() > START_MAX {
+            if begun.elapsed() > START_TIMEOUT {
                 return Err(format!(
                     "{} is not ready after {START_MAX:?}:\n{}",
                     self.name,
                     self.last_lines()
                 ));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn ended(&self, how: &str) -> String {
+    fn exit_report(&self, how: &str) -> String {
         format!(
             "{} exited unexpectedly ({how}); last lines of {}:\n{}",
             self.name,
@@ -414,7 +414,7 @@ impl Member {
 /// Makes the child receive SIGTERM when this process exits, even if this process is killed.
 // There is no safe wrapper in `std`.
 #[allow(unsafe_code)]
-fn end_with_parent(command: &mut Command) {
+fn terminate_with_parent(command: &mut Command) {
     let parent = std::process::id();
     // SAFETY: the closure only makes two system calls, which are async-signal-safe.
     unsafe {
@@ -441,13 +441,13 @@ fn meta_voters(nodes: usize) -> u32 {
 }
 
 /// Waits until all nodes are online, the catalog has all its voters, and no problem is reported.
-async fn healthy(members: &[Member], begun: Instant) -> Result<(), String> {
+async fn wait_until_healthy(members: &[Member], begun: Instant) -> Result<(), String> {
     let address = match members.first().and_then(|member| member.ports.as_ref()) {
         Some(ports) => ports.client,
         None => return Err("no node has reported its address".to_owned()),
     };
     loop {
-        let wrong = match look(address).await {
+        let wrong = match fetch_report(address).await {
             Ok(report) => {
                 let live = report.summary.map_or(0, |summary| summary.live_nodes) as usize;
                 let voters = report.meta.as_ref().map_or(0, |meta| meta.voters);
@@ -460,15 +460,15 @@ async fn healthy(members: &[Member], begun: Instant) -> Result<(), String> {
             }
             Err(error) => error,
         };
-        if begun.elapsed() > START_MAX {
+        if begun.elapsed() > START_TIMEOUT {
             return Err(wrong);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn look(address: SocketAddr) -> Result<v1::GetReportResponse, String> {
-    let look = async {
+async fn fetch_report(address: SocketAddr) -> Result<v1::GetReportResponse, String> {
+    let request = async {
         let mut client = ClusterServiceClient::connect(format!("http://{address}"))
             .await
             .map_err(|e| e.to_string())?;
@@ -478,24 +478,24 @@ async fn look(address: SocketAddr) -> Result<v1::GetReportResponse, String> {
             .map_err(|status| status.message().to_owned())
     };
     let late = |_| format!("{address} does not respond");
-    tokio::time::timeout(Duration::from_secs(5), look).await.map_err(late)?
+    tokio::time::timeout(Duration::from_secs(5), request).await.map_err(late)?
 }
 
 /// Supervises the nodes until a signal arrives or all have exited.
-async fn live(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: bool, mut ends: Ends) -> Exit {
-    say(match args.regions.as_slice() {
-        [] => tour(&members, dir, kept),
-        regions => regions::tour(regions, &members, dir, kept),
+async fn supervise(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: bool, mut ends: StopSignals) -> Exit {
+    print_line(match args.regions.as_slice() {
+        [] => banner(&members, dir, kept),
+        regions => regions::banner(regions, &members, dir, kept),
     });
     loop {
         if members.iter().all(|member| member.child.is_none()) {
             if revived::find(&members).is_empty() {
-                complain("all nodes have exited");
+                print_error("all nodes have exited");
                 return Exit::Failed;
             }
             tokio::select! {
                 () = ends.next() => break,
-                () = tokio::time::sleep(LOOK_EVERY) => continue,
+                () = tokio::time::sleep(POLL_INTERVAL) => continue,
             }
         }
         let running: Vec<_> = members
@@ -511,15 +511,15 @@ async fn live(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: bool, 
         members[i].child = None;
         let how = status.map_or_else(|e| e.to_string(), |status| status.to_string());
         let (ended, line) = (members[i].ended(&how), members[i].command_line());
-        complain(format_args!("{ended}  restart it with:\n    {line}"));
+        print_error(format_args!("{ended}  restart it with:\n    {line}"));
     }
-    complain(format_args!("stopping {} nodes", members.len()));
+    print_error(format_args!("stopping {} nodes", members.len()));
     // Also stop the nodes that the user restarted, because their directories may be removed next.
     let revived = revived::find(&members);
     let exit = tokio::select! {
         ((), ()) = async { tokio::join!(stop(members), revived::stop(&revived)) } => Exit::Done,
         () = ends.next() => {
-            complain("received a second signal: exiting immediately");
+            print_error("received a second signal: exiting immediately");
             Exit::Failed
         }
     };
@@ -537,9 +537,9 @@ async fn stop(members: Vec<Member>) {
         // SAFETY: `kill` takes no pointers. The child has not been reaped, so its pid is not reused.
         unsafe { libc::kill(pid, libc::SIGTERM) };
         Some(async move {
-            if tokio::time::timeout(STOP_MAX, child.wait()).await.is_err() {
+            if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
                 let name = member.name;
-                complain(format_args!("{name} did not stop within {STOP_MAX:?}; killing it"));
+                print_error(format_args!("{name} did not stop within {STOP_MAX:?}; killing it"));
             }
         })
     });
@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_kept_and_another_number_of_nodes_is_refused() {
+    fn saved_ports_are_reused_and_node_count_must_match() {
         let dir = tempfile::tempdir().unwrap();
         let args = |nodes| DevArgs {
             nodes,
@@ -573,20 +573,20 @@ mod tests {
             gateway: None,
         };
         let text = serde_json::to_vec(&[place(1000), place(2000), place(3000)]).unwrap();
-        std::fs::write(places_file(dir.path()), &text).unwrap();
-        let saved = places(&args(3), &Region::only(dir.path())).unwrap();
+        std::fs::write(addresses_file(dir.path()), &text).unwrap();
+        let saved = choose_addresses(&args(3), &Region::only(dir.path())).unwrap();
         assert_eq!((saved.len(), saved[2].peer.port()), (3, 3002));
-        let refused = places(&args(4), &Region::only(dir.path())).unwrap_err();
+        let refused = choose_addresses(&args(4), &Region::only(dir.path())).unwrap_err();
         assert!(refused.contains("--nodes 3"), "{refused}");
-        let refused = refuse_one(dir.path()).unwrap();
+        let refused = single_node_conflict(dir.path()).unwrap();
         assert!(refused.contains("--nodes 3"), "{refused}");
 
         // A single node's directory is rejected for a cluster. A directory that holds both can start either.
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(IDENTITY_FILE), "").unwrap();
-        let refused = places(&args(3), &Region::only(dir.path())).unwrap_err();
+        let refused = choose_addresses(&args(3), &Region::only(dir.path())).unwrap_err();
         assert!(refused.contains("data of a single node"), "{refused}");
-        std::fs::write(places_file(dir.path()), text).unwrap();
+        std::fs::write(addresses_file(dir.path()), text).unwrap();
         assert_eq!(
             (
                 places(&args(3), &Region::only(dir.path())).unwrap().len(),

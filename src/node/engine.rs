@@ -68,11 +68,11 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Transfers leadership of all groups to other nodes, within a bounded time. Called on shutdown before clients are
     /// disconnected, so that they do not have to wait for an election.
-    fn hand_over(&self) -> BoxFuture<'_, ()>;
+    fn transfer_leadership(&self) -> BoxFuture<'_, ()>;
 
     /// Completes when the node must restart to be rebuilt: its data is damaged, and the cluster has agreed to replace
     /// it.
-    fn given_up(&self) -> BoxFuture<'_, ()>;
+    fn rebuild_agreed(&self) -> BoxFuture<'_, ()>;
 
     /// Completes when every accepted publish has a response. Called when no more requests can arrive, and abandoned
     /// after the drain timeout.

@@ -17,7 +17,7 @@ use super::accept::Incoming;
 use super::config::{ClientAuth, Config, GatewaySection, TlsSection};
 use super::listener::{cannot_listen, tune};
 use super::request_layer::RequestLayer;
-use super::tls::{CalledAt, Callers, Certificates, Watched, dial_cluster, watch};
+use super::tls::{AdvertisedAddresses, Callers, Certificates, Watched, dial_cluster, watch};
 use crate::base::net::BoundedListener;
 use crate::base::{Alarms, Tasks, error_chain, metric_names as names};
 use crate::control::Control;
@@ -37,8 +37,8 @@ const CONNECTIONS_MAX: usize = 4_096;
 /// Maximum number of concurrent requests on one connection.
 const REQUESTS_MAX: u32 = 65_536;
 /// Minimum and maximum backoff between attempts to add a configured link.
-const LINK_AGAIN_MIN: Duration = Duration::from_millis(250);
-const LINK_AGAIN_MAX: Duration = Duration::from_secs(30);
+const LINK_RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const LINK_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// A bound gateway listener. The task that serves it takes it out of the option.
 pub type GatewayListener = Arc<Mutex<Option<BoundedListener>>>;
@@ -64,7 +64,7 @@ pub fn certificates(section: &GatewaySection) -> Result<Option<Arc<Certificates>
         client_auth: ClientAuth::Required,
         peer_ca: section.ca.clone(),
     };
-    Certificates::load(&section).map_err(named_here)
+    Certificates::load(&section).map_err(use_gateway_setting_names)
 }
 
 /// Dials other clusters with the most recently loaded certificates.
@@ -75,13 +75,13 @@ impl Dial for ClusterDial {
         let certificates = self.0.clone();
         Box::pin(async move {
             let dialed = dial_cluster(&certificates, &address, &format!("{CLUSTER_URI}{cluster}")).await;
-            dialed.map_err(|error| io::Error::new(error.kind(), named_here(error.to_string())))
+            dialed.map_err(|error| io::Error::new(error.kind(), use_gateway_setting_names(error.to_string())))
         })
     }
 }
 
 /// Rewrites the setting names in a TLS error from the `tls` section to the `gateway` section.
-fn named_here(error: String) -> String {
+fn use_gateway_setting_names(error: String) -> String {
     error
         .replace("tls.client_ca", "gateway.ca")
         .replace("tls.peer_ca", "gateway.ca")
@@ -104,7 +104,7 @@ pub fn serve(
         .layer(from_fn_with_state(gateway.clone(), admit));
     // If the handshake fails, the caller's cluster is unknown, so record its IP address instead.
     let refused =
-        move |caller: IpAddr, reason: &str| gateway.note_refused(&caller.to_string(), &named_here(reason.to_owned()));
+        move |caller: IpAddr, reason: &str| gateway.note_refused(&caller.to_string(), &use_gateway_setting_names(reason.to_owned()));
     let incoming = Incoming::new(Arc::new(listener), acceptor).reporting(refused).stream();
     let server = tune(Server::builder(), &config.limits)
         // Each mirrored shard uses one stream.
@@ -128,7 +128,7 @@ pub fn serve(
 }
 
 /// Reloads the gateway certificates when their files change. `address` is the address that other clusters dial.
-pub async fn renew(
+pub async fn watch_certificates(
     certificates: Arc<Certificates>,
     (gateway, address): (Arc<Gateway>, Option<String>),
     alarms: Alarms,
@@ -136,9 +136,9 @@ pub async fn renew(
 ) {
     let watched = Watched {
         subject: "gateway",
-        named: named_here,
+        named: use_gateway_setting_names,
         expiry_metric: names::GATEWAY_CERTIFICATE_EXPIRY_SECONDS,
-        called: CalledAt {
+        called: AdvertisedAddresses {
             peers: address,
             clients: None,
         },
@@ -149,7 +149,7 @@ pub async fn renew(
 }
 
 /// Adds the links of `gateway.remotes` to the catalog, and retries until that succeeds.
-pub async fn link_configured(control: Arc<Control>, remotes: Vec<v1::Remote>) {
+pub async fn add_configured_links(control: Arc<Control>, remotes: Vec<v1::Remote>) {
     let known = control.view().cluster().unwrap_or_default();
     for link in &known.remotes {
         if known.configured_remotes.contains(&link.name) && remotes.iter().all(|remote| remote.name != link.name) {
@@ -161,18 +161,18 @@ pub async fn link_configured(control: Arc<Control>, remotes: Vec<v1::Remote>) {
         }
     }
     for remote in remotes {
-        let mut pause = LINK_AGAIN_MIN;
+        let mut pause = LINK_RETRY_DELAY_MIN;
         let cluster = loop {
             match control.add_configured_remote(remote.clone()).await {
                 Ok(cluster) => break cluster,
-                Err(error) if pause == LINK_AGAIN_MAX => {
+                Err(error) if pause == LINK_RETRY_DELAY_MAX => {
                     tracing::warn!(cluster = remote.name, %error, "gateway.remotes: cannot add the link yet");
                 }
                 // The catalog may have no leader yet.
                 Err(_) => {}
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LINK_AGAIN_MAX);
+            pause = (pause * 2).min(LINK_RETRY_DELAY_MAX);
         };
         let is_same = |link: &v1::Remote| {
             (&link.name, &link.addresses, &link.rights) == (&remote.name, &remote.addresses, &remote.rights)
@@ -193,7 +193,7 @@ pub fn with_other_clusters(routes: Routes, gateway: Arc<Gateway>) -> Routes {
 }
 
 /// Reports the lag of the node's mirrors and sources to the monitor. A mirror's lag is that of its slowest shard.
-pub fn copies(gateway: &Gateway, view: &View, now_us: u64) -> Vec<CopyReport> {
+pub fn copy_reports(gateway: &Gateway, view: &View, now_us: u64) -> Vec<CopyReport> {
     let seconds = |us: u64| us as f64 / 1e6;
     let mut behind: BTreeMap<String, f64> = BTreeMap::new();
     for mirrored in gateway.mirrored() {
@@ -201,11 +201,11 @@ pub fn copies(gateway: &Gateway, view: &View, now_us: u64) -> Vec<CopyReport> {
         let (Some(stream), Some(shard)) = (stream, mirrored.shard) else {
             continue;
         };
-        let heard = shard
+        let since_contact = shard
             .heard_us
             .map_or(f64::INFINITY, |heard| seconds(now_us.saturating_sub(heard)));
         let at = behind.entry(stream.spec.name.clone()).or_default();
-        *at = at.max(shard.behind_us.map_or(heard, seconds));
+        *at = at.max(shard.behind_us.map_or(since_contact, seconds));
     }
     let mut missing: BTreeMap<String, u64> = BTreeMap::new();
     for source in gateway.sources() {
@@ -234,7 +234,7 @@ pub fn copies(gateway: &Gateway, view: &View, now_us: u64) -> Vec<CopyReport> {
 }
 
 /// Reports the status of the node's links to the monitor.
-pub fn reports(gateway: &Gateway) -> Vec<LinkReport> {
+pub fn link_reports(gateway: &Gateway) -> Vec<LinkReport> {
     let (links, _) = gateway.status();
     let report = |(cluster, link): (String, v1::GatewayLink)| LinkReport {
         cluster,

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn every_service_is_reported_until_the_node_is_gone() {
+    async fn all_services_are_reported_until_shutdown() {
         let health = Health::new();
         let ask = |service: &str| {
             Request::new(HealthCheckRequest {

@@ -32,7 +32,7 @@ const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Number of connections beyond `limits.connections_max` that are accepted only to receive an error, and how long each
 /// stays open.
 const SURPLUS: usize = 64;
-const SURPLUS_FOR: Duration = Duration::from_secs(3);
+const SURPLUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum connection window. The HTTP/2 library limits the number of small frames in proportion to the window, so with
 /// a smaller one it would close a session that sends many small batches.
 const CONNECTION_WINDOW_MIN: u64 = 1 << 20;
@@ -55,7 +55,7 @@ impl ClientListener {
             .await
             .map_err(|error| cannot_listen("client", "--listen", address, &error))?
             .bounded_by("limits.connections_max")
-            .surplus(SURPLUS, SURPLUS_FOR)
+            .surplus(SURPLUS, SURPLUS_TIMEOUT)
             .metrics(
                 metrics::gauge!(names::NODE_CLIENT_CONNECTIONS),
                 metrics::counter!(names::NODE_CONNECTION_REFUSALS_TOTAL),

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn consensus_is_heard_by_those_who_ask() {
+    fn openraft_is_silenced_unless_requested() {
         for (level, directives_of) in [
             ("info", "info,openraft=off"),
             ("debug", "debug,openraft=warn"),

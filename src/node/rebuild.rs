@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use super::cluster;
 use super::engine::{Context, StartError};
-use super::start::{HAND_OVER_MAX, WATCH_EVERY, facts};
+use super::start::{LEADERSHIP_TRANSFER_TIMEOUT, STORE_CHECK_INTERVAL, facts};
 use crate::base::AlarmKind;
 use crate::control::Control;
 use crate::storage::{Identity, Rebuild, Store, held_and_free, note_damage, noted_damage};
 
 /// Time that startup waits for the cluster to agree to a rebuild, if an earlier run recorded damage. The node can run
 /// without the agreement, and keeps asking in the background.
-const ASK_AT_START: Duration = Duration::from_secs(5);
+const STARTUP_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one rebuild request while the node runs, and the minimum and maximum backoff between requests.
-const ASK: Duration = Duration::from_secs(10);
-const ASK_AGAIN_MIN: Duration = Duration::from_secs(2);
-const ASK_AGAIN_MAX: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
+const REQUEST_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Minimum and maximum interval at which a damaged node tries to transfer its leaderships. It backs off because the
 /// other nodes may be damaged too.
-const STAND_BACK_MIN: Duration = Duration::from_secs(1);
-const STAND_BACK_MAX: Duration = Duration::from_secs(30);
+const TRANSFER_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const TRANSFER_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// Resumes a rebuild that an earlier run started. Returns the recorded damage if the cluster does not agree to a
 /// rebuild now.
-pub(super) async fn go_on(context: &Context) -> Result<Option<String>, StartError> {
+pub(super) async fn resume(context: &Context) -> Result<Option<String>, StartError> {
     if complete(context).await? {
         return Ok(None);
     }
@@ -34,7 +34,7 @@ pub(super) async fn go_on(context: &Context) -> Result<Option<String>, StartErro
     let Some(why) = recorded.map_err(|e| StartError::Failed(e.to_string()))? else {
         return Ok(None);
     };
-    let reason = match tokio::time::timeout(ASK_AT_START, agree(context, &why)).await {
+    let reason = match tokio::time::timeout(STARTUP_REQUEST_TIMEOUT, request_rebuild(context, &why)).await {
         Ok(Ok(())) => {
             complete(context).await?;
             return Ok(None);
@@ -54,7 +54,7 @@ pub(super) async fn complete(context: &Context) -> Result<bool, StartError> {
     let dir = &context.config.node.data_dir;
     let rebuild = Rebuild::load(dir).map_err(|e| StartError::Failed(e.to_string()))?;
     match rebuild.filter(|rebuild| rebuild.is_to_be_set_aside(dir)) {
-        Some(rebuild) => set_aside(context, rebuild).await.map(|()| true),
+        Some(rebuild) => quarantine(context, rebuild).await.map(|()| true),
         None => Ok(false),
     }
 }
@@ -63,7 +63,7 @@ pub(super) async fn complete(context: &Context) -> Result<bool, StartError> {
 ///
 /// Until then the node keeps running, because its votes may be needed and damaged data is never served. It transfers
 /// every leadership that another node can take. Never completes if no other node has the data.
-pub(super) async fn given_up(context: &Context, store: &Store, control: &Control, known: Option<String>) {
+pub(super) async fn wait_for_agreement(context: &Context, store: &Store, control: &Control, known: Option<String>) {
     if context.peer_listener.is_none() {
         return pending().await;
     }
@@ -73,22 +73,22 @@ pub(super) async fn given_up(context: &Context, store: &Store, control: &Control
             if let Some(damage) = store.first_damage() {
                 break damage.what;
             }
-            tokio::time::sleep(WATCH_EVERY).await;
+            tokio::time::sleep(STORE_CHECK_INTERVAL).await;
         },
     };
     context.alarms.raise(AlarmKind::Damaged, why.clone());
-    let stand_back = async {
-        let mut pause = STAND_BACK_MIN;
+    let transfer_leadership = async {
+        let mut pause = TRANSFER_INTERVAL_MIN;
         loop {
-            control.transfer_all_leadership(HAND_OVER_MAX).await;
+            control.transfer_all_leadership(LEADERSHIP_TRANSFER_TIMEOUT).await;
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(STAND_BACK_MAX);
+            pause = (pause * 2).min(TRANSFER_INTERVAL_MAX);
         }
     };
     let ask = async {
-        let mut pause = ASK_AGAIN_MIN;
+        let mut pause = REQUEST_RETRY_DELAY_MIN;
         loop {
-            let outcome = tokio::time::timeout(ASK, record_and_agree(context, &why)).await;
+            let outcome = tokio::time::timeout(REQUEST_TIMEOUT, record_and_agree(context, &why)).await;
             let reason = match outcome {
                 Ok(Ok(())) => return,
                 Ok(Err(reason)) => reason,
@@ -96,22 +96,22 @@ pub(super) async fn given_up(context: &Context, store: &Store, control: &Control
             };
             tracing::error!(reason, "the node continues with damaged data: it cannot be rebuilt now");
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(ASK_AGAIN_MAX);
+            pause = (pause * 2).min(REQUEST_RETRY_DELAY_MAX);
         }
     };
     tokio::select! {
-        () = stand_back => {}
+        () = transfer_leadership => {}
         () = ask => {}
     }
 }
 
 async fn record_and_agree(context: &Context, why: &str) -> Result<(), String> {
     record_damage(context, why.to_owned()).await?;
-    agree(context, why).await.map_err(|e| e.to_string())
+    request_rebuild(context, why).await.map_err(|e| e.to_string())
 }
 
 /// Checks that the disk can hold a new copy of the data next to the quarantined one.
-async fn has_space(context: &Context) -> Result<(), String> {
+async fn check_free_space(context: &Context) -> Result<(), String> {
     let config = &context.config;
     let dir = config.node.data_dir.clone();
     let sizes = tokio::task::spawn_blocking(move || held_and_free(&dir)).await;
@@ -137,14 +137,14 @@ pub(super) async fn record_damage(context: &Context, what: String) -> Result<(),
 
 /// Asks the cluster to remove this node and rebuild it from the other nodes. The cluster agrees only if no group would
 /// lose its quorum, and nothing changes locally before that. The agreement is final, so free space is checked first.
-pub(super) async fn agree(context: &Context, why: &str) -> Result<(), StartError> {
+pub(super) async fn request_rebuild(context: &Context, why: &str) -> Result<(), StartError> {
     let (config, dir) = (&context.config, context.config.node.data_dir.clone());
     let known = Rebuild::of(&dir, context.clock.now_us() / 1_000_000).filter(|_| context.peer_listener.is_some());
     let Some(rebuild) = known else {
         return Err(StartError::Damaged(why.to_owned()));
     };
     let kept = |e: String| StartError::Damaged(format!("{why}; the node cannot be rebuilt from the other nodes: {e}"));
-    has_space(context).await.map_err(kept)?;
+    check_free_space(context).await.map_err(kept)?;
     let (trial, place) = (rebuild.clone(), dir.clone());
     let tried = tokio::task::spawn_blocking(move || trial.try_out(&place)).await;
     let tried = tried.map_err(|e| StartError::Failed(e.to_string()))?;
@@ -162,7 +162,7 @@ pub(super) async fn agree(context: &Context, why: &str) -> Result<(), StartError
         starts: Vec::new(),
     };
     let node = facts(context, &identity).join_node();
-    cluster::give_up(config, context.certificates.as_ref(), &rebuild, node, &context.stop)
+    cluster::request_replacement(config, context.certificates.as_ref(), &rebuild, node, &context.stop)
         .await
         .map_err(|e| StartError::Damaged(format!("{why}; the node cannot be rebuilt from the other nodes: {e}")))?;
     let recorded = tokio::task::spawn_blocking(move || rebuild.begin(&dir)).await;
@@ -170,7 +170,7 @@ pub(super) async fn agree(context: &Context, why: &str) -> Result<(), StartError
     recorded.map_err(|e| StartError::Failed(format!("cannot record the rebuild: {e}")))
 }
 
-async fn set_aside(context: &Context, rebuild: Rebuild) -> Result<(), StartError> {
+async fn quarantine(context: &Context, rebuild: Rebuild) -> Result<(), StartError> {
     let dir = context.config.node.data_dir.clone();
     let aside = tokio::task::spawn_blocking(move || rebuild.set_aside(&dir)).await;
     let aside = aside.map_err(|e| StartError::Failed(e.to_string()))?;
@@ -186,7 +186,7 @@ async fn set_aside(context: &Context, rebuild: Rebuild) -> Result<(), StartError
 
 /// Re-executes the binary, because tasks of the failed start may still hold the store. Returns only on failure, with an
 /// error message.
-pub(super) fn again() -> String {
+pub(super) fn restart_process() -> String {
     use std::os::unix::process::CommandExt as _;
     let program = match std::env::current_exe() {
         Ok(program) => program,

@@ -90,19 +90,19 @@ impl Methods {
         }
     }
 
-    fn of(&self, path: &str) -> Arc<Method> {
+    fn get(&self, path: &str) -> Arc<Method> {
         Arc::clone(self.known.get(path).unwrap_or(&self.other))
     }
 }
 
 /// Records the metrics of one request, from its arrival until its response ends or is dropped.
-struct Observed {
+struct RequestMetrics {
     method: Arc<Method>,
     began: Instant,
     ended: bool,
 }
 
-impl Observed {
+impl RequestMetrics {
     fn begin(method: Arc<Method>) -> Self {
         method.open.increment(1.0);
         Self {
@@ -112,7 +112,7 @@ impl Observed {
         }
     }
 
-    fn answered(&self) {
+    fn record_latency(&self) {
         self.method.duration.record(self.began.elapsed().as_secs_f64());
     }
 
@@ -127,7 +127,7 @@ impl Observed {
     }
 }
 
-impl Drop for Observed {
+impl Drop for RequestMetrics {
     fn drop(&mut self) {
         // If no status was recorded, the client disconnected first.
         self.end(Code::Cancelled);
@@ -154,7 +154,7 @@ where
     S::Future: Send,
     S::Error: Send,
 {
-    type Response = Response<Counted>;
+    type Response = Response<ObservedBody>;
     type Error = S::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
 
@@ -164,7 +164,7 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let method = self.methods.of(request.uri().path());
-        let mut observed = Observed::begin(Arc::clone(&method));
+        let mut observed = RequestMetrics::begin(Arc::clone(&method));
         // Start this timer before tonic's own, which would report CANCELLED instead of DEADLINE_EXCEEDED.
         let deadline = timeout_of(request.headers()).map(tokio::time::sleep);
         let caller = request.extensions().get::<Caller>();
@@ -177,7 +177,7 @@ where
             Ok(principal) => principal,
             Err(refusal) => {
                 observed.end(refusal.reason.code);
-                let response = refusal.into_status().into_http::<Body>().map(|body| Counted {
+                let response = refusal.into_status().into_http::<Body>().map(|body| ObservedBody {
                     body,
                     observed,
                     _held: None,
@@ -190,29 +190,29 @@ where
         // Call the service that `poll_ready` was called on, and keep the clone.
         let spare = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, spare);
-        let answering = async move {
-            let answer = inner.call(request);
+        let respond = async move {
+            let call = inner.call(request);
             let mut response = match deadline {
-                None => answer.await?,
+                None => call.await?,
                 Some(deadline) => tokio::select! {
                     biased;
-                    answer = answer => answer?,
+                    response = call => response?,
                     () = deadline => Refusal::expired().into_status().into_http(),
                 },
             };
             library::add_error_details(response.headers_mut());
-            observed.answered();
+            observed.record_latency();
             if let Some(code) = code_of(response.headers()) {
                 observed.end(code);
             }
             let held = response.extensions_mut().remove::<ResponsePermit>();
-            Ok(response.map(|body| Counted {
+            Ok(response.map(|body| ObservedBody {
                 body,
                 observed,
                 _held: held,
             }))
         };
-        Box::pin(answering.instrument(span))
+        Box::pin(respond.instrument(span))
     }
 }
 
@@ -262,14 +262,14 @@ fn trace_id(header: &str) -> Option<&str> {
 }
 
 /// A response body that records the final status of its request.
-pub struct Counted {
+pub struct ObservedBody {
     body: Body,
-    observed: Observed,
+    observed: RequestMetrics,
     /// Memory reserved for the response. It is released when the transport drops the body after sending it.
     _held: Option<ResponsePermit>,
 }
 
-impl HttpBody for Counted {
+impl HttpBody for ObservedBody {
     type Data = bytes::Bytes;
     type Error = Status;
 
@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_as_grpc_writes_them() {
+    fn grpc_timeout_header_is_parsed() {
         let of = |text: &str| {
             timeout_of(&HeaderMap::from_iter([(
                 "grpc-timeout".parse().ok()?,
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn only_well_formed_trace_ids_are_taken() {
+    fn malformed_trace_ids_are_ignored() {
         let id = "4bf92f3577b34da6a3ce929d0e0e4736";
         assert_eq!(trace_id(&format!("00-{id}-00f067aa0ba902b7-01")), Some(id));
         for bad in [

@@ -10,7 +10,7 @@ use clap::Args;
 use prost::Message as _;
 
 use super::run::Exit;
-use super::say::{complain, say};
+use super::say::{print_error, print_line};
 use crate::machine::port::MetaKind;
 use crate::model::node_name::{self, Known};
 use crate::model::{GroupId, NodeId, ReplicaId};
@@ -58,7 +58,7 @@ impl Nodes {
             name,
             removed: *removed,
         });
-        let there = || self.0.iter().filter(|(_, _, removed)| !removed);
+        let members = || self.0.iter().filter(|(_, _, removed)| !removed);
         node_name::find(name_or_id.trim(), known).ok_or_else(|| {
             format!(
                 "node {name_or_id:?} was not found; the nodes are: {}",
@@ -82,45 +82,45 @@ impl Nodes {
 /// Runs `mainstem rescue`.
 pub fn rescue(args: &RescueArgs) -> Exit {
     let failed = |why: String| {
-        complain(why);
+        print_error(why);
         Exit::Failed
     };
-    let (left, hints, gone) = match look(args) {
+    let (replica, hints, gone) = match inspect(args) {
         Ok(found) => found,
         Err(why) => return failed(format!("{why}; nothing was changed")),
     };
-    let (term, leader, index) = left.end();
+    let (term, leader, index) = replica.end();
     let found = format!(
         "Permanently lost: {gone}.\nThis node's copy of the catalog ends with entry {index} of term {}, leader \
          {leader}",
         term.get()
     );
     if !args.yes {
-        say(format_args!(
+        print_line(format_args!(
             "{found}.\nRun this command on every surviving node. Then repeat it with --yes on the node with the \
              highest term; break ties by leader, then by entry. Later changes to streams and replicas are lost from \
              the catalog; messages are not modified.\nNothing was changed."
         ));
         return Exit::Done;
     }
-    let kept = match keep_copy(&args.data_dir) {
+    let kept = match back_up_log(&args.data_dir) {
         Ok(kept) => kept,
         Err(e) => return failed(format!("cannot back up the log: {e}; nothing was changed")),
     };
     let kept = kept.display();
-    if let Err(why) = carry_out(args, &left, hints.meta_replica) {
+    if let Err(why) = make_sole_voter(args, &replica, hints.meta_replica) {
         return failed(format!(
             "{why}; the rescue may be incomplete, so run it again. A backup of the log is in {kept}"
         ));
     }
-    say(format_args!(
+    print_line(format_args!(
         "{found}, and is now the cluster's catalog. A backup of the log is in {kept}.\nStart this node, then the \
          other surviving nodes. Then remove each lost node with `mainstem node remove NODE --force --accept-loss`."
     ));
     Exit::Done
 }
 
-fn look(args: &RescueArgs) -> Result<(Left, ClusterHints, String), String> {
+fn inspect(args: &RescueArgs) -> Result<(Left, ClusterHints, String), String> {
     let dir = &args.data_dir;
     let hints = ClusterHints::load(dir).map_err(|e| e.to_string())?;
     let hints = hints.ok_or_else(|| format!("{} is not the data directory of a cluster member", dir.display()))?;
@@ -131,7 +131,7 @@ fn look(args: &RescueArgs) -> Result<(Left, ClusterHints, String), String> {
     store.close().map_err(|e| e.to_string())?;
     let (left, nodes) = (left?.ok_or("this node has no copy of the catalog")?, nodes?);
     let hints = match left.owner() {
-        Some(owner) => with_own(hints, owner),
+        Some(owner) => with_local_replica(hints, owner),
         None => hints,
     };
     let gone: Vec<NodeId> = args
@@ -139,7 +139,7 @@ fn look(args: &RescueArgs) -> Result<(Left, ClusterHints, String), String> {
         .iter()
         .map(|name_or_id| nodes.find(name_or_id))
         .collect::<Result<_, _>>()?;
-    may_be_given_up(&left.voter_sets(), &hints, &nodes, &gone)?;
+    check_quorum_is_lost(&left.voter_sets(), &hints, &nodes, &gone)?;
     let gone_names = match gone.is_empty() {
         true => "none".to_owned(),
         false => nodes.list(gone.into_iter()),
@@ -168,7 +168,7 @@ fn check_owner(dir: &Path) -> Result<(), String> {
 
 /// Updates the hints to the catalog replica that owns the local log. The catalog may have assigned the node a new
 /// replica that has not started yet.
-fn with_own(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHints {
+fn with_local_replica(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHints {
     let assigned = std::mem::replace(&mut hints.meta_replica, replica);
     let own = hints
         .peers
@@ -178,22 +178,22 @@ fn with_own(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHints {
     hints
 }
 
-fn carry_out(args: &RescueArgs, left: &Left, replica: ReplicaId) -> Result<(), String> {
+fn make_sole_voter(args: &RescueArgs, offline: &Left, replica: ReplicaId) -> Result<(), String> {
     let store = open(&args.data_dir)?;
-    let made = note_of_rescue(&store, left, replica)
-        .and_then(|note| left.make_only_voter(&store, replica, note).map_err(|e| e.to_string()));
+    let made = rescue_command(&store, offline, replica)
+        .and_then(|note| offline.make_only_voter(&store, replica, note).map_err(|e| e.to_string()));
     store.close().map_err(|e| e.to_string())?;
     made
 }
 
 /// Builds the command that records the rescue in the catalog. Returns `None` at cluster version 1, whose nodes do not
 /// support it.
-fn note_of_rescue(store: &Store, left: &Left, replica: ReplicaId) -> Result<Option<pb::GroupCommand>, String> {
+fn rescue_command(store: &Store, offline: &Left, replica: ReplicaId) -> Result<Option<pb::GroupCommand>, String> {
     let record = store.state().meta_record(MetaKind::Cluster, b"");
     let record = record.map_err(|e| e.to_string())?.unwrap_or_default();
     let cluster =
         pb::ClusterRecord::decode(record).map_err(|e| format!("invalid cluster record in the catalog: {e}"))?;
-    let feature_level = cluster.cluster_version.max(left.version());
+    let feature_level = cluster.cluster_version.max(offline.version());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     // The one-week grace period of removed streams starts at this time, and the machine's clock may be far behind after
     // a restart.
@@ -216,7 +216,7 @@ fn open(dir: &Path) -> Result<std::sync::Arc<Store>, String> {
 }
 
 /// Checks that the surviving nodes can never form a majority again, which is the precondition for a rescue.
-fn may_be_given_up(
+fn check_quorum_is_lost(
     sets: &[BTreeSet<ReplicaId>],
     hints: &ClusterHints,
     nodes: &Nodes,
@@ -227,18 +227,18 @@ fn may_be_given_up(
         let mut peers = hints.peers.iter();
         peers.find(|peer| peer.meta_replica == Some(*id)).map(|peer| peer.node)
     };
-    let is_left = |node: &NodeId| !gone.contains(node);
+    let survives = |node: &NodeId| !gone.contains(node);
     let own = host(&hints.meta_replica);
-    if own.is_some_and(|own| !is_left(&own)) {
+    if own.is_some_and(|own| !survives(&own)) {
         return Err("--gone lists this node".into());
     }
     for set in sets {
-        let left: Vec<NodeId> = set.iter().filter_map(host).filter(is_left).collect();
+        let left: Vec<NodeId> = set.iter().filter_map(host).filter(survives).collect();
         if left.len() * 2 <= set.len() {
             return Ok(());
         }
     }
-    let all: BTreeSet<NodeId> = sets.iter().flatten().filter_map(host).filter(is_left).collect();
+    let all: BTreeSet<NodeId> = sets.iter().flatten().filter_map(host).filter(survives).collect();
     Err(format!(
         "the catalog is not lost: {} are a majority of its voters. Start them, and the cluster recovers \
          automatically; list any permanently lost nodes with --gone",
@@ -247,7 +247,7 @@ fn may_be_given_up(
 }
 
 /// Backs up the log directory below `aside/`, and returns the backup's path.
-fn keep_copy(dir: &Path) -> std::io::Result<PathBuf> {
+fn back_up_log(dir: &Path) -> std::io::Result<PathBuf> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let to = dir.join("aside").join(format!("log-before-rescue-{}", now.as_secs()));
     std::fs::create_dir_all(&to)?;
@@ -273,7 +273,7 @@ mod tests {
     /// The catalog has assigned this node a new replica that has not started. The log belongs to the old replica, which
     /// is still a voter.
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_replica_that_has_the_log_counts() {
+    async fn rescue_uses_the_replica_that_owns_the_log() {
         let dir = tempfile::tempdir().unwrap();
         let (votes, assigned) = (ReplicaId::new(5), ReplicaId::new(9));
         let store = open(dir.path()).unwrap();
@@ -300,12 +300,12 @@ mod tests {
             gone: Vec::new(),
             yes: true,
         };
-        let refused = look(&args).map(drop).unwrap_err();
+        let refused = inspect(&args).map(drop).unwrap_err();
         assert!(refused.contains("the catalog is not lost"), "{refused}");
     }
 
     #[test]
-    fn only_a_lost_majority_is_given_up() {
+    fn rescue_requires_a_lost_majority() {
         let peer = |id: u64| PeerHint {
             node: NodeId::new(id),
             address: String::new(),
@@ -324,7 +324,7 @@ mod tests {
         let nodes = Nodes(vec![named(1, "n3"), named(2, "n1"), named(3, "n2")]);
         let given_up = |sets: &[BTreeSet<ReplicaId>], gone: &[&str]| {
             let gone: Vec<NodeId> = gone.iter().map(|name| nodes.find(name).unwrap()).collect();
-            may_be_given_up(sets, &hints, &nodes, &gone)
+            check_quorum_is_lost(sets, &hints, &nodes, &gone)
         };
         let refused = given_up(&three, &["n2"]).unwrap_err();
         assert!(refused.contains("n3 (#1), n1 (#2) are a majority"), "{refused}");

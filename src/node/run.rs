@@ -19,7 +19,7 @@ use super::health::Health;
 use super::listener::{ClientListener, cannot_listen};
 use super::ports::{Ports, PortsFile};
 use super::rebuild;
-use super::say::complain;
+use super::say::print_error;
 use super::tls::{self, Certificates};
 use crate::base::net::BoundedListener;
 use crate::base::{AlarmKind, Alarms, ByteBudget, Clock, Tasks, clock};
@@ -27,11 +27,11 @@ use crate::monitor::{self, Monitor, Phase, Recorder, recorder};
 use crate::storage::{last_time_us, load_past};
 
 /// Maximum drain time when a node stops because of a fault.
-const BROKEN_DRAIN_MAX: Duration = Duration::from_secs(3);
+const FAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for the store to flush and close. Acknowledged messages are durable regardless.
-const CLOSE_MAX: Duration = Duration::from_secs(60);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for tasks to exit after they are cancelled.
-const TASKS_MAX: Duration = Duration::from_secs(5);
+const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The exit code of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,11 +73,11 @@ pub async fn run(
 }
 
 /// The reason why the node stopped serving.
-enum End {
+enum StopReason {
     Requested,
     /// Its data is damaged, and the node must be rebuilt.
-    GivenUp,
-    Broken(String),
+    Rebuild,
+    Fault(String),
 }
 
 struct Node {
@@ -88,7 +88,7 @@ struct Node {
     /// The tasks of the engine and of the listener.
     tasks: Tasks,
     /// Tasks that stop last, such as the monitor and the clock check.
-    edge: Tasks,
+    support_tasks: Tasks,
     health: Health,
     ports: Ports,
     certificates: Option<Arc<Certificates>>,
@@ -172,10 +172,10 @@ impl Node {
             );
         }
         edge.spawn("clock", watch_clock(clock.clone(), alarms.clone(), edge.token()));
-        edge.spawn("recorder", tend(recorder, edge.token()));
+        edge.spawn("recorder", maintain_recorder(recorder, edge.token()));
         if let Some(certificates) = certificates.clone() {
             let advertised = |address: &Option<Addresses>| address.as_ref().map(|all| all.first().to_owned());
-            let called = tls::CalledAt {
+            let called = tls::AdvertisedAddresses {
                 peers: advertised(&config.listen.advertise_peer).or(ports.peer.map(|address| address.to_string())),
                 clients: advertised(&config.listen.advertise_client),
             };
@@ -199,7 +199,7 @@ impl Node {
                 alarms,
                 monitor,
                 tasks,
-                edge,
+                support_tasks: edge,
                 health,
                 ports,
                 certificates,
@@ -210,7 +210,7 @@ impl Node {
         ))
     }
 
-    async fn live(
+    async fn serve(
         self,
         client: ClientListener,
         start: impl FnOnce(Context) -> BoxFuture<'static, Result<Arc<dyn Engine>, StartError>>,
@@ -238,7 +238,7 @@ impl Node {
             Ok(engine) => engine,
             Err(error) => {
                 report_error(&error.to_string());
-                self.end_tasks().await;
+                self.stop_tasks().await;
                 return match error {
                     StartError::Damaged(_) => Exit::Damaged,
                     StartError::Failed(_) => Exit::Failed,
@@ -272,7 +272,7 @@ impl Node {
         };
         let mut served_early = None;
         let end = match &ports_file {
-            Err(error) => End::Broken(error.clone()),
+            Err(error) => StopReason::Fault(error.clone()),
             Ok(_) => {
                 self.health.set(true).await;
                 self.monitor.set_phase(Phase::Serving);
@@ -284,36 +284,36 @@ impl Node {
                 ready(&self.ports);
                 let mut alarms = self.alarms.watch();
                 tokio::select! {
-                    () = stop.cancelled() => End::Requested,
-                    alarm = alarms.any_of(&[AlarmKind::Poisoned]) => End::Broken(alarm.reason),
-                    () = engine.given_up() => End::GivenUp,
-                    never = self.leave_removed(&draining) => match never {},
-                    failure = self.tasks.failed() => End::Broken(format!("{} {}", failure.task, failure.reason)),
+                    () = stop.cancelled() => StopReason::Requested,
+                    alarm = alarms.any_of(&[AlarmKind::Poisoned]) => StopReason::Fault(alarm.reason),
+                    () = engine.given_up() => StopReason::Rebuild,
+                    never = self.drain_when_removed(&draining) => match never {},
+                    failure = self.tasks.failed() => StopReason::Fault(format!("{} {}", failure.task, failure.reason)),
                     result = &mut served => {
                         let reason = served_reason(result);
                         served_early = Some(());
-                        End::Broken(reason)
+                        StopReason::Fault(reason)
                     }
                 }
             }
         };
         let (drain_timeout, exit) = match &end {
-            End::Requested => {
+            StopReason::Requested => {
                 tracing::info!("received a stop signal: draining");
                 (self.config.node.drain_timeout, Exit::Done)
             }
-            End::GivenUp => {
+            StopReason::Rebuild => {
                 tracing::warn!("the cluster agreed to rebuild this node: restarting");
-                (self.config.node.drain_timeout.min(BROKEN_DRAIN_MAX), Exit::Failed)
+                (self.config.node.drain_timeout.min(FAULT_DRAIN_TIMEOUT), Exit::Failed)
             }
-            End::Broken(reason) => {
+            StopReason::Fault(reason) => {
                 if !self.alarms.is_on(AlarmKind::Poisoned) {
                     self.alarms.raise(AlarmKind::TaskFailed, reason.clone());
                 }
                 report_error(&format!(
                     "the node cannot continue: {reason}; it is stopping and can be restarted"
                 ));
-                (self.config.node.drain_timeout.min(BROKEN_DRAIN_MAX), Exit::Failed)
+                (self.config.node.drain_timeout.min(FAULT_DRAIN_TIMEOUT), Exit::Failed)
             }
         };
 
@@ -344,20 +344,20 @@ impl Node {
                 "some publishes were not acknowledged in time; their clients do not know the outcome"
             );
         }
-        let closed = match timeout(CLOSE_MAX, engine.close()).await {
+        let closed = match timeout(CLOSE_TIMEOUT, engine.close()).await {
             Ok(closed) => closed,
             Err(_) => Err(format!("the store did not close within {CLOSE_MAX:?}")),
         };
-        self.end_tasks().await;
+        self.stop_tasks().await;
         // A write that finds damage closes the store permanently, so restart and request the rebuild at startup.
         let is_damaged = self.peer.is_some() && self.alarms.is_on(AlarmKind::Damaged);
-        let again = matches!(end, End::GivenUp) || (is_damaged && matches!(end, End::Broken(_)));
+        let restart = matches!(end, End::GivenUp) || (is_damaged && matches!(end, End::Broken(_)));
         // If a stop was requested in the meantime, stop. The next start resumes the rebuild.
-        if again && !stop.is_cancelled() {
+        if restart && !stop.is_cancelled() {
             if let Err(error) = closed {
                 tracing::warn!(error, "closing failed");
             }
-            report_error(&rebuild::again());
+            report_error(&rebuild::restart_process());
             return Exit::Failed;
         }
         match closed {
@@ -376,17 +376,17 @@ impl Node {
 
     /// Waits until the node is removed from its cluster, then reports it as not serving and sends clients to other
     /// nodes. The process keeps running, because a restart would not help.
-    async fn leave_removed(&self, draining: &watch::Sender<bool>) -> std::convert::Infallible {
+    async fn drain_when_removed(&self, draining: &watch::Sender<bool>) -> std::convert::Infallible {
         self.alarms.watch().any_of(&[AlarmKind::Removed]).await;
         self.health.set(false).await;
         draining.send_replace(true);
         std::future::pending().await
     }
 
-    async fn end_tasks(&self) {
+    async fn stop_tasks(&self) {
         // `drain` logs the tasks that do not exit in time.
-        let _ = self.tasks.drain(TASKS_MAX).await;
-        let _ = self.edge.drain(TASKS_MAX).await;
+        let _ = self.tasks.drain(TASK_EXIT_TIMEOUT).await;
+        let _ = self.support_tasks.drain(TASK_EXIT_TIMEOUT).await;
     }
 }
 
@@ -429,7 +429,7 @@ async fn watch_clock(clock: Clock, alarms: Alarms, stop: CancellationToken) {
     }
 }
 
-async fn tend(recorder: Recorder, stop: CancellationToken) {
+async fn maintain_recorder(recorder: Recorder, stop: CancellationToken) {
     let mut ticks = interval(recorder::UPKEEP_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
@@ -445,6 +445,6 @@ fn report_error(error: &str) {
     if tracing::enabled!(tracing::Level::ERROR) {
         tracing::error!("{error}");
     } else {
-        complain(error);
+        print_error(error);
     }
 }

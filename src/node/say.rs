@@ -5,12 +5,12 @@ use std::fmt::Display;
 use std::io::Write as _;
 
 /// Prints a line to standard output.
-pub fn say(text: impl Display) {
+pub fn print_line(text: impl Display) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
 /// Prints a line to standard error, prefixed with `mainstem:`.
-pub fn complain(text: impl Display) {
+pub fn print_error(text: impl Display) {
     let _ = writeln!(std::io::stderr().lock(), "mainstem: {text}");
 }

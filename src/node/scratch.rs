@@ -11,7 +11,7 @@ const PREFIX: &str = "mainstem-dev-";
 const LOCK: &str = "dev.lock";
 /// Removal is retried because an exiting node may still be writing to the directory.
 const REMOVE_TRIES: u32 = 20;
-const REMOVE_AGAIN: Duration = Duration::from_millis(50);
+const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A directory that is removed on drop.
 pub struct TemporaryDir {
@@ -20,16 +20,16 @@ pub struct TemporaryDir {
 }
 
 impl TemporaryDir {
-    pub fn make() -> std::io::Result<Self> {
-        Self::make_in(&std::env::temp_dir())
+    pub fn create() -> std::io::Result<Self> {
+        Self::create_in(&std::env::temp_dir())
     }
 
-    fn make_in(parent: &Path) -> std::io::Result<Self> {
+    fn create_in(parent: &Path) -> std::io::Result<Self> {
         let path = parent.join(format!("{PREFIX}{}", uuid::Uuid::new_v4()));
         std::fs::create_dir(&path)?;
         let lock = File::create(path.join(LOCK))?;
         lock.try_lock()?;
-        sweep(parent, std::fs::metadata(&path)?.uid());
+        remove_stale(parent, std::fs::metadata(&path)?.uid());
         Ok(Self { path, _lock: lock })
     }
 
@@ -50,9 +50,9 @@ pub fn remove(path: &Path) {
         match std::fs::remove_dir_all(path) {
             Ok(()) => return,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
-            Err(_) if tried < REMOVE_TRIES => std::thread::sleep(REMOVE_AGAIN),
+            Err(_) if tried < REMOVE_TRIES => std::thread::sleep(REMOVE_RETRY_DELAY),
             Err(error) => {
-                super::say::complain(format_args!("cannot remove {}: {error}", path.display()));
+                super::say::print_error(format_args!("cannot remove {}: {error}", path.display()));
                 return;
             }
         }
@@ -60,7 +60,7 @@ pub fn remove(path: &Path) {
 }
 
 /// Removes the directories left behind by this user's killed processes.
-fn sweep(parent: &Path, uid: u32) {
+fn remove_stale(parent: &Path, uid: u32) {
     let Ok(entries) = std::fs::read_dir(parent) else {
         return;
     };
@@ -85,16 +85,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_killed_process_has_left_is_removed_by_the_next_one() {
+    fn stale_directories_are_removed_by_the_next_run() {
         let parent = tempfile::tempdir().unwrap();
-        let living = TemporaryDir::make_in(parent.path()).unwrap();
+        let living = TemporaryDir::create_in(parent.path()).unwrap();
         let dead = parent.path().join(format!("{PREFIX}dead"));
         std::fs::create_dir_all(dead.join("log")).unwrap();
         std::fs::write(dead.join(LOCK), "").unwrap();
         // A file or directory that only looks similar is not removed.
         let other = parent.path().join(format!("{PREFIX}notes"));
         std::fs::create_dir(&other).unwrap();
-        let next = TemporaryDir::make_in(parent.path()).unwrap();
+        let next = TemporaryDir::create_in(parent.path()).unwrap();
         assert!(!dead.exists() && other.exists() && living.path().exists());
         let path = next.path().to_owned();
         drop(next);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Time for which a terminal may still exist after its shell sent SIGHUP.
-const TERMINAL_CLOSES: Duration = Duration::from_secs(1);
+const TERMINAL_CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 /// Signals that would terminate the process by default. SIGHUP must be first.
 const IGNORED: [i32; 9] = [
@@ -35,12 +35,12 @@ pub fn ignore_others() -> bool {
 }
 
 /// Listens for the signals that stop the process.
-pub struct Ends {
+pub struct StopSignals {
     signals: [Signal; 3],
     terminal: Option<Terminal>,
 }
 
-impl Ends {
+impl StopSignals {
     /// Installs the handlers. If `with_terminal` is set, closing the controlling terminal also counts as a signal.
     pub fn watch(with_terminal: bool) -> std::io::Result<Self> {
         let signals = [
@@ -83,7 +83,7 @@ impl Terminal {
     async fn closed(&mut self) {
         while self.hangups.recv().await.is_some() {
             if has_terminal() {
-                tokio::time::sleep(TERMINAL_CLOSES).await;
+                tokio::time::sleep(TERMINAL_CLOSE_DELAY).await;
             }
             if !has_terminal() {
                 return;

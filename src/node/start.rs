@@ -31,18 +31,18 @@ use crate::storage::{ClockFile, ClusterHints, Identity, OpenError, Store, StoreO
 /// Size of the cache of recent batches, which serves tail readers without disk reads.
 const RECENT_BYTES: usize = 32 << 20;
 /// Interval between checks of the store's health.
-pub(super) const WATCH_EVERY: Duration = Duration::from_millis(250);
+pub(super) const STORE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which the current time is written to the clock file.
-const NOTE_EVERY: Duration = Duration::from_secs(10);
+const CLOCK_FILE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time that a stopping node spends on leadership transfers.
-pub(super) const HAND_OVER_MAX: Duration = Duration::from_secs(2);
+pub(super) const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for replica tasks to exit.
-const TASKS_MAX: Duration = Duration::from_secs(5);
+const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens the store, and starts Raft, the control plane, the broker and the API on it.
 pub fn start(context: Context) -> BoxFuture<'static, Result<Arc<dyn Engine>, StartError>> {
     Box::pin(async move {
-        let engine = Running::start(context).await?;
+        let engine = RunningEngine::start(context).await?;
         Ok(engine as Arc<dyn Engine>)
     })
 }
@@ -69,20 +69,20 @@ fn store_options(config: &Config) -> StoreOptions {
     }
 }
 
-async fn open_store(options: StoreOptions) -> Result<Arc<Store>, (StartError, Found)> {
+async fn open_store(options: StoreOptions) -> Result<Arc<Store>, (StartError, DamagePhase)> {
     let opened = tokio::task::spawn_blocking(move || Store::open(options, None))
         .await
-        .map_err(|e| (StartError::Failed(e.to_string()), Found::Nothing))?;
+        .map_err(|e| (StartError::Failed(e.to_string()), DamagePhase::Nothing))?;
     opened.map_err(|e: OpenError| match e.is_damage() {
-        true if e.is_missing() => (StartError::Damaged(e.to_string()), Found::Nothing),
-        true => (StartError::Damaged(e.to_string()), Found::Opening),
-        false => (StartError::Failed(e.to_string()), Found::Nothing),
+        true if e.is_missing() => (StartError::Damaged(e.to_string()), DamagePhase::Nothing),
+        true => (StartError::Damaged(e.to_string()), DamagePhase::Opening),
+        false => (StartError::Failed(e.to_string()), DamagePhase::Nothing),
     })
 }
 
 /// The startup phase in which damage was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Found {
+enum DamagePhase {
     /// While opening the store, before any task runs.
     Opening,
     /// While starting the Raft groups.
@@ -93,7 +93,7 @@ enum Found {
 
 /// The running engine. Clones share the same state.
 #[derive(Clone)]
-struct Running {
+struct RunningEngine {
     store: Arc<Store>,
     groups: Arc<Groups>,
     control: Arc<Control>,
@@ -113,9 +113,9 @@ struct Running {
     known_damage: Option<String>,
 }
 
-impl Running {
+impl RunningEngine {
     async fn start(context: Context) -> Result<Arc<Self>, StartError> {
-        let known_damage = rebuild::go_on(&context).await?;
+        let known_damage = rebuild::resume(&context).await?;
         let (error, found) = match Self::start_once(&context).await {
             Ok(running) => {
                 return Ok(Arc::new(Self {
@@ -129,27 +129,27 @@ impl Running {
             return Err(error);
         };
         match found {
-            Found::Opening => {
-                rebuild::agree(&context, why).await?;
+            DamagePhase::Opening => {
+                rebuild::request_rebuild(&context, why).await?;
                 rebuild::complete(&context).await?;
                 let running = Self::start_once(&context).await.map_err(|(error, _)| error)?;
                 Ok(Arc::new(running))
             }
-            Found::Running => {
-                let _ = context.tasks.drain(TASKS_MAX).await;
-                rebuild::agree(&context, why).await?;
-                Err(StartError::Failed(rebuild::again()))
+            DamagePhase::Running => {
+                let _ = context.tasks.drain(TASK_EXIT_TIMEOUT).await;
+                rebuild::request_rebuild(&context, why).await?;
+                Err(StartError::Failed(rebuild::restart_process()))
             }
-            Found::Nothing => Err(error),
+            DamagePhase::Nothing => Err(error),
         }
     }
 
-    async fn start_once(context: &Context) -> Result<Self, (StartError, Found)> {
+    async fn start_once(context: &Context) -> Result<Self, (StartError, DamagePhase)> {
         let store = open_store(store_options(&context.config)).await?;
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         match Self::start_on(store.clone(), context).await {
             Ok(running) => {
-                tracing::info!(took = ?begun.elapsed(), groups = running.groups.all().len(), "groups started");
+                tracing::info!(took = ?started.elapsed(), groups = running.groups.all().len(), "groups started");
                 Ok(running)
             }
             Err(e) => {
@@ -160,12 +160,12 @@ impl Running {
                             "{}: {}; restore the directory from a backup, or replace this replica if others hold the data",
                             e, note.what
                         )),
-                        Found::Running,
+                        DamagePhase::Running,
                     ),
                     None if ClusterHints::load(&context.config.node.data_dir).is_err_and(|e| e.is_damage) => {
-                        (StartError::Damaged(e), Found::Nothing)
+                        (StartError::Damaged(e), DamagePhase::Nothing)
                     }
-                    None => (StartError::Failed(e), Found::Nothing),
+                    None => (StartError::Failed(e), DamagePhase::Nothing),
                 };
                 let _ = tokio::task::spawn_blocking(move || store.close()).await;
                 Err(error)
@@ -185,7 +185,7 @@ impl Running {
                 Some(ClusterNode::find(config, certificates, &store, listener, &mut facts, &context.stop).await?)
             }
             None => {
-                cluster::may_be_alone(&store)?;
+                cluster::check_standalone(&store)?;
                 None
             }
         };
@@ -209,9 +209,9 @@ impl Running {
         let sessions = context.tasks.child("sessions");
         work.spawn_vital(
             "store watch",
-            watch(store.clone(), context.alarms.clone(), work.token()),
+            watch_store(store.clone(), context.alarms.clone(), work.token()),
         );
-        work.spawn_vital("clock file", note_time(&store, context.clock.clone(), work.token())?);
+        work.spawn_vital("clock file", start_clock_file(&store, context.clock.clone(), work.token())?);
         work.spawn_vital("upkeep", groups.clone().upkeep(work.token()));
         work.spawn_vital("stuck disk", leave_stuck_disk(groups.clone(), work.token()));
         // Start the broker before the groups, because peers may forward calls as soon as this node leads a group.
@@ -315,7 +315,7 @@ impl Running {
         if let Some(certificates) = certificates {
             let listener = context.gateway_listener.as_ref();
             let address = listener.map(|(_, address)| advertised_or(&config.gateway.advertise, *address));
-            let renew = gateway::renew(
+            let renew = gateway::watch_certificates(
                 certificates,
                 (gateway.clone(), address),
                 context.alarms.clone(),
@@ -327,7 +327,7 @@ impl Running {
             remotes.retain(|remote| remote.name != config.cluster.name);
             let link = work
                 .token()
-                .run_until_cancelled_owned(gateway::link_configured(control.clone(), remotes));
+                .run_until_cancelled_owned(gateway::add_configured_links(control.clone(), remotes));
             work.spawn("configured links", async move {
                 link.await;
             });
@@ -349,10 +349,10 @@ impl Running {
         })
     }
 
-    async fn end(&self) -> Result<(), String> {
-        let work = self.work.drain(TASKS_MAX).await.map_err(|e| e.to_string());
+    async fn shut_down(&self) -> Result<(), String> {
+        let work = self.work.drain(TASK_EXIT_TIMEOUT).await.map_err(|e| e.to_string());
         if let Some(peers) = &self.peers {
-            peers.shutdown(TASKS_MAX).await;
+            peers.shutdown(TASK_EXIT_TIMEOUT).await;
         }
         self.groups.shutdown().await;
         let store = self.store.clone();
@@ -406,7 +406,7 @@ pub(super) fn facts(context: &Context, identity: &Identity) -> NodeIdentity {
 
 /// Writes the time to the clock file, and returns a task that keeps the file up to date. The next start uses the file
 /// to detect a wall clock that is far off.
-fn note_time(
+fn start_clock_file(
     store: &Store,
     clock: Clock,
     token: CancellationToken,
@@ -425,7 +425,7 @@ fn note_time(
     };
     record(clock.now_us(), clock.corrections()).map_err(unwritten)?;
     Ok(async move {
-        let mut tick = tokio::time::interval(NOTE_EVERY);
+        let mut tick = tokio::time::interval(CLOCK_FILE_INTERVAL);
         let mut states = clock.watch();
         loop {
             tokio::select! {
@@ -454,9 +454,9 @@ fn note_time(
 }
 
 /// Raises and clears the alarms about the store.
-async fn watch(store: Arc<Store>, alarms: Alarms, token: CancellationToken) {
+async fn watch_store(store: Arc<Store>, alarms: Alarms, token: CancellationToken) {
     let mut poisoned = store.poisoned();
-    let mut tick = tokio::time::interval(WATCH_EVERY);
+    let mut tick = tokio::time::interval(STORE_CHECK_INTERVAL);
     loop {
         tokio::select! {
             () = token.cancelled() => return,
@@ -485,7 +485,7 @@ async fn watch(store: Arc<Store>, alarms: Alarms, token: CancellationToken) {
     }
 }
 
-impl StatusSource for Running {
+impl StatusSource for RunningEngine {
     fn data(&self) -> DataStatus {
         let identity = self.store.identity();
         let space = self.store.space();
@@ -510,11 +510,11 @@ impl StatusSource for Running {
     }
 
     fn links(&self) -> Vec<LinkReport> {
-        gateway::reports(&self.gateway)
+        gateway::link_reports(&self.gateway)
     }
 
     fn copies(&self) -> Vec<CopyReport> {
-        gateway::copies(&self.gateway, &self.view, self.context.clock.now_us())
+        gateway::copy_reports(&self.gateway, &self.view, self.context.clock.now_us())
     }
 
     fn unready(&self) -> Option<String> {
@@ -523,7 +523,7 @@ impl StatusSource for Running {
     }
 }
 
-impl Engine for Running {
+impl Engine for RunningEngine {
     fn routes(&self) -> Routes {
         with_other_clusters(api::routes(self.service.clone()), self.gateway.clone())
     }
@@ -532,22 +532,22 @@ impl Engine for Running {
         Arc::new(self.clone())
     }
 
-    fn hand_over(&self) -> BoxFuture<'_, ()> {
+    fn transfer_leadership(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            let begun = std::time::Instant::now();
-            match self.control.hand_over(HAND_OVER_MAX).await {
-                0 => tracing::info!(took = ?begun.elapsed(), "transferred all leaderships that other nodes can take"),
+            let started = std::time::Instant::now();
+            match self.control.hand_over(LEADERSHIP_TRANSFER_TIMEOUT).await {
+                0 => tracing::info!(took = ?started.elapsed(), "transferred all leaderships that other nodes can take"),
                 left => tracing::warn!(
                     left,
-                    "some leadership transfers did not finish within {HAND_OVER_MAX:?}; those groups will elect a \
+                    "some leadership transfers did not finish within {LEADERSHIP_TRANSFER_TIMEOUT:?}; those groups will elect a \
                      new leader"
                 ),
             }
         })
     }
 
-    fn given_up(&self) -> BoxFuture<'_, ()> {
-        Box::pin(rebuild::given_up(
+    fn rebuild_agreed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(rebuild::wait_for_agreement(
             &self.context,
             &self.store,
             &self.control,
@@ -566,6 +566,6 @@ impl Engine for Running {
     }
 
     fn close(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(self.end())
+        Box::pin(self.shut_down())
     }
 }

@@ -85,11 +85,11 @@ impl Engine for TestEngine {
         Arc::new(Data)
     }
 
-    fn hand_over(&self) -> BoxFuture<'_, ()> {
+    fn transfer_leadership(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
 
-    fn given_up(&self) -> BoxFuture<'_, ()> {
+    fn rebuild_agreed(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 

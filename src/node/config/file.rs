@@ -7,7 +7,7 @@ use super::table::{SECTIONS, SETTINGS, Setting, find};
 
 /// A setting found in the file, with its value as text.
 #[derive(Debug)]
-pub struct Found {
+pub struct FileValue {
     pub setting: &'static Setting,
     pub text: String,
     /// Line number, starting at 1.
@@ -16,14 +16,14 @@ pub struct Found {
 
 /// An error in the file.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Complaint {
+pub struct FileError {
     /// Line number, starting at 1, if known.
     pub line: Option<usize>,
     pub message: String,
 }
 
 /// Parses a configuration file, and reports all errors together.
-pub fn read(input: &str) -> Result<Vec<Found>, Vec<Complaint>> {
+pub fn read(input: &str) -> Result<Vec<FileValue>, Vec<FileError>> {
     let line = |at: usize| input[..at.min(input.len())].matches('\n').count() + 1;
     let root = match DeTable::parse(input) {
         Ok(root) => root,
@@ -38,7 +38,7 @@ pub fn read(input: &str) -> Result<Vec<Found>, Vec<Complaint>> {
     let mut found = Vec::new();
     let mut complaints = Vec::new();
     let mut complain = |at: usize, message: String| {
-        complaints.push(Complaint {
+        complaints.push(FileError {
             line: Some(line(at)),
             message,
         })
@@ -63,7 +63,7 @@ pub fn read(input: &str) -> Result<Vec<Found>, Vec<Complaint>> {
                 continue;
             };
             match text_of(setting.kind, value.get_ref()) {
-                Some(text) => found.push(Found {
+                Some(text) => found.push(FileValue {
                     setting,
                     text,
                     line: line(at),
@@ -210,14 +210,14 @@ fn unknown_key(section: &str, field: &str) -> String {
 /// Returns the candidate with the smallest edit distance, if it is close enough to be a typo.
 pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     candidates
-        .map(|candidate| (slips(word, candidate), candidate))
+        .map(|candidate| (edit_distance(word, candidate), candidate))
         .filter(|(slips, candidate)| *slips <= candidate.len().max(word.len()).div_ceil(4).max(1))
         .min()
         .map(|(_, candidate)| candidate)
 }
 
 /// Returns the number of insertions, deletions, substitutions and transpositions that turn one word into the other.
-fn slips(one: &str, other: &str) -> usize {
+fn edit_distance(one: &str, other: &str) -> usize {
     let (one, other): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
     let mut rows = vec![vec![0; other.len() + 1]; one.len() + 1];
     for i in 0..=one.len() {
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slips_are_counted() {
+    fn edit_distance_counts_typos() {
         for (one, other, count) in [
             ("", "", 0),
             ("", "abc", 3),
@@ -258,10 +258,10 @@ mod tests {
     }
 
     #[track_caller]
-    fn complaint(input: &str) -> String {
+    fn single_error(input: &str) -> String {
         let complaints = read(input).expect_err("something is wrong");
         let [
-            Complaint {
+            FileError {
                 line: Some(line),
                 message,
             },
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_refused_with_a_suggestion_and_their_line() {
+    fn unknown_keys_get_a_suggestion_and_line_number() {
         let cases = [
             (
                 "[node]\n\ndata_dirr = \"x\"",
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn all_errors_are_reported_at_once_in_the_order_of_the_file() {
+    fn all_errors_are_reported_in_file_order() {
         let complaints = read("[node]\nzzzz = 1\n[log]\nlevle = \"info\"\n[cluster]\nnmae = \"x\"").expect_err("wrong");
         let lines: Vec<_> = complaints.iter().filter_map(|complaint| complaint.line).collect();
         assert_eq!(lines, [2, 4, 6]);

@@ -88,7 +88,7 @@ impl Kind {
 }
 
 /// A type that can be the value of a setting.
-pub trait Human: Sized {
+pub trait SettingValue: Sized {
     const KIND: Kind;
 
     /// Parses a value, or returns `None` if it is invalid.
@@ -144,7 +144,7 @@ const DECIMAL: [(&str, u64); 4] = [
     ("KB", 1_000),
 ];
 
-impl Human for ByteSize {
+impl SettingValue for ByteSize {
     const KIND: Kind = Kind::Size;
 
     fn parse(text: &str) -> Option<Self> {
@@ -185,7 +185,7 @@ impl Human for ByteSize {
     }
 }
 
-impl Human for Duration {
+impl SettingValue for Duration {
     const KIND: Kind = Kind::Duration;
 
     fn parse(text: &str) -> Option<Self> {
@@ -201,7 +201,7 @@ impl Human for Duration {
     }
 }
 
-impl Human for String {
+impl SettingValue for String {
     const KIND: Kind = Kind::Text;
 
     fn parse(text: &str) -> Option<Self> {
@@ -213,7 +213,7 @@ impl Human for String {
     }
 }
 
-impl Human for PathBuf {
+impl SettingValue for PathBuf {
     const KIND: Kind = Kind::Path;
 
     fn parse(text: &str) -> Option<Self> {
@@ -225,7 +225,7 @@ impl Human for PathBuf {
     }
 }
 
-impl Human for SocketAddr {
+impl SettingValue for SocketAddr {
     const KIND: Kind = Kind::Address;
 
     fn parse(text: &str) -> Option<Self> {
@@ -252,7 +252,7 @@ impl Addresses {
     }
 }
 
-impl Human for Addresses {
+impl SettingValue for Addresses {
     const KIND: Kind = Kind::Hosts;
 
     fn parse(text: &str) -> Option<Self> {
@@ -276,7 +276,7 @@ impl Human for Addresses {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tags(pub BTreeMap<String, String>);
 
-impl Human for Tags {
+impl SettingValue for Tags {
     const KIND: Kind = Kind::Pairs;
 
     fn parse(text: &str) -> Option<Self> {
@@ -298,7 +298,7 @@ impl Human for Tags {
     }
 }
 
-impl Human for bool {
+impl SettingValue for bool {
     const KIND: Kind = Kind::Switch;
 
     fn parse(text: &str) -> Option<Self> {
@@ -314,7 +314,7 @@ impl Human for bool {
     }
 }
 
-impl Human for u32 {
+impl SettingValue for u32 {
     const KIND: Kind = Kind::Count;
 
     fn parse(text: &str) -> Option<Self> {
@@ -330,7 +330,7 @@ impl Human for u32 {
     }
 }
 
-impl Human for f64 {
+impl SettingValue for f64 {
     const KIND: Kind = Kind::Ratio;
 
     fn parse(text: &str) -> Option<Self> {
@@ -348,7 +348,7 @@ impl Human for f64 {
 }
 
 /// An optional value. The empty string and `none` unset a value from a lower-priority source.
-impl<T: Human> Human for Option<T> {
+impl<T: SettingValue> SettingValue for Option<T> {
     const KIND: Kind = T::KIND;
 
     fn parse(text: &str) -> Option<Self> {
@@ -412,7 +412,7 @@ choice! {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFilter(pub String);
 
-impl Human for LogFilter {
+impl SettingValue for LogFilter {
     const KIND: Kind = Kind::Text;
 
     fn parse(text: &str) -> Option<Self> {
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_come_back() {
+    fn durations_round_trip() {
         for text in ["0s", "250ms", "5s", "1m 30s", "1h"] {
             let value = Duration::parse(text).expect("a duration");
             assert_eq!(value.show().as_deref(), Some(text));
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_say_what_is_allowed() {
+    fn range_errors_state_the_allowed_range() {
         let range = Some(("1MiB", "4GiB"));
         assert_eq!(ByteSize::read("1MiB", range), Ok(ByteSize::mib(1)));
         assert_eq!(ByteSize::read("4096MiB", range), Ok(ByteSize::mib(4096)));

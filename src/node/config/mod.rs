@@ -295,35 +295,35 @@ impl Effective {
         };
         let home = env("HOME").filter(|home| !home.is_empty());
         let home = home.as_deref();
-        let mut wrong = Vec::new();
+        let mut errors = Vec::new();
         for (setting, text, command) in presets {
-            effective.apply(setting, text, Origin::Command(command), home, &mut wrong);
+            effective.apply(setting, text, Origin::Command(command), home, &mut errors);
         }
         let path = args
             .config
             .clone()
             .or_else(|| env("MAINSTEM_CONFIG").filter(|s| !s.is_empty()).map(PathBuf::from));
         if let Some(path) = path {
-            effective.read_file(&path, home, &mut wrong);
+            effective.read_file(&path, home, &mut errors);
         }
         for setting in SETTINGS {
             if let Some(text) = env(setting.env) {
-                effective.apply(setting, &text, Origin::Env(setting.env), home, &mut wrong);
+                effective.apply(setting, &text, Origin::Env(setting.env), home, &mut errors);
             }
         }
         for (setting, text) in &args.settings {
-            effective.apply(setting, text, Origin::Flag(setting.flag), home, &mut wrong);
+            effective.apply(setting, text, Origin::Flag(setting.flag), home, &mut errors);
         }
-        effective.complete();
-        if wrong.is_empty() {
+        effective.apply_cluster_defaults();
+        if errors.is_empty() {
             Ok(effective)
         } else {
-            Err(ConfigError(wrong))
+            Err(ConfigError(errors))
         }
     }
 
     /// Applies the defaults for the peer address and data directory of a node that bootstraps or joins a cluster.
-    fn complete(&mut self) {
+    fn apply_cluster_defaults(&mut self) {
         let cluster = &self.config.cluster;
         if !cluster.bootstrap && cluster.join.is_none() {
             return;
@@ -344,11 +344,11 @@ impl Effective {
         }
     }
 
-    fn read_file(&mut self, path: &Path, home: Option<&str>, wrong: &mut Vec<String>) {
+    fn read_file(&mut self, path: &Path, home: Option<&str>, errors: &mut Vec<String>) {
         let input = match std::fs::read_to_string(path) {
             Ok(input) => input,
             Err(error) => {
-                wrong.push(format!(
+                errors.push(format!(
                     "cannot read the configuration file {}: {error}",
                     path.display()
                 ));
@@ -357,7 +357,7 @@ impl Effective {
         };
         match file::read(&input) {
             Ok(found) => {
-                for file::Found { setting, text, line } in found {
+                for file::FileValue { setting, text, line } in found {
                     self.apply(
                         setting,
                         &text,
@@ -366,11 +366,11 @@ impl Effective {
                             line,
                         },
                         home,
-                        wrong,
+                        errors,
                     );
                 }
             }
-            Err(complaints) => wrong.extend(complaints.into_iter().map(|complaint| match complaint.line {
+            Err(complaints) => errors.extend(complaints.into_iter().map(|complaint| match complaint.line {
                 Some(line) => format!("{}:{line}: {}", path.display(), complaint.message),
                 None => format!("{}: {}", path.display(), complaint.message),
             })),
@@ -383,14 +383,14 @@ impl Effective {
         text: &str,
         origin: Origin,
         home: Option<&str>,
-        wrong: &mut Vec<String>,
+        errors: &mut Vec<String>,
     ) {
         let text = self.expand_home(setting, text, home);
         match text.and_then(|text| setting.set(&mut self.config, &text)) {
             Ok(()) => {
                 self.origins.insert(setting.key(), origin);
             }
-            Err(error) => wrong.push(format!("{origin}: {}: {error}", setting.key())),
+            Err(error) => errors.push(format!("{origin}: {}: {error}", setting.key())),
         }
     }
 
@@ -417,7 +417,7 @@ impl Effective {
 
     /// Warns about environment variables that look like misspelt settings. They are not errors, because client commands
     /// have their own `MAINSTEM_` variables.
-    pub fn note_misspelt(&mut self, names: impl Iterator<Item = String>) {
+    pub fn warn_about_misspelt_variables(&mut self, names: impl Iterator<Item = String>) {
         for name in names.filter(|name| name.starts_with("MAINSTEM_")) {
             // Valid variables that are not settings.
             let others = [
@@ -433,9 +433,9 @@ impl Effective {
             let close = SETTINGS
                 .iter()
                 .map(|setting| setting.env)
-                .filter(|env| is_one_slip(&name, env));
-            let slip = file::nearest(&name, close);
-            if let Some(env) = slip {
+                .filter(|env| is_likely_typo(&name, env));
+            let suggestion = file::nearest(&name, close);
+            if let Some(env) = suggestion {
                 self.warnings.push(format!(
                     "the environment variable {name} is not known; did you mean {env}?"
                 ));
@@ -478,7 +478,7 @@ impl Effective {
     }
 }
 
-fn is_one_slip(name: &str, env: &str) -> bool {
+fn is_likely_typo(name: &str, env: &str) -> bool {
     file::nearest(name, std::iter::once(env)).is_some_and(|_| name.len().abs_diff(env.len()) <= 2)
 }
 

@@ -1,6 +1,6 @@
 //! Parses `gateway.remotes`, such as `us us1:7414,us2:7414 allow=read,mirror; ap ap1:7414`.
 
-use super::human::{Addresses, Human, Kind};
+use super::human::{Addresses, SettingValue, Kind};
 use crate::machine::meta::normalise_remote;
 use crate::model::limits::REMOTES_MAX;
 use crate::wire::v1::{Remote, RemoteRight};
@@ -50,7 +50,7 @@ fn remotes(text: &str) -> Result<Remotes, String> {
     }
 }
 
-impl Human for Remotes {
+impl SettingValue for Remotes {
     const KIND: Kind = Kind::Remotes;
 
     fn parse(text: &str) -> Option<Self> {
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_are_read_and_printed_alike() {
+    fn links_round_trip_and_errors_name_the_cause() {
         let text = "us us1:7414,[::1]:7414 allow=read,take-over; ap allow=mirror; za za1:7414; nz";
         let remotes = Remotes::parse(&format!("\n {text};\n")).expect("links");
         assert_eq!(remotes.show().as_deref(), Some(text));
@@ -96,7 +96,7 @@ mod tests {
             ("us=us1:7414", "name"),
             ("us a:1 b:1", "unexpected \"b:1\""),
         ] {
-            let said = Remotes::read(bad, None).expect_err(bad);
+            let error = Remotes::read(bad, None).expect_err(bad);
             assert!(
                 said.split("; allowed").next().is_some_and(|cause| cause.contains(why)),
                 "{said}"

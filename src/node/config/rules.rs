@@ -6,35 +6,35 @@ use super::Config;
 
 /// Returns a message for each violated rule, including its remedy.
 pub fn check(config: &Config) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     if config.node.data_dir.as_os_str().is_empty() {
-        wrong.push(
+        errors.push(
             "node.data_dir is not set: set it with --data-dir DIR, MAINSTEM_DATA_DIR or data_dir in [node]".into(),
         );
     }
-    tls(config, &mut wrong);
-    listeners(config, &mut wrong);
-    names(config, &mut wrong);
-    cluster(config, &mut wrong);
-    gateway(config, &mut wrong);
-    windows(config, &mut wrong);
-    storage(config, &mut wrong);
-    raft(config, &mut wrong);
-    wrong
+    tls(config, &mut errors);
+    listeners(config, &mut errors);
+    names(config, &mut errors);
+    cluster(config, &mut errors);
+    gateway(config, &mut errors);
+    windows(config, &mut errors);
+    storage(config, &mut errors);
+    raft(config, &mut errors);
+    errors
 }
 
-fn tls(config: &Config, wrong: &mut Vec<String>) {
+fn tls(config: &Config, errors: &mut Vec<String>) {
     let tls = &config.tls;
     match (&tls.cert, &tls.key) {
-        (Some(_), None) => wrong.push("tls.cert is set but tls.key is not: TLS needs both".into()),
-        (None, Some(_)) => wrong.push("tls.key is set but tls.cert is not: TLS needs both".into()),
+        (Some(_), None) => errors.push("tls.cert is set but tls.key is not: TLS needs both".into()),
+        (None, Some(_)) => errors.push("tls.key is set but tls.cert is not: TLS needs both".into()),
         (None, None) if tls.client_ca.is_some() => {
-            wrong.push("tls.client_ca is set but tls.cert and tls.key are not: client certificates need TLS".into());
+            errors.push("tls.client_ca is set but tls.cert and tls.key are not: client certificates need TLS".into());
         }
         (None, None) | (Some(_), Some(_)) => {}
     }
     if tls.client_ca.is_none() && tls.client_auth == super::ClientAuth::Required {
-        wrong.push(
+        errors.push(
             "tls.client_auth is \"required\" but tls.client_ca is not set: set it to the CA that signs client \
              certificates"
                 .into(),
@@ -42,11 +42,11 @@ fn tls(config: &Config, wrong: &mut Vec<String>) {
     }
 }
 
-fn listeners(config: &Config, wrong: &mut Vec<String>) {
+fn listeners(config: &Config, errors: &mut Vec<String>) {
     let listen = &config.listen;
     let has_tls = config.tls.cert.is_some();
-    if !listen.insecure && !has_tls && !is_private(listen.client) {
-        wrong.push(format!(
+    if !listen.insecure && !has_tls && !is_loopback(listen.client) {
+        errors.push(format!(
             "listen.client is {}, which other machines can reach, but TLS is not configured: set --tls-cert and \
              --tls-key, listen on 127.0.0.1, or pass --insecure",
             listen.client
@@ -57,11 +57,11 @@ fn listeners(config: &Config, wrong: &mut Vec<String>) {
         ("listen.prometheus", listen.prometheus),
     ];
     for (key, address) in plain {
-        let Some(address) = address.filter(|address| !is_private(*address)) else {
+        let Some(address) = address.filter(|address| !is_loopback(*address)) else {
             continue;
         };
         if !listen.insecure {
-            wrong.push(format!(
+            errors.push(format!(
                 "{key} is {address}, which other machines can reach, but it serves plain HTTP and does not support \
                  TLS: listen on 127.0.0.1, or pass --insecure"
             ));
@@ -77,7 +77,7 @@ fn listeners(config: &Config, wrong: &mut Vec<String>) {
     for (index, (key, address)) in all.iter().enumerate() {
         for (other, taken) in &all[..index] {
             if address.is_some() && address == taken && address.is_some_and(|address| address.port() != 0) {
-                wrong.push(format!(
+                errors.push(format!(
                     "{key} and {other} are the same address: each listener needs its own"
                 ));
             }
@@ -86,20 +86,20 @@ fn listeners(config: &Config, wrong: &mut Vec<String>) {
 }
 
 /// Checks the settings for cluster membership.
-fn cluster(config: &Config, wrong: &mut Vec<String>) {
+fn cluster(config: &Config, errors: &mut Vec<String>) {
     let (cluster, listen, tls) = (&config.cluster, &config.listen, &config.tls);
     if tls.peer_ca.is_some() && tls.cert.is_none() {
-        wrong.push("tls.peer_ca is set but tls.cert and tls.key are not: TLS between nodes needs a certificate".into());
+        errors.push("tls.peer_ca is set but tls.cert and tls.key are not: TLS between nodes needs a certificate".into());
     }
     for (key, advertised) in [
         ("listen.advertise_client", &listen.advertise_client),
         ("listen.advertise_peer", &listen.advertise_peer),
     ] {
         if advertised.as_ref().is_some_and(|advertised| advertised.0.len() != 1) {
-            wrong.push(format!("{key} lists several addresses; allowed: one HOST:PORT"));
+            errors.push(format!("{key} lists several addresses; allowed: one HOST:PORT"));
         }
     }
-    timings(config, wrong);
+    timings(config, errors);
     let Some(peer) = listen.peer else {
         for (key, set) in [
             ("cluster.bootstrap", cluster.bootstrap),
@@ -107,29 +107,29 @@ fn cluster(config: &Config, wrong: &mut Vec<String>) {
             ("listen.advertise_peer", listen.advertise_peer.is_some()),
         ] {
             if set {
-                wrong.push(format!(
+                errors.push(format!(
                     "{key} is set but listen.peer is not: set the address for other nodes with --peer-listen ADDR"
                 ));
             }
         }
         return;
     };
-    if !is_private(peer) && tls.peer_ca.is_none() && !listen.insecure {
-        wrong.push(format!(
+    if !is_loopback(peer) && tls.peer_ca.is_none() && !listen.insecure {
+        errors.push(format!(
             "listen.peer is {peer}, which other machines can reach, but TLS between nodes is not configured: set \
              --tls-cert, --tls-key and --tls-peer-ca, listen on 127.0.0.1, or pass --insecure"
         ));
     }
     let far = |address: &&String| {
         let host = address.rsplit_once(':').map_or("", |(host, _)| host);
-        !(host == "localhost" || address.parse().is_ok_and(is_private))
+        !(host == "localhost" || address.parse().is_ok_and(is_loopback))
     };
     let others = || cluster.join.iter().flat_map(|join| &join.0);
     if let Some(other) = others().find(far)
-        && is_private(peer)
+        && is_loopback(peer)
         && listen.advertise_peer.is_none()
     {
-        wrong.push(format!(
+        errors.push(format!(
             "cluster.join lists {other}, but listen.peer is {peer}, which only this machine can reach: set a \
              reachable address with --peer-listen ADDR, or use 127.0.0.1 or localhost in --join if all nodes run on \
              this machine"
@@ -139,8 +139,8 @@ fn cluster(config: &Config, wrong: &mut Vec<String>) {
         let far_away = others()
             .chain(listen.advertise_peer.iter().flat_map(|advertised| &advertised.0))
             .find(far);
-        if !is_private(peer) || far_away.is_some() {
-            wrong.push(
+        if !is_loopback(peer) || far_away.is_some() {
+            errors.push(
                 "cluster.token_file is not set: nodes authenticate each other with a shared token unless they all \
                  listen on 127.0.0.1; write the same secret to a file on every node, and pass it with --token-file"
                     .into(),
@@ -148,13 +148,13 @@ fn cluster(config: &Config, wrong: &mut Vec<String>) {
         }
     }
     if peer.ip().is_unspecified() && listen.advertise_peer.is_none() {
-        wrong.push(format!(
+        errors.push(format!(
             "listen.peer is the wildcard address {peer}: set the address that other nodes connect to with \
              --advertise-peer HOST:PORT"
         ));
     }
     if listen.client.ip().is_unspecified() && listen.advertise_client.is_none() {
-        wrong.push(format!(
+        errors.push(format!(
             "listen.client is the wildcard address {}: in a cluster, set the address that clients connect to with \
              --advertise-client HOST:PORT",
             listen.client
@@ -163,44 +163,44 @@ fn cluster(config: &Config, wrong: &mut Vec<String>) {
 }
 
 /// Checks the settings for links to other clusters.
-fn gateway(config: &Config, wrong: &mut Vec<String>) {
+fn gateway(config: &Config, errors: &mut Vec<String>) {
     let gateway = &config.gateway;
     let files = [&gateway.cert, &gateway.key, &gateway.ca];
     let given = files.iter().filter(|file| file.is_some()).count();
     if given != 0 && given != files.len() {
-        wrong.push("gateway.cert, gateway.key and gateway.ca must be set together: set all three, or none".into());
+        errors.push("gateway.cert, gateway.key and gateway.ca must be set together: set all three, or none".into());
     }
     if gateway
         .advertise
         .as_ref()
         .is_some_and(|advertised| advertised.0.len() != 1)
     {
-        wrong.push("gateway.advertise lists several addresses; allowed: one HOST:PORT".into());
+        errors.push("gateway.advertise lists several addresses; allowed: one HOST:PORT".into());
     }
     let Some(listen) = gateway.listen else {
         if gateway.advertise.is_some() {
-            wrong.push("gateway.advertise is set but gateway.listen is not: set --gateway-listen ADDR".into());
+            errors.push("gateway.advertise is set but gateway.listen is not: set --gateway-listen ADDR".into());
         }
         return;
     };
-    if !is_private(listen) && given == 0 && !config.listen.insecure {
-        wrong.push(format!(
+    if !is_loopback(listen) && given == 0 && !config.listen.insecure {
+        errors.push(format!(
             "gateway.listen is {listen}, which other machines can reach, but its certificates are not set: set \
              --gateway-cert, --gateway-key and --gateway-ca, listen on 127.0.0.1, or pass --insecure"
         ));
     }
     if listen.ip().is_unspecified() && gateway.advertise.is_none() {
-        wrong.push(format!(
+        errors.push(format!(
             "gateway.listen is the wildcard address {listen}: set the address that other clusters connect to with \
              --gateway-advertise HOST:PORT"
         ));
     }
 }
 
-fn timings(config: &Config, wrong: &mut Vec<String>) {
+fn timings(config: &Config, errors: &mut Vec<String>) {
     let raft = &config.raft;
     if raft.election_min <= raft.heartbeat || raft.election_max <= raft.election_min {
-        wrong.push(format!(
+        errors.push(format!(
             "raft.heartbeat, raft.election_min and raft.election_max are {:?}, {:?} and {:?}; each must be longer \
              than the previous one, preferably by 50% or more",
             raft.heartbeat, raft.election_min, raft.election_max
@@ -209,27 +209,27 @@ fn timings(config: &Config, wrong: &mut Vec<String>) {
 }
 
 /// Returns whether the address is a loopback address.
-pub fn is_private(address: SocketAddr) -> bool {
+pub fn is_loopback(address: SocketAddr) -> bool {
     match address {
         SocketAddr::V4(v4) => v4.ip().is_loopback(),
         SocketAddr::V6(v6) => v6.ip().is_loopback() || v6.ip().to_ipv4_mapped().is_some_and(|v4| v4.is_loopback()),
     }
 }
 
-fn names(config: &Config, wrong: &mut Vec<String>) {
+fn names(config: &Config, errors: &mut Vec<String>) {
     for (key, name) in [("node.name", &config.node.name), ("cluster.name", &config.cluster.name)] {
         if name.len() > 63 || name.chars().any(|c| c.is_control() || c.is_whitespace()) {
-            wrong.push(format!(
+            errors.push(format!(
                 "{key} is {name:?}; allowed: 1 to 63 bytes without spaces or control characters"
             ));
         }
     }
 }
 
-fn windows(config: &Config, wrong: &mut Vec<String>) {
+fn windows(config: &Config, errors: &mut Vec<String>) {
     let limits = &config.limits;
     if limits.connection_window < limits.stream_window {
-        wrong
+        errors
             .push("limits.connection_window is smaller than limits.stream_window; it must be at least as large".into());
     }
 }
@@ -237,26 +237,26 @@ fn windows(config: &Config, wrong: &mut Vec<String>) {
 /// Minimum snapshot rate. A chunk has up to 2 MiB, so at a lower rate the transfer would appear stalled.
 const SNAPSHOT_RATE_MIN: u64 = 1 << 20;
 
-fn raft(config: &Config, wrong: &mut Vec<String>) {
+fn raft(config: &Config, errors: &mut Vec<String>) {
     let rate = config.raft.snapshot_rate.0;
     if rate > 0 && rate < SNAPSHOT_RATE_MIN {
-        wrong.push(format!(
+        errors.push(format!(
             "raft.snapshot_rate is {rate} bytes per second, which is too slow to rebuild a replica; use at least \
              1MiB, or 0 for no limit"
         ));
     }
 }
 
-fn storage(config: &Config, wrong: &mut Vec<String>) {
+fn storage(config: &Config, errors: &mut Vec<String>) {
     let storage = &config.storage;
     if storage.log_write_buffer < storage.state_write_buffer {
-        wrong.push(
+        errors.push(
             "storage.log_write_buffer is smaller than storage.state_write_buffer, so every entry would be written to \
              disk twice; it must be at least as large, preferably four times as large"
                 .into(),
         );
     }
     if storage.blob_file < storage.min_blob {
-        wrong.push("storage.blob_file is smaller than storage.min_blob; it must be at least as large".into());
+        errors.push("storage.blob_file is smaller than storage.min_blob; it must be at least as large".into());
     }
 }

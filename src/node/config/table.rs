@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use super::Config;
-use super::human::{Human, Kind};
+use super::human::{SettingValue, Kind};
 use crate::machine::placement::Settings;
 
 /// The definition of one setting.
@@ -328,12 +328,12 @@ pub fn reference() -> String {
             .expect("writing to a string cannot fail");
         }
     }
-    page + &of_the_cluster()
+    page + &cluster_settings_section()
 }
 
 /// Generates the section on cluster-wide settings. They are stored in the catalog, but readers expect them on this
 /// page.
-fn of_the_cluster() -> String {
+fn cluster_settings_section() -> String {
     let default = Settings::default();
     format!(
         "\n## Cluster-wide settings\n\nThese settings are stored in the catalog and apply to all nodes. \
@@ -357,7 +357,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_table_is_regular() {
+    fn settings_are_unique_and_consistently_named() {
         let mut flags = BTreeSet::new();
         let mut keys = BTreeSet::new();
         for setting in SETTINGS {
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn every_default_can_be_written_and_is_within_its_range() {
+    fn defaults_round_trip_and_are_in_range() {
         let default = Config::default();
         for setting in SETTINGS {
             let Some(text) = setting.show(&default) else { continue };

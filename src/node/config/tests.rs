@@ -32,7 +32,7 @@ fn origin(effective: &Effective, key: &str) -> String {
 }
 
 #[test]
-fn flags_win_over_the_environment_which_wins_over_the_file_which_wins_over_defaults() {
+fn precedence_is_flag_environment_file_default() {
     let dir = tempfile::tempdir().unwrap();
     let path = file(
         dir.path(),
@@ -63,7 +63,7 @@ fn flags_win_over_the_environment_which_wins_over_the_file_which_wins_over_defau
 }
 
 #[test]
-fn a_command_s_presets_are_below_the_file() {
+fn file_overrides_command_presets() {
     let dir = tempfile::tempdir().unwrap();
     let path = file(dir.path(), "[log]\nlevel = \"debug\"\n");
     let preset = |section, field, text: &str| (table::find(section, field).unwrap(), text.to_owned(), "dev");
@@ -90,7 +90,7 @@ fn the_config_file_may_come_from_the_environment() {
 }
 
 #[test]
-fn all_errors_are_reported_at_once_each_with_its_place() {
+fn all_errors_are_reported_with_their_origin() {
     let dir = tempfile::tempdir().unwrap();
     let path = file(dir.path(), "[node]\ndata_dirr = \"x\"\n");
     let error = load(
@@ -121,7 +121,7 @@ fn all_errors_are_reported_at_once_each_with_its_place() {
 }
 
 #[test]
-fn what_is_printed_gives_the_same_configuration() {
+fn printed_configuration_round_trips() {
     let dir = tempfile::tempdir().unwrap();
     let given: &[&[&str]] = &[
         &[],
@@ -156,7 +156,7 @@ fn what_is_printed_gives_the_same_configuration() {
 }
 
 #[test]
-fn print_says_where_each_value_came_from() {
+fn printed_configuration_shows_origins() {
     let printed = load(&["--insecure"], &[("MAINSTEM_NAME", "n1")]).unwrap().print();
     for line in [
         "name = \"n1\" # environment MAINSTEM_NAME",
@@ -173,7 +173,7 @@ fn print_says_where_each_value_came_from() {
 }
 
 #[test]
-fn switches_can_be_given_bare_and_taken_back() {
+fn switches_accept_bare_and_explicit_values() {
     assert!(load(&["--insecure"], &[]).unwrap().config.listen.insecure);
     // The form that the reference page shows.
     let flags = [
@@ -210,7 +210,7 @@ fn switches_can_be_given_bare_and_taken_back() {
 }
 
 #[test]
-fn misspelt_variables_cause_warnings_and_foreign_ones_do_not() {
+fn only_misspelt_variables_cause_warnings() {
     let mut effective = load(&[], &[]).unwrap();
     let names = [
         "MAINSTEM_LISTNE",
@@ -239,7 +239,7 @@ fn check(list: &[&str]) -> String {
 }
 
 #[test]
-fn only_this_machine_is_served_without_tls() {
+fn non_loopback_listeners_require_tls_or_insecure() {
     for fine in [
         &[][..],
         &["--listen=127.0.0.1:0"],
@@ -274,7 +274,7 @@ fn only_this_machine_is_served_without_tls() {
 }
 
 #[test]
-fn settings_that_contradict_each_other_are_refused() {
+fn contradictory_settings_are_rejected() {
     let cases: &[(&[&str], &str)] = &[
         (&["--tls-cert=c"], "tls.key is not"),
         (&["--tls-key=k"], "tls.cert is not"),
@@ -305,7 +305,7 @@ fn settings_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn the_rate_of_snapshots_has_its_edges() {
+fn snapshot_rate_bounds_are_enforced() {
     let refused = |rate: &str| check(&["--raft-snapshot-rate", rate]);
     assert_eq!(Config::default().raft.snapshot_rate, ByteSize::mib(128));
     for (rate, bytes) in [("0", 0), ("1MiB", 1 << 20), ("1TiB", 1 << 40)] {
@@ -319,7 +319,7 @@ fn the_rate_of_snapshots_has_its_edges() {
 }
 
 #[test]
-fn a_cluster_can_be_founded_and_joined_by_what_people_type() {
+fn bootstrap_and_join_work_with_minimal_flags() {
     let founder = load(&["--bootstrap", "--cluster", "west"], &[]).unwrap();
     let config = &founder.config;
     assert_eq!(config.cluster.name, "west");
@@ -357,6 +357,6 @@ fn a_cluster_can_be_founded_and_joined_by_what_people_type() {
 }
 
 #[test]
-fn a_founder_may_name_the_others() {
+fn bootstrap_can_be_combined_with_join() {
     assert_eq!(check(&["--bootstrap", "--join", "localhost:7422,localhost:7432"]), "");
 }

@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::tour::type_next;
-use super::{LOOK_EVERY, Member, START_MAX, Started};
+use super::tour::append_examples;
+use super::{POLL_INTERVAL, Member, START_TIMEOUT, Started};
 use crate::node::config::DevArgs;
-use crate::node::say::complain;
+use crate::node::say::print_error;
 use crate::wire::v1;
 use v1::gateway_service_client::GatewayServiceClient;
 
@@ -77,7 +77,7 @@ pub(super) async fn start(args: &DevArgs, dir: &Path, kept: bool) -> Started {
         }
     }
     if let Err(text) = link(&args.regions, &members).await {
-        complain(format_args!("the clusters are running, but are not linked: {text}"));
+        print_error(format_args!("the clusters are running, but are not linked: {text}"));
     }
     Ok(members)
 }
@@ -89,7 +89,7 @@ fn prepare(dir: &Path, regions: &[String]) -> Result<(), String> {
     if names.len() != regions.len() || regions.len() < 2 {
         return Err("--regions needs at least two different names, as in --regions eu,us".into());
     }
-    if super::holds_node(dir) || super::places_file(dir).exists() {
+    if super::holds_node(dir) || super::addresses_file(dir).exists() {
         return Err(format!(
             "{} holds a cluster without regions: use another directory",
             dir.display()
@@ -117,7 +117,7 @@ fn clients(region: &str, members: &[Member]) -> Vec<String> {
 
 /// Links each region to the others, and waits until every link is up.
 async fn link(regions: &[String], members: &[Member]) -> Result<(), String> {
-    let begun = Instant::now();
+    let started = Instant::now();
     for region in regions {
         let Some(address) = clients(region, members).into_iter().next() else {
             return Err(format!("no node of {region} has reported its address"));
@@ -151,10 +151,10 @@ async fn link(regions: &[String], members: &[Member]) -> Result<(), String> {
     for region in regions {
         for address in clients(region, members) {
             while let Err(why) = is_linked(&address).await {
-                if begun.elapsed() > START_MAX {
+                if started.elapsed() > START_TIMEOUT {
                     return Err(why);
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -179,7 +179,7 @@ async fn is_linked(address: &str) -> Result<(), String> {
 }
 
 /// Returns the banner that is printed when the clusters are ready.
-pub(super) fn tour(regions: &[String], members: &[Member], dir: &Path, kept: bool) -> String {
+pub(super) fn banner(regions: &[String], members: &[Member], dir: &Path, kept: bool) -> String {
     let mut text = format!(
         "Mainstem {}: {} linked clusters are ready.\n\n",
         env!("CARGO_PKG_VERSION"),
@@ -234,7 +234,7 @@ pub(super) fn tour(regions: &[String], members: &[Member], dir: &Path, kept: boo
             "see docs/operate/multi-region.md".to_owned(),
         ),
     ]);
-    type_next(&mut text, &lines, 58);
+    append_examples(&mut text, &lines, 58);
     text.push_str("\nCtrl-C stops all nodes.");
     text
 }

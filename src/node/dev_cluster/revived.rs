@@ -5,26 +5,26 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use super::{LOOK_EVERY, Member, STOP_MAX};
-use crate::node::say::complain;
+use super::{POLL_INTERVAL, Member, STOP_TIMEOUT};
+use crate::node::say::print_error;
 
 #[derive(Debug)]
-pub(super) struct Revived {
+pub(super) struct RestartedNode {
     name: String,
     /// Identifies the node's process, because the path is in its arguments.
     ports_file: PathBuf,
     pid: i32,
 }
 
-impl Revived {
-    fn runs(&self) -> bool {
+impl RestartedNode {
+    fn is_running(&self) -> bool {
         has_ports_file(self.pid, &self.ports_file)
     }
 
     // There is no safe wrapper in `std`.
     #[allow(unsafe_code)]
     fn signal(&self, signal: i32) {
-        if self.runs() {
+        if self.is_running() {
             // SAFETY: `kill` takes no pointers.
             unsafe { libc::kill(self.pid, signal) };
         }
@@ -39,7 +39,7 @@ fn has_ports_file(pid: i32, ports_file: &std::path::Path) -> bool {
 }
 
 /// Finds running processes for the members whose child process has exited.
-pub(super) fn find(members: &[Member]) -> Vec<Revived> {
+pub(super) fn find(members: &[Member]) -> Vec<RestartedNode> {
     let gone: Vec<_> = members.iter().filter(|member| member.child.is_none()).collect();
     if gone.is_empty() {
         return Vec::new();
@@ -50,7 +50,7 @@ pub(super) fn find(members: &[Member]) -> Vec<Revived> {
         .collect();
     let of = |member: &&Member| {
         let found = pids.iter().filter(|pid| has_ports_file(**pid, &member.ports_file));
-        let found = found.map(|pid| Revived {
+        let found = found.map(|pid| RestartedNode {
             name: member.name.clone(),
             ports_file: member.ports_file.clone(),
             pid: *pid,
@@ -61,20 +61,20 @@ pub(super) fn find(members: &[Member]) -> Vec<Revived> {
 }
 
 /// Sends SIGTERM to the nodes and waits for them to exit.
-pub(super) async fn stop(revived: &[Revived]) {
+pub(super) async fn stop(revived: &[RestartedNode]) {
     for node in revived {
         node.signal(libc::SIGTERM);
     }
-    let begun = Instant::now();
-    while begun.elapsed() < STOP_MAX && revived.iter().any(Revived::runs) {
-        tokio::time::sleep(LOOK_EVERY).await;
+    let started = Instant::now();
+    while started.elapsed() < STOP_TIMEOUT && revived.iter().any(RestartedNode::is_running) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Kills the nodes that are still running.
-pub(super) fn kill(revived: &[Revived]) {
+pub(super) fn kill(revived: &[RestartedNode]) {
     for node in revived.iter().filter(|node| node.runs()) {
-        complain(format_args!(
+        print_error(format_args!(
             "{} (process {}) did not stop; killing it",
             node.name, node.pid
         ));

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::Member;
 
 /// Returns the banner that is printed when the cluster is ready.
-pub(super) fn tour(members: &[Member], dir: &Path, kept: bool) -> String {
+pub(super) fn banner(members: &[Member], dir: &Path, kept: bool) -> String {
     let mut text = format!(
         "Mainstem {}: a cluster of {} nodes is ready.\n\n",
         env!("CARGO_PKG_VERSION"),
@@ -61,13 +61,13 @@ pub(super) fn tour(members: &[Member], dir: &Path, kept: bool) -> String {
             "lists the problems, and exits with 10".into(),
         ),
     ];
-    type_next(&mut text, &lines, 42);
+    append_examples(&mut text, &lines, 42);
     text.push_str("\nCtrl-C stops all nodes. Acknowledged messages are on disk on a quorum.");
     text
 }
 
 /// Appends example commands, each with an optional comment. The comments are aligned at column `width`.
-pub(super) fn type_next(text: &mut String, lines: &[(String, String)], width: usize) {
+pub(super) fn append_examples(text: &mut String, lines: &[(String, String)], width: usize) {
     for (line, about) in lines {
         // Writing to a string cannot fail.
         let _ = match about.as_str() {

@@ -20,7 +20,7 @@ use crate::base::Principal;
 use crate::raft::transport::{Dial, PeerStream};
 
 /// Connect timeout for each resolved address except the last.
-const NEXT_ADDRESS: Duration = Duration::from_millis(400);
+const ADDRESS_TIMEOUT: Duration = Duration::from_millis(400);
 /// Buffer size for the bytes that a server sends before it receives a request.
 const FIRST_BYTES: usize = 1_024;
 
@@ -33,7 +33,7 @@ impl Dial for TlsDial {
         let (certificates, address) = (self.0.clone(), address.to_owned());
         Box::pin(async move {
             let stream = connect(&address).await?;
-            speak(&certificates, &address, stream).await
+            handshake_boxed(&certificates, &address, stream).await
         })
     }
 
@@ -41,7 +41,7 @@ impl Dial for TlsDial {
         let (certificates, address) = (self.0.clone(), address.to_owned());
         Box::pin(async move {
             let stream = TcpStream::connect(at).await?;
-            speak(&certificates, &address, stream).await
+            handshake_boxed(&certificates, &address, stream).await
         })
     }
 }
@@ -52,7 +52,7 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
     let last = all.pop();
     let last = last.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address"))?;
     for at in all {
-        if let Ok(Ok(stream)) = tokio::time::timeout(NEXT_ADDRESS, TcpStream::connect(at)).await {
+        if let Ok(Ok(stream)) = tokio::time::timeout(ADDRESS_TIMEOUT, TcpStream::connect(at)).await {
             return Ok(stream);
         }
     }
@@ -62,7 +62,7 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
 /// Connects to a node of another cluster, and checks that its certificate contains `uri`.
 pub async fn dial_cluster(certificates: &Certificates, address: &str, uri: &str) -> io::Result<Box<dyn PeerStream>> {
     let stream = connect(address).await?;
-    let stream = speak_tls(certificates, address, stream).await?;
+    let stream = handshake(certificates, address, stream).await?;
     let shown = stream.stream.get_ref().1.peer_certificates();
     let shown = shown.and_then(|chain| principal(chain.first()?));
     let names = match shown {
@@ -82,11 +82,11 @@ pub async fn dial_cluster(certificates: &Certificates, address: &str, uri: &str)
     }
 }
 
-async fn speak(certificates: &Certificates, address: &str, stream: TcpStream) -> io::Result<Box<dyn PeerStream>> {
-    Ok(Box::new(speak_tls(certificates, address, stream).await?))
+async fn handshake_boxed(certificates: &Certificates, address: &str, stream: TcpStream) -> io::Result<Box<dyn PeerStream>> {
+    Ok(Box::new(handshake(certificates, address, stream).await?))
 }
 
-async fn speak_tls(certificates: &Certificates, address: &str, stream: TcpStream) -> io::Result<Opened> {
+async fn handshake(certificates: &Certificates, address: &str, stream: TcpStream) -> io::Result<PrefixedStream> {
     stream.set_nodelay(true)?;
     let explained = |error: io::Error| io::Error::new(error.kind(), fault::explain(&error, Callers::Peers.trust()));
     let name = ServerName::try_from(host(address).to_owned()).map_err(io::Error::other)?;
@@ -102,17 +102,17 @@ async fn speak_tls(certificates: &Certificates, address: &str, stream: TcpStream
     if stream.read_buf(&mut first).await.map_err(explained)? == 0 {
         return Err(explained(io::ErrorKind::UnexpectedEof.into()));
     }
-    Ok(Opened { first, at: 0, stream })
+    Ok(PrefixedStream { first, at: 0, stream })
 }
 
 /// A TLS stream that first replays the bytes that were already read from it.
-struct Opened {
+struct PrefixedStream {
     first: Vec<u8>,
     at: usize,
     stream: TlsStream<TcpStream>,
 }
 
-impl AsyncRead for Opened {
+impl AsyncRead for PrefixedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let left = &self.first[self.at..];
         if left.is_empty() {
@@ -125,7 +125,7 @@ impl AsyncRead for Opened {
     }
 }
 
-impl AsyncWrite for Opened {
+impl AsyncWrite for PrefixedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }

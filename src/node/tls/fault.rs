@@ -21,7 +21,7 @@ pub fn explain(error: &io::Error, trust: &str) -> String {
         return format!("the remote certificate {}", of_certificate(tls));
     }
     if let Error::AlertReceived(alert) = tls {
-        return refused(*alert);
+        return explain_alert(*alert);
     }
     if let Error::NoCertificatesPresented = tls {
         return format!("the remote side presented no certificate; it needs one signed by a CA in {trust}");
@@ -33,7 +33,7 @@ pub fn explain(error: &io::Error, trust: &str) -> String {
 }
 
 /// Describes a certificate error as a predicate, such as `expired on …`, to follow the certificate's name.
-pub fn of_certificate(error: &Error) -> String {
+pub fn describe_certificate_error(error: &Error) -> String {
     let Error::InvalidCertificate(fault) = error else {
         return format!("cannot be used: {error}");
     };
@@ -75,7 +75,7 @@ fn date(time: &UnixTime) -> String {
 }
 
 /// Explains a TLS alert from the remote side.
-fn refused(alert: Alert) -> String {
+fn explain_alert(alert: Alert) -> String {
     let why = if alert == Alert::CertificateExpired {
         "it has expired, or is not valid yet according to the remote clock"
     } else if alert == Alert::UnsupportedCertificate {

@@ -70,15 +70,15 @@ fn authorities(key: &str, pem: &[u8]) -> Result<Arc<RootCertStore>, String> {
 }
 
 /// The configurations for mutual TLS between nodes.
-pub struct ForPeers {
-    pub called: Arc<ServerConfig>,
-    pub calling: Arc<ClientConfig>,
+pub struct PeerTls {
+    pub server: Arc<ServerConfig>,
+    pub client: Arc<ClientConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
 /// The `HOST:PORT` addresses that the node's certificate must be valid for.
 #[derive(Debug, Clone, Default)]
-pub struct CalledAt {
+pub struct AdvertisedAddresses {
     /// The address that other nodes dial.
     pub peers: Option<String>,
     /// The address that clients dial, if one is advertised.
@@ -88,16 +88,16 @@ pub struct CalledAt {
 /// The configurations for new connections.
 pub struct Loaded {
     pub files: Files,
-    pub own: Own,
+    pub own: OwnCertificate,
     pub for_clients: Arc<ServerConfig>,
-    pub for_peers: Option<ForPeers>,
+    pub for_peers: Option<PeerTls>,
 }
 
 impl Loaded {
     pub fn new(section: &TlsSection, files: Files) -> Result<Self, String> {
         let chain = certificates("tls.cert", &files.cert)?;
         let key = PrivateKeyDer::from_pem_slice(&files.key).map_err(|error| format!("tls.key: {error}"))?;
-        let own = Own::new(&chain)?;
+        let own = OwnCertificate::new(&chain)?;
         let unusable = |error: rustls::Error| format!("tls.cert and tls.key cannot be used: {error}");
         let server = |roots: Option<Arc<RootCertStore>>, optional: bool| -> Result<Arc<ServerConfig>, String> {
             let builder = ServerConfig::builder();
@@ -131,9 +131,9 @@ impl Loaded {
                     .map_err(unusable)?;
                 calling.alpn_protocols.push(ALPN_H2.into());
                 let verifier = WebPkiClientVerifier::builder(roots.clone()).build();
-                Some(ForPeers {
-                    called: server(Some(roots), false)?,
-                    calling: Arc::new(calling),
+                Some(PeerTls {
+                    server: server(Some(roots), false)?,
+                    client: Arc::new(calling),
                     verifier: verifier.map_err(|error| format!("tls.peer_ca: {error}"))?,
                 })
             }
@@ -147,9 +147,9 @@ impl Loaded {
     }
 
     /// Returns why the other nodes would reject this node's certificate, assuming that they trust the same CAs.
-    pub fn refused_by_peers(&self, called: &CalledAt) -> Option<String> {
+    pub fn peer_rejection(&self, called: &AdvertisedAddresses) -> Option<String> {
         let (peers, address) = (self.for_peers.as_ref()?, called.peers.as_ref()?);
-        if let Some(unfit) = self.own.unfit_for_peers(address) {
+        if let Some(unfit) = self.own.peer_incompatibility(address) {
             return Some(unfit);
         }
         let (own, others) = self.own.chain.split_first()?;
@@ -163,8 +163,8 @@ impl Loaded {
     }
 
     /// Returns why nodes or clients would reject this node's certificate, as far as it can be checked locally.
-    pub fn refused(&self, called: &CalledAt) -> Option<String> {
-        if let Some(refused) = self.refused_by_peers(called) {
+    pub fn rejection(&self, called: &AdvertisedAddresses) -> Option<String> {
+        if let Some(refused) = self.peer_rejection(called) {
             return Some(refused);
         }
         if self.own.validity.1 < SystemTime::now() {
@@ -172,7 +172,7 @@ impl Loaded {
             return Some(format!("tls.cert expired on {date}"));
         }
         let address = called.clients.as_ref()?;
-        let misnamed = self.own.misnamed(address)?;
+        let misnamed = self.own.name_mismatch(address)?;
         Some(format!(
             "tls.cert {misnamed}; clients connect to this node at {address}"
         ))
@@ -180,7 +180,7 @@ impl Loaded {
 }
 
 /// The node's own certificate.
-pub struct Own {
+pub struct OwnCertificate {
     /// The leaf certificate, followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
     pub validity: (SystemTime, SystemTime),
@@ -190,7 +190,7 @@ pub struct Own {
     pub is_ed25519: bool,
 }
 
-impl Own {
+impl OwnCertificate {
     fn new(chain: &[CertificateDer<'static>]) -> Result<Self, String> {
         let unread = |error: &dyn std::fmt::Display| format!("tls.cert cannot be read: {error}");
         let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0]).map_err(|error| unread(&error))?;
@@ -208,7 +208,7 @@ impl Own {
     }
 
     /// See [`Certificates::peer_incompatibility`](super::Certificates::peer_incompatibility).
-    pub fn unfit_for_peers(&self, address: &str) -> Option<String> {
+    pub fn peer_incompatibility(&self, address: &str) -> Option<String> {
         let lacks = match self.purposes {
             (true, true) => None,
             (false, true) => Some("serverAuth"),
@@ -221,7 +221,7 @@ impl Own {
                  issue the certificate with extendedKeyUsage=serverAuth,clientAuth, or without that extension"
             ));
         }
-        let misnamed = self.misnamed(address)?;
+        let misnamed = self.name_mismatch(address)?;
         Some(format!(
             "tls.cert {misnamed}; other nodes connect to this node at {address}: issue the certificate for that \
              name, or advertise one of its names with --advertise-peer HOST:PORT"
@@ -229,11 +229,11 @@ impl Own {
     }
 
     /// Describes the mismatch if the certificate is not valid for the host of `address`.
-    fn misnamed(&self, address: &str) -> Option<String> {
+    fn name_mismatch(&self, address: &str) -> Option<String> {
         let name = ServerName::try_from(host(address).to_owned()).ok()?;
         let parsed = ParsedCertificate::try_from(&self.chain[0]).ok()?;
         let error = verify_server_name(&parsed, &name).err()?;
-        Some(fault::of_certificate(&error))
+        Some(fault::describe_certificate_error(&error))
     }
 }
 

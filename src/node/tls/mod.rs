@@ -21,7 +21,7 @@ use tokio_rustls::server::TlsStream;
 use super::config::TlsSection;
 use crate::raft::transport::Dial;
 pub use dial::dial_cluster;
-pub use files::CalledAt;
+pub use files::AdvertisedAddresses;
 use files::{Files, Loaded};
 pub use principal::principal;
 pub use renewal::{Watched, watch};
@@ -79,7 +79,7 @@ impl Certificates {
 
     /// Uses `files` for new connections. Keeps the current certificate if the files are invalid, or if peers or clients
     /// would reject the new certificate but accept the current one.
-    fn renew(&self, files: Files, called: &CalledAt) -> Result<(), String> {
+    fn reload(&self, files: Files, called: &AdvertisedAddresses) -> Result<(), String> {
         let loaded = Loaded::new(&self.section, files)?;
         if let Some(refused) = loaded.refused(called)
             && self.current().refused(called).is_none()
@@ -97,7 +97,7 @@ impl Certificates {
 
     /// Returns why the node's certificate cannot work for peers that connect to `address` (`HOST:PORT`): a wrong name
     /// or key usage.
-    pub fn unfit_for_peers(&self, address: &str) -> Option<String> {
+    pub fn peer_incompatibility(&self, address: &str) -> Option<String> {
         self.current().own.unfit_for_peers(address)
     }
 

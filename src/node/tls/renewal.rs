@@ -8,16 +8,16 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use super::files::Files;
-use super::{CalledAt, Certificates};
+use super::{AdvertisedAddresses, Certificates};
 use crate::base::metric_names as names;
 use crate::base::{AlarmKind, Alarms};
 
 /// Interval between checks of the files. Changed files are loaded only if they are unchanged at the next check, because
 /// they may have been half written.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The expiry warning starts when a fifth of the certificate's lifetime remains, but no earlier than this.
-const LATE_MAX: Duration = Duration::from_secs(14 * 24 * 3_600);
-const WARN_EVERY: Duration = Duration::from_secs(24 * 3_600);
+const EXPIRY_WARNING_LIMIT: Duration = Duration::from_secs(14 * 24 * 3_600);
+const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Describes the set of certificates to watch: those of the `tls` or the `gateway` section.
 pub struct Watched {
@@ -26,14 +26,14 @@ pub struct Watched {
     /// Rewrites the `tls.*` setting names in a message to those of the watched section.
     pub named: fn(String) -> String,
     pub expiry_metric: &'static str,
-    pub called: CalledAt,
+    pub called: AdvertisedAddresses,
     /// Whether the certificate is presented to clients, and not only to other nodes.
     pub serves_clients: bool,
 }
 
 impl Watched {
     /// Watches the certificates of the `tls` section.
-    pub fn tls(called: CalledAt) -> Self {
+    pub fn tls(called: AdvertisedAddresses) -> Self {
         Self {
             subject: "",
             named: |text| text,
@@ -59,7 +59,7 @@ pub async fn watch(
             return;
         }
     };
-    let mut ticks = interval(LOOK_EVERY);
+    let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut renewal = Renewal::default();
     warn_of_key_type(&certificates, &watched);
@@ -106,17 +106,17 @@ struct Renewal {
     /// Whether loading those contents has already been attempted.
     tried: bool,
     /// The reason why the files could not be loaded.
-    trouble: Option<String>,
+    error: Option<String>,
     warned: Option<SystemTime>,
 }
 
 impl Renewal {
-    fn look(&mut self, certificates: &Certificates, watched: &Watched, seen: Result<Files, String>, requested: bool) {
+    fn check(&mut self, certificates: &Certificates, watched: &Watched, seen: Result<Files, String>, requested: bool) {
         if seen.as_ref().is_ok_and(|files| *files == certificates.current().files) {
             if requested {
                 tracing::info!("received SIGHUP: the certificates are unchanged");
             }
-            (self.before, self.trouble) = (None, None);
+            (self.before, self.error) = (None, None);
             return;
         }
         let settled = self.before.as_ref() == Some(&seen);
@@ -126,17 +126,17 @@ impl Renewal {
             return;
         }
         self.tried = true;
-        match seen.and_then(|files| certificates.renew(files, &watched.called)) {
+        match seen.and_then(|files| certificates.reload(files, &watched.called)) {
             Ok(()) => {
                 let (_, until) = certificates.validity();
                 let until = humantime::format_rfc3339_seconds(until);
                 tracing::info!(%until, "reloaded the certificates; new connections use them");
-                (self.before, self.trouble) = (None, None);
+                (self.before, self.error) = (None, None);
             }
             Err(error) => {
                 let reason = format!("{error}; the previous certificates stay in use");
                 tracing::error!("cannot reload the certificates: {}", (watched.named)(reason.clone()));
-                self.trouble = Some(reason);
+                self.error = Some(reason);
             }
         }
     }
@@ -153,10 +153,10 @@ impl Renewal {
             ));
         };
         let lifetime = until.duration_since(from).unwrap_or_default();
-        let is_news = self
+        let is_due = self
             .warned
-            .is_none_or(|at| now.duration_since(at).unwrap_or_default() >= WARN_EVERY);
-        if left < LATE_MAX.min(lifetime / 5) && is_news {
+            .is_none_or(|at| now.duration_since(at).unwrap_or_default() >= EXPIRY_WARNING_INTERVAL);
+        if left < EXPIRY_WARNING_LIMIT.min(lifetime / 5) && is_due {
             let setting = (watched.named)("tls.cert".into());
             tracing::warn!("{setting} expires on {date}: renew it, and send the process SIGHUP");
             self.warned = Some(now);

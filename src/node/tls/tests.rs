@@ -105,12 +105,12 @@ fn for_servers(params: &mut CertificateParams) {
     params.extended_key_usages = vec![Purpose::ServerAuth];
 }
 
-fn elsewhere(params: &mut CertificateParams) {
+fn wrong_name(params: &mut CertificateParams) {
     params.subject_alt_names = vec![rcgen::SanType::DnsName("n7".try_into().unwrap())];
 }
 
 #[tokio::test]
-async fn both_sides_say_what_is_wrong() {
+async fn both_sides_report_the_certificate_error() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
     let (_good, good) = node(&ours, &[&ours], fine);
     assert_eq!(call(&good, &good).await, (Ok(()), Ok(())));
@@ -162,7 +162,7 @@ async fn both_sides_say_what_is_wrong() {
         ),
         (
             &ours,
-            elsewhere,
+            wrong_name,
             "is not valid for localhost: it is valid only for",
             "is not valid for the dialed address",
         ),
@@ -182,7 +182,7 @@ async fn both_sides_say_what_is_wrong() {
 }
 
 #[tokio::test]
-async fn a_client_without_tls_is_reported() {
+async fn plaintext_peer_is_reported() {
     let ours = Authority::new("ours");
     let (_dir, node) = node(&ours, &[&ours], fine);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -199,7 +199,7 @@ async fn a_client_without_tls_is_reported() {
 }
 
 #[test]
-fn a_certificate_that_peers_cannot_use_is_found_at_the_start() {
+fn certificate_unusable_for_peers_is_detected() {
     let ours = Authority::new("ours");
     for (change, address, unfit) in [
         (fine as fn(&mut CertificateParams), "localhost:7412", None),
@@ -217,8 +217,8 @@ fn a_certificate_that_peers_cannot_use_is_found_at_the_start() {
     }
 }
 
-fn called() -> CalledAt {
-    CalledAt {
+fn called() -> AdvertisedAddresses {
+    AdvertisedAddresses {
         peers: Some("localhost:7412".into()),
         clients: Some("localhost:7411".into()),
     }
@@ -226,7 +226,7 @@ fn called() -> CalledAt {
 
 /// A certificate that peers would reject must not replace one that they accept.
 #[test]
-fn a_certificate_that_peers_refuse_is_not_used() {
+fn reload_keeps_certificate_if_peers_would_reject_it() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
     let (dir, node) = node(&ours, &[&ours], fine);
     let renew = |signer: &Authority, change: fn(&mut CertificateParams)| {
@@ -238,7 +238,7 @@ fn a_certificate_that_peers_refuse_is_not_used() {
     for (signer, change, reason) in [
         (&other, fine as fn(&mut CertificateParams), "not in tls.peer_ca"),
         (&ours, expired, "expired on 2021-02-03"),
-        (&ours, elsewhere, "is not valid for localhost"),
+        (&ours, wrong_name, "is not valid for localhost"),
         (&ours, for_servers, "is missing clientAuth"),
     ] {
         let refused = renew(signer, change).unwrap_err();
@@ -249,7 +249,7 @@ fn a_certificate_that_peers_refuse_is_not_used() {
 
 /// Follows the CA rotation in `docs/operate/security.md`. The nodes must be able to connect after every step.
 #[tokio::test]
-async fn an_authority_is_replaced_step_by_step() {
+async fn ca_can_be_rotated_without_downtime() {
     let (old, new) = (Authority::new("old"), Authority::new("new"));
     let nodes = [node(&old, &[&old], fine), node(&old, &[&old], fine)];
     let steps: [&dyn Fn(&Path); 3] = [&|dir| trust(dir, &[&old, &new]), &|dir| new.sign(dir, fine), &|dir| {
