@@ -192,7 +192,7 @@ impl Broker {
     /// Returns the local replica of a shard if it is the leader and the shard is not moving.
     pub fn local_leader(&self, shard: ShardId) -> Option<(Group, Arc<ShardHandle>)> {
         let shared = self.groups().directory().get(shard)?;
-        let group = self.groups().get(shared.group()).filter(Group::leads)?;
+        let group = self.groups().get(shared.group()).filter(Group::is_leader)?;
         shared.target().is_none().then_some((group, shared))
     }
 

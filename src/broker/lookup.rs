@@ -96,7 +96,7 @@ impl Broker {
             self.barrier_of(shared, &group).await?;
             // If the former group or the local replica shows that the shard has moved, repeat the barrier in the next
             // group.
-            let Some(next) = shared.went_on_from(group.id) else {
+            let Some(next) = shared.moved_to(group.id) else {
                 return Ok(ensure_open(&shared.positions())?);
             };
             group = self.groups().get(next).ok_or(LocalReadError::TryRemote)?;
@@ -114,7 +114,7 @@ impl Broker {
         if self.groups().serving(group).is_none() {
             return Err(LocalReadError::TryRemote);
         }
-        while self.is_standalone() || replica.leads() {
+        while self.is_standalone() || replica.is_leader() {
             match replica.read_barrier().await {
                 Ok(()) => return Ok(()),
                 // Leadership has moved to another replica.
@@ -217,7 +217,7 @@ impl Broker {
     /// recent contact to a quorum.
     pub fn may_be_stale(&self, access: &ShardAccess) -> bool {
         let max = match &access.source {
-            ShardSource::Local { group, .. } => LOCAL_STALENESS_LIMIT.max(group.heartbeat() * 4),
+            ShardSource::Local { group, .. } => LOCAL_STALENESS_LIMIT.max(group.heartbeat_interval() * 4),
             ShardSource::Remote(_) => REMOTE_STALENESS_LIMIT,
         };
         let heard = self.freshness(access).and_then(|(_, freshness)| freshness.heard);

@@ -170,7 +170,7 @@ pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     let purge = call.purge.ok_or_else(|| malformed("the purge is missing"))?;
     broker.view().learn_level(call.feature_level);
     let id = GroupId::new(call.group_id);
-    let reply = match broker.groups().get(id).filter(Group::leads) {
+    let reply = match broker.groups().get(id).filter(Group::is_leader) {
         Some(group) => broker.purge_here(&group, purge).await?,
         None => Reply::Elsewhere(broker.router().elsewhere(id)),
     };

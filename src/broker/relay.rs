@@ -60,7 +60,7 @@ impl LocalShard {
     /// Fails if the replica has been removed from this node, in which case the data just read may be incomplete. Call
     /// this after reading.
     fn ensure_still_local(&self, groups: &Groups) -> Result<(), String> {
-        match groups.holds(self.shared.group()) {
+        match groups.is_serving(self.shared.group()) {
             true => Ok(()),
             false => Err(format!("the replica of {} was removed from this node", self.group.id)),
         }

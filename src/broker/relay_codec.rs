@@ -354,7 +354,7 @@ pub(super) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
         has_schedules: at.has_schedules,
     };
     Positions {
-        last_deletion: at.last_deletion.unwrap_or_else(|| positions.gone()),
+        last_deletion: at.last_deletion.unwrap_or_else(|| positions.removed_messages()),
         ..positions
     }
 }

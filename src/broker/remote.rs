@@ -155,9 +155,9 @@ impl RemoteShard {
         let reported = *self.fresh.lock();
         let (fresh, at) = reported?;
         let freshness = Freshness {
-            heard: fresh.heard_ago_us.map(|us| Duration::from_micros(us) + at.elapsed()),
+            last_contact: fresh.heard_ago_us.map(|us| Duration::from_micros(us) + at.elapsed()),
             unapplied: fresh.unapplied_entries,
-            lacks_bytes: fresh.lacks_bytes,
+            lag_bytes: fresh.lacks_bytes,
         };
         Some((NodeId::new(fresh.node_id), freshness))
     }

@@ -72,7 +72,7 @@ pub(super) const DISK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 impl Router {
     /// Returns `true` if the group's leader is local and must not accept more entries until its disk has caught up.
     pub fn waits_for_disk(&self, group: GroupId) -> bool {
-        self.groups.is(group, Group::waits_for_disk) && matches!(self.route(group), Route::Here(_))
+        self.groups.is(group, Group::is_disk_backlogged) && matches!(self.route(group), Route::Here(_))
     }
 
     pub fn new(groups: Arc<Groups>, view: Arc<View>, peers: Option<Peers>) -> Self {
@@ -245,7 +245,7 @@ impl Router {
     /// having a quorum.
     pub fn without_quorum(&self, group: GroupId) -> Option<Reachability> {
         self.peers.as_ref()?;
-        let Some(local) = self.groups.serving(group).filter(Group::leads) else {
+        let Some(local) = self.groups.serving(group).filter(Group::is_leader) else {
             return self.reachability(group).filter(|reach| !reach.is_quorum());
         };
         // Called for each entry, so the common case consults only the local replica.

@@ -58,7 +58,7 @@ use crate::base::mailbox::Receiver;
 use crate::machine::GroupOutcome;
 use crate::model::{GroupId, NodeId, ShardId};
 use crate::raft::transport::Peers;
-use crate::raft::{Applied, Group, OnTheWay, Pending, ProposeError};
+use crate::raft::{Applied, Group, InFlightGuard, Pending, ProposeError};
 use crate::wire::internal as pb;
 
 /// Time that a batch waits for a leader to accept it.
@@ -170,7 +170,7 @@ struct InFlight {
     since: Instant,
     batches: Vec<PendingBatch>,
     /// Tells the shard's consumers that a publish is in flight.
-    _in_flight: Option<OnTheWay>,
+    _in_flight: Option<InFlightGuard>,
 }
 
 pub(super) struct Worker {

@@ -224,7 +224,7 @@ impl Control {
         }
         if self.peers.is_some() {
             self.add_liveness(&mut command);
-            if group.status().is_leader && !group.leads_quorum(QUORUM_TIMEOUT) {
+            if group.status().is_leader && !group.has_quorum(QUORUM_TIMEOUT) {
                 return Err(AdminError::NoQuorum(
                     "a majority of its voters is not responding".into(),
                 ));
@@ -240,7 +240,7 @@ impl Control {
                     answer = pending.wait() => break answer?,
                     _ = quorum_checks.tick() => {
                         // The outcome is unknown: the entry stays in the log, and the next leader may commit it.
-                        if group.status().is_leader && !group.leads_quorum(LEADER_TIMEOUT) {
+                        if group.status().is_leader && !group.has_quorum(LEADER_TIMEOUT) {
                             return Err(AdminError::Propose(ProposeError::Unknown { group: GroupId::META }));
                         }
                     }

@@ -321,7 +321,7 @@ async fn delete_orphaned_shards(control: &Control) {
 
 /// Returns true if this node leads the group with a live quorum. Always true on a standalone node.
 fn is_leader(control: &Control, group: &Group) -> bool {
-    control.peers.is_none() || group.leads_quorum(QUORUM_TIMEOUT)
+    control.peers.is_none() || group.has_quorum(QUORUM_TIMEOUT)
 }
 
 /// Stops replicas that were removed from their groups, deletes their data, and reports the deletion to the catalog. The

@@ -90,7 +90,7 @@ impl Control {
             // catalog requests at this epoch.
             let wanted = self.view.cluster().and_then(|cluster| cluster.meta).unwrap_or_default();
             let sets = meta.voter_sets();
-            let mut current = meta.current();
+            let mut current = meta.in_sync_replicas();
             for replica in meta.report().replicas.iter().filter(|replica| replica.matched < probe) {
                 current.remove(&replica.replica);
             }

@@ -35,7 +35,7 @@ impl Control {
         // either been applied or never will be.
         let is_current = self
             .groups
-            .is(GroupId::new(on.moving.to_group), Group::has_applied_present_term);
+            .is(GroupId::new(on.moving.to_group), Group::has_applied_current_term);
         !(is_current && self.is_adopted(on) == Some(false))
     }
 

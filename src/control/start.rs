@@ -18,7 +18,7 @@ use crate::machine::placement::voters_of;
 use crate::machine::{CLUSTER_VERSION, MetaOutcome};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
 use crate::raft::transport::Peers;
-use crate::raft::{Group, Groups, Origin, ProposeError};
+use crate::raft::{Group, Groups, StartMode, ProposeError};
 use crate::wire::internal as pb;
 
 /// Timeout for a group to become ready at startup.
@@ -168,9 +168,9 @@ impl Control {
         let is_first = replica.get() == FIRST_META_REPLICA && !self.groups.never_runs(GroupId::META, replica);
         let founds = start.founder && is_first;
         let origin = match founds {
-            true => Origin::Found([replica].into()),
+            true => StartMode::Bootstrap([replica].into()),
             // Joining has no effect if the log already has entries.
-            false => Origin::Join,
+            false => StartMode::Join,
         };
         let damage = self.groups.damage_found();
         let started = self.groups.start_as(GroupId::META, replica, origin).await;
@@ -282,7 +282,7 @@ impl Control {
             // delay.
             return;
         }
-        if let Err(error) = self.groups.start_as(id, replica, Origin::Join).await {
+        if let Err(error) = self.groups.start_as(id, replica, StartMode::Join).await {
             tracing::warn!(%replica, %error, "cannot start this node's catalog replica");
         }
     }
@@ -323,15 +323,15 @@ impl Control {
 
     /// Decides how a replica starts. The initial voters of a new group bootstrap it together. A replica added to an
     /// existing group starts empty and joins.
-    fn origin(&self, group: GroupId, replica: ReplicaId) -> Origin {
+    fn origin(&self, group: GroupId, replica: ReplicaId) -> StartMode {
         let Some(record) = self.view.group_record(group) else {
-            return Origin::Join;
+            return StartMode::Join;
         };
         let voters = voters_of(&record).map(|replica| ReplicaId::new(replica.replica_id));
         let voters: std::collections::BTreeSet<_> = voters.collect();
         match !record.formed && record.change.is_none() && voters.contains(&replica) {
-            true => Origin::Found(voters),
-            false => Origin::Join,
+            true => StartMode::Bootstrap(voters),
+            false => StartMode::Join,
         }
     }
 }
@@ -339,7 +339,7 @@ impl Control {
 /// Returns true if the replica has had no contact with a leader for `LEADER_CONTACT_TIMEOUT`.
 fn has_lost_leader_contact(replica: &Group) -> bool {
     let ran = replica.watch_leader().borrow().at.elapsed();
-    let heard = replica.freshness().heard;
+    let heard = replica.freshness().last_contact;
     ran >= LEADER_CONTACT_TIMEOUT && heard.is_none_or(|ago| ago >= LEADER_CONTACT_TIMEOUT)
 }
 

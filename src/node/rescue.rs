@@ -14,7 +14,7 @@ use super::say::{print_error, print_line};
 use crate::machine::port::MetaKind;
 use crate::model::node_name::{self, Known};
 use crate::model::{GroupId, NodeId, ReplicaId};
-use crate::raft::Left;
+use crate::raft::OfflineReplica;
 use crate::storage::{ClusterHints, Store, StoreOptions, last_time_us};
 use crate::wire::internal as pb;
 
@@ -120,13 +120,13 @@ pub fn rescue(args: &RescueArgs) -> Exit {
     Exit::Done
 }
 
-fn inspect(args: &RescueArgs) -> Result<(Left, ClusterHints, String), String> {
+fn inspect(args: &RescueArgs) -> Result<(OfflineReplica, ClusterHints, String), String> {
     let dir = &args.data_dir;
     let hints = ClusterHints::load(dir).map_err(|e| e.to_string())?;
     let hints = hints.ok_or_else(|| format!("{} is not the data directory of a cluster member", dir.display()))?;
     check_owner(dir)?;
     let store = open(dir)?;
-    let left = Left::read(&store, GroupId::META).map_err(|e| e.to_string());
+    let left = OfflineReplica::read(&store, GroupId::META).map_err(|e| e.to_string());
     let nodes = Nodes::read(&store, &hints);
     store.close().map_err(|e| e.to_string())?;
     let (left, nodes) = (left?.ok_or("this node has no copy of the catalog")?, nodes?);
@@ -178,7 +178,7 @@ fn with_local_replica(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHin
     hints
 }
 
-fn make_sole_voter(args: &RescueArgs, offline: &Left, replica: ReplicaId) -> Result<(), String> {
+fn make_sole_voter(args: &RescueArgs, offline: &OfflineReplica, replica: ReplicaId) -> Result<(), String> {
     let store = open(&args.data_dir)?;
     let made = rescue_command(&store, offline, replica)
         .and_then(|note| offline.make_only_voter(&store, replica, note).map_err(|e| e.to_string()));
@@ -188,7 +188,7 @@ fn make_sole_voter(args: &RescueArgs, offline: &Left, replica: ReplicaId) -> Res
 
 /// Builds the command that records the rescue in the catalog. Returns `None` at cluster version 1, whose nodes do not
 /// support it.
-fn rescue_command(store: &Store, offline: &Left, replica: ReplicaId) -> Result<Option<pb::GroupCommand>, String> {
+fn rescue_command(store: &Store, offline: &OfflineReplica, replica: ReplicaId) -> Result<Option<pb::GroupCommand>, String> {
     let record = store.state().meta_record(MetaKind::Cluster, b"");
     let record = record.map_err(|e| e.to_string())?.unwrap_or_default();
     let cluster =

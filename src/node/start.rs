@@ -24,7 +24,7 @@ use crate::gateway::{Dial, Gateway};
 use crate::monitor::status::{DataStatus, SpaceStatus};
 use crate::monitor::{CopyReport, LinkReport, StatusSource};
 use crate::raft::transport::{PeerServer, Peers};
-use crate::raft::{Groups, GroupsOptions, LogKeep, RaftTimings, leave_stuck_disk};
+use crate::raft::{Groups, GroupsOptions, LogRetention, RaftTimings, watch_disk_stall};
 use crate::service::{Bounds, ServerFacts, Service};
 use crate::storage::{ClockFile, ClusterHints, Identity, OpenError, Store, StoreOptions, load_past, store_past};
 
@@ -198,7 +198,7 @@ impl RunningEngine {
                         election_min: config.raft.election_min,
                         election_max: config.raft.election_max,
                     },
-                    keep: LogKeep::of(config.raft.log_keep.0),
+                    retention: LogRetention::with_bytes(config.raft.log_keep.0),
                     peers: Some(cluster.peers.clone()),
                 };
                 Groups::with_options(&store, options, view.clone())
@@ -213,7 +213,7 @@ impl RunningEngine {
         );
         work.spawn_vital("clock file", start_clock_file(&store, context.clock.clone(), work.token())?);
         work.spawn_vital("upkeep", groups.clone().upkeep(work.token()));
-        work.spawn_vital("stuck disk", leave_stuck_disk(groups.clone(), work.token()));
+        work.spawn_vital("stuck disk", watch_disk_stall(groups.clone(), work.token()));
         // Start the broker before the groups, because peers may forward calls as soon as this node leads a group.
         let broker = Broker::start(
             view.clone(),

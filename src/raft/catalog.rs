@@ -42,7 +42,7 @@ pub struct CatalogPublisher {
 #[derive(Default)]
 struct Published {
     /// Log index up to which the observer has seen the catalog.
-    upto: u64,
+    index: u64,
     /// Whether the current replica has yet to reach `index`.
     behind: bool,
 }
@@ -56,22 +56,22 @@ impl CatalogPublisher {
     }
 
     /// Publishes the whole catalog as of log index `at`. Called when a replica starts or installs a snapshot.
-    pub fn show(&self, meta: &MetaMachine, at: u64) {
+    pub fn publish_all(&self, meta: &MetaMachine, at: u64) {
         let mut published = self.published.lock();
-        published.behind = at < published.upto;
+        published.behind = at < published.index;
         if !published.behind {
-            published.upto = at;
+            published.index = at;
             self.observer.changed(&whole_catalog(meta));
         }
     }
 
     /// Publishes the changes of an applied entry.
-    pub fn changed(&self, meta: &MetaMachine, at: u64, changes: &[MetaChange]) {
+    pub fn publish_changes(&self, meta: &MetaMachine, at: u64, changes: &[MetaChange]) {
         let mut published = self.published.lock();
-        if at <= published.upto {
+        if at <= published.index {
             return;
         }
-        published.upto = at;
+        published.index = at;
         match std::mem::take(&mut published.behind) {
             // This is the first entry that the observer has not seen. The replica may have skipped changes to get here,
             // so send the whole catalog.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::ends::End;
+use super::ends::Failure;
 use super::group::Group;
 use super::registry::Groups;
 use super::types::Applied;
@@ -13,11 +13,11 @@ use crate::model::LogIndex;
 
 /// The log index and shard digests of the latest consistency check that this replica applied.
 #[derive(Debug, Default)]
-pub struct Checked(Mutex<(u64, Vec<u64>)>);
+pub struct LatestDigests(Mutex<(u64, Vec<u64>)>);
 
-impl Checked {
+impl LatestDigests {
     /// Stores the digests if `applied` is the outcome of a consistency check.
-    pub fn note(&self, index: u64, applied: &Applied) {
+    pub fn record(&self, index: u64, applied: &Applied) {
         if let Applied::Command(GroupOutcome::Checked(digests)) = applied {
             *self.0.lock() = (index, digests.clone());
         }
@@ -34,17 +34,17 @@ impl Checked {
 impl Groups {
     /// Stops a replica whose state differs from the majority of its group. The replica is not restarted while the node
     /// runs; the planner replaces it.
-    pub fn give_up(&self, group: &Group) {
-        let end = End {
+    pub fn stop_diverged(&self, group: &Group) {
+        let end = Failure {
             replica: group.replica,
             // Resets the count of earlier failures.
-            ran: Duration::MAX,
+            uptime: Duration::MAX,
             damaged: true,
-            alone: false,
+            only_voter: false,
         };
-        self.ends.note(group.id, end);
-        group.differs();
-        self.nudge(group.id);
+        self.failures.record(group.id, end);
+        group.mark_diverged();
+        self.wake_readers(group.id);
         let group = group.clone();
         self.tasks
             .spawn(format!("give-up-{}", group.id), async move { group.shutdown().await });

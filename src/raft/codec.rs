@@ -11,7 +11,7 @@ use prost::Message;
 use super::types::{Entry, LeaderId, LogId, Membership, Proposal, StoredMembership, Vote};
 use crate::wire::internal as pb;
 
-fn bad(what: &str, why: impl std::fmt::Display) -> io::Error {
+fn invalid_data(what: &str, why: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{what}: {why}"))
 }
 
@@ -38,7 +38,7 @@ pub fn encode_log_id(id: &LogId) -> Bytes {
 }
 
 pub fn decode_log_id(raw: &[u8]) -> io::Result<LogId> {
-    let id = pb::LogId::decode(raw).map_err(|e| bad("log id", e))?;
+    let id = pb::LogId::decode(raw).map_err(|e| invalid_data("log id", e))?;
     Ok(log_id_from_pb(&id))
 }
 
@@ -63,7 +63,7 @@ pub fn encode_vote(vote: &Vote) -> Bytes {
 }
 
 pub fn decode_vote(raw: &[u8]) -> io::Result<Vote> {
-    let vote = pb::Vote::decode(raw).map_err(|e| bad("vote", e))?;
+    let vote = pb::Vote::decode(raw).map_err(|e| invalid_data("vote", e))?;
     Ok(vote_from_pb(&vote))
 }
 
@@ -91,7 +91,7 @@ fn membership_from_pb(m: &pb::Membership) -> io::Result<Membership> {
     if configs.iter().all(BTreeSet::is_empty) && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(configs, nodes).map_err(|e| bad("membership", e))
+    Membership::new(configs, nodes).map_err(|e| invalid_data("membership", e))
 }
 
 /// Converts an entry without copying its payload.
@@ -112,17 +112,17 @@ pub fn encode_entry(entry: &Entry) -> Bytes {
 }
 
 pub fn decode_entry(raw: Bytes) -> io::Result<Entry> {
-    entry_from_pb(pb::LogEntry::decode(raw).map_err(|e| bad("log entry", e))?)
+    entry_from_pb(pb::LogEntry::decode(raw).map_err(|e| invalid_data("log entry", e))?)
 }
 
 pub fn entry_from_pb(entry: pb::LogEntry) -> io::Result<Entry> {
-    let id = entry.id.as_ref().ok_or_else(|| bad("log entry", "missing log id"))?;
+    let id = entry.id.as_ref().ok_or_else(|| invalid_data("log entry", "missing log id"))?;
     let payload = match entry.payload {
         Some(pb::log_entry::Payload::Blank(_)) => EntryPayload::Blank,
         Some(pb::log_entry::Payload::Command(raw)) => EntryPayload::Normal(Proposal(raw)),
         Some(pb::log_entry::Payload::Membership(m)) => EntryPayload::Membership(membership_from_pb(&m)?),
         None => {
-            return Err(bad(
+            return Err(invalid_data(
                 "log entry",
                 "unknown payload type, probably written by a newer version",
             ));
@@ -151,7 +151,7 @@ pub fn stored_membership_from_pb(stored: pb::StoredMembership) -> io::Result<Sto
 
 /// Raft metadata that is written atomically with every applied batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Marker {
+pub struct AppliedMarker {
     /// Last applied entry.
     pub applied: Option<LogId>,
     /// Membership in effect at that entry.
@@ -170,9 +170,9 @@ pub fn encode_marker(applied: Option<&LogId>, membership: &StoredMembership, ins
     .into()
 }
 
-impl Marker {
+impl AppliedMarker {
     pub fn decode(raw: &[u8]) -> io::Result<Self> {
-        let marker = pb::AppliedMarker::decode(raw).map_err(|e| bad("applied marker", e))?;
+        let marker = pb::AppliedMarker::decode(raw).map_err(|e| invalid_data("applied marker", e))?;
         Ok(Self {
             applied: marker.last_applied.as_ref().map(log_id_from_pb),
             membership: stored_membership_from_pb(marker.membership.unwrap_or_default())?,
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn every_payload_survives_the_round_trip() {
+    fn every_payload_round_trips() {
         let joint = Membership::new(
             vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])],
             BTreeMap::from([1, 2, 3, 4].map(|n| (n, EmptyNode::new()))),
@@ -209,7 +209,7 @@ mod tests {
             assert_eq!(decode_entry(encode_entry(&entry)).unwrap(), entry);
         }
         let stored = StoredMembership::new(Some(id(1, 1, 1)), joint);
-        let marker = Marker {
+        let marker = AppliedMarker {
             applied: Some(id(3, 7, 42)),
             membership: stored,
             installed: Some(id(2, 7, 40)),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_payload_is_refused() {
+    fn unknown_payload_is_rejected() {
         // Field 9 is undefined here. It stands in for a payload from a newer version.
         let mut raw = pb::LogEntry {
             id: Some(log_id_to_pb(&id(1, 1, 1))),

@@ -8,20 +8,20 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Counted {
-    begun: u64,
-    ended: u64,
+struct Counts {
+    started: u64,
+    finished: u64,
 }
 
 /// Counts the publishes that this node has proposed for a shard.
 #[derive(Debug, Default)]
-pub struct Coming(watch::Sender<Counted>);
+pub struct InFlightPublishes(watch::Sender<Counts>);
 
 /// Marks a publish as in flight until it is dropped.
 #[derive(Debug)]
-pub struct OnTheWay(Arc<Coming>);
+pub struct InFlightGuard(Arc<InFlightPublishes>);
 
-impl Drop for OnTheWay {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.0.send_if_modified(|counted| {
             counted.ended += 1;
@@ -30,15 +30,15 @@ impl Drop for OnTheWay {
     }
 }
 
-impl Coming {
+impl InFlightPublishes {
     /// Registers a publish that has just been proposed.
-    pub fn begin(self: &Arc<Self>) -> OnTheWay {
+    pub fn begin(self: &Arc<Self>) -> InFlightGuard {
         self.0.send_modify(|counted| counted.begun += 1);
-        OnTheWay(self.clone())
+        InFlightGuard(self.clone())
     }
 
     /// Returns the total number of publishes proposed so far.
-    pub fn begun(&self) -> u64 {
+    pub fn started(&self) -> u64 {
         self.0.borrow().begun
     }
 
@@ -49,7 +49,7 @@ impl Coming {
     }
 
     /// Waits until more than `known` publishes have been proposed.
-    pub async fn after(&self, known: u64) {
+    pub async fn wait_after(&self, known: u64) {
         // Cannot fail, because `self` owns the sender.
         let _ = self.0.subscribe().wait_for(|counted| counted.begun > known).await;
     }
@@ -62,12 +62,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_on_the_way_is_known_until_it_ends() {
-        let coming = Arc::new(Coming::default());
+    async fn publish_is_in_flight_until_guard_drops() {
+        let in_flight = Arc::new(InFlightPublishes::default());
         assert!(!coming.has_after(0) && coming.after(0).now_or_never().is_none());
-        let (first, second) = (coming.begin(), coming.begin());
+        let (first, second) = (in_flight.begin(), in_flight.begin());
         assert!(coming.has_after(0) && coming.has_after(1) && !coming.has_after(2));
-        coming.after(1).await;
+        in_flight.after(1).await;
         drop(first);
         assert!(coming.has_after(1));
         drop(second);

@@ -14,72 +14,72 @@ use tokio::time::Instant;
 use crate::model::{GroupId, ReplicaId};
 
 /// Delay before each restart. A replica that fails again after the last of these restarts must be replaced.
-const PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(4), Duration::from_secs(15)];
+const RESTART_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(4), Duration::from_secs(15)];
 /// Delay between restarts while the replica awaits replacement. There may be no node that can take its place.
-const PAUSE_LATER: Duration = Duration::from_secs(60);
+const FINAL_RESTART_DELAY: Duration = Duration::from_secs(60);
 /// Uptime after which earlier failures no longer count.
-const GOOD_RUN: Duration = Duration::from_secs(600);
+const FAILURE_RESET_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay between a replica's last activity and reporting it for replacement. By then its leader considers it
 /// unresponsive and knows which of the other replicas are up to date.
-const REPORTED_AFTER: Duration = Duration::from_secs(5);
+const REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// A single replica failure.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct End {
+pub(super) struct Failure {
     pub replica: ReplicaId,
     /// Time between the replica's start and the failure.
-    pub ran: Duration,
+    pub uptime: Duration,
     /// Whether damaged data was found while the replica ran. A restart cannot repair damage.
     pub damaged: bool,
     /// Whether the replica was the only voter. No other replica then has the data, so it cannot be replaced.
-    pub alone: bool,
+    pub only_voter: bool,
 }
 
 #[derive(Debug)]
-struct Known {
-    end: End,
+struct FailureRecord {
+    failure: Failure,
     at: Instant,
     /// Time at which the replica last ran.
     ran_until: Instant,
     /// Number of consecutive failures.
-    times: usize,
+    count: usize,
 }
 
-impl Known {
-    fn is_bad(&self) -> bool {
-        self.end.damaged || (self.times > PAUSES.len() && !self.end.alone)
+impl FailureRecord {
+    fn needs_replacement(&self) -> bool {
+        self.failure.damaged || (self.count > RESTART_DELAYS.len() && !self.failure.only_voter)
     }
 
-    fn pause(&self) -> Duration {
-        PAUSES.get(self.times.saturating_sub(1)).copied().unwrap_or(PAUSE_LATER)
+    fn restart_delay(&self) -> Duration {
+        RESTART_DELAYS.get(self.count.saturating_sub(1)).copied().unwrap_or(FINAL_RESTART_DELAY)
     }
 }
 
 /// The latest failure of each replica on this node, by group.
 #[derive(Debug, Default)]
-pub(super) struct Ends(Mutex<BTreeMap<GroupId, Known>>);
+pub(super) struct Failures(Mutex<BTreeMap<GroupId, FailureRecord>>);
 
-impl Ends {
-    pub fn note(&self, group: GroupId, mut end: End) {
-        let mut known = self.0.lock();
-        let before = known
+impl Failures {
+    pub fn record(&self, group: GroupId, mut failure: Failure) {
+        let mut records = self.0.lock();
+        let before = records
             .get(&group)
-            .filter(|before| before.end.replica == end.replica && end.ran < GOOD_RUN);
+            .filter(|before| before.end.replica == failure.replica && failure.uptime < FAILURE_RESET_INTERVAL);
         let times = before.map_or(0, |before| before.times) + 1;
         let at = Instant::now();
         let mut ran_until = at;
         // A replica that failed to start keeps the last run time and voter status of its previous failure.
-        if let Some(before) = before.filter(|_| end.ran.is_zero()) {
+        if let Some(before) = before.filter(|_| failure.uptime.is_zero()) {
             ran_until = before.ran_until;
-            end.alone |= before.end.alone;
+            failure.only_voter |= before.end.alone;
         }
-        known.insert(
+        records.insert(
             group,
-            Known {
-                end,
+            FailureRecord {
+                failure,
                 at,
                 ran_until,
-                times,
+                count: times,
             },
         );
     }
@@ -92,25 +92,25 @@ impl Ends {
     /// Returns whether the restart delay of the group's stopped replica has elapsed.
     pub fn may_start(&self, group: GroupId) -> bool {
         let known = self.0.lock();
-        let is_due = |known: &Known| !known.end.damaged && known.at.elapsed() >= known.pause();
+        let is_due = |known: &FailureRecord| !known.failure.damaged && known.at.elapsed() >= known.restart_delay();
         known.get(&group).is_none_or(is_due)
     }
 
-    fn is(&self, group: GroupId, replica: ReplicaId, what: impl FnOnce(&Known) -> bool) -> bool {
+    fn check(&self, group: GroupId, replica: ReplicaId, predicate: impl FnOnce(&FailureRecord) -> bool) -> bool {
         let known = self.0.lock();
         let known = known.get(&group).filter(|known| known.end.replica == replica);
-        known.is_some_and(what)
+        known.is_some_and(predicate)
     }
 
     /// Returns whether the replica is damaged and must not be restarted.
     pub fn is_damaged(&self, group: GroupId, replica: ReplicaId) -> bool {
-        self.is(group, replica, |known| known.end.damaged)
+        self.check(group, replica, |known| known.end.damaged)
     }
 
     /// Returns whether the replica needs replacing and has been down for at least [`REPORT_DELAY`].
-    pub fn is_over(&self, group: GroupId, replica: ReplicaId) -> bool {
-        self.is(group, replica, |known| {
-            known.is_bad() && known.ran_until.elapsed() >= REPORTED_AFTER
+    pub fn should_replace(&self, group: GroupId, replica: ReplicaId) -> bool {
+        self.check(group, replica, |known| {
+            known.is_bad() && known.ran_until.elapsed() >= REPORT_DELAY
         })
     }
 }
@@ -122,34 +122,34 @@ mod tests {
     const GROUP: GroupId = GroupId::new(7);
     const REPLICA: ReplicaId = ReplicaId::new(71);
 
-    fn end(ran: Duration) -> End {
-        End {
+    fn failure(uptime: Duration) -> Failure {
+        Failure {
             replica: REPLICA,
-            ran,
+            uptime,
             damaged: false,
-            alone: false,
+            only_voter: false,
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_replica_is_started_a_few_times_then_replaced_and_tried_until_it_is() {
-        let ends = Ends::default();
+    async fn failing_replica_restarts_with_backoff_until_replaced() {
+        let failures = Failures::default();
         assert!(ends.may_start(GROUP));
-        for pause in PAUSES {
-            ends.note(GROUP, end(Duration::from_secs(1)));
+        for pause in RESTART_DELAYS {
+            failures.note(GROUP, failure(Duration::from_secs(1)));
             tokio::time::advance(pause - Duration::from_millis(1)).await;
             assert!(!ends.may_start(GROUP), "restarted before the delay of {pause:?}");
             tokio::time::advance(Duration::from_millis(1)).await;
             assert!(ends.may_start(GROUP) && !ends.is_over(GROUP, REPLICA));
         }
-        ends.note(GROUP, end(Duration::from_secs(1)));
+        failures.note(GROUP, failure(Duration::from_secs(1)));
         assert!(!ends.is_over(GROUP, REPLICA), "reported before the report delay");
-        tokio::time::advance(REPORTED_AFTER).await;
+        tokio::time::advance(REPORT_DELAY).await;
         assert!(ends.is_over(GROUP, REPLICA) && !ends.may_start(GROUP));
         for _ in 0..9 {
-            tokio::time::advance(PAUSE_LATER).await;
+            tokio::time::advance(FINAL_RESTART_DELAY).await;
             assert!(ends.may_start(GROUP) && !ends.is_damaged(GROUP, REPLICA));
-            ends.note(GROUP, end(Duration::ZERO));
+            failures.note(GROUP, failure(Duration::ZERO));
             assert!(
                 ends.is_over(GROUP, REPLICA),
                 "a failed start must not reset the report delay"
@@ -157,32 +157,32 @@ mod tests {
         }
         // A replacement replica starts with no failures.
         assert!(!ends.is_over(GROUP, ReplicaId::new(72)));
-        ends.forget(GROUP);
+        failures.forget(GROUP);
         assert!(ends.may_start(GROUP) && !ends.is_over(GROUP, REPLICA));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_good_run_resets_the_count_and_the_only_voter_is_not_replaced() {
-        let ends = Ends::default();
+    async fn long_uptime_resets_count_and_only_voter_is_kept() {
+        let failures = Failures::default();
         for _ in 0..9 {
-            ends.note(GROUP, end(GOOD_RUN));
+            failures.note(GROUP, failure(FAILURE_RESET_INTERVAL));
         }
-        tokio::time::advance(PAUSES[0]).await;
+        tokio::time::advance(RESTART_DELAYS[0]).await;
         assert!(ends.may_start(GROUP));
-        let alone = End {
-            alone: true,
-            ..end(Duration::from_secs(1))
+        let alone = Failure {
+            only_voter: true,
+            ..failure(Duration::from_secs(1))
         };
-        ends.note(GROUP, alone);
+        failures.note(GROUP, alone);
         for _ in 0..9 {
             // A replica that fails to start cannot tell whether it is the only voter.
-            ends.note(GROUP, end(Duration::ZERO));
+            failures.note(GROUP, failure(Duration::ZERO));
         }
-        tokio::time::advance(PAUSE_LATER).await;
+        tokio::time::advance(FINAL_RESTART_DELAY).await;
         assert!(!ends.is_over(GROUP, REPLICA) && ends.may_start(GROUP));
         // A damaged replica is never restarted, even if it is the only voter.
-        ends.note(GROUP, End { damaged: true, ..alone });
-        tokio::time::advance(GOOD_RUN).await;
+        failures.note(GROUP, Failure { damaged: true, ..alone });
+        tokio::time::advance(FAILURE_RESET_INTERVAL).await;
         assert!(ends.is_over(GROUP, REPLICA) && ends.is_damaged(GROUP, REPLICA) && !ends.may_start(GROUP));
     }
 }

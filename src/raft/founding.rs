@@ -11,23 +11,23 @@ use super::registry::Groups;
 use crate::model::ReplicaId;
 
 /// Time that the other initial voters wait for the founder to bootstrap the group.
-const FOUNDER: Duration = Duration::from_secs(2);
+const FOUNDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Bootstraps the group from this voter if the designated founder never starts, or fails before replicating an entry.
 ///
 /// A replica that has already voted for the founder cannot bootstrap while it runs. It is stopped here, and bootstraps
 /// when the reconciler restarts it.
-pub(super) async fn found_late(
+pub(super) async fn bootstrap_after_timeout(
     groups: Weak<Groups>,
     group: Group,
     members: BTreeSet<ReplicaId>,
     token: CancellationToken,
 ) {
-    let wait = || token.run_until_cancelled(tokio::time::sleep(FOUNDER));
+    let wait = || token.run_until_cancelled(tokio::time::sleep(FOUNDER_TIMEOUT));
     if wait().await.is_none() {
         return;
     }
-    if let Err(error) = group.found(&members).await {
+    if let Err(error) = group.bootstrap(&members).await {
         tracing::warn!(group = %group.id, %error, "failed to bootstrap the group on this node");
     }
     if wait().await.is_some()

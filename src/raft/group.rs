@@ -15,10 +15,10 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::checked::Checked;
+use super::checked::LatestDigests;
 use super::log_store::{GroupLog, TAIL_BYTES_MAX};
 use super::members::LeaderView;
-use super::purge::{LogKeep, Others, PurgeHold};
+use super::purge::{LogRetention, PeerProgress, PurgeHold};
 use super::registry::GroupsOptions;
 use super::rounds::Rounds;
 use super::state_machine::GroupStateMachine;
@@ -31,7 +31,7 @@ use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::wire::internal as pb;
 
 /// Time to wait for the state machine to finish its current write at shutdown.
-const END: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Error returned when a proposal fails or its outcome is unknown.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -86,7 +86,7 @@ type Receiver = openraft::alias::OneshotReceiverOf<Mainstem, ClientWriteResult<M
 /// A proposal that has been queued but not yet applied.
 pub struct Pending {
     group: GroupId,
-    answer: Receiver,
+    response: Receiver,
 }
 
 impl Pending {
@@ -94,7 +94,7 @@ impl Pending {
     /// returned.
     pub async fn wait(&mut self) -> Result<(LogIndex, Term, Applied), ProposeError> {
         let group = self.group;
-        match (&mut self.answer).await {
+        match (&mut self.response).await {
             Ok(Ok(response)) => Ok((
                 LogIndex::new(response.log_id.index),
                 Term::new(response.log_id.leader_id.term),
@@ -141,11 +141,11 @@ impl GroupStatus {
 
 /// How a replica is started.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
+pub enum StartMode {
     /// Bootstraps a new group with these voters. Every voter may be started with the same set. One of them, the
     /// founder, writes the first entry and starts an election. The others wait for that entry, and bootstrap the group
     /// themselves if it does not arrive. Has no effect on a replica that already has a log.
-    Found(BTreeSet<ReplicaId>),
+    Bootstrap(BTreeSet<ReplicaId>),
     /// Joins an existing group and waits to be contacted by its leader.
     Join,
     /// Restarts a replica that ran on this node before. Fails if there is no log.
@@ -193,7 +193,7 @@ impl Default for RaftTimings {
 
 impl RaftTimings {
     /// Returns the timings for a node without peers, whose groups have one voter and exchange no heartbeats.
-    pub const fn alone() -> Self {
+    pub const fn single_node() -> Self {
         Self {
             heartbeat: Duration::from_millis(500),
             election_min: Duration::from_millis(1_500),
@@ -211,21 +211,21 @@ pub struct Group {
     log: GroupLog,
     proposals: metrics::Counter,
     pub(super) hold: Arc<PurgeHold>,
-    checked: Arc<Checked>,
+    digests: Arc<LatestDigests>,
     /// Lets concurrent reads share one round of heartbeats.
     reads: Arc<Rounds<Result<LogIndex, BarrierError>>>,
-    keep: LogKeep,
+    keep: LogRetention,
     peers: Option<Peers>,
     /// Arrival time of the last heartbeat from a leader.
-    pub(super) heard: Arc<Mutex<Option<Instant>>>,
+    pub(super) last_heartbeat: Arc<Mutex<Option<Instant>>>,
     /// The latest quorum acknowledgement time that openraft reported, and when that value was first observed.
     pub(super) quorum_seen: Arc<Mutex<Option<(RaftInstant, RaftInstant)>>>,
-    pub(super) hand_over: Arc<Mutex<super::succession::HandOver>>,
+    pub(super) transfer: Arc<Mutex<super::succession::TransferState>>,
     /// An empty replica must not be initialised from log entries at or below this index. 0 means no limit.
     floor: Arc<AtomicU64>,
     /// `stop` interrupts the state machine's waits. The state machine cancels `stopped` once it no longer writes.
     stop: CancellationToken,
-    ended: CancellationToken,
+    stopped: CancellationToken,
     /// Reason why the replica failed, such as damaged or inconsistent data.
     fault: Arc<OnceLock<String>>,
     /// The current leader, updated by the replica's watcher task.
@@ -263,26 +263,26 @@ impl Group {
     pub async fn start(
         id: GroupId,
         replica: ReplicaId,
-        origin: Origin,
+        mode: StartMode,
         options: &GroupsOptions,
         mut log: GroupLog,
         machine: GroupStateMachine,
     ) -> Result<Self, ProposeError> {
         let stopped = |reason: String| ProposeError::Stopped { group: id, reason };
         if let Some(snapshot) = machine.installed() {
-            log.begin_behind(snapshot).await.map_err(|e| stopped(e.to_string()))?;
+            log.align_with_snapshot(snapshot).await.map_err(|e| stopped(e.to_string()))?;
         }
-        log.belongs_to(replica, machine.membership());
-        machine.defer_waiting_entries().map_err(|e| stopped(e.to_string()))?;
-        if let Origin::Found(members) = &origin
+        log.set_owner(replica, machine.membership());
+        machine.defer_blocked_entries().map_err(|e| stopped(e.to_string()))?;
+        if let StartMode::Bootstrap(members) = &mode
             && log.has_only_voted()
         {
             // The founder that this replica voted for may have failed, and openraft cannot initialise a group after a
             // vote.
-            let first = log.begin_with(replica, members).await;
+            let first = log.write_initial_entry(replica, members).await;
             first.map_err(|e| stopped(e.to_string()))?;
         }
-        if origin == Origin::Restart && log.last().is_none() {
+        if mode == StartMode::Restart && log.last().is_none() {
             return Err(stopped(
                 "cannot restart a replica that has no log on this node; it must join or bootstrap the group".into(),
             ));
@@ -290,8 +290,8 @@ impl Group {
         let config = raft_config(id, options.timings, options.peers.is_some())
             .validate()
             .map_err(|e| stopped(e.to_string()))?;
-        let (hold, stop, ended) = (machine.hold(), machine.stop(), machine.ended());
-        let checked = machine.checked();
+        let (hold, stop, ended) = (machine.hold(), machine.stop_token(), machine.stopped_token());
+        let checked = machine.digests();
         let network = PeerNetwork::new(options.peers.clone(), id, hold.clone());
         let raft = Raft::new(replica.get(), Arc::new(config), network, log.clone(), machine)
             .await
@@ -309,30 +309,30 @@ impl Group {
             log,
             proposals: metrics::counter!(names::RAFT_PROPOSALS_TOTAL),
             hold,
-            checked,
+            digests: checked,
             reads: Arc::default(),
-            keep: options.keep,
+            keep: options.retention,
             peers: options.peers.clone(),
-            heard: Arc::default(),
+            last_heartbeat: Arc::default(),
             quorum_seen: Arc::default(),
-            hand_over: Arc::default(),
+            transfer: Arc::default(),
             floor: Arc::default(),
             stop,
-            ended,
+            stopped: ended,
             fault: Arc::default(),
             leader,
         };
-        if let Origin::Found(members) = origin
+        if let StartMode::Bootstrap(members) = mode
             && founder(id, &members) == Some(replica)
         {
-            group.found(&members).await?;
+            group.bootstrap(&members).await?;
         }
         Ok(group)
     }
 
     /// Writes the group's first entry and starts an election immediately, as there is no leader to disrupt. Has no
     /// effect if the replica has a log or has voted.
-    pub(super) async fn found(&self, members: &BTreeSet<ReplicaId>) -> Result<(), ProposeError> {
+    pub(super) async fn bootstrap(&self, members: &BTreeSet<ReplicaId>) -> Result<(), ProposeError> {
         let stopped = |reason: String| ProposeError::Stopped { group: self.id, reason };
         if self.raft.is_initialized().await.map_err(|e| stopped(e.to_string()))? {
             return Ok(());
@@ -369,8 +369,8 @@ impl Group {
 
     /// Returns whether this replica is the leader and has too many unsynced entries. Followers can commit without the
     /// leader's disk, so publishers need backpressure to keep the entries from exhausting memory.
-    pub fn waits_for_disk(&self) -> bool {
-        self.log().tail_bytes() > TAIL_BYTES_MAX && self.leads()
+    pub fn is_disk_backlogged(&self) -> bool {
+        self.log().tail_bytes() > TAIL_BYTES_MAX && self.is_leader()
     }
 
     /// Queues an encoded `GroupCommand` for the log. Proposals complete in the order in which they were made.
@@ -381,7 +381,7 @@ impl Group {
             return Err(ProposeError::Stopped { group: self.id, reason });
         }
         self.proposals.increment(1);
-        let (responder, answer) = ProgressResponder::complete_only();
+        let (responder, response) = ProgressResponder::complete_only();
         self.raft
             .client_write_ff(Proposal(command), Some(responder))
             .await
@@ -389,7 +389,7 @@ impl Group {
                 group: self.id,
                 reason: e.to_string(),
             })?;
-        Ok(Pending { group: self.id, answer })
+        Ok(Pending { group: self.id, response })
     }
 
     /// Proposes an operation that is applied under the rules of `feature_level`.
@@ -418,10 +418,10 @@ impl Group {
     /// Like [`read_barrier`](Self::read_barrier), but returns the log index that a replica must have applied to serve a
     /// linearizable read.
     pub async fn read_index(&self) -> Result<LogIndex, BarrierError> {
-        self.reads.next(self.confirm_lead()).await
+        self.reads.next(self.confirm_leadership()).await
     }
 
-    async fn confirm_lead(&self) -> Result<LogIndex, BarrierError> {
+    async fn confirm_leadership(&self) -> Result<LogIndex, BarrierError> {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(LogIndex::new(read.log_id().index)),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(BarrierError::NotLeader {
@@ -447,7 +447,7 @@ impl Group {
 
     /// Returns whether this replica is the leader, as last seen by its watcher task. Cheaper than
     /// [`status`](Self::status).
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.leader.borrow().leader == Some(self.replica)
     }
 
@@ -462,11 +462,11 @@ impl Group {
     pub async fn purge_durable(&self, durable: LogIndex, free: u64, groups: usize) -> Result<(), ProposeError> {
         // Entries at or below the floor are not retained for other replicas, which get a snapshot instead.
         let others = match self.is_below_floor() && durable >= self.floor() {
-            true => Others::None,
-            false => self.others(),
+            true => PeerProgress::None,
+            false => self.peer_progress(),
         };
         self.hold
-            .update(self.log.limit_for(others, self.keep.within(free, groups)));
+            .update(self.log.purge_limit(others, self.keep.within(free, groups)));
         let stopped = |e: openraft::errors::Fatal<Mainstem>| ProposeError::Stopped {
             group: self.id,
             reason: e.to_string(),
@@ -501,7 +501,7 @@ impl Group {
 
     /// Returns whether an append starting at `from` must be rejected because this replica is empty and `from` is at or
     /// below the floor.
-    pub(super) fn refuses(&self, from: u64) -> bool {
+    pub(super) fn rejects_append(&self, from: u64) -> bool {
         from <= self.floor().get() && self.floor().get() > 0 && self.log.last().is_none()
     }
 
@@ -511,12 +511,12 @@ impl Group {
     }
 
     /// Returns the shard digests computed at `index`, if that entry is the latest consistency check on this replica.
-    pub fn checked(&self, index: LogIndex) -> Option<Vec<u64>> {
-        self.checked.at(index)
+    pub fn digests_at(&self, index: LogIndex) -> Option<Vec<u64>> {
+        self.digests.at(index)
     }
 
     /// Stops the replica because its state has diverged from the others.
-    pub(super) fn differs(&self) {
+    pub(super) fn mark_diverged(&self) {
         let _ = self
             .fault
             .set("its state differs from the majority of the replicas".into());
@@ -529,7 +529,7 @@ impl Group {
     }
 
     /// Records that the replica stopped unexpectedly.
-    pub(super) fn has_ended(&self) {
+    pub(super) fn mark_failed(&self) {
         let state = self.metrics().running_state;
         let why = state
             .err()
@@ -539,7 +539,7 @@ impl Group {
     }
 
     /// Records that the replica was asked to stop but is still writing.
-    pub(super) fn set_stuck_at_end(&self) {
+    pub(super) fn mark_shutdown_stalled(&self) {
         let _ = self
             .fault
             .set("it was asked to stop but has not finished its last write".into());
@@ -547,7 +547,7 @@ impl Group {
 
     /// Returns whether the replica has stopped writing, so that another replica may open its log and state.
     pub(super) fn has_stopped_writing(&self) -> bool {
-        self.ended.is_cancelled()
+        self.stopped.is_cancelled()
     }
 
     /// Returns the peer transport, or `None` on a node without peers.
@@ -565,8 +565,8 @@ impl Group {
         if let Err(e) = self.raft.shutdown().await {
             tracing::warn!(group = %self.id, error = %e, "a task of the group did not shut down cleanly");
         }
-        if tokio::time::timeout(END, self.ended.cancelled()).await.is_err() {
-            tracing::warn!(group = %self.id, "the group's state machine did not stop within {END:?}");
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.stopped.cancelled()).await.is_err() {
+            tracing::warn!(group = %self.id, "the group's state machine did not stop within {SHUTDOWN_TIMEOUT:?}");
         }
     }
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::group::Group;
-use super::standing::current_of;
+use super::standing::in_sync_replicas;
 use super::transport::Peers;
 use crate::base::metric_names as names;
 
 /// A leader counts as having no quorum when a quorum has not responded for this long.
-const QUORUM_AGE: Duration = Duration::from_secs(1);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Gauges for groups, leaders, replica lag and the queues between nodes.
 pub(super) struct GroupMetrics {
@@ -36,7 +36,7 @@ impl GroupMetrics {
         }
     }
 
-    pub fn take(&self, groups: &[Group], peers: Option<&Peers>) {
+    pub fn sample(&self, groups: &[Group], peers: Option<&Peers>) {
         let (mut led, mut leaderless, mut no_quorum, mut under_replicated, mut lag) = (0, 0, 0, 0, 0);
         for group in groups {
             let status = group.status();
@@ -45,11 +45,11 @@ impl GroupMetrics {
                 continue;
             }
             led += 1;
-            no_quorum += u32::from(!group.leads_quorum(QUORUM_AGE));
+            no_quorum += u32::from(!group.has_quorum(QUORUM_TIMEOUT));
             let replicas = group.report().replicas;
-            let current = current_of(&replicas, group.replica);
-            let lacks_some = replicas.iter().any(|r| r.voter && !current.contains(&r.replica));
-            under_replicated += u32::from(lacks_some);
+            let current = in_sync_replicas(&replicas, group.replica);
+            let has_lagging_voter = replicas.iter().any(|r| r.voter && !current.contains(&r.replica));
+            under_replicated += u32::from(has_lagging_voter);
             let others = replicas.iter().filter(|other| other.replica != group.replica);
             lag = others.map(|other| other.lag).fold(lag, u64::max);
         }

@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// Entries appended within this interval share a sample.
-const FINEST: Duration = Duration::from_millis(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 /// Samples are merged when their age exceeds this multiple of the time that they span.
 const COARSENESS: u32 = 8;
-const MARKS_MAX: usize = 512;
+const SAMPLES_MAX: usize = 512;
 
 /// The part of a log that a replica is missing. The values are lower bounds if `predates_history` is set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -19,12 +19,12 @@ pub struct LogLag {
     /// Age of the first missing entry.
     pub time: Duration,
     /// Whether the replica is also missing entries that are older than the recorded history.
-    pub older: bool,
+    pub predates_history: bool,
 }
 
 /// A run of entries that were appended together, ending at index `last` (inclusive).
 #[derive(Debug, Clone, Copy)]
-struct Mark {
+struct Sample {
     last: u64,
     /// Cumulative bytes from the start of the history up to `last`.
     bytes: u64,
@@ -39,14 +39,14 @@ pub(super) struct LagHistory {
     begins_after: u64,
     /// Cumulative bytes up to `begins_after`. Nonzero once samples have been dropped.
     begins_bytes: u64,
-    marks: VecDeque<Mark>,
+    samples: VecDeque<Sample>,
 }
 
 impl LagHistory {
     /// Records the append of the next entry, at `index`.
-    pub fn note(&mut self, index: u64, bytes: u64, now: Instant) {
-        let total = match self.marks.back_mut() {
-            Some(mark) if now.saturating_duration_since(mark.at) < FINEST => {
+    pub fn record(&mut self, index: u64, bytes: u64, now: Instant) {
+        let total = match self.samples.back_mut() {
+            Some(mark) if now.saturating_duration_since(mark.at) < SAMPLE_INTERVAL => {
                 mark.last = index;
                 mark.bytes += bytes;
                 return;
@@ -57,28 +57,28 @@ impl LagHistory {
                 self.begins_bytes
             }
         };
-        self.marks.push_back(Mark {
+        self.samples.push_back(Sample {
             last: index,
             bytes: total + bytes,
             at: now,
         });
-        if self.marks.len() >= MARKS_MAX {
-            self.thin(now);
+        if self.samples.len() >= SAMPLES_MAX {
+            self.compact(now);
         }
     }
 
     /// Records that the entries above `last` were truncated.
     pub fn truncate(&mut self, last: u64) {
-        while let Some(mark) = self.marks.pop_back() {
+        while let Some(mark) = self.samples.pop_back() {
             let (before, bytes_before) = self.end();
             if before >= last {
                 continue;
             }
             if mark.last > last {
-                let bytes = share(bytes_before, mark.bytes, last - before, mark.last - before);
-                self.marks.push_back(Mark { last, bytes, ..mark });
+                let bytes = interpolate(bytes_before, mark.bytes, last - before, mark.last - before);
+                self.samples.push_back(Sample { last, bytes, ..mark });
             } else {
-                self.marks.push_back(mark);
+                self.samples.push_back(mark);
             }
             return;
         }
@@ -92,48 +92,48 @@ impl LagHistory {
             return LogLag {
                 bytes: total.saturating_sub(self.begins_bytes),
                 time: self
-                    .marks
+                    .samples
                     .front()
                     .map_or(Duration::ZERO, |mark| now.saturating_duration_since(mark.at)),
-                older: self.begins_after > 0,
+                predates_history: self.begins_after > 0,
             };
         };
         if matched >= last {
             return LogLag::default();
         }
-        let at = self.marks.partition_point(|mark| mark.last <= matched);
-        let (before, bytes_before) = match at.checked_sub(1).and_then(|i| self.marks.get(i)) {
+        let at = self.samples.partition_point(|mark| mark.last <= matched);
+        let (before, bytes_before) = match at.checked_sub(1).and_then(|i| self.samples.get(i)) {
             Some(mark) => (mark.last, mark.bytes),
             None => (self.begins_after, self.begins_bytes),
         };
-        let Some(mark) = self.marks.get(at) else {
+        let Some(mark) = self.samples.get(at) else {
             return LogLag::default();
         };
-        let has = share(bytes_before, mark.bytes, matched - before, mark.last - before);
+        let has = interpolate(bytes_before, mark.bytes, matched - before, mark.last - before);
         LogLag {
             bytes: total - has,
             time: now.saturating_duration_since(mark.at),
-            older: false,
+            predates_history: false,
         }
     }
 
     /// Returns the highest index at which a replica's lag would satisfy `is_too_much`.
     ///
     /// Returns 0 if no index in the history does, and `u64::MAX` if even zero lag does.
-    pub fn newest_behind_which(&self, is_too_much: impl Fn(LogLag) -> bool, now: Instant) -> u64 {
+    pub fn newest_index_exceeding(&self, is_too_much: impl Fn(LogLag) -> bool, now: Instant) -> u64 {
         if is_too_much(LogLag::default()) {
             return u64::MAX;
         }
         let (_, total) = self.end();
-        for (at, mark) in self.marks.iter().enumerate().rev() {
-            let before = at.checked_sub(1).and_then(|before| self.marks.get(before));
+        for (at, mark) in self.samples.iter().enumerate().rev() {
+            let before = at.checked_sub(1).and_then(|before| self.samples.get(before));
             let (last, bytes) = before.map_or((self.begins_after, self.begins_bytes), |mark| (mark.last, mark.bytes));
-            let lacks = LogLag {
+            let lag = LogLag {
                 bytes: total.saturating_sub(bytes),
                 time: now.saturating_duration_since(mark.at),
-                older: false,
+                predates_history: false,
             };
-            if is_too_much(lacks) {
+            if is_too_much(lag) {
                 return last;
             }
         }
@@ -142,17 +142,17 @@ impl LagHistory {
 
     /// Returns the last index and the cumulative bytes up to it.
     fn end(&self) -> (u64, u64) {
-        match self.marks.back() {
+        match self.samples.back() {
             Some(mark) => (mark.last, mark.bytes),
             None => (self.begins_after, self.begins_bytes),
         }
     }
 
-    fn thin(&mut self, now: Instant) {
-        let mut kept: VecDeque<Mark> = VecDeque::with_capacity(MARKS_MAX);
-        for (i, mark) in self.marks.iter().enumerate() {
+    fn compact(&mut self, now: Instant) {
+        let mut kept: VecDeque<Sample> = VecDeque::with_capacity(SAMPLES_MAX);
+        for (i, mark) in self.samples.iter().enumerate() {
             // A sample spans the time until the next one. The whole merged span must be short relative to its age.
-            let end = self.marks.get(i + 1).map_or(now, |next| next.at);
+            let end = self.samples.get(i + 1).map_or(now, |next| next.at);
             match kept.back_mut() {
                 Some(before) if (end - before.at) * COARSENESS < now.saturating_duration_since(before.at) => {
                     before.last = mark.last;
@@ -162,18 +162,18 @@ impl LagHistory {
             }
         }
         // Shrink to half the limit so that compaction is rare.
-        while kept.len() > MARKS_MAX / 2
+        while kept.len() > SAMPLES_MAX / 2
             && let Some(mark) = kept.pop_front()
         {
             self.begins_after = mark.last;
             self.begins_bytes = mark.bytes;
         }
-        self.marks = kept;
+        self.samples = kept;
     }
 }
 
 /// Interpolates between `from` and `to` by `part` / `whole`.
-fn share(from: u64, to: u64, part: u64, whole: u64) -> u64 {
+fn interpolate(from: u64, to: u64, part: u64, whole: u64) -> u64 {
     let bytes = u128::from(to - from) * u128::from(part) / u128::from(whole.max(1));
     from + u64::try_from(bytes).unwrap_or(u64::MAX)
 }
@@ -185,7 +185,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn a_lag_is_what_was_appended_since() {
+    fn lag_counts_entries_after_matched_index() {
         let (mut history, t) = (LagHistory::default(), Instant::now());
         assert_eq!(history.lag(None, t), LogLag::default());
         // Twenty entries of 100 bytes, one every 20 ms, after ten unrecorded entries.
@@ -197,12 +197,12 @@ mod tests {
         let lag = |bytes, ms| LogLag {
             bytes,
             time: ms * MS,
-            older: false,
+            predates_history: false,
         };
         assert_eq!(history.lag(Some(28), now), lag(100, 620));
         assert_eq!(history.lag(Some(9), now), lag(2_000, 1_000));
         let at_least = LogLag {
-            older: true,
+            predates_history: true,
             ..lag(2_000, 1_000)
         };
         assert_eq!(history.lag(Some(3), now), at_least);
@@ -227,7 +227,7 @@ mod tests {
 
     /// The history stays bounded and accurate to within an eighth, however long the log grows.
     #[test]
-    fn the_past_is_coarser() {
+    fn history_stays_bounded_and_accurate() {
         let (mut history, t) = (LagHistory::default(), Instant::now());
         let spaced = 15 * MS;
         let count = 200_000u32;

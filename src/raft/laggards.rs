@@ -10,14 +10,14 @@ use crate::model::ReplicaId;
 
 /// Time within which a replica must reduce its lag. A replica is far behind after installing a large snapshot, and
 /// needs time to catch up.
-const GAIN_WITHIN: Duration = Duration::from_secs(15);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy)]
 struct Laggard {
     /// Lag in entries at the start of the current period.
-    lacked: u64,
+    initial_lag: u64,
     since: Instant,
-    is_given_up: bool,
+    is_stalled: bool,
 }
 
 #[derive(Debug, Default)]
@@ -25,17 +25,17 @@ pub(super) struct Laggards(BTreeMap<ReplicaId, Laggard>);
 
 impl Laggards {
     /// Updates the set of replicas that are missing entries due to be purged. Each comes with its total lag in entries.
-    pub fn note(&mut self, behind: impl Iterator<Item = (ReplicaId, u64)>, now: Instant) {
-        let next = behind.map(|(replica, lacks)| {
-            let anew = |is_given_up| Laggard {
-                lacked: lacks,
+    pub fn update(&mut self, behind: impl Iterator<Item = (ReplicaId, u64)>, now: Instant) {
+        let next = behind.map(|(replica, lag)| {
+            let new_period = |is_given_up| Laggard {
+                initial_lag: lag,
                 since: now,
-                is_given_up,
+                is_stalled: is_given_up,
             };
             let laggard = match self.0.get(&replica) {
-                None => anew(false),
-                Some(known) if now.duration_since(known.since) < GAIN_WITHIN => *known,
-                Some(known) => anew(lacks >= known.lacked),
+                None => new_period(false),
+                Some(known) if now.duration_since(known.since) < PROGRESS_TIMEOUT => *known,
+                Some(known) => new_period(lag >= known.lacked),
             };
             (replica, laggard)
         });
@@ -43,7 +43,7 @@ impl Laggards {
     }
 
     /// Returns whether replication to this replica must be aborted, and clears the flag.
-    pub fn take_given_up(&mut self, replica: ReplicaId) -> bool {
+    pub fn take_stalled(&mut self, replica: ReplicaId) -> bool {
         let laggard = self.0.get_mut(&replica);
         laggard.is_some_and(|laggard| std::mem::take(&mut laggard.is_given_up))
     }
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_replica_that_does_not_gain_is_given_up() {
+    fn only_replica_without_progress_is_stalled() {
         let (gaining, losing, begun) = (ReplicaId::new(1), ReplicaId::new(2), Instant::now());
         let mut laggards = Laggards::default();
         for second in 0..100 {

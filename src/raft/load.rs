@@ -54,7 +54,7 @@ pub(super) fn machine(
     let of_the_group = |(_, owner, _): &(ShardId, GroupId, Bytes)| *owner == group;
     for (shard, ..) in state.shards().map_err(io_error)?.into_iter().filter(of_the_group) {
         // Hold the lock to read the shard consistently: a replica of another group may be adopting it.
-        let _applying = directory.applying(shard);
+        let _applying = directory.lock(shard);
         let record = state.shard_record(shard).map_err(io_error)?;
         let Some((_, raw)) = record.filter(|(owner, _)| *owner == group) else {
             continue;
@@ -88,18 +88,18 @@ pub(super) fn waits_for(command: &pb::GroupCommand, state: &StateDb) -> io::Resu
 }
 
 /// Approximate number of bytes read from the log at a time while scanning.
-const LOOK_BYTES: usize = 1 << 20;
+const SCAN_BYTES: usize = 1 << 20;
 
 /// Returns the index of the first committed entry after `applied` that depends on an entry which another group's local
 /// replica has not applied yet.
 ///
 /// openraft applies committed entries while a replica starts, and replicas start one at a time. Waiting for another
 /// group at that point would deadlock.
-pub(super) fn first_that_waits(log: &GroupLog, applied: Option<LogId>, state: &StateDb) -> io::Result<Option<u64>> {
+pub(super) fn first_blocked_entry(log: &GroupLog, applied: Option<LogId>, state: &StateDb) -> io::Result<Option<u64>> {
     let end = log.committed().map_or(0, |id| id.index + 1);
     let mut next = applied.map_or(0, |id| id.index + 1);
     while next < end {
-        let entries = log.read_range(next, end, LOOK_BYTES)?;
+        let entries = log.read_range(next, end, SCAN_BYTES)?;
         let Some(last) = entries.last().map(|entry| entry.log_id.index) else {
             break;
         };

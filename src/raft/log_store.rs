@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 
 use super::codec;
 use super::lag_history::{LagHistory, LogLag};
-use super::purge::{self, LogKeep, Others};
+use super::purge::{self, LogRetention, PeerProgress};
 use super::types::{Entry, LeaderId, LogId, Mainstem, Membership, StoredMembership, Vote};
 use crate::model::{GroupId, LogIndex, ReplicaId};
 use crate::storage::{LogDb, StorageError};
@@ -67,8 +67,8 @@ struct Tail {
     committed: Option<LogId>,
     /// The replica that owns the log, and whether the last known membership has other members. These only select how an
     /// append is written.
-    own: Option<u64>,
-    others: bool,
+    owner: Option<u64>,
+    has_other_members: bool,
     history: LagHistory,
 }
 
@@ -147,7 +147,7 @@ impl GroupLog {
     }
 
     /// Sets the log's owner and the known members of its group.
-    pub fn belongs_to(&self, replica: ReplicaId, members: &StoredMembership) {
+    pub fn set_owner(&self, replica: ReplicaId, members: &StoredMembership) {
         let mut tail = self.tail.lock();
         tail.own = Some(replica.get());
         tail.others = members.nodes().any(|(id, _)| *id != replica.get());
@@ -175,7 +175,7 @@ impl GroupLog {
     }
 
     /// Returns the highest index that may be purged given the progress of the other replicas, or `None` for no limit.
-    pub(super) fn limit_for(&self, others: Others, keep: LogKeep) -> Option<u64> {
+    pub(super) fn purge_limit(&self, others: PeerProgress, keep: LogRetention) -> Option<u64> {
         purge::limit(others, keep, &self.tail.lock().history, Instant::now())
     }
 
@@ -198,7 +198,7 @@ impl GroupLog {
     ///
     /// Must be called before the replica starts, because the node may have crashed between installing the snapshot and
     /// purging the log.
-    pub async fn begin_behind(&mut self, snapshot: LogId) -> io::Result<()> {
+    pub async fn align_with_snapshot(&mut self, snapshot: LogId) -> io::Result<()> {
         let (last, purged) = {
             let tail = self.tail.lock();
             (tail.last, tail.purged)
@@ -220,7 +220,7 @@ impl GroupLog {
     }
 
     /// Writes the first entry of a new group, in the same form as openraft's `initialize`.
-    pub async fn begin_with(&mut self, replica: ReplicaId, members: &BTreeSet<ReplicaId>) -> io::Result<()> {
+    pub async fn write_initial_entry(&mut self, replica: ReplicaId, members: &BTreeSet<ReplicaId>) -> io::Result<()> {
         let voters: BTreeSet<u64> = members.iter().map(|member| member.get()).collect();
         let nodes: BTreeMap<u64, EmptyNode> = voters.iter().map(|voter| (*voter, EmptyNode::new())).collect();
         let members = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
@@ -238,7 +238,7 @@ impl GroupLog {
     }
 
     /// Returns whether the log starts at the group's first entry or at a purge marker, as every intact log does.
-    pub fn reaches_back(&self) -> bool {
+    pub fn has_intact_start(&self) -> bool {
         let tail = self.tail.lock();
         tail.purged.is_some() || tail.begins == Some(0)
     }
@@ -297,12 +297,12 @@ impl GroupLog {
             let mut recent = Vec::new();
             if let Some(first) = tail.first_index() {
                 let skip = usize::try_from(split.saturating_sub(first)).unwrap_or(usize::MAX);
-                let mut room = bytes_max;
+                let mut budget = bytes_max;
                 for entry in tail.entries.iter().skip(skip).take_while(|e| e.log_id.index < to) {
-                    if !recent.is_empty() && weight(entry) > room {
+                    if !recent.is_empty() && weight(entry) > budget {
                         break;
                     }
-                    room = room.saturating_sub(weight(entry));
+                    budget = budget.saturating_sub(weight(entry));
                     recent.push(entry.clone());
                 }
             }

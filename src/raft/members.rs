@@ -11,8 +11,8 @@ use openraft::{ChangeMembers, Instant as _, RaftMetrics};
 use tokio::sync::watch;
 
 use super::group::{Group, GroupStatus, leader_hint};
-use super::purge::{Others, Standing};
-use super::standing::{ReplicaReport, current_of};
+use super::purge::{PeerProgress, FollowerProgress};
+use super::standing::{ReplicaReport, in_sync_replicas};
 use super::types::{Mainstem, RaftInstant};
 use crate::base::RetryClass;
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
@@ -20,7 +20,7 @@ use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 /// Leadership is not transferred to a replica that has been silent for both this many heartbeats and
 /// [`MIN_SILENCE_LIMIT`].
 const SILENT_HEARTBEATS: u32 = 4;
-const SILENT_MIN: Duration = Duration::from_millis(600);
+const MIN_SILENCE_LIMIT: Duration = Duration::from_millis(600);
 
 type Metrics = RaftMetrics<Mainstem>;
 type WriteError = RaftError<Mainstem, ClientWriteError<Mainstem>>;
@@ -77,11 +77,11 @@ pub struct Freshness {
     /// Time since the last heartbeat from the leader or, on the leader, since a quorum last responded. `None` if there
     /// has been no contact since startup. A follower that is partitioned together with its leader still receives
     /// heartbeats.
-    pub heard: Option<Duration>,
+    pub last_contact: Option<Duration>,
     /// Number of entries that the replica knows of but has not applied.
     pub unapplied: u64,
     /// Approximate size of those entries.
-    pub lacks_bytes: u64,
+    pub lag_bytes: u64,
 }
 
 /// Error returned by a membership change or a leadership transfer.
@@ -92,7 +92,7 @@ pub enum ChangeError {
     #[error("another membership change of {group} is in progress; wait for it to finish: {reason}")]
     InProgress { group: GroupId, reason: String },
     #[error("the change to {group} was rejected: {reason}")]
-    Refused { group: GroupId, reason: String },
+    Rejected { group: GroupId, reason: String },
     #[error("the change to {group} did not complete within {timeout:?}: {reason}")]
     TimedOut {
         group: GroupId,
@@ -111,7 +111,7 @@ impl ChangeError {
     pub fn retry_class(&self) -> RetryClass {
         match self {
             ChangeError::NotLeader { .. } | ChangeError::InProgress { .. } => RetryClass::DidNotHappen,
-            ChangeError::Refused { .. } => RetryClass::CannotWork,
+            ChangeError::Rejected { .. } => RetryClass::CannotWork,
             ChangeError::TimedOut { .. } | ChangeError::Stopped { .. } | ChangeError::Unknown { .. } => {
                 RetryClass::MayHaveHappened
             }
@@ -132,7 +132,7 @@ fn change_error(group: GroupId, error: WriteError) -> ChangeError {
             reason: e.to_string(),
         },
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => ChangeError::Unknown { group },
-        RaftError::APIError(e @ ClientWriteError::ChangeMembershipError(_)) => ChangeError::Refused {
+        RaftError::APIError(e @ ClientWriteError::ChangeMembershipError(_)) => ChangeError::Rejected {
             group,
             reason: e.to_string(),
         },
@@ -161,7 +161,7 @@ pub(super) fn members_of(metrics: &Metrics) -> Members {
 }
 
 /// Returns whether the group has a single voter, which is a quorum on its own.
-fn is_alone(metrics: &Metrics) -> bool {
+fn has_single_voter(metrics: &Metrics) -> bool {
     metrics.membership_config.membership().voter_ids().count() <= 1
 }
 
@@ -200,8 +200,8 @@ impl Group {
                 matched: matched.map(LogIndex::new),
                 lag: matched.map_or(last + 1, |m| last.saturating_sub(m)),
                 complete: committed.is_some_and(|id| matched >= Some(id.index)),
-                lacks: self.log().lag(matched.map(LogIndex::new)),
-                gets_snapshot: !own && self.peers().is_some_and(|peers| peers.sends_snapshot(self.id, replica)),
+                log_lag: self.log().lag(matched.map(LogIndex::new)),
+                is_receiving_snapshot: !own && self.peers().is_some_and(|peers| peers.sends_snapshot(self.id, replica)),
                 last_ack: if own {
                     Some(Duration::ZERO)
                 } else {
@@ -220,8 +220,8 @@ impl Group {
     }
 
     /// Returns the replicas that are responsive and nearly up to date, including this one. Valid only on the leader.
-    pub fn current(&self) -> BTreeSet<ReplicaId> {
-        current_of(&self.report().replicas, self.replica)
+    pub fn in_sync_replicas(&self) -> BTreeSet<ReplicaId> {
+        in_sync_replicas(&self.report().replicas, self.replica)
     }
 
     /// Returns whether this replica is a follower that its leader does not consider in sync.
@@ -232,69 +232,69 @@ impl Group {
     /// Returns how up to date this replica's applied state is.
     pub fn freshness(&self) -> Freshness {
         let metrics = self.metrics();
-        let heard = match (metrics.state.is_leader(), is_alone(&metrics)) {
+        let last_contact = match (metrics.state.is_leader(), has_single_voter(&metrics)) {
             (true, true) => Some(Duration::ZERO),
             (true, false) => metrics.last_quorum_acked.map(|at| at.elapsed()),
-            (false, _) => self.heard.lock().map(|at| at.elapsed()),
+            (false, _) => self.last_heartbeat.lock().map(|at| at.elapsed()),
         };
         let applied = metrics.last_applied.map(|id| id.index);
         let last = metrics.last_log_index;
         // A replica that was offline cannot tell its lag from its own log, so use the leader's hints.
-        let news = self
+        let hints = self
             .hold
             .leader_news()
             .filter(|_| !metrics.state.is_leader())
             .unwrap_or_default();
-        let is_behind = news.committed > applied;
+        let is_behind = hints.committed > applied;
         Freshness {
-            heard,
-            unapplied: news
+            last_contact,
+            unapplied: hints
                 .committed
                 .max(last)
                 .unwrap_or(0)
                 .saturating_sub(applied.unwrap_or(0)),
-            lacks_bytes: self.log().lag(applied.map(LogIndex::new)).bytes
-                + if is_behind { news.lacks_bytes } else { 0 },
+            lag_bytes: self.log().lag(applied.map(LogIndex::new)).bytes
+                + if is_behind { hints.lacks_bytes } else { 0 },
         }
     }
 
     /// Returns whether this replica has had contact with the leader since startup and has applied an entry of the
     /// current term.
-    pub fn has_applied_present_term(&self) -> bool {
+    pub fn has_applied_current_term(&self) -> bool {
         let metrics = self.metrics();
         let applied = metrics.last_applied;
-        self.freshness().heard.is_some() && applied.is_some_and(|id| id.leader_id.term == metrics.current_term)
+        self.freshness().last_contact.is_some() && applied.is_some_and(|id| id.leader_id.term == metrics.current_term)
     }
 
     /// Returns the progress of the other replicas, which limits log purging.
-    pub(super) fn others(&self) -> Others {
+    pub(super) fn peer_progress(&self) -> PeerProgress {
         let metrics = self.metrics();
         let members = members_of(&metrics);
         if members.voters.len() + members.learners.len() <= 1 {
-            return Others::None;
+            return PeerProgress::None;
         }
         match &metrics.replication {
             Some(replication) if metrics.state.is_leader() => {
                 let own = self.replica.get();
                 let matched = replication.iter().filter(|(id, _)| **id != own);
-                Others::Behind(matched.map(|(_, m)| m.map_or(0, |m| m.index)).min().unwrap_or(0))
+                PeerProgress::Behind(matched.map(|(_, m)| m.map_or(0, |m| m.index)).min().unwrap_or(0))
             }
             Some(_) | None => match self.hold.leader_news() {
-                Some(news) => news.needed_after.map_or(Others::Unknown, Others::Behind),
+                Some(news) => news.needed_after.map_or(PeerProgress::Unknown, PeerProgress::Behind),
                 // No heartbeat has arrived since startup, so any replica may be behind.
-                None => Others::Behind(0),
+                None => PeerProgress::Behind(0),
             },
         }
     }
 
     /// Records the progress of the followers if this replica is the leader. The next heartbeat reports it to them.
-    pub(super) fn update_standing(&self) {
+    pub(super) fn update_follower_progress(&self) {
         let report = self.report();
         let others = report.replicas.iter().filter(|other| other.replica != self.replica);
         let standing = others.map(|other| {
-            let standing = Standing {
+            let standing = FollowerProgress {
                 matched: other.matched.map_or(0, LogIndex::get),
-                lacks_bytes: other.lacks.bytes,
+                lag_bytes: other.lacks.bytes,
                 // A new leader does not know a follower's progress yet, and must not report it as behind.
                 is_behind: !other.keeps_up() && (other.matched.is_some() || other.gets_snapshot),
             };
@@ -306,7 +306,7 @@ impl Group {
 
     /// Returns whether this replica is the leader and a quorum has responded within `age`. A single voter is always a
     /// quorum.
-    pub fn leads_quorum(&self, age: Duration) -> bool {
+    pub fn has_quorum(&self, age: Duration) -> bool {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         metrics.state.is_leader() && self.silence(&metrics).is_none_or(|silence| silence <= age)
@@ -326,7 +326,7 @@ impl Group {
     /// Like [`quorum_silence`](Self::quorum_silence), but assumes that this replica is the leader. Runs for every
     /// entry, so it borrows the metrics instead of cloning them.
     fn silence(&self, metrics: &Metrics) -> Option<Duration> {
-        if is_alone(metrics) {
+        if has_single_voter(metrics) {
             return None;
         }
         let Some(acked) = metrics.last_quorum_acked else {
@@ -346,21 +346,21 @@ impl Group {
     }
 
     /// Records that a leadership transfer was requested on this replica.
-    pub fn record_order(&self) {
-        self.hand_over.lock().ordered = Some(Instant::now());
+    pub fn record_transfer_request(&self) {
+        self.transfer.lock().ordered = Some(Instant::now());
     }
 
     /// Returns whether a leadership transfer was requested on this replica within the given time.
-    pub fn was_ordered(&self, within: Duration) -> bool {
-        self.hand_over.lock().ordered.is_some_and(|at| at.elapsed() <= within)
+    pub fn was_transfer_requested(&self, within: Duration) -> bool {
+        self.transfer.lock().ordered.is_some_and(|at| at.elapsed() <= within)
     }
 
-    pub fn heartbeat(&self) -> Duration {
+    pub fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(self.raft().config().heartbeat_interval)
     }
 
     /// Returns the number of voters that have responded within `age`, including this one. Valid only on the leader.
-    pub fn answering(&self, age: Duration) -> usize {
+    pub fn responsive_voters(&self, age: Duration) -> usize {
         let metrics = self.metrics();
         let voters = members_of(&metrics).voters;
         let acks = metrics.heartbeat.iter().flatten();
@@ -428,24 +428,24 @@ impl Group {
 
     /// Returns whether a majority of `voters` responds to a heartbeat sent after this call. Earlier responses are
     /// ignored, because a replica may have failed since. Returns `false` unless this replica is the leader.
-    pub async fn is_answered_by(&self, voters: &BTreeSet<ReplicaId>, timeout: Duration) -> bool {
+    pub async fn probe_majority(&self, voters: &BTreeSet<ReplicaId>, timeout: Duration) -> bool {
         let called_at = RaftInstant::now();
-        let answered = |metrics: &Metrics| {
+        let majority_responded = |metrics: &Metrics| {
             let acks = metrics.heartbeat.as_ref();
             let ack = |id: &ReplicaId| acks.and_then(|acks| acks.get(&id.get()).copied().flatten());
-            let answers = |id: &&ReplicaId| **id == self.replica || ack(id).is_some_and(|sent| *sent >= called_at);
-            voters.iter().filter(answers).count() * 2 > voters.len()
+            let has_responded = |id: &&ReplicaId| **id == self.replica || ack(id).is_some_and(|sent| *sent >= called_at);
+            voters.iter().filter(has_responded).count() * 2 > voters.len()
         };
         if self.raft().trigger().heartbeat().await.is_err() {
             return false;
         }
-        let over = |metrics: &Metrics| !metrics.state.is_leader() || answered(metrics);
+        let is_done = |metrics: &Metrics| !metrics.state.is_leader() || majority_responded(metrics);
         let waited = self
             .raft()
             .wait(Some(timeout))
-            .metrics(over, "a majority responds")
+            .metrics(is_done, "a majority responds")
             .await;
-        waited.is_ok_and(|metrics| metrics.state.is_leader() && answered(&metrics))
+        waited.is_ok_and(|metrics| metrics.state.is_leader() && majority_responded(&metrics))
     }
 
     /// Returns the voter sets of the latest membership. There are two during joint consensus, and each needs a
@@ -466,7 +466,7 @@ impl Group {
         }
     }
 
-    fn must_lead(&self, metrics: &Metrics) -> Result<(), ChangeError> {
+    fn ensure_leader(&self, metrics: &Metrics) -> Result<(), ChangeError> {
         if metrics.state.is_leader() {
             return Ok(());
         }
@@ -492,7 +492,7 @@ impl Group {
             .metrics(caught_up, "the replica has caught up")
             .await
             .map_err(|_| self.timed_out(timeout, format!("replica {replica} is still behind")))?;
-        self.must_lead(&metrics)?;
+        self.ensure_leader(&metrics)?;
         Ok(LogIndex::new(goal))
     }
 
@@ -503,7 +503,7 @@ impl Group {
     pub async fn transfer_leader(&self, to: ReplicaId, timeout: Duration) -> Result<(), ChangeError> {
         let begun = tokio::time::Instant::now();
         let metrics = self.metrics();
-        self.must_lead(&metrics)?;
+        self.ensure_leader(&metrics)?;
         if to == self.replica {
             // A partitioned leader does not know that it has been deposed, so confirm leadership with a quorum.
             return match tokio::time::timeout(timeout, self.read_barrier()).await {
@@ -515,7 +515,7 @@ impl Group {
             };
         }
         if !members_of(&metrics).voters.contains(&to) {
-            return Err(ChangeError::Refused {
+            return Err(ChangeError::Rejected {
                 group: self.id,
                 reason: format!("replica {to} is not a voter and cannot become the leader"),
             });
@@ -526,20 +526,20 @@ impl Group {
             .as_ref()
             .and_then(|acks| acks.get(&to.get()).copied().flatten());
         let silence_max = SILENT_HEARTBEATS * Duration::from_millis(self.raft().config().heartbeat_interval);
-        if silence.is_none_or(|at| at.elapsed() > silence_max.max(SILENT_MIN)) {
-            return Err(ChangeError::Refused {
+        if silence.is_none_or(|at| at.elapsed() > silence_max.max(MIN_SILENCE_LIMIT)) {
+            return Err(ChangeError::Rejected {
                 group: self.id,
                 reason: format!("replica {to} is not responding and cannot become the leader"),
             });
         }
         self.wait_caught_up(to, timeout).await?;
         let metrics = self.metrics();
-        self.must_lead(&metrics)?;
+        self.ensure_leader(&metrics)?;
         let stopped = |e: &dyn std::fmt::Display| ChangeError::Stopped {
             group: self.id,
             reason: e.to_string(),
         };
-        self.hand_over.lock().begin(metrics.vote);
+        self.transfer.lock().begin(metrics.vote);
         self.raft()
             .trigger()
             .transfer_leader(to.get())
@@ -581,7 +581,7 @@ impl Group {
         let best = others.min_by_key(|r| (r.last_ack.map(|a| a.as_secs()), r.lag));
         match best {
             Some(best) => self.transfer_leader(best.replica, timeout).await,
-            None => Err(ChangeError::Refused {
+            None => Err(ChangeError::Rejected {
                 group: self.id,
                 reason: "no other voter has responded, so none can become the leader".into(),
             }),

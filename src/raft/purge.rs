@@ -19,7 +19,7 @@ use crate::model::ReplicaId;
 
 /// Limits on the log retained for lagging replicas. A replica that lags beyond them gets a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogKeep {
+pub struct LogRetention {
     /// Number of bytes retained regardless of age.
     pub bytes: u64,
     /// Number of bytes retained if they were appended within `time`. Covers a short outage under full load.
@@ -27,8 +27,8 @@ pub struct LogKeep {
     pub time: Duration,
 }
 
-impl LogKeep {
-    const TIME: Duration = Duration::from_secs(15);
+impl LogRetention {
+    const BURST_WINDOW: Duration = Duration::from_secs(15);
     /// Ratio of `bytes_max` to `bytes`.
     const BURST: u64 = 8;
     /// Bytes that a follower retains if its leader runs an older version that does not report lagging replicas.
@@ -37,11 +37,11 @@ impl LogKeep {
     const SPACE_SHARE: u64 = 4;
 
     /// Retains `bytes`, or up to eight times as much if it was appended in the last 15 seconds.
-    pub const fn of(bytes: u64) -> Self {
+    pub const fn with_bytes(bytes: u64) -> Self {
         Self {
             bytes,
             bytes_max: bytes.saturating_mul(Self::BURST),
-            time: Self::TIME,
+            time: Self::BURST_WINDOW,
         }
     }
 
@@ -56,20 +56,20 @@ impl LogKeep {
     }
 
     /// Returns whether the lag exceeds the retention limits.
-    fn is_exceeded_by(&self, lacks: LogLag) -> bool {
-        lacks.bytes >= self.bytes_max || (lacks.bytes >= self.bytes && lacks.time >= self.time)
+    fn is_exceeded_by(&self, lag: LogLag) -> bool {
+        lag.bytes >= self.bytes_max || (lag.bytes >= self.bytes && lag.time >= self.time)
     }
 }
 
-impl Default for LogKeep {
+impl Default for LogRetention {
     fn default() -> Self {
-        Self::of(256 << 20)
+        Self::with_bytes(256 << 20)
     }
 }
 
 /// Progress of the group's other replicas, as far as this replica knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Others {
+pub enum PeerProgress {
     /// No other replica needs the log.
     None,
     /// The leader does not report the progress of the other replicas.
@@ -79,30 +79,30 @@ pub enum Others {
 }
 
 /// Returns the highest index that may be purged given the progress of the other replicas, or `None` for no limit.
-pub(super) fn limit(others: Others, keep: LogKeep, history: &LagHistory, now: Instant) -> Option<u64> {
+pub(super) fn limit(others: PeerProgress, keep: LogRetention, history: &LagHistory, now: Instant) -> Option<u64> {
     match others {
-        Others::None => None,
-        Others::Unknown => {
-            let bytes = keep.bytes.min(LogKeep::UNREPORTED_BYTES);
-            Some(history.newest_behind_which(|lacks| lacks.bytes >= bytes, now))
+        PeerProgress::None => None,
+        PeerProgress::Unknown => {
+            let bytes = keep.bytes.min(LogRetention::UNREPORTED_BYTES);
+            Some(history.newest_index_exceeding(|lacks| lacks.bytes >= bytes, now))
         }
-        Others::Behind(index) => {
-            let oldest = history.newest_behind_which(|lacks| keep.is_exceeded_by(lacks), now);
+        PeerProgress::Behind(index) => {
+            let oldest = history.newest_index_exceeding(|lacks| keep.is_exceeded_by(lacks), now);
             Some(index.max(oldest))
         }
     }
 }
 
 /// Time for which a pin outlives its snapshot transfer, so that the replica can resume from the log.
-const LINGER: Duration = Duration::from_secs(10);
+const PIN_RELEASE_DELAY: Duration = Duration::from_secs(10);
 
 /// Replication progress that the leader attaches to each heartbeat.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LeaderNews {
+pub struct LeaderHints {
     /// Some replica still needs the entries after this index. `None` if the leader's version does not report it.
     pub needed_after: Option<u64>,
     /// The receiving follower's lag in bytes.
-    pub lacks_bytes: u64,
+    pub lag_bytes: u64,
     /// The leader's commit index.
     pub committed: Option<u64>,
     /// Whether the leader considers the receiving follower out of sync.
@@ -111,9 +111,9 @@ pub struct LeaderNews {
 
 /// A follower's progress, as seen by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct FollowerProgress {
     pub matched: u64,
-    pub lacks_bytes: u64,
+    pub lag_bytes: u64,
     pub is_behind: bool,
 }
 
@@ -125,9 +125,9 @@ struct Inner {
     pins: Vec<(u64, u64, Option<Instant>)>,
     next_pin: u64,
     /// On a leader, the lowest matched index of all followers and the progress of each.
-    standing: Option<(u64, BTreeMap<ReplicaId, Standing>)>,
+    followers: Option<(u64, BTreeMap<ReplicaId, FollowerProgress>)>,
     /// On a follower, the hints from the latest heartbeat.
-    leader_news: Option<LeaderNews>,
+    leader_hints: Option<LeaderHints>,
     laggards: Laggards,
 }
 
@@ -142,8 +142,8 @@ impl PurgeHold {
     }
 
     /// Stores the progress of the followers. Pass `None` if this replica is not the leader.
-    pub(super) fn set_standing(&self, others: Option<BTreeMap<ReplicaId, Standing>>) {
-        self.0.lock().standing = others.map(|others| {
+    pub(super) fn set_followers(&self, others: Option<BTreeMap<ReplicaId, FollowerProgress>>) {
+        self.0.lock().followers = others.map(|others| {
             let needed_after = others.values().map(|other| other.matched).min();
             (needed_after.unwrap_or(u64::MAX), others)
         });
@@ -151,29 +151,29 @@ impl PurgeHold {
 
     /// Returns the hints for the next heartbeat to `follower`, without the commit index. A new leader does not know
     /// which replicas are behind, so it reports the whole log as needed.
-    pub fn news_for(&self, follower: ReplicaId) -> LeaderNews {
+    pub fn hints_for(&self, follower: ReplicaId) -> LeaderHints {
         let inner = self.0.lock();
-        let (needed_after, others) = match &inner.standing {
+        let (needed_after, others) = match &inner.followers {
             Some((needed_after, others)) => (*needed_after, Some(others)),
             None => (0, None),
         };
-        let its_own = others.and_then(|others| others.get(&follower));
-        LeaderNews {
+        let progress = others.and_then(|others| others.get(&follower));
+        LeaderHints {
             needed_after: Some(needed_after),
-            lacks_bytes: its_own.map_or(0, |own| own.lacks_bytes),
+            lag_bytes: progress.map_or(0, |own| own.lacks_bytes),
             committed: None,
-            is_behind: its_own.is_some_and(|own| own.is_behind),
+            is_behind: progress.is_some_and(|own| own.is_behind),
         }
     }
 
     /// Stores the hints from a heartbeat.
-    pub fn set_leader_news(&self, news: LeaderNews) {
-        self.0.lock().leader_news = Some(news);
+    pub fn set_leader_hints(&self, hints: LeaderHints) {
+        self.0.lock().leader_hints = Some(hints);
     }
 
     /// Returns the hints from the latest heartbeat.
-    pub fn leader_news(&self) -> Option<LeaderNews> {
-        self.0.lock().leader_news
+    pub fn leader_hints(&self) -> Option<LeaderHints> {
+        self.0.lock().leader_hints
     }
 
     /// Returns the highest index that may be purged, at most `durable`. Returns `None` if nothing may be purged.
@@ -187,17 +187,17 @@ impl PurgeHold {
     }
 
     /// Records that the log, which ends at `last`, is due to be purged up to `upto`, and updates the laggards.
-    pub(super) fn note_purge(&self, upto: u64, last: u64) {
+    pub(super) fn record_purge(&self, upto: u64, last: u64) {
         let inner = &mut *self.0.lock();
-        let others = inner.standing.iter().flat_map(|(_, others)| others);
+        let others = inner.followers.iter().flat_map(|(_, others)| others);
         let behind = others.filter(|(_, other)| other.matched < upto);
         let behind = behind.map(|(replica, other)| (*replica, last.saturating_sub(other.matched)));
-        inner.laggards.note(behind, Instant::now());
+        inner.laggards.update(behind, Instant::now());
     }
 
     /// Returns whether replication to this replica must be aborted so that the log can be purged, and clears the flag.
-    pub(super) fn take_given_up(&self, replica: ReplicaId) -> bool {
-        self.0.lock().laggards.take_given_up(replica)
+    pub(super) fn take_stalled(&self, replica: ReplicaId) -> bool {
+        self.0.lock().laggards.take_stalled(replica)
     }
 
     /// Retains every entry after `index` until [`PIN_RELEASE_DELAY`] after the pin is dropped.
@@ -219,7 +219,7 @@ pub struct PurgePin {
 
 impl Drop for PurgePin {
     fn drop(&mut self) {
-        let until = Instant::now() + LINGER;
+        let until = Instant::now() + PIN_RELEASE_DELAY;
         for (id, _, end) in &mut self.hold.0.lock().pins {
             if *id == self.id {
                 *end = Some(until);
@@ -246,8 +246,8 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_kept_for_those_behind_up_to_a_bound() {
-        let keep = LogKeep::default();
+    fn log_is_retained_for_lagging_replicas_within_limit() {
+        let keep = LogRetention::default();
         let slow = Duration::from_secs(1);
         let (history, now) = log(200, slow);
         let upto = |others| limit(others, keep, &history, now);
@@ -258,30 +258,30 @@ mod tests {
             "nothing is retained when all replicas are up to date"
         );
         assert_eq!(upto(Others::Behind(40)), Some(40));
-        let unreported = upto(Others::Unknown).expect("there are others");
+        let unreported = upto(PeerProgress::Unknown).expect("there are others");
         assert!(
             (190..=196).contains(&unreported),
             "retention without hints from the leader: {unreported}"
         );
         let (history, now) = log(1_000, slow);
-        let kept = 1_000 - limit(Others::Behind(40), keep, &history, now).expect("there are others");
+        let kept = 1_000 - limit(PeerProgress::Behind(40), keep, &history, now).expect("there are others");
         assert!((256..=300).contains(&kept), "too far behind: {kept} MiB are kept");
     }
 
     /// Under full load, the burst limit retains more than the base limit.
     #[test]
-    fn a_short_absence_is_borne_under_any_load() {
-        let keep = LogKeep::default();
+    fn burst_limit_covers_short_outage_under_load() {
+        let keep = LogRetention::default();
         let (history, now) = log(1_000, Duration::from_millis(12));
         assert_eq!(limit(Others::Behind(40), keep, &history, now), Some(40));
         let (history, now) = log(10_000, Duration::from_millis(1));
-        let kept = 10_000 - limit(Others::Behind(40), keep, &history, now).expect("there are others");
+        let kept = 10_000 - limit(PeerProgress::Behind(40), keep, &history, now).expect("there are others");
         assert!((2_048..=2_400).contains(&kept), "{kept} MiB are kept");
     }
 
     #[test]
-    fn the_logs_of_a_node_share_its_free_space() {
-        let keep = LogKeep::default();
+    fn logs_share_the_free_disk_space() {
+        let keep = LogRetention::default();
         assert_eq!(keep.within(1 << 40, 10), keep);
         let small = keep.within(4_000 * MIB, 10);
         assert_eq!((small.bytes, small.bytes_max), (100 * MIB, 100 * MIB));
@@ -294,16 +294,16 @@ mod tests {
     }
 
     #[test]
-    fn followers_learn_what_the_one_furthest_behind_lacks() {
+    fn hints_report_the_slowest_follower() {
         let hold = PurgeHold::default();
         let id = ReplicaId::new;
         let news = |id| {
             let news = hold.news_for(id);
             (news.needed_after, news.lacks_bytes, news.is_behind)
         };
-        let standing = |matched, lacks_bytes| Standing {
+        let standing = |matched, lacks_bytes| FollowerProgress {
             matched,
-            lacks_bytes,
+            lag_bytes: lacks_bytes,
             is_behind: lacks_bytes > 0,
         };
         let unknown = (Some(0), 0, false);
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_transfer_holds_back_the_purge() {
+    fn snapshot_pin_holds_back_purge() {
         let hold = Arc::new(PurgeHold::default());
         assert_eq!(hold.limit(100), Some(100));
         hold.update(Some(80));

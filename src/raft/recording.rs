@@ -30,7 +30,7 @@ pub(super) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
 
 /// The changes made by one entry. They are published to readers after they have been written.
 #[derive(Default)]
-pub(super) struct Touched {
+pub(super) struct EntryChanges {
     pub term: Term,
     pub shard: Option<ShardId>,
     pub holes: bool,
@@ -43,14 +43,14 @@ pub(super) struct Touched {
 }
 
 /// A sink that forwards every write to a [`StateBatch`] and records new batches, deletions and changed consumers.
-pub(super) struct Recording<'a> {
+pub(super) struct RecordingSink<'a> {
     pub inner: &'a mut StateBatch,
     pub batches: &'a mut Vec<StoredBatch>,
     pub holes: &'a mut bool,
     pub consumers: &'a mut Vec<u64>,
 }
 
-impl ShardSink for Recording<'_> {
+impl ShardSink for RecordingSink<'_> {
     fn put_batch(&mut self, shard: ShardId, batch: &StoredBatch) {
         self.inner.put_batch(shard, batch);
         self.batches.push(batch.clone());

@@ -10,12 +10,12 @@ use tokio::sync::{broadcast, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::catalog::{CatalogPublisher, MetaObserver};
-use super::ends::{End, Ends};
-use super::founding::found_late;
-use super::group::{Group, Origin, ProposeError, RaftTimings};
+use super::ends::{Failure, Failures};
+use super::founding::bootstrap_after_timeout;
+use super::group::{Group, StartMode, ProposeError, RaftTimings};
 use super::group_metrics::GroupMetrics;
 use super::log_store::GroupLog;
-use super::purge::{LeaderNews, LogKeep};
+use super::purge::{LeaderHints, LogRetention};
 use super::shard::{RecentBudget, ShardDirectory};
 use super::state_machine::{GroupContext, GroupMap, GroupStateMachine};
 use super::succession;
@@ -31,12 +31,12 @@ use crate::storage::{Done, LogDb, LogMeta, StateDb, StorageError, Store};
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often the group gauges are sampled.
-const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Capacity of the event channel. A listener that lags further misses the oldest events.
 const EVENTS_MAX: usize = 1_024;
 /// Time to wait for the watcher tasks at shutdown.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The replicas on this node.
 pub struct Groups {
@@ -46,9 +46,9 @@ pub struct Groups {
     options: GroupsOptions,
     pub(super) tasks: Tasks,
     events: broadcast::Sender<GroupEvent>,
-    pub(super) ends: Ends,
+    pub(super) failures: Failures,
     /// Whether the disk has stalled: writes neither complete nor fail.
-    pub(super) is_stuck: AtomicBool,
+    pub(super) is_disk_stalled: AtomicBool,
     /// Serializes starting and stopping replicas.
     changing: tokio::sync::Mutex<()>,
     this: Weak<Groups>,
@@ -60,7 +60,7 @@ pub struct GroupsOptions {
     /// Memory budget for the recent batches that are cached for tailing readers.
     pub recent_bytes: usize,
     pub timings: RaftTimings,
-    pub keep: LogKeep,
+    pub retention: LogRetention,
     /// The peer transport. `None` on a single node, where every group has one voter.
     pub peers: Option<Peers>,
 }
@@ -70,8 +70,8 @@ impl Groups {
     pub fn new(store: &Store, recent_bytes: usize, observer: Arc<dyn MetaObserver>) -> Arc<Self> {
         let options = GroupsOptions {
             recent_bytes,
-            timings: RaftTimings::alone(),
-            keep: LogKeep::default(),
+            timings: RaftTimings::single_node(),
+            retention: LogRetention::default(),
             peers: None,
         };
         Self::with_options(store, options, observer)
@@ -94,19 +94,19 @@ impl Groups {
             options: options.clone(),
             tasks,
             events: broadcast::Sender::new(EVENTS_MAX),
-            ends: Ends::default(),
-            is_stuck: AtomicBool::new(false),
+            failures: Failures::default(),
+            is_disk_stalled: AtomicBool::new(false),
             changing: tokio::sync::Mutex::default(),
             this: this.clone(),
         });
         if let Some(peers) = options.peers {
             groups.tasks.spawn(
                 "reconnects",
-                follow_connections(peers.clone(), groups.this.clone(), groups.tasks.token()),
+                reset_backoff_on_reconnect(peers.clone(), groups.this.clone(), groups.tasks.token()),
             );
             groups.tasks.spawn(
                 "successions",
-                follow_ends(peers, groups.this.clone(), groups.tasks.token()),
+                elect_on_peer_exit(peers, groups.this.clone(), groups.tasks.token()),
             );
         }
         groups
@@ -114,13 +114,13 @@ impl Groups {
 
     /// Starts the only replica of a single-voter group, or returns it if it is already running.
     pub async fn start(&self, id: GroupId, replica: ReplicaId) -> Result<Group, ProposeError> {
-        self.start_as(id, replica, Origin::Found(BTreeSet::from([replica])))
+        self.start_as(id, replica, StartMode::Bootstrap(BTreeSet::from([replica])))
             .await
     }
 
     /// Starts a replica, or returns it if it is already running. A failed replica is restarted on its existing data.
-    pub async fn start_as(&self, id: GroupId, replica: ReplicaId, origin: Origin) -> Result<Group, ProposeError> {
-        self.start_at(id, replica, origin, LogIndex::new(0)).await
+    pub async fn start_as(&self, id: GroupId, replica: ReplicaId, mode: StartMode) -> Result<Group, ProposeError> {
+        self.start_at(id, replica, mode, LogIndex::new(0)).await
     }
 
     /// Like [`start_as`](Self::start_as), but with a log floor. An empty replica rejects entries at or below the floor
@@ -129,7 +129,7 @@ impl Groups {
         &self,
         id: GroupId,
         replica: ReplicaId,
-        origin: Origin,
+        mode: StartMode,
         floor: LogIndex,
     ) -> Result<Group, ProposeError> {
         let stopped = |reason: String| ProposeError::Stopped { group: id, reason };
@@ -142,7 +142,7 @@ impl Groups {
                 )));
             }
             let Some(fault) = group.fault() else { return Ok(group) };
-            if self.ends.is_damaged(id, replica) {
+            if self.failures.is_damaged(id, replica) {
                 return Err(stopped(format!("replica {replica} has failed: {fault}")));
             }
             // The failed replica stays registered until the new one has started. It still serves reads if no other
@@ -151,7 +151,7 @@ impl Groups {
                 return Err(stopped("the failed replica has not finished its last write".into()));
             }
         }
-        if let Origin::Found(members) = &origin
+        if let StartMode::Bootstrap(members) = &mode
             && !members.contains(&replica)
         {
             return Err(stopped(format!("replica {replica} is not one of the initial members")));
@@ -177,22 +177,22 @@ impl Groups {
                 ));
             }
             None if meta.owner.is_none() => {
-                let owned = self.ask_log(|done| self.log.own(id, replica, done)).await;
+                let owned = self.run_log_op(|done| self.log.own(id, replica, done)).await;
                 owned.map_err(|e| stopped(e.to_string()))?;
             }
             None => {}
         }
-        let founders = match &origin {
-            Origin::Found(members) if members.len() > 1 => Some(members.clone()),
-            Origin::Found(_) | Origin::Join | Origin::Restart => None,
+        let founders = match &mode {
+            StartMode::Bootstrap(members) if members.len() > 1 => Some(members.clone()),
+            StartMode::Bootstrap(_) | StartMode::Join | StartMode::Restart => None,
         };
         let begun = Instant::now();
-        let opened = self.open(id, replica, origin).await;
-        let group = opened.inspect_err(|_| self.note_end(id, replica, Duration::ZERO, begun, false))?;
+        let opened = self.open(id, replica, mode).await;
+        let group = opened.inspect_err(|_| self.record_failure(id, replica, Duration::ZERO, begun, false))?;
         group.set_floor(floor);
         self.groups.write().insert(id, group.clone());
         if let Some(members) = founders {
-            let founding = found_late(self.this.clone(), group.clone(), members, self.tasks.token());
+            let founding = bootstrap_after_timeout(self.this.clone(), group.clone(), members, self.tasks.token());
             self.tasks.spawn(format!("found-{id}"), founding);
         }
         let watcher = watch::watch(self.this.clone(), group.clone(), self.events.clone());
@@ -201,76 +201,76 @@ impl Groups {
     }
 
     /// Starts a replica on its existing data, if any.
-    async fn open(&self, id: GroupId, replica: ReplicaId, origin: Origin) -> Result<Group, ProposeError> {
+    async fn open(&self, id: GroupId, replica: ReplicaId, mode: StartMode) -> Result<Group, ProposeError> {
         let stopped = |e: std::io::Error| ProposeError::Stopped {
             group: id,
             reason: e.to_string(),
         };
         let log = GroupLog::open(self.log.clone(), id).map_err(stopped)?;
         let machine = GroupStateMachine::open(id, self.context.clone(), log.clone()).map_err(stopped)?;
-        Group::start(id, replica, origin, &self.options, log, machine).await
+        Group::start(id, replica, mode, &self.options, log, machine).await
     }
 
     /// Records that a replica failed or could not start. Damage found at or after `since` is treated as the cause.
-    fn note_end(&self, id: GroupId, replica: ReplicaId, ran: Duration, since: Instant, is_only_voter: bool) {
+    fn record_failure(&self, id: GroupId, replica: ReplicaId, uptime: Duration, since: Instant, is_only_voter: bool) {
         // If the whole store has failed, the replica is not at fault. The store is checked when the node next starts.
         if self.log.meta(id).is_err() {
             return;
         }
-        let end = End {
+        let failure = Failure {
             replica,
-            ran,
+            uptime,
             damaged: self.state().last_damage().is_some_and(|at| at >= since),
-            alone: is_only_voter || self.options.peers.is_none(),
+            only_voter: is_only_voter || self.options.peers.is_none(),
         };
-        self.ends.note(id, end);
+        self.failures.record(id, failure);
     }
 
     /// Called when a replica has stopped. Records a failure unless this node asked it to stop.
-    pub(super) fn has_ended(&self, group: &Group, ran: Duration, since: Instant) {
+    pub(super) fn on_stopped(&self, group: &Group, uptime: Duration, since: Instant) {
         if !group.is_stopping() {
             let is_only_voter = group.members().voters == BTreeSet::from([group.replica]);
-            self.note_end(group.id, group.replica, ran, since, is_only_voter);
-            group.has_ended();
+            self.record_failure(group.id, group.replica, uptime, since, is_only_voter);
+            group.mark_failed();
         }
     }
 
     /// Stops a replica that was removed from its group and deletes its data, so that the node can host a new replica of
     /// the group. If the node crashes midway, the remaining data stays quarantined and the next call deletes it.
-    pub async fn clear_out(&self, id: GroupId) -> Result<(), StorageError> {
+    pub async fn delete_replica(&self, id: GroupId) -> Result<(), StorageError> {
         let _changing = self.changing.lock().await;
-        self.end(id).await?;
+        self.unregister(id).await?;
         for shard in self.directory().all() {
             self.directory().abandon(shard.shard, id);
         }
         // Quarantine the log first. A purged log without the matching state would be reported as damaged.
         if !self.log.meta(id)?.quarantined {
-            self.ask_log(|done| self.log.set_aside(id, done)).await?;
+            self.run_log_op(|done| self.log.set_aside(id, done)).await?;
         }
-        let (state, directory, here) = (self.context.state.clone(), self.directory().clone(), self.log.groups());
+        let (state, directory, local_groups) = (self.context.state.clone(), self.directory().clone(), self.log.groups());
         let dropped = run_blocking(move || {
             // Keep a sealed shard for the local replica that will adopt it, which may not have applied the adoption
             // yet.
-            let goes =
-                |record: &[u8]| !ShardMachine::target_in(record).is_some_and(|candidate| here.contains(&candidate));
+            let should_drop =
+                |record: &[u8]| !ShardMachine::target_in(record).is_some_and(|candidate| local_groups.contains(&candidate));
             for (shard, ..) in state.shards()?.iter().filter(|(_, owner, _)| *owner == id) {
                 let _applying = directory.applying(*shard);
-                state.drop_shard_of(id, *shard, goes)?;
+                state.drop_shard_of(id, *shard, should_drop)?;
             }
             state.drop_group(id)
         });
         dropped.await.map_err(|_| StorageError::Closed)??;
         let meta = self.log.meta(id)?;
         let retired = meta.owner.max(meta.retired);
-        self.ends.forget(id);
-        self.ask_log(|done| self.log.clear(id, retired, done)).await
+        self.failures.forget(id);
+        self.run_log_op(|done| self.log.clear(id, retired, done)).await
     }
 
     /// Deletes a sealed shard that no local group will adopt. This stops the group's replica, which the caller must
     /// restart.
     pub async fn drop_sealed(&self, id: GroupId, shard: ShardId) -> Result<(), StorageError> {
         let _changing = self.changing.lock().await;
-        self.end(id).await?;
+        self.unregister(id).await?;
         self.directory().abandon(shard, id);
         let (state, directory) = (self.context.state.clone(), self.directory().clone());
         let dropped = run_blocking(move || {
@@ -282,15 +282,15 @@ impl Groups {
         dropped.await.map_err(|_| StorageError::Closed)?
     }
 
-    async fn ask_log(&self, ask: impl FnOnce(Done)) -> Result<(), StorageError> {
+    async fn run_log_op(&self, op: impl FnOnce(Done)) -> Result<(), StorageError> {
         let (tx, rx) = oneshot::channel();
         // The caller may have been cancelled.
-        ask(Box::new(move |result| drop(tx.send(result))));
+        op(Box::new(move |result| drop(tx.send(result))));
         rx.await.map_err(|_| StorageError::Closed)?
     }
 
     /// Returns every group that has data on this node, running or not, with the replica that owns the data if known.
-    pub fn left_here(&self) -> Vec<(GroupId, Option<ReplicaId>)> {
+    pub fn stored_replicas(&self) -> Vec<(GroupId, Option<ReplicaId>)> {
         let mut groups: BTreeSet<GroupId> = self.log.groups().into_iter().chain(self.log.quarantined()).collect();
         groups.extend(self.context.state.applied_groups().into_iter().map(|(group, _)| group));
         groups.iter().map(|group| (*group, self.owner(*group))).collect()
@@ -304,61 +304,61 @@ impl Groups {
 
     /// Returns whether `replica` cannot use the group's local data, because the data is quarantined or belongs to
     /// another replica, or because `replica` was removed.
-    pub fn is_other(&self, id: GroupId, replica: ReplicaId) -> bool {
+    pub fn has_foreign_data(&self, id: GroupId, replica: ReplicaId) -> bool {
         let meta = self.log.meta(id).unwrap_or_default();
         meta.quarantined || meta.owner.is_some_and(|owner| owner != replica) || meta.retired >= Some(replica)
     }
 
     /// Returns whether the group's local data is quarantined and not yet deleted.
-    pub fn is_aside(&self, id: GroupId) -> bool {
+    pub fn is_quarantined(&self, id: GroupId) -> bool {
         self.log.meta(id).is_ok_and(|meta| meta.quarantined)
     }
 
     /// Returns whether a replica of the group may be started: none is running, and any restart delay has elapsed.
     pub fn may_start(&self, id: GroupId) -> bool {
         let runs = self.get(id).is_some_and(|group| group.fault().is_none());
-        !runs && self.ends.may_start(id)
+        !runs && self.failures.may_start(id)
     }
 
     /// Returns whether the replica must be replaced even if the catalog places it on this node. That is the case if it
     /// keeps failing, its data was quarantined or deleted, or another replica of its group runs here.
-    pub fn never_runs(&self, id: GroupId, replica: ReplicaId) -> bool {
+    pub fn needs_replacement(&self, id: GroupId, replica: ReplicaId) -> bool {
         // A failure is reported only after a delay, because other replicas may still be missing entries that this one
         // acknowledged.
-        self.is_without(id, replica) || (!self.runs(id) && self.ends.is_over(id, replica))
+        self.has_no_data(id, replica) || (!self.is_running(id) && self.failures.should_replace(id, replica))
     }
 
     /// Like [`needs_replacement`](Self::needs_replacement), but excludes undamaged replicas that keep failing and may
     /// still recover.
     pub fn is_unrecoverable(&self, id: GroupId, replica: ReplicaId) -> bool {
-        self.is_without(id, replica) || (!self.runs(id) && self.ends.is_damaged(id, replica))
+        self.has_no_data(id, replica) || (!self.is_running(id) && self.failures.is_damaged(id, replica))
     }
 
-    fn runs(&self, id: GroupId) -> bool {
+    fn is_running(&self, id: GroupId) -> bool {
         self.get(id).is_some_and(|group| group.fault().is_none())
     }
 
     /// Returns whether the replica has no local data, because it was quarantined or deleted or belongs to another
     /// replica.
-    fn is_without(&self, id: GroupId, replica: ReplicaId) -> bool {
+    fn has_no_data(&self, id: GroupId, replica: ReplicaId) -> bool {
         if let Some(running) = self.get(id).filter(|group| group.fault().is_none()) {
             return running.replica != replica;
         }
-        let is_aside = |meta: &LogMeta| meta.quarantined && meta.owner == Some(replica);
+        let is_quarantined = |meta: &LogMeta| meta.quarantined && meta.owner == Some(replica);
         let meta = self.log.meta(id);
-        meta.is_ok_and(|meta| meta.retired >= Some(replica) || is_aside(&meta))
+        meta.is_ok_and(|meta| meta.retired >= Some(replica) || is_quarantined(&meta))
     }
 
     /// Stops a replica and keeps its data. Returns whether the group had a replica on this node.
     pub async fn stop(&self, id: GroupId) -> bool {
         let _changing = self.changing.lock().await;
-        let ended = self.end(id).await;
+        let ended = self.unregister(id).await;
         ended.unwrap_or(true)
     }
 
     /// Stops and unregisters a replica, and returns whether there was one. A replica that is still writing stays
     /// registered, so that its data is neither opened nor deleted.
-    async fn end(&self, id: GroupId) -> Result<bool, StorageError> {
+    async fn unregister(&self, id: GroupId) -> Result<bool, StorageError> {
         let group = self.groups.write().remove(&id);
         let Some(group) = group else { return Ok(false) };
         let has_stopped_writing = self.shut_down(&group).await;
@@ -367,7 +367,7 @@ impl Groups {
             self.groups.write().insert(id, group);
         }
         // Wake the readers of its shards so that they move to another replica.
-        self.nudge(id);
+        self.wake_readers(id);
         match has_stopped_writing {
             true => Ok(true),
             false => Err(StorageError::Busy(id)),
@@ -379,7 +379,7 @@ impl Groups {
         group.shutdown().await;
         // Wait for the replica's queued log writes, so that none lands after the log is reopened. This fails on a
         // quarantined log, which has no queued writes.
-        let _ = self.ask_log(|done| self.log.own(group.id, group.replica, done)).await;
+        let _ = self.run_log_op(|done| self.log.own(group.id, group.replica, done)).await;
         group.has_stopped_writing()
     }
 
@@ -409,27 +409,27 @@ impl Groups {
 
     /// Returns whether a healthy replica of the group runs on this node. On a node without peers, a failed replica
     /// still counts, because no other replica has the data.
-    pub fn holds(&self, id: GroupId) -> bool {
-        self.is(id, |group| self.goes_on(group))
+    pub fn is_serving(&self, id: GroupId) -> bool {
+        self.check(id, |group| self.can_serve(group))
     }
 
     /// Returns whether the group has a local replica that satisfies `test`. Cheaper than [`get`](Self::get).
-    pub fn is(&self, id: GroupId, test: impl FnOnce(&Group) -> bool) -> bool {
+    pub fn check(&self, id: GroupId, test: impl FnOnce(&Group) -> bool) -> bool {
         self.groups.read().get(&id).is_some_and(test)
     }
 
     /// Returns the group's local replica if it [is serving](Self::is_serving).
     pub fn serving(&self, id: GroupId) -> Option<Group> {
         let groups = self.groups.read();
-        groups.get(&id).filter(|group| self.goes_on(group)).cloned()
+        groups.get(&id).filter(|group| self.can_serve(group)).cloned()
     }
 
-    fn goes_on(&self, group: &Group) -> bool {
-        self.options.peers.is_none() || (group.fault().is_none() && !self.is_stuck())
+    fn can_serve(&self, group: &Group) -> bool {
+        self.options.peers.is_none() || (group.fault().is_none() && !self.is_disk_stalled())
     }
 
     /// Wakes the readers of a group's shards so that they check whether they can still read locally.
-    pub(super) fn nudge(&self, id: GroupId) {
+    pub(super) fn wake_readers(&self, id: GroupId) {
         let all = self.directory().all();
         all.iter()
             .filter(|shard| shard.group() == id)
@@ -462,10 +462,10 @@ impl Groups {
 
     /// Runs periodic maintenance until cancelled. Samples the gauges, purges the logs after each flush of `state/`, and
     /// frees the cached batches of idle shards.
-    pub async fn upkeep(self: Arc<Self>, token: CancellationToken) {
+    pub async fn run_maintenance(self: Arc<Self>, token: CancellationToken) {
         let mut flushed = self.context.state.flush_generation();
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
-        let mut count = tokio::time::interval(COUNT_INTERVAL);
+        let mut count = tokio::time::interval(SAMPLE_INTERVAL);
         count.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         let group_metrics = GroupMetrics::new();
         loop {
@@ -473,9 +473,9 @@ impl Groups {
                 () = token.cancelled() => return,
                 _ = count.tick() => {
                     let groups = self.all();
-                    groups.iter().for_each(Group::update_standing);
-                    groups.iter().for_each(Group::end_failed_hand_over);
-                    group_metrics.take(&groups, self.peers());
+                    groups.iter().for_each(Group::update_follower_progress);
+                    groups.iter().for_each(Group::abort_stalled_transfer);
+                    group_metrics.sample(&groups, self.peers());
                 }
                 _ = sweep.tick() => {
                     for shard in self.context.directory.all() {
@@ -537,14 +537,14 @@ impl Groups {
         for group in groups.into_values() {
             group.shutdown().await;
         }
-        if let Err(e) = self.tasks.drain(TIMEOUT).await {
+        if let Err(e) = self.tasks.drain(SHUTDOWN_TIMEOUT).await {
             tracing::warn!(error = %e, "aborted replica tasks that did not stop in time");
         }
     }
 }
 
 impl Replicas for Groups {
-    fn heard_leader(&self, group: GroupId, news: LeaderNews) {
+    fn on_heartbeat(&self, group: GroupId, news: LeaderHints) {
         if let Some(group) = self.groups.read().get(&group) {
             *group.heard.lock() = Some(Instant::now());
             group.hold.set_leader_news(news);
@@ -562,16 +562,16 @@ impl Replicas for Groups {
         }
     }
 
-    fn refuses(&self, group: GroupId, from: u64) -> bool {
+    fn rejects_append(&self, group: GroupId, from: u64) -> bool {
         self.get(group).is_some_and(|found| found.refuses(from))
     }
 }
 
 /// Starts an early election in every group whose leader was on a node that has exited.
-async fn follow_ends(peers: Peers, groups: Weak<Groups>, token: CancellationToken) {
-    let mut ended = peers.ended();
+async fn elect_on_peer_exit(peers: Peers, groups: Weak<Groups>, token: CancellationToken) {
+    let mut exits = peers.subscribe_exits();
     loop {
-        let node = match token.run_until_cancelled(ended.recv()).await {
+        let node = match token.run_until_cancelled(exits.recv()).await {
             Some(Ok(node)) => node,
             // For missed events, the election starts when the leader's lease expires.
             Some(Err(broadcast::error::RecvError::Lagged(_))) => continue,
@@ -583,7 +583,7 @@ async fn follow_ends(peers: Peers, groups: Weak<Groups>, token: CancellationToke
             let leader = group.status().leader;
             if let Some(dead) = leader.filter(|leader| peers.map().node_of(*leader) == Some(node)) {
                 led_there += 1;
-                let succession = succession::succeed(group.clone(), dead);
+                let succession = succession::replace_dead_leader(group.clone(), dead);
                 let token = groups.tasks.token();
                 groups.tasks.spawn(format!("succeed-{}", group.id), async move {
                     token.run_until_cancelled(succession).await;
@@ -595,7 +595,7 @@ async fn follow_ends(peers: Peers, groups: Weak<Groups>, token: CancellationToke
 }
 
 /// Resets the replication backoff of local leaders whenever a peer reconnects, so that they contact it immediately.
-async fn follow_connections(peers: Peers, groups: Weak<Groups>, token: CancellationToken) {
+async fn reset_backoff_on_reconnect(peers: Peers, groups: Weak<Groups>, token: CancellationToken) {
     let mut connected = peers.connected();
     while let Some(Ok(())) = token.run_until_cancelled(connected.changed()).await {
         let Some(groups) = groups.upgrade() else { return };

@@ -12,7 +12,7 @@ use openraft::EntryPayload;
 use openraft::impls::EmptyNode;
 use prost::Message;
 
-use super::codec::{self, Marker};
+use super::codec::{self, AppliedMarker};
 use super::log_store::GroupLog;
 use super::types::{Entry, LeaderId, LogId, Membership, Proposal, Vote};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
@@ -20,13 +20,13 @@ use crate::storage::{Done, StorageError, Store};
 use crate::wire::internal as pb;
 
 /// The Raft state of a replica on a stopped node.
-pub struct Left {
+pub struct OfflineReplica {
     group: GroupId,
     owner: Option<ReplicaId>,
     last: LogId,
     /// Whether the applied state is ahead of the log, which can happen after a power failure.
     is_log_behind: bool,
-    voted: u64,
+    vote_term: u64,
     members: Membership,
     /// Highest cluster version found in the log.
     version: u32,
@@ -47,13 +47,13 @@ fn version_of(command: &Proposal) -> io::Result<u32> {
     Ok(command.feature_level)
 }
 
-impl Left {
+impl OfflineReplica {
     /// Reads the replica's state. Returns `None` if the group has no log on this node.
     pub fn read(store: &Store, group: GroupId) -> io::Result<Option<Self>> {
         let log = GroupLog::open(store.log().clone(), group)?;
         let Some(last) = log.last() else { return Ok(None) };
         let marker = store.state().applied(group).map_err(failed)?;
-        let marker = marker.map(|(_, raw)| Marker::decode(&raw)).transpose()?;
+        let marker = marker.map(|(_, raw)| AppliedMarker::decode(&raw)).transpose()?;
         let applied = marker.as_ref().and_then(|marker| marker.applied);
         let ahead = applied.filter(|applied| applied.index > last.index);
         let mut members = marker
@@ -77,7 +77,7 @@ impl Left {
             owner: meta.owner,
             last: ahead.unwrap_or(last),
             is_log_behind: ahead.is_some(),
-            voted: vote.map_or(0, |vote| vote.leader_id.term),
+            vote_term: vote.map_or(0, |vote| vote.leader_id.term),
             members,
             version,
         }))
@@ -91,7 +91,7 @@ impl Left {
 
     /// Returns the term, leader and index of the last entry. Raft would elect the replica with the greatest tuple. The
     /// leader breaks ties because openraft allows more than one leader per term.
-    pub fn end(&self) -> (Term, u64, LogIndex) {
+    pub fn last_log_id(&self) -> (Term, u64, LogIndex) {
         let leader = self.last.leader_id;
         (Term::new(leader.term), leader.node_id, LogIndex::new(self.last.index))
     }
@@ -117,7 +117,7 @@ impl Left {
         first: Option<pb::GroupCommand>,
     ) -> io::Result<()> {
         // Use a new term so that the log ids differ from those of every other replica.
-        let term = self.voted.max(self.last.leader_id.term) + 1;
+        let term = self.vote_term.max(self.last.leader_id.term) + 1;
         let leader_id = LeaderId {
             term,
             node_id: replica.get(),

@@ -8,7 +8,7 @@ use tokio::sync::Mutex;
 /// Runs one round at a time. All callers that arrive during a round share the next one.
 #[derive(Debug)]
 pub(super) struct Rounds<T> {
-    begun: AtomicU64,
+    started: AtomicU64,
     /// Number and result of the last completed round. Locked while a round runs.
     last: Mutex<Option<(u64, T)>>,
 }
@@ -16,7 +16,7 @@ pub(super) struct Rounds<T> {
 impl<T> Default for Rounds<T> {
     fn default() -> Self {
         Self {
-            begun: AtomicU64::new(0),
+            started: AtomicU64::new(0),
             last: Mutex::new(None),
         }
     }
@@ -26,12 +26,12 @@ impl<T: Clone> Rounds<T> {
     /// Returns the result of a round that starts after this call: either `round` or another caller's. This method is
     /// cancel safe.
     pub async fn next(&self, round: impl Future<Output = T>) -> T {
-        let too_early = self.begun.load(Ordering::SeqCst);
+        let too_early = self.started.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;
         if let Some((_, result)) = last.as_ref().filter(|(number, _)| *number > too_early) {
             return result.clone();
         }
-        let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
         let result = round.await;
         *last = Some((number, result.clone()));
         result
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_round_that_has_begun_is_not_shared() {
+    async fn running_round_is_not_shared() {
         let rounds = Rounds::default();
         let (end, ended) = oneshot::channel();
         let mut first = Box::pin(rounds.next(ended.map(|_| 1)));

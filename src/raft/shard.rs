@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
-use super::coming::Coming;
+use super::coming::InFlightPublishes;
 use super::consumer_statuses::ConsumerStatuses;
 use super::subscriptions::Subscriptions;
 use crate::machine::{ConsumerStatus, ExpiryDeadlines, Epochs, ShardMachine};
@@ -106,14 +106,14 @@ impl Positions {
             has_schedules: machine.has_schedules(),
         };
         Self {
-            last_deletion: positions.gone(),
+            last_deletion: positions.removed_messages(),
             ..positions
         }
     }
 
     /// Returns the number of messages trimmed or deleted so far. The count never decreases, and is equal on all
     /// replicas that have applied the same entries.
-    pub fn gone(&self) -> u64 {
+    pub fn removed_messages(&self) -> u64 {
         self.tail.since(Sequence::FIRST).saturating_sub(self.messages)
     }
 }
@@ -142,7 +142,7 @@ impl RecentBudget {
 
 /// Cache of a shard's newest batches. The batches are contiguous and end at the tail.
 #[derive(Debug, Default)]
-struct Recent {
+struct RecentBatches {
     batches: VecDeque<StoredBatch>,
     bytes: usize,
     /// Set by each push and cleared by each sweep. The cache is freed if there is no push between two sweeps.
@@ -150,7 +150,7 @@ struct Recent {
 }
 
 /// Placeholder owner of a shard whose replica has left this node. No real group has this id.
-const NOWHERE: GroupId = GroupId::new(u64::MAX);
+const NO_GROUP: GroupId = GroupId::new(u64::MAX);
 
 /// The handle through which the upper layers observe a shard on this node.
 #[derive(Debug)]
@@ -163,17 +163,17 @@ pub struct ShardHandle {
     /// The group that will adopt the shard, or 0 if the shard is not sealed.
     target: AtomicU64,
     /// Id of the last shard move that the catalog is known to have aborted, or 0.
-    given_up: AtomicU64,
+    aborted_move: AtomicU64,
     positions: watch::Sender<Positions>,
     /// Epochs of all messages below the published tail.
     epochs: Mutex<Epochs>,
     consumers: RwLock<ConsumerStatuses>,
     /// Position reached in each source stream, as of the published tail or earlier.
-    gathered: Mutex<Arc<[SourceStamp]>>,
-    recent: Mutex<Recent>,
+    source_positions: Mutex<Arc<[SourceStamp]>>,
+    recent: Mutex<RecentBatches>,
     budget: Arc<RecentBudget>,
     /// Publishes that this node has proposed as the leader and not yet applied.
-    pub coming: Arc<Coming>,
+    pub in_flight: Arc<InFlightPublishes>,
     pub subscriptions: Arc<Subscriptions>,
 }
 
@@ -184,14 +184,14 @@ impl ShardHandle {
             group: AtomicU64::new(group.get()),
             former: AtomicU64::new(0),
             target: AtomicU64::new(0),
-            given_up: AtomicU64::new(0),
+            aborted_move: AtomicU64::new(0),
             positions: watch::Sender::new(Positions::initial()),
             epochs: Mutex::default(),
             consumers: RwLock::default(),
-            gathered: Mutex::new(Arc::default()),
+            source_positions: Mutex::new(Arc::default()),
             recent: Mutex::default(),
             budget,
-            coming: Arc::default(),
+            in_flight: Arc::default(),
             subscriptions: Arc::default(),
         })
     }
@@ -204,7 +204,7 @@ impl ShardHandle {
     /// Returns whether the shard moved from `group` to its current owner.
     pub fn came_from(&self, group: GroupId) -> bool {
         let owner = self.group();
-        self.former.load(Ordering::Acquire) == group.get() && owner != group && owner != NOWHERE
+        self.former.load(Ordering::Acquire) == group.get() && owner != group && owner != NO_GROUP
     }
 
     /// Returns the group that will adopt the shard, if the shard is sealed and not yet adopted.
@@ -216,23 +216,23 @@ impl ShardHandle {
 
     /// Records that the catalog aborted the moves up to `move_id`. No replica has adopted the shard for those moves,
     /// and none will.
-    pub fn give_up(&self, move_id: u64) {
-        self.given_up.fetch_max(move_id, Ordering::AcqRel);
+    pub fn mark_move_aborted(&self, move_id: u64) {
+        self.aborted_move.fetch_max(move_id, Ordering::AcqRel);
     }
 
-    pub(super) fn stays(&self, move_id: u64) -> bool {
-        move_id <= self.given_up.load(Ordering::Acquire)
+    pub(super) fn is_move_aborted(&self, move_id: u64) -> bool {
+        move_id <= self.aborted_move.load(Ordering::Acquire)
     }
 
     /// Marks the shard as sealed for another group.
-    pub(super) fn leave_to(&self, target: GroupId) {
+    pub(super) fn mark_sealed(&self, target: GroupId) {
         self.target.store(target.get(), Ordering::Release);
     }
 
     /// Sets the owning group, and the move target if the shard is sealed. Readers are not interrupted.
     ///
     /// The target is stored last, so a reader that sees no target also sees the new owner.
-    pub(super) fn hand_over(&self, to: GroupId, target: Option<GroupId>) {
+    pub(super) fn set_owner(&self, to: GroupId, target: Option<GroupId>) {
         let from = self.group.swap(to.get(), Ordering::AcqRel);
         if from != to.get() {
             self.former.store(from, Ordering::Release);
@@ -241,7 +241,7 @@ impl ShardHandle {
     }
 
     /// Returns the group that has adopted or will adopt the shard, unless that group is `asked`.
-    pub fn went_on_from(&self, asked: GroupId) -> Option<GroupId> {
+    pub fn moved_to(&self, asked: GroupId) -> Option<GroupId> {
         let target = self.target();
         let owner = self.group();
         target.or(Some(owner)).filter(|next| *next != asked)
@@ -249,14 +249,14 @@ impl ShardHandle {
 
     /// Detaches the handle after the shard's local data was removed, and sends its readers to another replica. The
     /// handle is never written again, even if the group gets a new replica on this node.
-    pub(super) fn abandon(&self) {
-        self.hand_over(NOWHERE, None);
+    pub(super) fn detach(&self) {
+        self.set_owner(NO_GROUP, None);
         self.clear_recent();
-        self.nudge();
+        self.wake_readers();
     }
 
     /// Wakes waiting readers without a change, so that they notice that the replica has left this node.
-    pub(super) fn nudge(&self) {
+    pub(super) fn wake_readers(&self) {
         self.positions.send_modify(|_| ());
     }
 
@@ -279,20 +279,20 @@ impl ShardHandle {
 
     /// Returns the position reached in each source stream. Every message up to those positions is below the current
     /// tail.
-    pub fn gathered(&self) -> Arc<[SourceStamp]> {
-        self.gathered.lock().clone()
+    pub fn source_positions(&self) -> Arc<[SourceStamp]> {
+        self.source_positions.lock().clone()
     }
 
     /// Returns the source positions together with a tail that covers them.
-    pub fn gathered_below(&self) -> (Arc<[SourceStamp]>, Sequence) {
-        let gathered = self.gathered();
+    pub fn source_positions_and_tail(&self) -> (Arc<[SourceStamp]>, Sequence) {
+        let gathered = self.source_positions();
         (gathered, self.positions().tail)
     }
 
     /// Publishes the source positions. The state machine calls this after [`publish`](Self::publish).
-    pub(super) fn publish_gathered(&self, machine: &ShardMachine) {
+    pub(super) fn publish_source_positions(&self, machine: &ShardMachine) {
         if machine.has_source_positions() {
-            *self.gathered.lock() = machine.source_positions().into();
+            *self.source_positions.lock() = machine.source_positions().into();
         }
     }
 
@@ -360,7 +360,7 @@ impl ShardHandle {
         }
     }
 
-    fn clear_locked(&self, recent: &mut Recent) {
+    fn clear_locked(&self, recent: &mut RecentBatches) {
         self.budget.used.fetch_sub(recent.bytes, Ordering::Relaxed);
         recent.bytes = 0;
         recent.batches.clear();
@@ -407,24 +407,24 @@ impl Drop for ShardHandle {
 }
 
 /// Number of lock stripes shared by all shards.
-const APPLYING: usize = 1_024;
+const APPLY_LOCKS: usize = 1_024;
 
 /// The shards that have a replica on this node. A shard keeps its handle when it moves between groups.
 #[derive(Debug)]
 pub struct ShardDirectory {
     shards: RwLock<HashMap<ShardId, Arc<ShardHandle>>>,
     /// Striped locks, held while a replica changes a shard, so that two groups never change it concurrently.
-    applying: Box<[Mutex<()>]>,
+    apply_locks: Box<[Mutex<()>]>,
     /// Shards that are hidden while a snapshot is installed, with the group that is installing it.
-    arriving: Mutex<HashMap<ShardId, GroupId>>,
+    installing: Mutex<HashMap<ShardId, GroupId>>,
 }
 
 impl Default for ShardDirectory {
     fn default() -> Self {
         Self {
             shards: RwLock::default(),
-            applying: std::iter::repeat_with(Mutex::default).take(APPLYING).collect(),
-            arriving: Mutex::default(),
+            apply_locks: std::iter::repeat_with(Mutex::default).take(APPLY_LOCKS).collect(),
+            installing: Mutex::default(),
         }
     }
 }
@@ -439,18 +439,18 @@ impl ShardDirectory {
     }
 
     /// Locks the shard. No other replica can change its data or published state until the guard is dropped.
-    pub(crate) fn applying(&self, shard: ShardId) -> MutexGuard<'_, ()> {
-        self.applying[shard.get() as usize % APPLYING].lock()
+    pub(crate) fn lock(&self, shard: ShardId) -> MutexGuard<'_, ()> {
+        self.apply_locks[shard.get() as usize % APPLY_LOCKS].lock()
     }
 
     /// Returns whether an entry may have been written to `state/` without its positions being published yet.
     pub fn is_applying(&self, shard: ShardId) -> bool {
-        self.applying[shard.get() as usize % APPLYING].is_locked()
+        self.apply_locks[shard.get() as usize % APPLY_LOCKS].is_locked()
     }
 
     /// Blocks until the shard's published positions cover everything that has been read from `state/` so far.
     pub fn wait_for_apply(&self, shard: ShardId) {
-        drop(self.applying(shard));
+        drop(self.lock(shard));
     }
 
     /// Returns the shard's handle and assigns it to `group`. An existing handle is reused, so that its readers
@@ -479,31 +479,31 @@ impl ShardDirectory {
 
     /// Hides a shard whose data is about to be replaced by a snapshot of `group`, so that readers move to another
     /// replica and do not mistake missing data for deletions. The caller must hold the shard's lock.
-    pub(super) fn begin_arrival(&self, shard: ShardId, group: GroupId) {
-        self.arriving.lock().insert(shard, group);
-        self.take_away(shard, |_| true);
+    pub(super) fn begin_install(&self, shard: ShardId, group: GroupId) {
+        self.installing.lock().insert(shard, group);
+        self.detach_if(shard, |_| true);
     }
 
     /// Marks the group's snapshot installation as finished. All of its shards must have been published again.
-    pub(super) fn end_arrivals(&self, group: GroupId) {
-        self.arriving.lock().retain(|_, to| *to != group);
+    pub(super) fn end_install(&self, group: GroupId) {
+        self.installing.lock().retain(|_, to| *to != group);
     }
 
     /// Returns the group that owns the shard on this node or is installing it from a snapshot.
     pub(super) fn owner(&self, shard: ShardId) -> Option<GroupId> {
-        let arriving = || self.arriving.lock().get(&shard).copied();
+        let arriving = || self.installing.lock().get(&shard).copied();
         self.get(shard).map(|handle| handle.group()).or_else(arriving)
     }
 
     /// Detaches a shard whose local data was removed, if `group` owns it.
-    pub(super) fn abandon(&self, shard: ShardId, group: GroupId) {
-        let _applying = self.applying(shard);
-        self.take_away(shard, |owner| owner == group);
+    pub(super) fn detach(&self, shard: ShardId, group: GroupId) {
+        let _applying = self.lock(shard);
+        self.detach_if(shard, |owner| owner == group);
     }
 
     /// Detaches the shard if its owner satisfies `is_owner`. The caller must hold the shard's lock.
-    fn take_away(&self, shard: ShardId, whose: impl FnOnce(GroupId) -> bool) {
-        if let Some(handle) = self.get(shard).filter(|handle| whose(handle.group())) {
+    fn detach_if(&self, shard: ShardId, is_owner: impl FnOnce(GroupId) -> bool) {
+        if let Some(handle) = self.get(shard).filter(|handle| is_owner(handle.group())) {
             self.remove(shard);
             handle.abandon();
         }
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_forgets_what_was_before() {
+    fn gap_clears_recent_batches() {
         let budget = RecentBudget::new(1 << 20);
         let shard = ShardHandle::new(ShardId::new(1), GroupId::new(2), budget.clone());
         shard.push_recent(batch(1, 10, 100));
@@ -561,7 +561,7 @@ mod tests {
     /// The directory always holds the handle that is written to, even if a group regains a shard after its local
     /// replica was replaced.
     #[test]
-    fn a_shard_has_one_handle() {
+    fn shard_has_one_live_handle() {
         let budget = RecentBudget::new(1 << 20);
         let directory = ShardDirectory::default();
         let (shard, a, b) = (ShardId::new(1), GroupId::new(7), GroupId::new(8));

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinError;
 
-use super::codec::Marker;
+use super::codec::AppliedMarker;
 use super::shard::ShardDirectory;
 use crate::base::blocking::{BlockingWorker, await_thread};
 use crate::machine::ShardMachine;
@@ -17,11 +17,11 @@ use crate::model::{GroupId, ShardId};
 use crate::storage::{Exported, ExportedShards, GroupView, Piece, StagedGroup, StateDb, StorageError, Stretch};
 
 /// Capacity of the queue between the chunk reader and the sender or writer.
-const CHUNKS_WAITING: usize = 4;
+const CHUNK_QUEUE_LEN: usize = 4;
 /// Capacity of the queue between the piece reader and the sender.
-const PIECES_WAITING: usize = 64;
+const PIECE_QUEUE_LEN: usize = 64;
 /// How often the free disk space is checked during a transfer.
-const ROOM_LOOK: std::time::Duration = std::time::Duration::from_secs(1);
+const FREE_SPACE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// A snapshot of a group.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(super) enum Content {
     /// Refers to this node's durable state and carries no data.
     Local,
     /// A view of this node's state.
-    Pinned(Pin),
+    Pinned(PinnedView),
     /// Received from another node.
     Received(StagedGroup),
 }
@@ -62,33 +62,33 @@ impl GroupSnapshot {
 }
 
 /// A request to the thread that holds a view.
-enum Order {
+enum ViewRequest {
     /// Send all pieces, followed by `None`.
     Pieces(mpsc::Sender<Option<Piece>>),
-    Export(Vec<Stretch>, mpsc::Sender<Exporting>),
+    Export(Vec<Stretch>, mpsc::Sender<ExportItem>),
 }
 
 /// An item in the output of an export.
 #[derive(Debug)]
-pub(super) enum Exporting {
+pub(super) enum ExportItem {
     Chunk(Bytes),
     /// The export is complete.
     End(Exported),
 }
 
 /// A consistent view of a group's state. A dedicated thread holds the view until this value is dropped.
-pub(super) struct Pin {
+pub(super) struct PinnedView {
     group: GroupId,
     /// The applied marker at the time of the view.
-    pub marker: Marker,
+    pub marker: AppliedMarker,
     pub shards: ExportedShards,
     /// A sealed shard in the view that another group may still adopt, if any.
     pub sealed: Option<ShardId>,
     state: StateDb,
-    worker: BlockingWorker<Order, Result<(), StorageError>>,
+    worker: BlockingWorker<ViewRequest, Result<(), StorageError>>,
 }
 
-impl std::fmt::Debug for Pin {
+impl std::fmt::Debug for PinnedView {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PinnedView")
             .field("group", &self.group)
@@ -97,7 +97,7 @@ impl std::fmt::Debug for Pin {
     }
 }
 
-impl Pin {
+impl PinnedView {
     /// Takes a view. Returns `None` if the group has never applied an entry.
     pub async fn new(state: &StateDb, directory: &ShardDirectory, group: GroupId) -> io::Result<Option<Self>> {
         let (taken_tx, taken_rx) = oneshot::channel();
@@ -111,7 +111,7 @@ impl Pin {
                         .map(|(_, raw)| (raw.clone(), view.shards().clone(), sealed)),
                 );
                 while let Some(request) = requests.blocking_recv() {
-                    obey(view, request)?;
+                    serve_request(view, request)?;
                 }
                 Ok(())
             })
@@ -120,7 +120,7 @@ impl Pin {
         match await_thread(taken_rx).await {
             Ok(Some((raw, shards, sealed))) => Ok(Some(Self {
                 group,
-                marker: Marker::decode(&raw)?,
+                marker: AppliedMarker::decode(&raw)?,
                 shards,
                 sealed: sealed.into_iter().find(may_leave).map(|(shard, _)| shard),
                 state: state.clone(),
@@ -135,7 +135,7 @@ impl Pin {
     ///
     /// The receiving node may already have adopted and changed that shard in its new group. The shard never needs to be
     /// sent, because every node already has the data that the adoption needs.
-    pub fn held_by(&self) -> Option<String> {
+    pub fn blocked_reason(&self) -> Option<String> {
         let shard = self.sealed?;
         Some(format!(
             "{shard} is moving to another group; the snapshot will be retried after the move"
@@ -144,27 +144,27 @@ impl Pin {
 
     /// Completes when this node is about to run out of disk space. Neither log purges nor trims free space during a
     /// transfer. Publishes are rejected before this point, which may allow the transfer to finish.
-    pub async fn has_used_up_room(&self) {
+    pub async fn disk_nearly_full(&self) {
         let least = self.state.reserve().min(self.state.free().unwrap_or(0) / 2);
         while self.state.free().unwrap_or(u64::MAX) >= least {
-            tokio::time::sleep(ROOM_LOOK).await;
+            tokio::time::sleep(FREE_SPACE_POLL_INTERVAL).await;
         }
     }
 
     /// Streams all pieces of the view, followed by `None`. If the channel closes early, the view has
     /// [failed](Self::failure).
     pub fn pieces(&self) -> mpsc::Receiver<Option<Piece>> {
-        let (tx, rx) = mpsc::channel(PIECES_WAITING);
+        let (tx, rx) = mpsc::channel(PIECE_QUEUE_LEN);
         // The thread is either idle or has failed. If it has failed, the channel closes early.
-        self.worker.try_send(Order::Pieces(tx));
+        self.worker.try_send(ViewRequest::Pieces(tx));
         rx
     }
 
     /// Streams the given key ranges, which must be sorted and disjoint. If the channel closes before
     /// [`ExportItem::End`], the view has [failed](Self::failure).
-    pub fn export(&self, stretches: Vec<Stretch>) -> mpsc::Receiver<Exporting> {
-        let (tx, rx) = mpsc::channel(CHUNKS_WAITING);
-        self.worker.try_send(Order::Export(stretches, tx));
+    pub fn export(&self, stretches: Vec<Stretch>) -> mpsc::Receiver<ExportItem> {
+        let (tx, rx) = mpsc::channel(CHUNK_QUEUE_LEN);
+        self.worker.try_send(ViewRequest::Export(stretches, tx));
         rx
     }
 
@@ -179,8 +179,8 @@ impl Pin {
         let mut chunks = self.export(vec![Stretch::everything()]);
         let writing = tokio::task::spawn_blocking(move || {
             to.stage_group(group, shards, || match chunks.blocking_recv() {
-                Some(Exporting::Chunk(data)) => Ok(Some(data)),
-                Some(Exporting::End(_)) => Ok(None),
+                Some(ExportItem::Chunk(data)) => Ok(Some(data)),
+                Some(ExportItem::End(_)) => Ok(None),
                 None => Err("the copy of the state is incomplete".into()),
             })
         });
@@ -199,17 +199,17 @@ fn failure(result: Result<Result<(), StorageError>, JoinError>) -> io::Error {
     }
 }
 
-fn obey(view: &GroupView<'_>, order: Order) -> Result<(), StorageError> {
+fn serve_request(view: &GroupView<'_>, request: ViewRequest) -> Result<(), StorageError> {
     // A dropped receiver cancels the request.
-    match order {
-        Order::Pieces(to) => {
+    match request {
+        ViewRequest::Pieces(to) => {
             if view.pieces(|piece| to.blocking_send(Some(piece)).is_ok())? {
                 let _ = to.blocking_send(None);
             }
         }
-        Order::Export(stretches, to) => {
-            if let Some(done) = view.export(&stretches, |data| to.blocking_send(Exporting::Chunk(data)).is_ok())? {
-                let _ = to.blocking_send(Exporting::End(done));
+        ViewRequest::Export(stretches, to) => {
+            if let Some(done) = view.export(&stretches, |data| to.blocking_send(ExportItem::Chunk(data)).is_ok())? {
+                let _ = to.blocking_send(ExportItem::End(done));
             }
         }
     }

@@ -9,13 +9,13 @@ use super::lag_history::LogLag;
 use crate::model::{LogIndex, ReplicaId};
 
 /// A replica that has not responded for this long is considered offline.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A lag up to this size is negligible, however many entries it contains.
-const LITTLE_BYTES: u64 = 4 << 20;
+const LAG_BYTES_LIMIT: u64 = 4 << 20;
 /// A larger lag is normal under load, and is accepted if the oldest missing entry is no older than this.
-const MOMENT: Duration = Duration::from_secs(2);
+const LAG_TIME_LIMIT: Duration = Duration::from_secs(2);
 /// A replica that has been missing an entry for this long is assumed to have a stalled disk, however small its lag.
-const STUCK: Duration = Duration::from_secs(15);
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A replica's progress, as seen by the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,42 +29,42 @@ pub struct ReplicaReport {
     /// Whether the replica has every committed entry.
     pub complete: bool,
     /// Lag in bytes and time.
-    pub lacks: LogLag,
+    pub log_lag: LogLag,
     /// Whether the replica is receiving a snapshot because it is too far behind for the log.
-    pub gets_snapshot: bool,
+    pub is_receiving_snapshot: bool,
     /// Time since the replica's last response, or `None` if it has not responded to this leader.
     pub last_ack: Option<Duration>,
 }
 
 impl ReplicaReport {
     /// Returns whether the replica has responded recently.
-    pub fn answers(&self) -> bool {
-        self.last_ack.is_some_and(|ack| ack <= ANSWER_MAX)
+    pub fn is_responsive(&self) -> bool {
+        self.last_ack.is_some_and(|ack| ack <= RESPONSE_TIMEOUT)
     }
 
     /// Returns whether the replica is missing only recent entries. The lag is measured in bytes and time, because an
     /// entry count does not predict how long catching up takes.
     pub fn keeps_up(&self) -> bool {
-        let lacks = &self.lacks;
-        let is_little = lacks.bytes <= LITTLE_BYTES || lacks.time <= MOMENT;
-        self.matched.is_some() && !self.gets_snapshot && !lacks.older && is_little && lacks.time <= STUCK
+        let lag = &self.log_lag;
+        let is_small = lag.bytes <= LAG_BYTES_LIMIT || lag.time <= LAG_TIME_LIMIT;
+        self.matched.is_some() && !self.is_receiving_snapshot && !lag.predates_history && is_small && lag.time <= STALL_TIMEOUT
     }
 }
 
 /// Returns the replicas that are responsive and nearly up to date, including the leader.
-pub fn current_of(replicas: &[ReplicaReport], leader: ReplicaId) -> BTreeSet<ReplicaId> {
-    let answers = |replica: &&ReplicaReport| replica.replica == leader || replica.answers();
+pub fn in_sync_replicas(replicas: &[ReplicaReport], leader: ReplicaId) -> BTreeSet<ReplicaId> {
+    let is_responsive = |replica: &&ReplicaReport| replica.replica == leader || replica.is_responsive();
     // If a voter is unresponsive, entries that were committed with its acknowledgement may be missing on the other
     // followers. A voter then counts only if it has every committed entry.
-    let all_answer = replicas
+    let all_voters_respond = replicas
         .iter()
         .filter(|replica| replica.voter)
-        .all(|voter| answers(&voter));
-    let has = |replica: &&ReplicaReport| {
-        let nearly = replica.keeps_up() && (all_answer || !replica.voter);
+        .all(|voter| is_responsive(&voter));
+    let is_caught_up = |replica: &&ReplicaReport| {
+        let nearly = replica.keeps_up() && (all_voters_respond || !replica.voter);
         replica.replica == leader || replica.complete || nearly
     };
-    let current = replicas.iter().filter(answers).filter(has);
+    let current = replicas.iter().filter(is_responsive).filter(is_caught_up);
     current.map(|replica| replica.replica).collect()
 }
 
@@ -83,25 +83,25 @@ mod tests {
             matched: Some(LogIndex::new(10_000)),
             lag: lacks_bytes.div_ceil(MIB),
             complete: lacks_bytes == 0,
-            lacks: LogLag {
+            log_lag: LogLag {
                 bytes: lacks_bytes,
                 time: Duration::from_secs(if lacks_bytes == 0 { 0 } else { 5 }),
-                older: false,
+                predates_history: false,
             },
-            gets_snapshot: false,
+            is_receiving_snapshot: false,
             last_ack: Some(Duration::from_millis(ack_ms)),
         }
     }
 
     fn current(replicas: &[ReplicaReport]) -> Vec<u64> {
-        let current = current_of(replicas, ReplicaId::new(1));
+        let current = in_sync_replicas(replicas, ReplicaId::new(1));
         current.into_iter().map(ReplicaId::get).collect()
     }
 
     /// While a voter is offline, the leader may hold the only reachable copy of the entries that the voter acknowledged
     /// last.
     #[test]
-    fn nearly_everything_is_enough_while_every_voter_answers() {
+    fn small_lag_is_accepted_only_while_all_voters_respond() {
         let (leader, away) = (replica(1, 0, 0), replica(3, 0, 9_000));
         let all = [
             leader.clone(),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_count_and_not_entries() {
+    fn lag_is_measured_in_bytes_not_entries() {
         let is_current = |change: fn(&mut ReplicaReport)| {
             let mut second = replica(2, 100 * KIB, 10);
             change(&mut second);
@@ -129,10 +129,10 @@ mod tests {
         assert!(is_current(|r| r.lag = 50_000), "many small entries");
         assert!(!is_current(|r| (r.lag, r.lacks.bytes) = (178, 178 * MIB)));
         let under_load = |r: &mut ReplicaReport| {
-            r.lacks = LogLag {
+            r.log_lag = LogLag {
                 bytes: 60 * MIB,
-                time: MOMENT / 2,
-                older: false,
+                time: LAG_TIME_LIMIT / 2,
+                predates_history: false,
             }
         };
         assert!(is_current(under_load), "one second behind at full load");

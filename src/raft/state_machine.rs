@@ -23,14 +23,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::builder::Builder;
 use super::catalog::{CatalogPublisher, changes};
-use super::checked::Checked;
+use super::checked::LatestDigests;
 use super::codec;
 use super::load;
 use super::log_store::GroupLog;
 use super::purge::PurgeHold;
-use super::recording::{Recording, Touched, shard_of};
+use super::recording::{RecordingSink, EntryChanges, shard_of};
 use super::shard::{Positions, RecentBudget, ShardDirectory, ShardHandle};
-use super::snapshot::{Content, GroupSnapshot, Pin};
+use super::snapshot::{Content, GroupSnapshot, PinnedView};
 use super::types::{Applied, LogId, Mainstem, StoredMembership};
 use crate::base::blocking::{TimeSlice, run_blocking, runs_in_place};
 use crate::base::metric_names as names;
@@ -71,7 +71,7 @@ fn machine_error(group: GroupId, id: &LogId, e: impl std::fmt::Display) -> io::E
 }
 
 /// How often a replica that waits for another group's seal rechecks without being notified.
-const SEAL_LOOK: Duration = Duration::from_secs(1);
+const SEAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Node-wide resources shared by all groups.
 #[derive(Clone)]
@@ -104,13 +104,13 @@ pub struct GroupStateMachine {
     hold: Arc<PurgeHold>,
     /// The snapshot up to which openraft may purge.
     snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
-    checked: Arc<Checked>,
+    digests: Arc<LatestDigests>,
     apply_duration: metrics::Histogram,
     /// Cancelled to stop the replica.
     stop: CancellationToken,
     /// Cancelled when this replica has stopped writing.
-    ended: CancellationToken,
-    _ended: DropGuard,
+    stopped: CancellationToken,
+    _stopped_guard: DropGuard,
 }
 
 impl GroupStateMachine {
@@ -118,12 +118,12 @@ impl GroupStateMachine {
     pub fn open(group: GroupId, context: GroupContext, log: GroupLog) -> io::Result<Self> {
         let state = &context.state;
         let marker = match state.applied(group).map_err(io_error)? {
-            None => codec::Marker {
+            None => codec::AppliedMarker {
                 applied: None,
                 membership: StoredMembership::default(),
                 installed: None,
             },
-            Some((_, raw)) => codec::Marker::decode(&raw)?,
+            Some((_, raw)) => codec::AppliedMarker::decode(&raw)?,
         };
         let (applied, membership) = (marker.applied, marker.membership);
         let machine = load::machine(group, state, &context.directory)?;
@@ -148,26 +148,26 @@ impl GroupStateMachine {
             installed: marker.installed,
             hold: Arc::default(),
             snapshot: Arc::new(Mutex::new(snapshot)),
-            checked: Arc::default(),
+            digests: Arc::default(),
             apply_duration: metrics::histogram!(names::RAFT_APPLY_DURATION_SECONDS),
             stop,
-            _ended: ended.clone().drop_guard(),
-            ended,
+            _stopped_guard: ended.clone().drop_guard(),
+            stopped: ended,
         };
-        opened.show_all()?;
+        opened.publish_all()?;
         // Clean up after a snapshot installation that was interrupted before it changed anything.
         opened.context.directory.end_arrivals(group);
         Ok(opened)
     }
 
     /// Returns the token that stops the replica and interrupts its waits.
-    pub fn stop(&self) -> CancellationToken {
+    pub fn stop_token(&self) -> CancellationToken {
         self.stop.clone()
     }
 
     /// Returns the token that is cancelled once the replica has stopped writing.
-    pub fn ended(&self) -> CancellationToken {
-        self.ended.clone()
+    pub fn stopped_token(&self) -> CancellationToken {
+        self.stopped.clone()
     }
 
     /// Returns the last installed snapshot. The log must be aligned with it before the replica starts.
@@ -186,13 +186,13 @@ impl GroupStateMachine {
     }
 
     /// Returns the digests from the latest consistency check.
-    pub fn checked(&self) -> Arc<Checked> {
-        self.checked.clone()
+    pub fn digests(&self) -> Arc<LatestDigests> {
+        self.digests.clone()
     }
 
     /// Defers committed entries that depend on another group, so that this replica can start before that group does.
-    pub fn defer_waiting_entries(&self) -> io::Result<()> {
-        match load::first_that_waits(&self.log, self.applied, &self.context.state)? {
+    pub fn defer_blocked_entries(&self) -> io::Result<()> {
+        match load::first_blocked_entry(&self.log, self.applied, &self.context.state)? {
             Some(index) => self.log.forget_committed(index),
             None => Ok(()),
         }
@@ -212,7 +212,7 @@ impl GroupStateMachine {
                 self.retire(shard);
             }
         }
-        self.show_all()?;
+        self.publish_all()?;
         self.context.directory.end_arrivals(self.group);
         if let Some(meta) = self.machine.meta() {
             self.context.catalog.show(meta, self.applied.map_or(0, |id| id.index));
@@ -221,7 +221,7 @@ impl GroupStateMachine {
     }
 
     /// Publishes every shard that `state/` assigns to this group.
-    fn show_all(&self) -> io::Result<()> {
+    fn publish_all(&self) -> io::Result<()> {
         let term = self.applied.map_or(Term::new(0), |a| Term::new(a.leader_id.term));
         for machine in self.machine.shards() {
             let shard = machine.shard();
@@ -262,7 +262,7 @@ impl GroupStateMachine {
     }
 
     /// Waits until the local replica of another group has applied the entry that `command` depends on, if any.
-    async fn wait_for_others(&self, command: &pb::GroupCommand) -> io::Result<()> {
+    async fn wait_for_dependency(&self, command: &pb::GroupCommand) -> io::Result<()> {
         loop {
             let mut woken = std::pin::pin!(self.context.seals.notified());
             woken.as_mut().enable();
@@ -271,7 +271,7 @@ impl GroupStateMachine {
             };
             tokio::select! {
                 () = woken => {}
-                () = tokio::time::sleep(SEAL_LOOK) => {}
+                () = tokio::time::sleep(SEAL_POLL_INTERVAL) => {}
                 () = self.stop.cancelled() => {
                     return Err(io::Error::other(format!("{}: stopped while waiting for {group}", self.group)));
                 }
@@ -280,7 +280,7 @@ impl GroupStateMachine {
     }
 
     /// Checks the invariant that another group adopts a shard only after this replica has applied its seal.
-    fn must_own(&self, id: &LogId, shard: ShardId) -> io::Result<()> {
+    fn check_ownership(&self, id: &LogId, shard: ShardId) -> io::Result<()> {
         let owner = self.context.directory.owner(shard);
         let elsewhere = owner.is_some_and(|owner| owner != self.group);
         let open = |machine: &ShardMachine| machine.seal().is_none();
@@ -297,15 +297,15 @@ impl GroupStateMachine {
         let directory = self.context.directory.clone();
         let _applying = shard.map(|shard| directory.applying(shard));
         if let Some(shard) = shard {
-            self.must_own(id, shard)?;
+            self.check_ownership(id, shard)?;
         }
-        let (applied, touched) = self.run_command(id, command, shard, &mut batch)?;
+        let (applied, entry_changes) = self.run_command(id, command, shard, &mut batch)?;
         self.write_applied(id, batch)?;
-        self.publish(touched);
+        self.publish(entry_changes);
         if matches!(applied, Applied::Command(GroupOutcome::Sealed { .. })) {
             self.context.seals.notify_waiters();
         }
-        self.checked.note(id.index, &applied);
+        self.digests.note(id.index, &applied);
         Ok(applied)
     }
 
@@ -321,35 +321,35 @@ impl GroupStateMachine {
         command: &pb::GroupCommand,
         shard: Option<ShardId>,
         batch: &mut StateBatch,
-    ) -> io::Result<(Applied, Touched)> {
+    ) -> io::Result<(Applied, EntryChanges)> {
         let term = Term::new(id.leader_id.term);
-        let mut touched = Touched {
+        let mut entry_changes = EntryChanges {
             term,
             shard,
-            ..Touched::default()
+            ..EntryChanges::default()
         };
-        let mut sink = Recording {
+        let mut sink = RecordingSink {
             inner: batch,
-            batches: &mut touched.batches,
-            holes: &mut touched.holes,
-            consumers: &mut touched.consumers,
+            batches: &mut entry_changes.batches,
+            holes: &mut entry_changes.holes,
+            consumers: &mut entry_changes.consumers,
         };
         let outcome = self
             .machine
             .apply(&self.context.state.apply_view(), &mut sink, term, command)
             .map_err(|e| machine_error(self.group, id, e))?;
-        touched.is_adopted = matches!(outcome, GroupOutcome::Adopted { .. });
+        entry_changes.is_adopted = matches!(outcome, GroupOutcome::Adopted { .. });
         if let GroupOutcome::Meta(outcome) = &outcome
             && let Some(meta) = self.machine.meta()
         {
-            touched.meta = changes(meta, outcome);
+            entry_changes.meta = changes(meta, outcome);
         }
-        Ok((Applied::Command(outcome), touched))
+        Ok((Applied::Command(outcome), entry_changes))
     }
 
     /// Publishes an entry's changes after they have been written.
-    fn publish(&mut self, touched: Touched) {
-        if let Some(shard) = touched.shard {
+    fn publish(&mut self, entry_changes: EntryChanges) {
+        if let Some(shard) = entry_changes.shard {
             match self.machine.shard(shard) {
                 None => self.retire(shard),
                 Some(machine) => {
@@ -361,28 +361,28 @@ impl GroupStateMachine {
                         }
                         return;
                     }
-                    let mut at = Positions::of(machine, touched.term);
+                    let mut at = Positions::of(machine, entry_changes.term);
                     let handle = self.handle(shard, machine, at);
                     // Deletions do not invalidate cached batches, because readers look up deletions separately.
-                    if !touched.holes {
+                    if !entry_changes.holes {
                         at.last_deletion = handle.positions().last_deletion;
                     }
-                    for batch in touched.batches {
+                    for batch in entry_changes.batches {
                         handle.push_recent(batch);
                     }
                     handle.publish_epochs(machine.epochs());
-                    match touched.is_adopted {
+                    match entry_changes.is_adopted {
                         true => handle.publish_all_consumers(machine),
-                        false => handle.publish_consumers(machine, &touched.consumers),
+                        false => handle.publish_consumers(machine, &entry_changes.consumers),
                     }
                     handle.publish(at);
                     handle.publish_gathered(machine);
                 }
             }
         }
-        if let Some(meta) = self.machine.meta().filter(|_| !touched.meta.is_empty()) {
+        if let Some(meta) = self.machine.meta().filter(|_| !entry_changes.meta.is_empty()) {
             let at = self.applied.map_or(0, |id| id.index);
-            self.context.catalog.changed(meta, at, &touched.meta);
+            self.context.catalog.changed(meta, at, &entry_changes.meta);
         }
     }
 
@@ -396,7 +396,7 @@ impl GroupStateMachine {
 /// After a power failure `state/` may be ahead of the log, and openraft would purge the log up to that position. The
 /// position is therefore clamped to the end of the log, provided that the log is aligned with the installed snapshot.
 fn reported(applied: Option<LogId>, installed: Option<LogId>, log: &GroupLog) -> Option<LogId> {
-    if log.reaches_back() && installed <= log.purged() {
+    if log.has_intact_start() && installed <= log.purged() {
         applied.min(log.last())
     } else {
         applied
@@ -462,7 +462,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                 EntryPayload::Normal(proposal) => {
                     let command =
                         pb::GroupCommand::decode(proposal.0).map_err(|e| machine_error(self.group, &id, e))?;
-                    self.wait_for_others(&command).await?;
+                    self.wait_for_dependency(&command).await?;
                     self.apply_command(&id, &command, batch)?
                 }
             };
@@ -533,7 +533,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             // openraft still purges the log up to the snapshot. The purged entries must therefore be durable, and this
             // replica needs a snapshot that covers them in case it becomes the leader.
             flush(&self.context.state).await?;
-            stands_for(&self.snapshot, meta);
+            advance_snapshot(&self.snapshot, meta);
             return Ok(());
         }
         let staged = match snapshot.content {
@@ -572,7 +572,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             return Ok(None);
         }
         // Take a view of the current state. No entry is applied concurrently.
-        let Some(pin) = Pin::new(&self.context.state, &self.context.directory, self.group).await? else {
+        let Some(pin) = PinnedView::new(&self.context.state, &self.context.directory, self.group).await? else {
             return Ok(None);
         };
         Ok(Some(Snapshot {
@@ -590,7 +590,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
 }
 
 /// Records `meta` as the current snapshot, unless there already is a later one.
-fn stands_for(snapshot: &Mutex<Option<SnapshotMeta>>, meta: &SnapshotMeta) {
+fn advance_snapshot(snapshot: &Mutex<Option<SnapshotMeta>>, meta: &SnapshotMeta) {
     let mut current = snapshot.lock();
     if current.as_ref().and_then(|m| m.last_log_id) < meta.last_log_id {
         *current = Some(meta.clone());

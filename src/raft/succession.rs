@@ -19,37 +19,37 @@ use openraft::raft::{TransferLeaderRequest, VoteRequest};
 
 use super::group::Group;
 use super::members::members_of;
-use super::transport::RECENT;
+use super::transport::VOTE_DELAY;
 use super::types::Vote;
 use crate::model::ReplicaId;
 
 /// Delay before the first candidate's turn, so that the other followers can detect the exit too. Probing the listener
 /// takes up to 20 ms. A candidate that starts too early is rejected and must wait for all other turns.
-const BEGIN: Duration = Duration::from_millis(30);
+const FIRST_TURN_DELAY: Duration = Duration::from_millis(30);
 /// Interval between candidates' turns, long enough for a pre-vote and a vote including their fsyncs. Concurrent
 /// candidates could split the vote. Later turns are needed because the first candidate's log may be out of date.
-const TURN: Duration = Duration::from_millis(40);
+const TURN_INTERVAL: Duration = Duration::from_millis(40);
 /// Number of attempts per candidate. After that, the normal election timeout applies.
 const ATTEMPTS: usize = 5;
 /// A placeholder id that no replica has.
 const NO_REPLICA: u64 = 0;
 /// A leadership transfer has failed if the old leader has not seen a new term after this time.
-const HAND_OVER_MAX: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State of a replica's leadership transfers.
 #[derive(Debug, Default)]
-pub(super) struct HandOver {
+pub(super) struct TransferState {
     /// When a transfer was last requested.
-    pub ordered: Option<Instant>,
+    pub requested_at: Option<Instant>,
     /// The leader's vote and the time when the current transfer started.
-    begun: Option<(Vote, Instant)>,
+    started: Option<(Vote, Instant)>,
 }
 
-impl HandOver {
+impl TransferState {
     /// Records the start of a transfer. Repeating a transfer in the same term does not extend its timeout.
     pub fn begin(&mut self, vote: Vote) {
-        let earlier = self.begun.filter(|(earlier, _)| *earlier == vote);
-        self.begun = earlier.or(Some((vote, Instant::now())));
+        let earlier = self.started.filter(|(earlier, _)| *earlier == vote);
+        self.started = earlier.or(Some((vote, Instant::now())));
     }
 }
 
@@ -59,13 +59,13 @@ impl Group {
     /// During a transfer, openraft lets the leader neither accept proposals nor start an election, and the target's
     /// vote request may never arrive. Voting for [`NO_REPLICA`] in the next term makes the leader a follower, and a
     /// normal election follows.
-    pub(super) fn end_failed_hand_over(&self) {
-        let Some((former, at)) = self.hand_over.lock().begun else {
+    pub(super) fn abort_stalled_transfer(&self) {
+        let Some((former, at)) = self.transfer.lock().begun else {
             return;
         };
         if self.metrics().vote != former {
-            self.hand_over.lock().begun.take_if(|(vote, _)| *vote == former);
-        } else if at.elapsed() >= HAND_OVER_MAX {
+            self.transfer.lock().begun.take_if(|(vote, _)| *vote == former);
+        } else if at.elapsed() >= TRANSFER_TIMEOUT {
             let request = VoteRequest {
                 vote: Vote::new(former.leader_id.term + 1, NO_REPLICA),
                 last_log_id: self.log().last(),
@@ -79,7 +79,7 @@ impl Group {
 }
 
 /// Elects a successor to the leader `dead`, whose process has exited.
-pub(super) async fn succeed(group: Group, dead: ReplicaId) {
+pub(super) async fn replace_dead_leader(group: Group, dead: ReplicaId) {
     let metrics = group.metrics();
     let voters = members_of(&metrics).voters;
     if metrics.current_leader != Some(dead.get()) || !voters.contains(&group.replica) {
@@ -87,11 +87,11 @@ pub(super) async fn succeed(group: Group, dead: ReplicaId) {
     }
     let former = metrics.vote;
     // If the leader is in fact alive, it may still rely on this replica's last response.
-    tokio::time::sleep(RECENT).await;
+    tokio::time::sleep(VOTE_DELAY).await;
     // A transfer request makes openraft drop the leader's lease. The request names no replica, so it starts no
     // election.
-    let over = TransferLeaderRequest::new(former, NO_REPLICA, None);
-    if group.raft().handle_transfer_leader(over).await.is_err() {
+    let drop_lease = TransferLeaderRequest::new(former, NO_REPLICA, None);
+    if group.raft().handle_transfer_leader(drop_lease).await.is_err() {
         // The local replica has stopped.
         return;
     }
@@ -99,8 +99,8 @@ pub(super) async fn succeed(group: Group, dead: ReplicaId) {
     let Some(turn) = turn_of(&candidates, group.replica, group.id.get()) else {
         return;
     };
-    tokio::time::sleep(BEGIN + TURN * turn).await;
-    let round = TURN * u32::try_from(candidates.len()).unwrap_or(u32::MAX);
+    tokio::time::sleep(FIRST_TURN_DELAY + TURN_INTERVAL * turn).await;
+    let round = TURN_INTERVAL * u32::try_from(candidates.len()).unwrap_or(u32::MAX);
     for _ in 0..ATTEMPTS {
         // Another replica has started an election or become the leader.
         if group.metrics().vote != former {
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_candidate_has_a_turn_of_its_own() {
+    fn every_candidate_has_a_distinct_turn() {
         for candidates in 1..6u64 {
             let ids: Vec<ReplicaId> = (1..=candidates).map(|n| ReplicaId::new(10 * n)).collect();
             let mut first = std::collections::BTreeSet::new();

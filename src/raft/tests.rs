@@ -81,7 +81,7 @@ impl StoreBuilder<Mainstem, GroupLog, GroupStateMachine, (Arc<Store>, tempfile::
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn openrafts_own_suite_passes() {
+async fn openraft_storage_suite_passes() {
     Suite::test_all(Builder).await.unwrap();
 }
 
@@ -167,7 +167,7 @@ async fn append(log: &mut GroupLog, mut entries: Vec<Entry>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn entries_that_wait_to_be_applied_do_not_fill_the_memory() {
+async fn unapplied_entries_stay_within_tail_budget() {
     use futures_util::TryStreamExt;
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(dir.path());
@@ -207,7 +207,7 @@ fn stored(store: &Store) -> Vec<(Sequence, Bytes)> {
 
 /// The replica voted for a founder that then failed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_has_only_voted_founds_its_group() {
+async fn replica_with_only_a_vote_bootstraps_its_group() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(dir.path());
     let (mut log, _machine) = open_group(&store);
@@ -246,7 +246,7 @@ async fn purged_entries_are_absent_at_the_front_only() {
 
 /// A log whose entries are all purged can be opened, and continues after them.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_purged_to_its_end_opens_again() {
+async fn fully_purged_log_reopens() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = open_store(dir.path());
@@ -295,7 +295,7 @@ async fn state_ahead_of_the_log_is_clamped_and_not_applied_twice() {
 
 /// The log entry for the same change will be replicated again, and openraft must not treat it as outdated.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_state_is_ahead_with_are_reported_no_later_than_the_log_ends() {
+async fn reported_membership_is_clamped_to_log_end() {
     let dir = tempfile::tempdir().unwrap();
     let both = BTreeSet::from([1, 2]);
     {
@@ -322,7 +322,7 @@ async fn members_that_state_is_ahead_with_are_reported_no_later_than_the_log_end
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_committed_index_beyond_the_log_is_clamped() {
+async fn commit_index_beyond_log_is_clamped() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = open_store(dir.path());
@@ -341,7 +341,7 @@ async fn a_committed_index_beyond_the_log_is_clamped() {
 
 /// An unforced snapshot covers only flushed state, so the log is never purged beyond it.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_is_purged_no_further_than_state_is_durable() {
+async fn purge_stops_at_durable_state() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(dir.path());
     let (mut log, mut machine) = open_group(&store);

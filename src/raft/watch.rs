@@ -30,7 +30,7 @@ pub enum GroupEvent {
 
 /// Damage found within this window before a failure is treated as its cause. Older damage may belong to another
 /// replica.
-const DAMAGE_COUNTS_FOR: Duration = Duration::from_secs(20);
+const DAMAGE_WINDOW: Duration = Duration::from_secs(20);
 
 /// Runs until the replica stops.
 pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast::Sender<GroupEvent>) {
@@ -41,7 +41,7 @@ pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
     let changes = metrics::counter!(names::RAFT_LEADER_CHANGES_TOTAL);
     let begun = tokio::time::Instant::now();
     // The first leader does not count as a change.
-    let mut was_led = false;
+    let mut had_leader = false;
     let mut was_member = false;
     loop {
         let now = metrics.borrow_watched().clone();
@@ -67,10 +67,10 @@ pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
             {
                 peers.keep_up_with(leader);
             }
-            if leader.is_some() && was_led {
+            if leader.is_some() && had_leader {
                 changes.increment(1);
             }
-            was_led |= leader.is_some();
+            had_leader |= leader.is_some();
             notify(GroupEvent::Leader {
                 group: id,
                 term,
@@ -99,9 +99,9 @@ pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
                 view.at = Instant::now();
             });
             if let Some(groups) = groups.upgrade() {
-                let (ran, now) = (begun.elapsed(), Instant::now());
-                let since = now.checked_sub(ran.min(DAMAGE_COUNTS_FOR)).unwrap_or(now);
-                groups.has_ended(&group, ran, since);
+                let (uptime, now) = (begun.elapsed(), Instant::now());
+                let since = now.checked_sub(uptime.min(DAMAGE_WINDOW)).unwrap_or(now);
+                groups.has_ended(&group, uptime, since);
                 groups.nudge(id);
             }
             notify(GroupEvent::Stopped { group: id, replica });

@@ -1,6 +1,6 @@
 //! Replicas that fail while their node keeps running.
 
-use mainstem::raft::Origin;
+use mainstem::raft::StartMode;
 
 use super::lab::*;
 
@@ -18,14 +18,14 @@ async fn a_leader_that_ends_leads_no_more_and_runs_again_on_its_own_log() {
     // The proposal may or may not commit on the other replicas.
     let _ = propose_once(&ended, publish(SHARD_OF(GROUP), 20, 300)).await;
     until("the replica fails and stops claiming leadership", || {
-        ended.fault().is_some() && !ended.leads()
+        ended.fault().is_some() && !ended.is_leader()
     })
     .await;
     assert!(node.groups.serving(GROUP).is_none() && !node.groups.holds(GROUP));
     node.clear_the_way(GROUP, last).await;
     lab.publish(GROUP, 21..40, 300).await;
     assert_ne!(lab.leader(GROUP).await, leader);
-    let again = node.groups.start_as(GROUP, ended.replica, Origin::Restart).await;
+    let again = node.groups.start_as(GROUP, ended.replica, StartMode::Restart).await;
     assert!(again.unwrap().fault().is_none());
     lab.converge(GROUP).await;
     lab.holds(leader, GROUP, 0..20);
@@ -47,7 +47,7 @@ async fn a_node_knows_which_replicas_never_run_on_it() {
     groups.clear_out(GROUP).await.unwrap();
     assert!(groups.never_runs(GROUP, old) && !groups.never_runs(GROUP, new));
     assert!(groups.may_start(GROUP));
-    groups.start_as(GROUP, new, Origin::Join).await.unwrap();
+    groups.start_as(GROUP, new, StartMode::Join).await.unwrap();
     assert!(groups.never_runs(GROUP, old) && !groups.never_runs(GROUP, new));
     drop(groups);
     lab.end().await;

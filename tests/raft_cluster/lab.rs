@@ -11,7 +11,7 @@ use mainstem::machine::{FEATURE_LEVEL, GroupOutcome, ItemOutcome};
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
 use mainstem::model::{GroupId, LogIndex, NodeId, ReplicaId, Sequence, ShardId};
 use mainstem::raft::transport::{PeerConfig, PeerIdentity, PeerMap, PeerServer, Peers};
-use mainstem::raft::{Applied, Group, Groups, GroupsOptions, LogKeep, Origin, ProposeError, RaftTimings};
+use mainstem::raft::{Applied, Group, Groups, GroupsOptions, LogRetention, StartMode, ProposeError, RaftTimings};
 use mainstem::storage::{Done, Store, StoreOptions};
 use mainstem::wire::internal as pb;
 use prost::Message;
@@ -27,7 +27,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Clone)]
 pub struct Settings {
     pub timings: RaftTimings,
-    pub keep: LogKeep,
+    pub keep: LogRetention,
     pub tune: fn(&mut PeerConfig),
 }
 
@@ -40,7 +40,7 @@ impl Default for Settings {
                 election_min: Duration::from_millis(400),
                 election_max: Duration::from_millis(800),
             },
-            keep: LogKeep::default(),
+            keep: LogRetention::default(),
             tune: |_| {},
         }
     }
@@ -101,7 +101,7 @@ impl Node {
         let options = GroupsOptions {
             recent_bytes: 1 << 20,
             timings: settings.timings,
-            keep: settings.keep,
+            retention: settings.keep,
             peers: Some(peers.clone()),
         };
         let view = Arc::new(View::default());
@@ -271,7 +271,7 @@ impl Lab {
         let members: BTreeSet<_> = (1..=voters).map(|n| replica(group, n)).collect();
         for n in 1..=voters {
             let node = self.node(n as usize - 1);
-            let origin = Origin::Found(members.clone());
+            let origin = StartMode::Bootstrap(members.clone());
             node.groups.start_as(group, replica(group, n), origin).await.unwrap();
         }
         self.propose(group, create_shard(SHARD_OF(group))).await;
@@ -285,7 +285,7 @@ impl Lab {
     /// Restarts a node and its replica of `group`.
     pub async fn restart(&mut self, at: usize, group: GroupId) {
         self.start(at).await;
-        let origin = Origin::Restart;
+        let origin = StartMode::Restart;
         let id = replica(group, at as u64 + 1);
         self.node(at).groups.start_as(group, id, origin).await.unwrap();
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mainstem::base::RetryClass;
-use mainstem::raft::{ChangeError, Origin};
+use mainstem::raft::{ChangeError, StartMode};
 
 use super::lab::*;
 
@@ -19,14 +19,14 @@ async fn a_fourth_replica_learns_votes_and_the_first_one_goes() {
     let joining = lab
         .node(new)
         .groups
-        .start_as(GROUP, fourth, Origin::Join)
+        .start_as(GROUP, fourth, StartMode::Join)
         .await
         .unwrap();
     assert_eq!(joining.status().leader, None);
     let refused = lab
         .node(new)
         .groups
-        .start_as(GROUP, replica(GROUP, 9), Origin::Join)
+        .start_as(GROUP, replica(GROUP, 9), StartMode::Join)
         .await;
     assert!(refused.is_err(), "two replicas of a group on one node");
 
@@ -92,7 +92,7 @@ async fn what_cannot_be_is_refused_with_a_reason() {
     let none = lab
         .node(store)
         .groups
-        .start_as(GROUP, replica(GROUP, 3), Origin::Restart)
+        .start_as(GROUP, replica(GROUP, 3), StartMode::Restart)
         .await;
     assert!(none.err().unwrap().to_string().contains("no log"));
     drop((group, follower));

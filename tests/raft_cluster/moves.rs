@@ -2,7 +2,7 @@
 
 use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, LogIndex};
-use mainstem::raft::{Applied, Origin};
+use mainstem::raft::{Applied, StartMode};
 use mainstem::wire::internal as pb;
 
 use super::lab::*;
@@ -92,7 +92,7 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
     for group in [TARGET, GROUP] {
         let id = replica(group, away as u64 + 1);
         let groups = &lab.node(away).groups;
-        groups.start_as(group, id, Origin::Restart).await.unwrap();
+        groups.start_as(group, id, StartMode::Restart).await.unwrap();
     }
     // The order matters: the source group holds the shard until the target group has adopted it.
     lab.converge(TARGET).await;
@@ -109,7 +109,7 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
         lab.start(at).await;
         for group in [TARGET, GROUP] {
             let id = replica(group, at as u64 + 1);
-            let started = lab.node(at).groups.start_as(group, id, Origin::Restart);
+            let started = lab.node(at).groups.start_as(group, id, StartMode::Restart);
             let started = tokio::time::timeout(TIMEOUT, started).await;
             started
                 .expect("starting a replica must not wait for another group")
@@ -127,7 +127,7 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_of_the_former_group_leaves_what_is_sealed() {
     let settings = Settings {
-        keep: mainstem::raft::LogKeep::of(1),
+        keep: mainstem::raft::LogRetention::with_bytes(1),
         ..Settings::default()
     };
     let mut lab = Lab::new(3, settings).await;
@@ -158,7 +158,7 @@ async fn a_snapshot_of_the_former_group_leaves_what_is_sealed() {
     let start = async |group| {
         let id = replica(group, away as u64 + 1);
         let groups = &lab.node(away).groups;
-        groups.start_as(group, id, Origin::Restart).await.unwrap()
+        groups.start_as(group, id, StartMode::Restart).await.unwrap()
     };
     let former = start(GROUP).await;
     until("the snapshot is installed", || {
@@ -187,7 +187,7 @@ async fn what_was_sealed_and_is_left_is_removed() {
     lab.publish(GROUP, 0..20, 300).await;
     let start = async || {
         let id = replica(GROUP, 1);
-        groups.start_as(GROUP, id, Origin::Restart).await.unwrap();
+        groups.start_as(GROUP, id, StartMode::Restart).await.unwrap();
     };
     // A shard that is not sealed is left alone.
     groups.drop_sealed(GROUP, SHARD).await.unwrap();
@@ -221,7 +221,7 @@ async fn a_sealed_shard_is_not_sent() {
     let learner = replica(GROUP, new as u64 + 1);
     let groups = lab.node(new).groups.clone();
     let floor = LogIndex::new(sealed.index);
-    let joined = groups.start_at(GROUP, learner, Origin::Join, floor).await.unwrap();
+    let joined = groups.start_at(GROUP, learner, StartMode::Join, floor).await.unwrap();
     let leader = lab.node(0).group(GROUP);
     purge_to(&lab, 0, GROUP, floor).await;
     leader.add_learner(learner).await.unwrap();
@@ -246,7 +246,7 @@ async fn a_sealed_shard_is_sent_once_its_move_is_given_up() {
     let new = lab.add().await;
     let learner = replica(GROUP, new as u64 + 1);
     let groups = lab.node(new).groups.clone();
-    let joined = groups.start_at(GROUP, learner, Origin::Join, floor).await.unwrap();
+    let joined = groups.start_at(GROUP, learner, StartMode::Join, floor).await.unwrap();
     let leader = lab.node(0).group(GROUP);
     purge_to(&lab, 0, GROUP, floor).await;
     lab.node(0).groups.directory().get(SHARD).unwrap().give_up(1);
@@ -276,7 +276,7 @@ async fn no_replica_begins_with_entries_below_the_floor() {
     let new = lab.add().await;
     let learner = replica(TARGET, new as u64 + 1);
     let groups = lab.node(new).groups.clone();
-    let joined = groups.start_at(TARGET, learner, Origin::Join, floor).await.unwrap();
+    let joined = groups.start_at(TARGET, learner, StartMode::Join, floor).await.unwrap();
     let leader = lab.node(0).group(TARGET);
     leader.add_learner(learner).await.unwrap();
     // The leader's log is still complete and contains the adoption. Purge it now.
@@ -323,7 +323,7 @@ async fn a_node_gets_another_replica_of_a_group_that_it_has_left() {
     lab.publish(GROUP, 0..20, 300).await;
     let old = replica(GROUP, 2);
     let groups = lab.node(1).groups.clone();
-    groups.start_as(GROUP, old, Origin::Join).await.unwrap();
+    groups.start_as(GROUP, old, StartMode::Join).await.unwrap();
     let leader = lab.node(0).group(GROUP);
     leader.add_learner(old).await.unwrap();
     leader.wait_caught_up(old, TIMEOUT).await.unwrap();
@@ -332,14 +332,14 @@ async fn a_node_gets_another_replica_of_a_group_that_it_has_left() {
     groups.clear_out(GROUP).await.unwrap();
     assert!(groups.left_here().is_empty(), "{:?}", groups.left_here());
     assert!(lab.node(1).export(GROUP).await.is_empty());
-    let back = groups.start_as(GROUP, old, Origin::Join).await;
+    let back = groups.start_as(GROUP, old, StartMode::Join).await;
     assert!(back.err().unwrap().to_string().contains("was removed from this node"));
     lab.publish(GROUP, 20..30, 300).await;
     let new = mainstem::model::ReplicaId::new(old.get() + 50);
     for node in lab.running() {
         node.map.set_replica(new, lab.node(1).id);
     }
-    groups.start_as(GROUP, new, Origin::Join).await.unwrap();
+    groups.start_as(GROUP, new, StartMode::Join).await.unwrap();
     leader.add_learner(new).await.unwrap();
     leader.wait_caught_up(new, TIMEOUT).await.unwrap();
     lab.converge(GROUP).await;

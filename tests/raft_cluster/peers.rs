@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstem::model::NodeId;
-use mainstem::raft::LogKeep;
+use mainstem::raft::LogRetention;
 use mainstem::raft::transport::PeerConfig;
 
 use super::lab::*;
@@ -26,7 +26,7 @@ fn short_timeouts(config: &mut PeerConfig) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_stalls_is_timed_out_and_costs_bounded_memory() {
     let settings = Settings {
-        keep: LogKeep::of(0),
+        keep: LogRetention::with_bytes(0),
         tune: short_timeouts,
         ..Settings::default()
     };

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use mainstem::raft::Origin;
+use mainstem::raft::StartMode;
 
 use super::lab::*;
 
@@ -44,7 +44,7 @@ async fn rebuild(lab: &mut Lab) -> f64 {
     let fourth = replica(GROUP, new as u64 + 1);
     lab.node(new)
         .groups
-        .start_as(GROUP, fourth, Origin::Join)
+        .start_as(GROUP, fourth, StartMode::Join)
         .await
         .unwrap();
     let leader = lab.leader(GROUP).await;
@@ -97,7 +97,7 @@ async fn rebuild_under_load() {
     // Add the node before publishing starts, because that needs a mutable borrow of the cluster.
     let new = lab.add().await;
     let fourth = replica(GROUP, new as u64 + 1);
-    let started = lab.node(new).groups.start_as(GROUP, fourth, Origin::Join).await;
+    let started = lab.node(new).groups.start_as(GROUP, fourth, StartMode::Join).await;
     started.unwrap();
     let leader = lab.leader(GROUP).await;
     let group = lab.node(leader).group(GROUP);

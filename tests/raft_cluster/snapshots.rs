@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mainstem::raft::transport::{PeerConfig, SnapshotPhase, SnapshotProgress, SnapshotWay};
-use mainstem::raft::{LogKeep, Origin};
+use mainstem::raft::transport::{PeerConfig, SnapshotPhase, SnapshotProgress, SnapshotDirection};
+use mainstem::raft::{LogRetention, StartMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -12,7 +12,7 @@ use super::lab::*;
 /// Returns settings that retain no log for lagging replicas.
 pub fn forgetful() -> Settings {
     Settings {
-        keep: LogKeep::of(0),
+        keep: LogRetention::with_bytes(0),
         ..Settings::default()
     }
 }
@@ -121,7 +121,7 @@ async fn a_new_replica_begins_with_a_snapshot() {
     let fourth = replica(GROUP, 4);
     lab.node(new)
         .groups
-        .start_as(GROUP, fourth, Origin::Join)
+        .start_as(GROUP, fourth, StartMode::Join)
         .await
         .unwrap();
     let leader = lab.leader(GROUP).await;
@@ -192,7 +192,7 @@ fn slow(config: &mut PeerConfig) {
 /// Returns the snapshot that the node is receiving, if any.
 fn received(lab: &Lab, at: usize) -> Option<SnapshotProgress> {
     let all = lab.node(at).groups.snapshots();
-    all.into_iter().find(|s| s.way == SnapshotWay::Received)
+    all.into_iter().find(|s| s.way == SnapshotDirection::Received)
 }
 
 async fn incoming_is_empty(lab: &Lab, at: usize) {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use mainstem::model::{GroupId, ReplicaId};
-use mainstem::raft::{Members, Origin};
+use mainstem::raft::{Members, StartMode};
 
 use super::ask::{self, Ask, AskResult};
 use super::invariants::Verdict;
@@ -59,7 +59,7 @@ impl World {
             let gone = Wanted {
                 group,
                 replica: old,
-                origin: Origin::Join,
+                origin: StartMode::Join,
                 gone: true,
             };
             self.node(no).wanted.insert(0, gone);
@@ -168,7 +168,7 @@ impl World {
         let wanted = Wanted {
             group,
             replica: new,
-            origin: Origin::Join,
+            origin: StartMode::Join,
             gone: false,
         };
         self.note(format_args!("{group}: replacing {old} with {new} on n{no}"));

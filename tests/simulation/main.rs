@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 
 use invariants::{alike, catalog, consumed, one_leader};
 use mainstem::model::GroupId;
-use mainstem::raft::LogKeep;
+use mainstem::raft::LogRetention;
 use parking_lot::Mutex;
 use run::simulate;
 use world::{Planted, Scene};
@@ -48,7 +48,7 @@ fn scene(name: &str) -> Scene {
     let one_group = Scene {
         nodes: 3,
         groups: vec![(GroupId::new(7), vec![1, 2, 3])],
-        keep: LogKeep::default(),
+        keep: LogRetention::default(),
         chaos: Duration::from_secs(15),
         planted: None,
         changes: false,
@@ -60,7 +60,7 @@ fn scene(name: &str) -> Scene {
         rushes: false,
         ends: false,
     };
-    let short = LogKeep::of(1);
+    let short = LogRetention::with_bytes(1);
     let planted = |planted| Scene {
         planted: Some(planted),
         ..one_group.clone()
@@ -239,7 +239,7 @@ fn expect_good(scene: &'static str, seeds: &[u64]) {
     // One seed may be uneventful, but several seeds together must exercise the scenario's purpose.
     if seeds.len() > 1 {
         let about = crate::scene(scene);
-        let is_short = about.keep != LogKeep::default();
+        let is_short = about.keep != LogRetention::default();
         assert!(acked > 0, "{scene}: nothing was acknowledged");
         assert!(
             adoptions > 0 || !(about.moves || (about.whole && !about.rushes)),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mainstem::model::{GroupId, LogIndex, NodeId, ReplicaId, Sequence, ShardId, Term};
 use mainstem::raft::transport::{PeerConfig, PeerIdentity, PeerMap, PeerServer, Peers};
-use mainstem::raft::{Group, Groups, GroupsOptions, LogKeep, MetaChange, MetaObserver, Origin, RaftTimings};
+use mainstem::raft::{Group, Groups, GroupsOptions, LogRetention, MetaChange, MetaObserver, StartMode, RaftTimings};
 use mainstem::storage::{OpenError, Store, StoreOptions};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -38,7 +38,7 @@ pub struct Seen {
 pub struct Wanted {
     pub group: GroupId,
     pub replica: ReplicaId,
-    pub origin: Origin,
+    pub origin: StartMode,
     /// Whether the replica was removed and its data deleted. Starting it must fail.
     pub gone: bool,
 }
@@ -122,7 +122,7 @@ impl Node {
         net: &Net,
         nodes: usize,
         places: &BTreeMap<ReplicaId, NodeNo>,
-        keep: LogKeep,
+        keep: LogRetention,
         floors: &BTreeMap<GroupId, LogIndex>,
     ) -> Result<(), OpenError> {
         let store = self.open()?;
@@ -163,7 +163,7 @@ impl Node {
         let options = GroupsOptions {
             recent_bytes: 1 << 20,
             timings: RaftTimings::default(),
-            keep,
+            retention: keep,
             peers: Some(peers.clone()),
         };
         let observer: Arc<dyn MetaObserver> = match &member {

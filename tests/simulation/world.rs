@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, NodeId, ReplicaId, ShardId};
-use mainstem::raft::{Applied, LogKeep, Origin};
+use mainstem::raft::{Applied, LogRetention, StartMode};
 
 use super::ask::{self, Answers, Ask, AskResult};
 use super::changes::Swap;
@@ -34,7 +34,7 @@ pub struct Scene {
     pub nodes: usize,
     /// Each group with the nodes of its initial voters.
     pub groups: Vec<(GroupId, Vec<NodeNo>)>,
-    pub keep: LogKeep,
+    pub keep: LogRetention,
     /// Duration of the fault injection phase.
     pub chaos: Duration,
     pub planted: Option<Planted>,
@@ -146,9 +146,9 @@ impl World {
             for (group, voters) in &scene.groups {
                 let replica = replica(*group, no);
                 let origin = if voters.contains(&no) {
-                    Origin::Found(founders(*group, voters))
+                    StartMode::Bootstrap(founders(*group, voters))
                 } else if scene.planted == Some(Planted::LearnersCount) {
-                    Origin::Join
+                    StartMode::Join
                 } else {
                     continue;
                 };

@@ -194,7 +194,7 @@ impl Dispatcher {
     /// In a later term, another leader may have assigned messages in between. A leader without a quorum may have been
     /// replaced without knowing it.
     fn leads(&self, term: Term) -> bool {
-        let is_here = self.group.leads() && self.term() == term && self.shared.group() == self.group.id;
+        let is_here = self.group.is_leader() && self.term() == term && self.shared.group() == self.group.id;
         let broker = self.broker.upgrade();
         is_here && broker.is_some_and(|broker| broker.router().without_quorum(self.group.id).is_none())
     }

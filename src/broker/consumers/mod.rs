@@ -156,7 +156,7 @@ impl Broker {
         let id = GroupId::new(call.group_id);
         let elsewhere = || Ok(Answered::Elsewhere(self.router().redirect(id)));
         let what = call.what.ok_or_else(|| malformed("the request is empty"))?;
-        let group = self.groups().get(id).filter(Group::leads);
+        let group = self.groups().get(id).filter(Group::is_leader);
         let shared = self.groups().directory().get(ShardId::new(call.shard_id));
         let (Some(group), Some(shared)) = (group, shared) else {
             return elsewhere();

@@ -37,7 +37,7 @@ impl Broker {
         let mut known = HashSet::new();
         for shared in self.groups().directory().all() {
             let group = self.groups().get(shared.group());
-            let Some(group) = group.filter(Group::leads) else {
+            let Some(group) = group.filter(Group::is_leader) else {
                 continue;
             };
             let has_quorum = group.leads_quorum(QUORUM_SILENCE_LIMIT);

@@ -255,7 +255,7 @@ impl Control {
                 .iter()
                 .map(|replica: &&pb::ReplicaRecord| ReplicaId::new(replica.replica_id));
             // Prevent the planner from transferring leadership back.
-            group.record_order();
+            group.record_transfer_request();
             if let Some(candidate) = candidate.filter(|candidate| voters.contains(candidate)).min()
                 && let Err(error) = group.transfer_leader(candidate, TRANSFER_TIMEOUT).await
             {
@@ -268,7 +268,7 @@ impl Control {
             let now = self.view.group_record(group.id);
             now.is_some_and(|now| now.epoch == record.epoch && self.may_compare(group.id, &now))
         };
-        if !purged || self.barrier().await.is_err() || !is_as_before() || !group.leads() {
+        if !purged || self.barrier().await.is_err() || !is_as_before() || !group.is_leader() {
             tracing::info!(group = %group.id, "postponing the rebuild of a diverged replica: the other replicas are not ready");
             return;
         }

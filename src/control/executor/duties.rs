@@ -297,7 +297,7 @@ fn to_change_error(group: GroupId, error: &ProposeError) -> ChangeError {
 
 impl Control {
     pub(super) fn next_task(&self, group: &Group) -> Option<GroupTask> {
-        let (members, current) = (group.members(), group.current());
+        let (members, current) = (group.members(), group.in_sync_replicas());
         if group.id == GroupId::META {
             return next_catalog_task(&self.view.cluster()?.meta?, &members, &current);
         }
@@ -355,7 +355,7 @@ impl Control {
                     ChangeError::NotLeader { .. } | ChangeError::InProgress { .. } => {
                         tracing::debug!(group = %id, ?duty, %error, "group task failed; retrying");
                     }
-                    ChangeError::Refused { .. }
+                    ChangeError::Rejected { .. }
                     | ChangeError::TimedOut { .. }
                     | ChangeError::Stopped { .. }
                     | ChangeError::Unknown { .. } => {

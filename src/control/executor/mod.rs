@@ -133,7 +133,7 @@ impl Control {
         let unblocked = actions.iter().filter(|action| action.blocked.is_none());
         for action in unblocked.take(MAX_ACTIONS_PER_ROUND) {
             // Stop if leadership may have been lost. The next leader plans from its own observations.
-            if !meta.leads_quorum(QUORUM_TIMEOUT) || self.clock.paused_since(begun) {
+            if !meta.has_quorum(QUORUM_TIMEOUT) || self.clock.paused_since(begun) {
                 break;
             }
             self.execute_action(meta, action).await;
@@ -167,7 +167,7 @@ impl Control {
         let Some(peers) = &self.peers else { return Vec::new() };
         let mut nodes = self.view.nodes();
         nodes.retain(|node| node.state() != pb::NodeState::Removed);
-        let members = self.meta().ok().filter(Group::leads).map(|meta| meta.members());
+        let members = self.meta().ok().filter(Group::is_leader).map(|meta| meta.members());
         let voters = members
             .filter(|members| members.committed)
             .map(|members| members.voters);
@@ -261,7 +261,7 @@ impl Control {
                 // can request.
                 false => Default::default(),
             },
-            current: meta.current(),
+            current: meta.in_sync_replicas(),
         };
     }
 

@@ -42,12 +42,12 @@ impl Control {
             tokio::time::sleep(POLL_INTERVAL).await;
             return Ok(());
         }
-        let responded = group.is_answered_by(voters, VOTER_RESPONSE_TIMEOUT).await;
+        let responded = group.probe_majority(voters, VOTER_RESPONSE_TIMEOUT).await;
         let Some(record) = self.view.group_record(group.id).filter(|_| wanted()) else {
             return Ok(());
         };
         let key = (group.id, record.epoch);
-        let (members, current) = (group.members(), group.current());
+        let (members, current) = (group.members(), group.in_sync_replicas());
         let has_all = |id| members.joint || current.contains(id);
         // Replicas on removed nodes never count. One may remain a voter until a later change replaces it.
         let is_removed = |node: u64| {
@@ -96,7 +96,7 @@ impl Control {
         voters: &BTreeSet<ReplicaId>,
     ) -> Result<(), ChangeError> {
         // A newly elected leader may not have applied all committed entries yet.
-        if self.barrier().await.is_err() || !group.is_answered_by(voters, VOTER_RESPONSE_TIMEOUT).await {
+        if self.barrier().await.is_err() || !group.probe_majority(voters, VOTER_RESPONSE_TIMEOUT).await {
             tokio::time::sleep(POLL_INTERVAL).await;
             return Ok(());
         }

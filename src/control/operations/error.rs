@@ -83,7 +83,7 @@ impl From<ChangeError> for OperationError {
 
 impl From<CallError> for OperationError {
     fn from(e: CallError) -> Self {
-        if e.refused {
+        if e.rejected {
             OperationError::TransferFailed {
                 message: e.message,
                 retry: e.retry,

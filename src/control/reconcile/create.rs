@@ -109,5 +109,5 @@ pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut V
 /// Returns true if the local replica has just become the leader of its group.
 fn is_new_leader(group: &Group) -> bool {
     let led = group.watch_leader().borrow().at.elapsed();
-    group.leads() && led < IDLE_INTERVAL
+    group.is_leader() && led < IDLE_INTERVAL
 }

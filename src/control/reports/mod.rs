@@ -17,7 +17,7 @@ use super::view::View;
 use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
 use crate::model::{GroupId, NodeId, ShardId};
-use crate::raft::{Group, Groups, current_of};
+use crate::raft::{Group, Groups, in_sync_replicas};
 use crate::storage::Store;
 use crate::wire::internal as pb;
 
@@ -179,7 +179,7 @@ fn state_of(group: &Group) -> pb::GroupState {
             })
             .collect(),
         current: match report.status.is_leader {
-            true => current_of(&report.replicas, group.replica)
+            true => in_sync_replicas(&report.replicas, group.replica)
                 .iter()
                 .map(|r| r.get())
                 .collect(),

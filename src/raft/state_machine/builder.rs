@@ -6,7 +6,7 @@ use std::sync::Arc;
 use openraft::RaftSnapshotBuilder;
 use parking_lot::Mutex;
 
-use super::{Snapshot, SnapshotMeta, flush, stands_for};
+use super::{Snapshot, SnapshotMeta, flush, advance_snapshot};
 use crate::raft::snapshot::GroupSnapshot;
 use crate::raft::types::Mainstem;
 use crate::storage::StateDb;
@@ -27,7 +27,7 @@ impl RaftSnapshotBuilder<Mainstem> for Builder {
         if let Some(state) = &self.flush {
             flush(state).await?;
         }
-        stands_for(&self.snapshot, &self.meta);
+        advance_snapshot(&self.snapshot, &self.meta);
         Ok(Snapshot {
             meta: self.meta.clone(),
             snapshot: GroupSnapshot::local(self.shards),

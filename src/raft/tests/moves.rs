@@ -8,7 +8,7 @@ use crate::raft::load;
 const OTHER: GroupId = GroupId::new(8);
 
 /// Moves the shard between two groups. The seal and adopt entries both use `index`.
-async fn hand(
+async fn move_shard(
     store: &Store,
     from: (&mut GroupStateMachine, GroupId),
     to: (&mut GroupStateMachine, GroupId),
@@ -37,7 +37,7 @@ async fn hand(
 
 /// The replica of the intermediate group restarts between the moves. The original handle must still receive updates.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_that_comes_back_is_seen_as_it_is() {
+async fn handle_stays_current_when_shard_moves_back() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(dir.path());
     let context = context(&store);
@@ -48,13 +48,13 @@ async fn a_shard_that_comes_back_is_seen_as_it_is() {
     let (mut here, mut there) = (open(GROUP), open(OTHER));
     apply(&mut here, entries(4)).await;
     let read = context.directory.get(SHARD).unwrap();
-    hand(&store, (&mut here, GROUP), (&mut there, OTHER), 5).await;
+    move_shard(&store, (&mut here, GROUP), (&mut there, OTHER), 5).await;
     assert_eq!((read.group(), read.positions().tail), (OTHER, Sequence::new(3)));
     drop(there);
     let mut there = open(OTHER);
     apply(&mut there, entries(7).split_off(5)).await;
     assert_eq!(read.positions().tail, Sequence::new(5));
-    hand(&store, (&mut there, OTHER), (&mut here, GROUP), 8).await;
+    move_shard(&store, (&mut there, OTHER), (&mut here, GROUP), 8).await;
     apply(&mut here, entries(9).split_off(8)).await;
     let found = context.directory.get(SHARD).unwrap();
     assert_eq!((found.group(), found.target()), (GROUP, None));

@@ -68,7 +68,7 @@ fn receiver(dir: &std::path::Path) -> (Arc<Store>, Arc<ShardDirectory>, GroupSta
 /// A snapshot replaces everything up to its index, including conflicting log entries. The installation is durable when
 /// it returns, even if the log is never purged.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_install_replaces_everything_and_is_durable() {
+async fn install_replaces_everything_durably() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (donor, snapshot) = donor(dirs[0].path(), 3, 20).await;
     {
@@ -92,7 +92,7 @@ async fn an_install_replaces_everything_and_is_durable() {
     let (mut log, mut machine) = open_group(&store);
     assert_eq!(log.last(), Some(id_of(1, 12)));
     let installed = machine.installed().unwrap();
-    log.begin_behind(installed).await.unwrap();
+    log.align_with_snapshot(installed).await.unwrap();
     assert_eq!((log.last(), log.purged()), (Some(installed), Some(installed)));
     assert_eq!(machine.applied_state().await.unwrap().0, Some(id_of(3, 20)));
     // The replica continues from there.
@@ -104,14 +104,14 @@ async fn an_install_replaces_everything_and_is_durable() {
     // After another restart, there is nothing left to repair.
     let store = open_store(dirs[1].path());
     let (mut log, machine) = open_group(&store);
-    log.begin_behind(machine.installed().unwrap()).await.unwrap();
+    log.align_with_snapshot(machine.installed().unwrap()).await.unwrap();
     assert_eq!(log.last(), Some(id_of(3, 22)));
 }
 
 /// A replica whose state is ahead of its log discards a snapshot that it has already applied, but still purges its log.
 /// It must then have a snapshot to send if it becomes the leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_is_applied_already_can_be_sent_on() {
+async fn already_applied_snapshot_can_be_forwarded() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (_donor, snapshot) = donor(dirs[0].path(), 1, 8).await;
     let store = open_store(dirs[1].path());
@@ -130,7 +130,7 @@ async fn a_snapshot_that_is_applied_already_can_be_sent_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_goes_on_behind_the_snapshot_is_kept() {
+async fn matching_entries_after_snapshot_are_kept() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (_donor, snapshot) = donor(dirs[0].path(), 3, 20).await;
     let store = open_store(dirs[1].path());
@@ -141,14 +141,14 @@ async fn a_log_that_goes_on_behind_the_snapshot_is_kept() {
         .install_snapshot(&snapshot.meta, snapshot.snapshot)
         .await
         .unwrap();
-    log.begin_behind(machine.installed().unwrap()).await.unwrap();
+    log.align_with_snapshot(machine.installed().unwrap()).await.unwrap();
     assert_eq!((log.last(), log.purged()), (Some(id_of(3, 25)), Some(id_of(3, 20))));
 }
 
 /// A shard that is absent from a newer snapshot is removed. A snapshot that is not ahead of the applied state changes
 /// nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_published_follows_an_install() {
+async fn install_updates_published_shards() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (_donor, snapshot) = donor(dirs[0].path(), 3, 20).await;
     let (store, directory, mut machine) = receiver(dirs[1].path());
@@ -183,7 +183,7 @@ async fn what_is_published_follows_an_install() {
 /// A reader never misses published messages during an installation, because its handle is detached before any data is
 /// removed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_misses_nothing_during_an_install() {
+async fn reader_misses_nothing_during_install() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (_donor, snapshot) = donor(dirs[0].path(), 3, 20).await;
     let (store, directory, mut machine) = receiver(dirs[1].path());
@@ -192,15 +192,15 @@ async fn a_reader_misses_nothing_during_an_install() {
     let (read, ended) = (handle.clone(), Arc::new(AtomicBool::new(false)));
     let end = ended.clone();
     let reader = tokio::task::spawn_blocking(move || {
-        let mut looks = 0;
+        let mut reads = 0;
         while !end.load(Ordering::Acquire) {
             let tail = read.positions().tail;
             let found = state.read_batches(SHARD, Sequence::FIRST, usize::MAX).unwrap();
             let upto = found.last().map_or(Sequence::FIRST, |batch| batch.end());
             assert!(upto >= tail || read.group() != GROUP, "{upto} of {tail}");
-            looks += 1;
+            reads += 1;
         }
-        looks
+        reads
     });
     tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     machine

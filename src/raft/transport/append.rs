@@ -25,10 +25,10 @@ pub(super) const REQUESTS_MAX: usize = 64;
 
 /// Minimum time between a replica's response to its leader and its vote for another candidate. A response that arrives
 /// within this time of its request therefore proves that the leader is still current.
-pub(in crate::raft) const RECENT: Duration = Duration::from_millis(50);
+pub(in crate::raft) const VOTE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum interval between responses that are passed on to openraft. Without this limit, a slightly slower replica
 /// under load would learn of each commit with the next request, and all of its responses would be suppressed.
-const SHOWN_EVERY: Duration = Duration::from_millis(50);
+const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
 type AppendResult = Result<StreamAppendResult<Mainstem>, RPCError<Mainstem>>;
 type SendPermit = Result<OwnedSemaphorePermit, AcquireError>;
@@ -38,23 +38,23 @@ pub(super) fn unreachable(text: impl ToString) -> RPCError<Mainstem> {
 }
 
 /// A request that is awaiting its response. Holds a share of the peer's budget.
-struct Flight {
+struct InFlight {
     bytes: usize,
-    at: Instant,
+    sent_at: Instant,
     /// Send time on a clock that keeps running during system suspend, when a response may sit unread.
     boot_us: u64,
     /// The last entry that the replica will have once it has accepted this request.
     last: Option<LogId>,
     /// The commit index of a later request without entries, if there is one. openraft would treat the response to this
     /// request as a response to that one too.
-    followed: Option<Option<LogId>>,
-    _place: OwnedSemaphorePermit,
+    later_commit: Option<Option<LogId>>,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Flight {
+impl InFlight {
     fn age(&self) -> Duration {
         let slept = Duration::from_micros(since_boot_us().saturating_sub(self.boot_us));
-        self.at.elapsed().max(slept)
+        self.sent_at.elapsed().max(slept)
     }
 
     /// Returns whether the response must be hidden from openraft.
@@ -66,28 +66,28 @@ impl Flight {
     ///
     /// That exception does not apply after a reconnect in the same term. The replica may have mistaken the end of the
     /// previous session for the leader's exit, and may vote for another candidate immediately.
-    fn is_no_answer_to_the_next(&self, last: &Option<LogId>, is_reconnected: bool) -> bool {
-        let Some(commit) = &self.followed else { return false };
-        *last >= self.last && (commit >= last || self.age() >= RECENT || is_reconnected)
+    fn must_suppress_response(&self, last: &Option<LogId>, is_reconnected: bool) -> bool {
+        let Some(commit) = &self.later_commit else { return false };
+        *last >= self.last && (commit >= last || self.age() >= VOTE_DELAY || is_reconnected)
     }
 }
 
 /// A request that is waiting for its share of the peer's budget.
-struct Waiting {
+struct QueuedRequest {
     append: pb::Append,
     bytes: usize,
-    place: Pin<Box<dyn Future<Output = SendPermit> + Send>>,
+    permit: Pin<Box<dyn Future<Output = SendPermit> + Send>>,
 }
 
 /// A commit-only request that is [held back](Pipeline::can_hold). The next request replaces it and carries its commit
 /// index. It needs no response of its own, because a later response covers everything before it.
-struct Held {
+struct HeldRequest {
     request: AppendEntriesRequest<Mainstem>,
     /// Time at which the request is sent if no other request has replaced it.
     until: Instant,
 }
 
-struct Appending<S> {
+struct Pipeline<S> {
     stream: AppendStream,
     /// Whether this leader had an earlier session with the replica.
     is_reconnected: bool,
@@ -95,16 +95,16 @@ struct Appending<S> {
     first: Option<AppendEntriesRequest<Mainstem>>,
     input: S,
     input_ended: bool,
-    waiting: Option<Waiting>,
-    held: Option<Held>,
+    queued: Option<QueuedRequest>,
+    held: Option<HeldRequest>,
     /// The last log id covered by the requests sent so far. The outer `None` means that nothing has been sent.
     sent: Option<Option<LogId>>,
-    flight: VecDeque<Flight>,
-    flight_bytes: usize,
+    in_flight: VecDeque<InFlight>,
+    in_flight_bytes: usize,
     /// Time of the last response, or of the first request after an idle period.
     quiet_since: Instant,
     /// When a response was last passed on to openraft.
-    shown: Instant,
+    last_reported: Instant,
 }
 
 /// Sends `first` followed by `input`, and yields the responses in order. The stream ends after the input, a rejection
@@ -118,44 +118,44 @@ pub(super) fn append<S>(
 where
     S: Stream<Item = AppendEntriesRequest<Mainstem>> + Send + Unpin + 'static,
 {
-    let state = Appending {
+    let state = Pipeline {
         stream,
         is_reconnected,
         first: Some(first),
         input,
         input_ended: false,
-        waiting: None,
+        queued: None,
         held: None,
         sent: None,
-        flight: VecDeque::new(),
-        flight_bytes: 0,
+        in_flight: VecDeque::new(),
+        in_flight_bytes: 0,
         quiet_since: Instant::now(),
-        shown: Instant::now(),
+        last_reported: Instant::now(),
     };
     futures_util::stream::unfold(Some(state), |state| async move { state?.next().await })
 }
 
-impl<S> Appending<S>
+impl<S> Pipeline<S>
 where
     S: Stream<Item = AppendEntriesRequest<Mainstem>> + Send + Unpin + 'static,
 {
     fn idle(&self) -> bool {
-        self.flight.is_empty() && self.waiting.is_none()
+        self.in_flight.is_empty() && self.queued.is_none()
     }
 
     fn timeout(&self) -> Duration {
         self.stream.session.append_timeout
     }
 
-    fn has_room(&self) -> bool {
-        self.waiting.is_none()
-            && self.flight.len() < REQUESTS_MAX
-            && (self.flight.is_empty() || self.flight_bytes < self.stream.session.stream_bytes_max)
+    fn has_capacity(&self) -> bool {
+        self.queued.is_none()
+            && self.in_flight.len() < REQUESTS_MAX
+            && (self.in_flight.is_empty() || self.in_flight_bytes < self.stream.session.stream_bytes_max)
     }
 
     async fn next(mut self) -> Option<(AppendResult, Option<Self>)> {
         if let Some(first) = self.first.take()
-            && let Err(reason) = self.take(&first)
+            && let Err(reason) = self.submit(&first)
         {
             return Some((Err(unreachable(reason)), None));
         }
@@ -164,19 +164,19 @@ where
                 return None;
             }
             let deadline = self.quiet_since + self.timeout();
-            let has_room = self.has_room();
+            let has_capacity = self.has_capacity();
             let busy = !self.idle();
             tokio::select! {
                 biased;
-                answer = self.stream.answers.recv() => {
-                    let Some(result) = answer else {
+                response = self.stream.responses.recv() => {
+                    let Some(result) = response else {
                         return Some((Err(unreachable(self.stream.session.reason())), None));
                     };
                     self.quiet_since = Instant::now();
-                    let Some(done) = self.flight.pop_front() else {
+                    let Some(done) = self.in_flight.pop_front() else {
                         return Some((Err(unreachable("received a response without a request")), None));
                     };
-                    self.flight_bytes -= done.bytes;
+                    self.in_flight_bytes -= done.bytes;
                     let result = convert::appended_from_pb(result);
                     if let Ok(Ok(last)) = &result
                         && done.is_no_answer_to_the_next(last, self.is_reconnected)
@@ -188,42 +188,42 @@ where
                         }
                         continue;
                     }
-                    self.shown = self.quiet_since;
+                    self.last_reported = self.quiet_since;
                     return Some(match result {
                         Ok(Ok(last)) => (Ok(Ok(last)), Some(self)),
                         Ok(Err(stop)) => (Ok(Err(stop)), None),
                         Err(text) => (Err(unreachable(text)), None),
                     });
                 }
-                place = place_of(&mut self.waiting), if self.waiting.is_some() => {
-                    if let (Some(waiting), Ok(place)) = (self.waiting.take(), place)
+                place = acquire_permit(&mut self.queued), if self.queued.is_some() => {
+                    if let (Some(waiting), Ok(place)) = (self.queued.take(), place)
                         && let Err(reason) = self.send(waiting.append, waiting.bytes, place)
                     {
                         return Some((Err(unreachable(reason)), None));
                     }
                 }
-                request = self.input.next(), if has_room && !self.input_ended => {
+                request = self.input.next(), if has_capacity && !self.input_ended => {
                     self.input_ended = request.is_none();
                     if let Some(request) = &request {
-                        self.note_followed(request);
+                        self.record_commit_only_request(request);
                     }
                     let next = match (request, self.held.take()) {
-                        (Some(request), held) if self.may_wait(&request) => {
+                        (Some(request), held) if self.can_hold(&request) => {
                             let until = held.map_or_else(|| Instant::now() + self.stream.commit_hold, |held| held.until);
-                            self.held = Some(Held { request, until });
+                            self.held = Some(HeldRequest { request, until });
                             None
                         }
                         (request, held) => request.or_else(|| held.map(|held| held.request)),
                     };
                     if let Some(request) = next
-                        && let Err(reason) = self.take(&request)
+                        && let Err(reason) = self.submit(&request)
                     {
                         return Some((Err(unreachable(reason)), None));
                     }
                 }
-                () = due(self.held.as_ref()), if has_room => {
-                    if let Some(Held { request, .. }) = self.held.take()
-                        && let Err(reason) = self.take(&request)
+                () = due(self.held.as_ref()), if has_capacity => {
+                    if let Some(HeldRequest { request, .. }) = self.held.take()
+                        && let Err(reason) = self.submit(&request)
                     {
                         return Some((Err(unreachable(reason)), None));
                     }
@@ -241,9 +241,9 @@ where
         }
     }
 
-    fn note_followed(&mut self, request: &AppendEntriesRequest<Mainstem>) {
+    fn record_commit_only_request(&mut self, request: &AppendEntriesRequest<Mainstem>) {
         if request.entries.is_empty() {
-            let before = self.flight.iter_mut().rev();
+            let before = self.in_flight.iter_mut().rev();
             before
                 .take_while(|flight| flight.last == request.prev_log_id)
                 .for_each(|flight| flight.followed = Some(request.leader_commit));
@@ -252,49 +252,49 @@ where
 
     /// Returns whether the request can be held back: it carries no entries, earlier requests cover everything before
     /// it, and a response was passed on recently.
-    fn may_wait(&self, request: &AppendEntriesRequest<Mainstem>) -> bool {
+    fn can_hold(&self, request: &AppendEntriesRequest<Mainstem>) -> bool {
         request.entries.is_empty()
             && self.sent == Some(request.prev_log_id)
             && !self.stream.commit_hold.is_zero()
-            && self.shown.elapsed() < SHOWN_EVERY
+            && self.last_reported.elapsed() < REPORT_INTERVAL
     }
 
     /// Sends a request, or queues it if the peer's budget is exhausted.
-    fn take(&mut self, request: &AppendEntriesRequest<Mainstem>) -> Result<(), String> {
+    fn submit(&mut self, request: &AppendEntriesRequest<Mainstem>) -> Result<(), String> {
         if self.idle() {
             self.quiet_since = Instant::now();
         }
         let (append, bytes) = convert::append_to_pb(self.stream.id, self.stream.open.take(), request);
         self.sent = Some(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id));
         let session = &self.stream.session;
-        let places = u32::try_from(bytes.min(session.budget_bytes)).unwrap_or(u32::MAX);
-        match session.budget.clone().try_acquire_many_owned(places) {
+        let permits = u32::try_from(bytes.min(session.budget_bytes)).unwrap_or(u32::MAX);
+        match session.budget.clone().try_acquire_many_owned(permits) {
             Ok(place) => self.send(append, bytes, place),
             Err(_) => {
-                let place = Box::pin(session.budget.clone().acquire_many_owned(places));
-                self.waiting = Some(Waiting { append, bytes, place });
+                let place = Box::pin(session.budget.clone().acquire_many_owned(permits));
+                self.queued = Some(QueuedRequest { append, bytes, permit: place });
                 Ok(())
             }
         }
     }
 
-    fn send(&mut self, append: pb::Append, bytes: usize, place: OwnedSemaphorePermit) -> Result<(), String> {
+    fn send(&mut self, append: pb::Append, bytes: usize, permit: OwnedSemaphorePermit) -> Result<(), String> {
         self.stream.send(append, bytes)?;
-        self.flight_bytes += bytes;
-        self.flight.push_back(Flight {
+        self.in_flight_bytes += bytes;
+        self.in_flight.push_back(InFlight {
             bytes,
-            at: Instant::now(),
+            sent_at: Instant::now(),
             boot_us: since_boot_us(),
             last: self.sent.flatten(),
-            followed: None,
-            _place: place,
+            later_commit: None,
+            _permit: permit,
         });
         Ok(())
     }
 }
 
 /// Completes when the held request is due to be sent.
-async fn due(held: Option<&Held>) {
+async fn due(held: Option<&HeldRequest>) {
     match held {
         Some(held) => tokio::time::sleep_until(held.until).await,
         None => std::future::pending().await,
@@ -303,7 +303,7 @@ async fn due(held: Option<&Held>) {
 
 /// Waits for the queued request's permit. The future is polled in place so that it keeps its position in the
 /// semaphore's queue.
-async fn place_of(waiting: &mut Option<Waiting>) -> SendPermit {
+async fn acquire_permit(waiting: &mut Option<QueuedRequest>) -> SendPermit {
     match waiting {
         Some(waiting) => waiting.place.as_mut().await,
         None => std::future::pending().await,

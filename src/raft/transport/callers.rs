@@ -9,22 +9,22 @@ use crate::model::NodeId;
 
 /// The number of open sessions from each peer to this node.
 #[derive(Debug)]
-pub(super) struct Callers(watch::Sender<HashMap<NodeId, usize>>);
+pub(super) struct InboundSessions(watch::Sender<HashMap<NodeId, usize>>);
 
 /// Counts one session until it is dropped.
-pub(super) struct Calling<'a> {
-    callers: &'a Callers,
+pub(super) struct InboundGuard<'a> {
+    callers: &'a InboundSessions,
     node: NodeId,
 }
 
-impl Callers {
+impl InboundSessions {
     pub fn new() -> Self {
         Self(watch::Sender::new(HashMap::new()))
     }
 
-    pub fn enter(&self, node: NodeId) -> Calling<'_> {
+    pub fn enter(&self, node: NodeId) -> InboundGuard<'_> {
         self.0.send_modify(|sessions| *sessions.entry(node).or_default() += 1);
-        Calling { callers: self, node }
+        InboundGuard { callers: self, node }
     }
 
     /// Returns whether the node has no inbound session, or closes its last one within `timeout`.
@@ -35,7 +35,7 @@ impl Callers {
     }
 }
 
-impl Drop for Calling<'_> {
+impl Drop for InboundGuard<'_> {
     fn drop(&mut self) {
         self.callers.0.send_modify(|sessions| {
             let left = sessions.get(&self.node).map_or(0, |count| count - 1);
@@ -52,8 +52,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_has_left_when_its_last_session_has_ended() {
-        let (callers, node) = (Callers::new(), NodeId::new(2));
+    async fn node_has_left_after_last_session_closes() {
+        let (callers, node) = (InboundSessions::new(), NodeId::new(2));
         let timeout = Duration::from_millis(100);
         assert!(callers.has_left(node, timeout).await);
         let (first, second) = (callers.enter(node), callers.enter(node));

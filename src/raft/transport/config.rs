@@ -68,7 +68,7 @@ pub struct PeerConfig {
     /// Maximum delay between connection attempts. The delay doubles after each attempt, and up to 50% jitter is added.
     pub reconnect_max: Duration,
     /// Delay before reconnecting after a rejected handshake, where an early retry would not help.
-    pub refused_retry: Duration,
+    pub rejected_retry_delay: Duration,
     /// Maximum in-flight bytes per peer, across all groups. A larger request is sent on its own.
     pub inflight_bytes_max: usize,
     /// Maximum in-flight bytes per append stream.
@@ -114,7 +114,7 @@ impl PeerConfig {
             commit_hold: Duration::from_millis(1),
             reconnect_min: Duration::from_millis(50),
             reconnect_max: Duration::from_secs(1),
-            refused_retry: Duration::from_secs(15),
+            rejected_retry_delay: Duration::from_secs(15),
             inflight_bytes_max: 32 << 20,
             stream_bytes_max: 8 << 20,
             frame_bytes_max: 1 << 20,

@@ -89,7 +89,7 @@ pub fn vote_request_from_pb(call: &pb::VoteCall) -> io::Result<VoteRequest<Mains
     })
 }
 
-pub fn vote_answer_to_pb(answer: &VoteResponse<Mainstem>) -> pb::VoteAnswer {
+pub fn vote_response_to_pb(answer: &VoteResponse<Mainstem>) -> pb::VoteAnswer {
     pb::VoteAnswer {
         vote: Some(vote_to_pb(&answer.vote)),
         granted: answer.vote_granted,
@@ -97,7 +97,7 @@ pub fn vote_answer_to_pb(answer: &VoteResponse<Mainstem>) -> pb::VoteAnswer {
     }
 }
 
-pub fn vote_answer_from_pb(answer: &pb::VoteAnswer) -> io::Result<VoteResponse<Mainstem>> {
+pub fn vote_response_from_pb(answer: &pb::VoteAnswer) -> io::Result<VoteResponse<Mainstem>> {
     Ok(VoteResponse::new(
         vote(answer.vote.as_ref())?,
         answer.last.as_ref().map(log_id_from_pb),

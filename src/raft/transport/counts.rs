@@ -7,21 +7,21 @@ use metrics::{Counter, Gauge, Histogram};
 use crate::base::metric_names as names;
 
 /// Metrics for the client side of a session.
-pub(super) struct CallCounts {
+pub(super) struct CallMetrics {
     answered: Counter,
     lost: Counter,
-    given_up: Counter,
+    cancelled: Counter,
     round_trip: Histogram,
     received: Counter,
 }
 
-impl CallCounts {
+impl CallMetrics {
     pub fn new() -> Self {
         let calls = |outcome: &'static str| metrics::counter!(names::RAFT_PEER_CALLS_TOTAL, "outcome" => outcome);
         Self {
             answered: calls("answered"),
             lost: calls("lost"),
-            given_up: calls("given_up"),
+            cancelled: calls("given_up"),
             round_trip: metrics::histogram!(names::RAFT_PEER_ROUND_TRIP_SECONDS),
             received: received_bytes(),
         }
@@ -37,11 +37,11 @@ impl CallCounts {
     }
 
     /// Records whether a call received a response. `None` means that the caller stopped waiting.
-    pub fn ended(&self, answered: Option<bool>) {
+    pub fn record_outcome(&self, answered: Option<bool>) {
         match answered {
             Some(true) => self.answered.increment(1),
             Some(false) => self.lost.increment(1),
-            None => self.given_up.increment(1),
+            None => self.cancelled.increment(1),
         }
     }
 }
@@ -57,9 +57,9 @@ pub(super) fn sent_bytes() -> Counter {
 }
 
 /// Counts one open outbound session until it is dropped.
-pub(super) struct Up(Gauge);
+pub(super) struct SessionGauge(Gauge);
 
-impl Up {
+impl SessionGauge {
     pub fn new() -> Self {
         let up = metrics::gauge!(names::RAFT_PEER_SESSIONS);
         up.increment(1.0);
@@ -67,7 +67,7 @@ impl Up {
     }
 }
 
-impl Drop for Up {
+impl Drop for SessionGauge {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }

@@ -28,7 +28,7 @@ use super::service::Services;
 use super::session::SERVICE_CALLS_MAX;
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::codec::{log_id_from_pb, vote_from_pb, vote_to_pb};
-use crate::raft::purge::LeaderNews;
+use crate::raft::purge::LeaderHints;
 use crate::raft::state_machine::GroupStateMachine;
 use crate::raft::types::Mainstem;
 use crate::wire::internal as pb;
@@ -38,7 +38,7 @@ const STREAMS_MAX: usize = 65_536;
 /// Maximum number of in-flight calls per session.
 const CALLS_MAX: usize = 16_384;
 /// Maximum time for which a heartbeat response waits for pending fsyncs.
-const SYNC_MAX: Duration = Duration::from_millis(10);
+const HEARTBEAT_SYNC_TIMEOUT: Duration = Duration::from_millis(10);
 /// Maximum size of a response in the urgent lane, which must stay fast for heartbeats.
 const URGENT_BYTES_MAX: usize = 16 << 10;
 
@@ -50,10 +50,10 @@ pub(in crate::raft) trait Replicas: Send + Sync + 'static {
     fn find(&self, group: GroupId, replica: ReplicaId) -> Result<RaftHandle, String>;
 
     /// Called when the group's local replica has accepted a heartbeat with these hints.
-    fn heard_leader(&self, group: GroupId, news: LeaderNews);
+    fn on_heartbeat(&self, group: GroupId, news: LeaderHints);
 
     /// Returns whether the local replica must reject a log that starts at `from`, because it needs a snapshot.
-    fn refuses(&self, group: GroupId, from: u64) -> bool;
+    fn rejects_append(&self, group: GroupId, from: u64) -> bool;
 }
 
 /// Requests of one append stream that the replica has not read yet.
@@ -114,7 +114,7 @@ impl Stream for RequestQueue {
     }
 }
 
-type Answers = BoxStream<'static, (u64, pb::appended::Result)>;
+type Responses = BoxStream<'static, (u64, pb::appended::Result)>;
 
 /// The in-flight requests of one session.
 pub(super) struct Dispatch {
@@ -126,7 +126,7 @@ pub(super) struct Dispatch {
     outbox: Outbox,
     received: metrics::Counter,
     streams: HashMap<u64, (GroupId, RequestQueue)>,
-    answers: SelectAll<Answers>,
+    responses: SelectAll<Responses>,
     calls: FuturesUnordered<BoxFuture<'static, pb::CallAnswer>>,
 }
 
@@ -140,26 +140,26 @@ impl Dispatch {
             outbox,
             received: received_bytes(),
             streams: HashMap::new(),
-            answers: SelectAll::new(),
+            responses: SelectAll::new(),
             calls: FuturesUnordered::new(),
         }
     }
 
     /// Sends responses as they become ready. Returns only if the caller has stopped reading. This method is cancel
     /// safe.
-    pub async fn answer(&mut self) {
+    pub async fn send_responses(&mut self) {
         loop {
             tokio::select! {
-                Some((stream, result)) = self.answers.next(), if !self.answers.is_empty() => {
+                Some((stream, result)) = self.responses.next(), if !self.responses.is_empty() => {
                     if !matches!(result, pb::appended::Result::Matched(_)) {
                         self.close(stream);
                     }
-                    if !self.appended(stream, result) {
+                    if !self.send_append_response(stream, result) {
                         return;
                     }
                 }
                 Some(answer) = self.calls.next(), if !self.calls.is_empty() => {
-                    let bytes = answer_bytes(&answer);
+                    let bytes = response_bytes(&answer);
                     let lane = if bytes > URGENT_BYTES_MAX { Lane::Bulk } else { Lane::Urgent };
                     if self.outbox.push(lane, pb::peer_message::Kind::Answer(answer), bytes).is_err() {
                         return;
@@ -170,7 +170,7 @@ impl Dispatch {
         }
     }
 
-    fn appended(&self, stream: u64, result: pb::appended::Result) -> bool {
+    fn send_append_response(&self, stream: u64, result: pb::appended::Result) -> bool {
         let appended = pb::Appended {
             stream,
             result: Some(result),
@@ -186,7 +186,7 @@ impl Dispatch {
     }
 
     /// Handles a frame of requests. Fails if the caller violates the protocol or has stopped reading.
-    pub fn requests(&mut self, frame: pb::PeerFrame) -> Result<(), &'static str> {
+    pub fn handle_frame(&mut self, frame: pb::PeerFrame) -> Result<(), &'static str> {
         if frame.handshake.is_some() {
             return Err("unexpected handshake in an established session");
         }
@@ -201,13 +201,13 @@ impl Dispatch {
                     let work = async move {
                         let answer = heartbeat(replica?, &call).await?;
                         if matches!(answer.result, Some(pb::heartbeat_answer::Result::Success(_))) {
-                            let news = LeaderNews {
+                            let hints = LeaderHints {
                                 needed_after: call.needed_after,
-                                lacks_bytes: call.lacks_bytes,
+                                lag_bytes: call.lacks_bytes,
                                 is_behind: call.is_behind,
                                 committed: call.commit.as_ref().map(|id| id.index),
                             };
-                            replicas.heard_leader(GroupId::new(call.group_id), news);
+                            replicas.heard_leader(GroupId::new(call.group_id), hints);
                         }
                         Ok(pb::call_answer::Result::Heartbeat(answer))
                     };
@@ -281,11 +281,11 @@ impl Dispatch {
                         Ok(result) => (id, convert::appended_to_pb(&result)),
                         Err(fatal) => (id, pb::appended::Result::Error(fatal.to_string())),
                     });
-                    self.answers.push(answers.boxed());
+                    self.responses.push(answers.boxed());
                 }
                 Err(text) => {
                     return self
-                        .appended(id, pb::appended::Result::Error(text))
+                        .send_append_response(id, pb::appended::Result::Error(text))
                         .then_some(())
                         .ok_or("the peer is not reading responses");
                 }
@@ -309,7 +309,7 @@ impl Dispatch {
                 .ok_or("more requests than the window allows"),
             Err(text) => {
                 self.close(id);
-                self.appended(id, pb::appended::Result::Error(text))
+                self.send_append_response(id, pb::appended::Result::Error(text))
                     .then_some(())
                     .ok_or("the peer is not reading responses")
             }
@@ -324,7 +324,7 @@ fn begins_a_log(request: &AppendEntriesRequest<Mainstem>) -> Option<u64> {
 }
 
 /// Returns the approximate encoded size of a response.
-fn answer_bytes(answer: &pb::CallAnswer) -> usize {
+fn response_bytes(answer: &pb::CallAnswer) -> usize {
     match &answer.result {
         Some(pb::call_answer::Result::Service(pb::ServiceAnswer {
             result: Some(pb::service_answer::Result::Payload(payload)),
@@ -351,7 +351,7 @@ async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::Heartbe
     let (vote, prev) = (request.vote, request.prev_log_id.map(|id| id.index));
     let answered = raft.append_entries(request);
     let follows = async {
-        tokio::time::sleep(SYNC_MAX).await;
+        tokio::time::sleep(HEARTBEAT_SYNC_TIMEOUT).await;
         // Check the current vote, because the replica may have voted for another candidate since the request arrived.
         let follows = raft.with_raft_state(move |state| *state.vote_ref() == vote).await;
         // If the log is missing entries that the leader expects, wait for openraft to report the conflict.
@@ -383,7 +383,7 @@ async fn vote(raft: RaftHandle, call: &pb::VoteCall) -> Result<pb::call_answer::
         raft.vote(request).await
     };
     let answer = answer.map_err(|e| e.to_string())?;
-    Ok(pb::call_answer::Result::Vote(convert::vote_answer_to_pb(&answer)))
+    Ok(pb::call_answer::Result::Vote(convert::vote_response_to_pb(&answer)))
 }
 
 async fn transfer(raft: RaftHandle, call: &pb::TransferCall) -> Result<pb::call_answer::Result, String> {

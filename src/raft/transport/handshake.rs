@@ -22,7 +22,7 @@ const CALLED: &[u8] = b"mainstem peer 1 called";
 
 /// The reason why a handshake was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum HandshakeRefusal {
+pub enum HandshakeError {
     #[error(
         "node {node} belongs to cluster {given:?}, but this node belongs to cluster {own:?}; check the peer address \
          and the node's data directory"
@@ -49,7 +49,7 @@ pub enum HandshakeRefusal {
         "node {node} has no record of its earlier start as incarnation {known}: it runs on an older copy of its \
          disk; stop it and start the newest copy, or join it as a new node with an empty disk and remove the old one"
     )]
-    OtherPast { node: NodeId, known: u64 },
+    DivergedHistory { node: NodeId, known: u64 },
     #[error(
         "node {node} was permanently removed from the cluster; stop it, and start it with an empty data directory to \
          reuse the machine"
@@ -73,22 +73,22 @@ pub enum HandshakeRefusal {
     ByPeer { reason: pb::PeerRefusal, text: String },
 }
 
-impl HandshakeRefusal {
+impl HandshakeError {
     /// Encodes the error for the wire.
     pub(super) fn to_pb(&self) -> pb::PeerRefused {
         let reason = match self {
-            HandshakeRefusal::OtherCluster { .. } => pb::PeerRefusal::OtherCluster,
-            HandshakeRefusal::OtherNode { .. } => pb::PeerRefusal::OtherNode,
-            HandshakeRefusal::Token { .. } => pb::PeerRefusal::Token,
-            HandshakeRefusal::OtherStore { .. } => pb::PeerRefusal::OtherStore,
-            HandshakeRefusal::OlderIncarnation { .. } | HandshakeRefusal::OtherPast { .. } => {
+            HandshakeError::OtherCluster { .. } => pb::PeerRefusal::OtherCluster,
+            HandshakeError::OtherNode { .. } => pb::PeerRefusal::OtherNode,
+            HandshakeError::Token { .. } => pb::PeerRefusal::Token,
+            HandshakeError::OtherStore { .. } => pb::PeerRefusal::OtherStore,
+            HandshakeError::OlderIncarnation { .. } | HandshakeError::DivergedHistory { .. } => {
                 pb::PeerRefusal::OlderIncarnation
             }
-            HandshakeRefusal::Removed { .. } => pb::PeerRefusal::Removed,
-            HandshakeRefusal::Protocol { .. } => pb::PeerRefusal::Protocol,
-            HandshakeRefusal::Malformed(_) => pb::PeerRefusal::Malformed,
-            HandshakeRefusal::Busy => pb::PeerRefusal::Busy,
-            HandshakeRefusal::ByPeer { reason, .. } => *reason,
+            HandshakeError::Removed { .. } => pb::PeerRefusal::Removed,
+            HandshakeError::Protocol { .. } => pb::PeerRefusal::Protocol,
+            HandshakeError::Malformed(_) => pb::PeerRefusal::Malformed,
+            HandshakeError::Busy => pb::PeerRefusal::Busy,
+            HandshakeError::ByPeer { reason, .. } => *reason,
         };
         pb::PeerRefused {
             reason: reason.into(),
@@ -102,7 +102,7 @@ impl HandshakeRefusal {
     }
 
     pub(super) fn from_pb(refused: &pb::PeerRefused) -> Self {
-        HandshakeRefusal::ByPeer {
+        HandshakeError::ByPeer {
             reason: refused.reason(),
             text: refused.text.chars().take(500).collect(),
         }
@@ -159,32 +159,32 @@ fn prove(token: &[u8], role: &[u8], caller: &pb::PeerHello, called: &pb::PeerHel
     mac(token, role, caller, called).map_or_else(Vec::new, |m| m.finalize().into_bytes().to_vec())
 }
 
-fn holds(token: &[u8], role: &[u8], caller: &pb::PeerHello, called: &pb::PeerHello, proof: &[u8]) -> bool {
+fn verify(token: &[u8], role: &[u8], caller: &pb::PeerHello, called: &pb::PeerHello, proof: &[u8]) -> bool {
     mac(token, role, caller, called).is_some_and(|m| m.verify_slice(proof).is_ok())
 }
 
 /// Validates the parts of a hello that do not depend on the proof.
-fn check_hello(config: &PeerConfig, theirs: &pb::PeerHello) -> Result<(KnownPeer, u32), HandshakeRefusal> {
+fn check_hello(config: &PeerConfig, theirs: &pb::PeerHello) -> Result<(KnownPeer, u32), HandshakeError> {
     let node = NodeId::new(theirs.node_id);
     if theirs.nonce.len() != NONCE_BYTES {
-        return Err(HandshakeRefusal::Malformed("the nonce has the wrong length"));
+        return Err(HandshakeError::Malformed("the nonce has the wrong length"));
     }
     let store_id = <[u8; 16]>::try_from(theirs.store_id.as_ref())
         .map(u128::from_be_bytes)
-        .map_err(|_| HandshakeRefusal::Malformed("the store id has the wrong length"))?;
+        .map_err(|_| HandshakeError::Malformed("the store id has the wrong length"))?;
     if theirs.cluster_id != config.identity.cluster_id {
-        return Err(HandshakeRefusal::OtherCluster {
+        return Err(HandshakeError::OtherCluster {
             node,
             given: theirs.cluster_id.chars().take(100).collect(),
             own: config.identity.cluster_id.clone(),
         });
     }
     if theirs.starts.len() > crate::storage::STARTS_MAX {
-        return Err(HandshakeRefusal::Malformed("too many start records"));
+        return Err(HandshakeError::Malformed("too many start records"));
     }
     let protocol = theirs.protocol_max.min(PROTOCOL_MAX);
     if protocol < theirs.protocol_min.max(PROTOCOL_MIN) {
-        return Err(HandshakeRefusal::Protocol {
+        return Err(HandshakeError::Protocol {
             node,
             their_min: theirs.protocol_min,
             their_max: theirs.protocol_max,
@@ -204,17 +204,17 @@ fn step(step: pb::handshake::Step) -> pb::Handshake {
 }
 
 /// Builds the handshake message that reports a rejection.
-pub(super) fn refused(refusal: &HandshakeRefusal) -> pb::Handshake {
+pub(super) fn rejection(refusal: &HandshakeError) -> pb::Handshake {
     step(pb::handshake::Step::Refused(refusal.to_pb()))
 }
 
 /// The client side of a handshake.
-pub(super) struct Caller {
+pub(super) struct ClientHandshake {
     to: NodeId,
     own: pb::PeerHello,
 }
 
-impl Caller {
+impl ClientHandshake {
     /// Starts a handshake and returns the first message to send.
     pub fn begin(config: &PeerConfig, to: NodeId) -> (Self, pb::Handshake) {
         let own = hello(&config.identity, to);
@@ -227,23 +227,23 @@ impl Caller {
         &self,
         config: &PeerConfig,
         known: &KnownPeers,
-        answer: Option<pb::Handshake>,
-    ) -> Result<(KnownPeer, pb::Handshake), HandshakeRefusal> {
-        let welcome = match answer.and_then(|h| h.step) {
+        response: Option<pb::Handshake>,
+    ) -> Result<(KnownPeer, pb::Handshake), HandshakeError> {
+        let welcome = match response.and_then(|h| h.step) {
             Some(pb::handshake::Step::Welcome(welcome)) => welcome,
-            Some(pb::handshake::Step::Refused(refused)) => return Err(HandshakeRefusal::from_pb(&refused)),
-            Some(_) | None => return Err(HandshakeRefusal::Malformed("expected a welcome")),
+            Some(pb::handshake::Step::Refused(refused)) => return Err(HandshakeError::from_pb(&refused)),
+            Some(_) | None => return Err(HandshakeError::Malformed("expected a welcome")),
         };
         let theirs = welcome.hello.unwrap_or_default();
         let (peer, _) = check_hello(config, &theirs)?;
         if peer.node != self.to {
-            return Err(HandshakeRefusal::OtherNode {
+            return Err(HandshakeError::OtherNode {
                 wanted: self.to,
                 given: peer.node,
             });
         }
-        if !holds(&config.token, CALLED, &self.own, &theirs, &welcome.proof) {
-            return Err(HandshakeRefusal::Token { node: peer.node });
+        if !verify(&config.token, CALLED, &self.own, &theirs, &welcome.proof) {
+            return Err(HandshakeError::Token { node: peer.node });
         }
         known.admit(peer, &theirs.starts)?;
         let proof = prove(&config.token, CALLER, &self.own, &theirs);
@@ -252,38 +252,38 @@ impl Caller {
     }
 
     /// Checks the server's final message.
-    pub fn accepted(answer: Option<pb::Handshake>) -> Result<(), HandshakeRefusal> {
-        match answer.and_then(|h| h.step) {
+    pub fn accepted(response: Option<pb::Handshake>) -> Result<(), HandshakeError> {
+        match response.and_then(|h| h.step) {
             Some(pb::handshake::Step::Accepted(_)) => Ok(()),
-            Some(pb::handshake::Step::Refused(refused)) => Err(HandshakeRefusal::from_pb(&refused)),
-            Some(_) | None => Err(HandshakeRefusal::Malformed("expected an acceptance")),
+            Some(pb::handshake::Step::Refused(refused)) => Err(HandshakeError::from_pb(&refused)),
+            Some(_) | None => Err(HandshakeError::Malformed("expected an acceptance")),
         }
     }
 }
 
 /// The server side of a handshake.
-pub(super) struct Called {
+pub(super) struct ServerHandshake {
     own: pb::PeerHello,
     theirs: pb::PeerHello,
     peer: KnownPeer,
     protocol: u32,
 }
 
-impl Called {
+impl ServerHandshake {
     /// Returns the node id that the client claims in its hello.
     pub fn node(&self) -> NodeId {
         self.peer.node
     }
 
     /// Validates the client's hello and returns the welcome to send.
-    pub fn hello(config: &PeerConfig, first: Option<pb::Handshake>) -> Result<(Self, pb::Handshake), HandshakeRefusal> {
+    pub fn hello(config: &PeerConfig, first: Option<pb::Handshake>) -> Result<(Self, pb::Handshake), HandshakeError> {
         let Some(pb::handshake::Step::Hello(theirs)) = first.and_then(|h| h.step) else {
-            return Err(HandshakeRefusal::Malformed("expected a hello"));
+            return Err(HandshakeError::Malformed("expected a hello"));
         };
         let (peer, protocol) = check_hello(config, &theirs)?;
         let wanted = NodeId::new(theirs.to_node_id);
         if wanted != config.identity.node {
-            return Err(HandshakeRefusal::OtherNode {
+            return Err(HandshakeError::OtherNode {
                 wanted,
                 given: config.identity.node,
             });
@@ -308,15 +308,15 @@ impl Called {
         &self,
         config: &PeerConfig,
         known: &KnownPeers,
-        answer: Option<pb::Handshake>,
-    ) -> Result<(KnownPeer, pb::Handshake), HandshakeRefusal> {
-        let proof = match answer.and_then(|h| h.step) {
+        response: Option<pb::Handshake>,
+    ) -> Result<(KnownPeer, pb::Handshake), HandshakeError> {
+        let proof = match response.and_then(|h| h.step) {
             Some(pb::handshake::Step::Proof(proof)) => proof.proof,
-            Some(pb::handshake::Step::Refused(refused)) => return Err(HandshakeRefusal::from_pb(&refused)),
-            Some(_) | None => return Err(HandshakeRefusal::Malformed("expected a proof")),
+            Some(pb::handshake::Step::Refused(refused)) => return Err(HandshakeError::from_pb(&refused)),
+            Some(_) | None => return Err(HandshakeError::Malformed("expected a proof")),
         };
-        if !holds(&config.token, CALLER, &self.theirs, &self.own, &proof) {
-            return Err(HandshakeRefusal::Token { node: self.peer.node });
+        if !verify(&config.token, CALLER, &self.theirs, &self.own, &proof) {
+            return Err(HandshakeError::Token { node: self.peer.node });
         }
         known.admit(self.peer, &self.theirs.starts)?;
         let accepted = pb::PeerAccepted {
@@ -352,42 +352,42 @@ mod tests {
     }
 
     /// Runs a handshake and returns the results of the client and the server.
-    fn shake(
+    fn run_handshake(
         caller: (&PeerConfig, &KnownPeers),
         called: (&PeerConfig, &KnownPeers),
         to: u64,
-    ) -> (Result<KnownPeer, HandshakeRefusal>, Result<KnownPeer, HandshakeRefusal>) {
-        let (first, hello) = Caller::begin(caller.0, NodeId::new(to));
-        let (second, welcome) = match Called::hello(called.0, Some(hello)) {
+    ) -> (Result<KnownPeer, HandshakeError>, Result<KnownPeer, HandshakeError>) {
+        let (first, hello) = ClientHandshake::begin(caller.0, NodeId::new(to));
+        let (second, welcome) = match ServerHandshake::hello(called.0, Some(hello)) {
             Ok(both) => both,
             Err(refusal) => {
-                let result = first.welcome(caller.0, caller.1, Some(refused(&refusal)));
+                let result = first.welcome(caller.0, caller.1, Some(rejection(&refusal)));
                 return (result.map(|(peer, _)| peer), Err(refusal));
             }
         };
         let (peer, proof) = match first.welcome(caller.0, caller.1, Some(welcome)) {
             Ok(both) => both,
             Err(refusal) => {
-                let result = second.proof(called.0, called.1, Some(refused(&refusal)));
+                let result = second.proof(called.0, called.1, Some(rejection(&refusal)));
                 return (Err(refusal), result.map(|(peer, _)| peer));
             }
         };
         match second.proof(called.0, called.1, Some(proof)) {
-            Ok((other, accepted)) => (Caller::accepted(Some(accepted)).map(|()| peer), Ok(other)),
-            Err(refusal) => (Caller::accepted(Some(refused(&refusal))).map(|()| peer), Err(refusal)),
+            Ok((other, accepted)) => (ClientHandshake::accepted(Some(accepted)).map(|()| peer), Ok(other)),
+            Err(refusal) => (ClientHandshake::accepted(Some(rejection(&refusal))).map(|()| peer), Err(refusal)),
         }
     }
 
     #[test]
-    fn two_nodes_of_a_cluster_know_each_other() {
+    fn handshake_succeeds_within_a_cluster() {
         let (one, two) = (config(1), config(2));
-        let (caller, called) = shake((&one, &known()), (&two, &known()), 2);
+        let (caller, called) = run_handshake((&one, &known()), (&two, &known()), 2);
         assert_eq!(caller.unwrap().node, NodeId::new(2));
         assert_eq!(called.unwrap().store_id, 1 << 64);
     }
 
     #[test]
-    fn both_sides_refuse_a_wrong_peer_with_the_reason() {
+    fn both_sides_report_the_rejection_reason() {
         let one = config(1);
         let mut cluster = config(2);
         cluster.identity.cluster_id = "two".into();
@@ -400,7 +400,7 @@ mod tests {
             (other_node, pb::PeerRefusal::OtherNode),
         ] {
             let known = (known(), known());
-            let (caller, called) = shake((&one, &known.0), (&two, &known.1), 2);
+            let (caller, called) = run_handshake((&one, &known.0), (&two, &known.1), 2);
             let (caller, called) = (caller.unwrap_err(), called.unwrap_err());
             assert_eq!(caller.to_pb().reason(), reason, "{caller}");
             assert_eq!(called.to_pb().reason(), reason, "{called}");
@@ -412,14 +412,14 @@ mod tests {
     }
 
     #[test]
-    fn an_older_start_and_another_disk_are_refused_and_the_newest_is_remembered() {
+    fn older_incarnation_and_other_store_are_rejected() {
         let (one, mut two) = (config(1), config(2));
         let seen = known();
-        shake((&one, &seen), (&two, &known()), 2).0.unwrap();
+        run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap();
         two.identity.incarnation = 12;
-        shake((&two, &known()), (&one, &seen), 1).1.unwrap();
+        run_handshake((&two, &known()), (&one, &seen), 1).1.unwrap();
         two.identity.incarnation = 11;
-        let refusal = shake((&one, &seen), (&two, &known()), 2).0.unwrap_err();
+        let refusal = run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap_err();
         assert!(
             matches!(
                 refusal,
@@ -431,60 +431,60 @@ mod tests {
             ),
             "{refusal}"
         );
-        let refusal = shake((&two, &known()), (&one, &seen), 1).1.unwrap_err();
+        let refusal = run_handshake((&two, &known()), (&one, &seen), 1).1.unwrap_err();
         assert!(
             matches!(refusal, HandshakeRefusal::OlderIncarnation { .. }),
             "{refusal}"
         );
         two.identity.incarnation = 13;
         two.identity.store_id = 7;
-        let refusal = shake((&one, &seen), (&two, &known()), 2).0.unwrap_err();
+        let refusal = run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap_err();
         assert!(matches!(refusal, HandshakeRefusal::OtherStore { .. }), "{refusal}");
         two.identity.store_id = 2 << 64;
-        shake((&one, &seen), (&two, &known()), 2).0.unwrap();
+        run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap();
         assert_eq!(seen.all().iter().map(|p| p.incarnation).collect::<Vec<_>>(), [13]);
     }
 
     /// An old copy of a disk can reach any incarnation by being restarted, but it cannot know the random number of a
     /// start that it missed.
     #[test]
-    fn an_older_copy_is_refused_however_often_it_is_started() {
+    fn older_disk_copy_is_rejected_after_any_restarts() {
         let (one, mut two) = (config(1), config(2));
         let seen = known();
         two.identity.starts = vec![71, 72];
-        shake((&one, &seen), (&two, &known()), 2).0.unwrap();
+        run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap();
         let mut copy = two.clone();
         (two.identity.incarnation, two.identity.starts) = (11, vec![71, 72, 73]);
-        shake((&two, &known()), (&one, &seen), 1).1.unwrap();
-        shake((&one, &seen), (&two, &known()), 2).0.unwrap();
+        run_handshake((&two, &known()), (&one, &seen), 1).1.unwrap();
+        run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap();
         for start in 0..5 {
             copy.identity.incarnation += 1;
             copy.identity.starts.push(80 + start);
-            let refusal = shake((&one, &seen), (&copy, &known()), 2).0.unwrap_err();
+            let refusal = run_handshake((&one, &seen), (&copy, &known()), 2).0.unwrap_err();
             assert!(
                 matches!(refusal, HandshakeRefusal::OtherPast { known: 11, .. }),
                 "{refusal}"
             );
-            let refusal = shake((&copy, &known()), (&one, &seen), 1).1.unwrap_err();
+            let refusal = run_handshake((&copy, &known()), (&one, &seen), 1).1.unwrap_err();
             assert_eq!(refusal.to_pb().reason(), pb::PeerRefusal::OlderIncarnation, "{refusal}");
         }
         // The original disk is still accepted, even after starts that this node has not seen.
         (two.identity.incarnation, two.identity.starts) = (14, vec![72, 73, 74, 75, 76]);
-        shake((&one, &seen), (&two, &known()), 2).0.unwrap();
+        run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap();
         // A start that has aged out of the peer's list is not required.
         (two.identity.incarnation, two.identity.starts) = (20, vec![78, 79]);
-        shake((&one, &seen), (&two, &known()), 2).0.unwrap();
+        run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap();
     }
 
     #[test]
-    fn a_peer_without_a_common_protocol_is_refused() {
+    fn peer_without_common_protocol_is_rejected() {
         let (one, two) = (config(1), config(2));
-        let (_, hello) = Caller::begin(&one, NodeId::new(2));
+        let (_, hello) = ClientHandshake::begin(&one, NodeId::new(2));
         let Some(pb::handshake::Step::Hello(mut hello)) = hello.step else {
             panic!("not a hello");
         };
         (hello.protocol_min, hello.protocol_max) = (PROTOCOL_MAX + 1, PROTOCOL_MAX + 4);
-        let refusal = Called::hello(&two, Some(step(pb::handshake::Step::Hello(hello))))
+        let refusal = ServerHandshake::hello(&two, Some(step(pb::handshake::Step::Hello(hello))))
             .err()
             .unwrap();
         assert!(matches!(refusal, HandshakeRefusal::Protocol { .. }), "{refusal}");
@@ -492,25 +492,25 @@ mod tests {
 
     /// Reflecting the server's proof, or replaying one from another handshake, does not authenticate a client.
     #[test]
-    fn proofs_cannot_be_turned_round_or_used_again() {
+    fn proofs_cannot_be_reflected_or_replayed() {
         let (one, two) = (config(1), config(2));
-        let (first, hello) = Caller::begin(&one, NodeId::new(2));
-        let (second, welcome) = Called::hello(&two, Some(hello)).unwrap();
+        let (first, hello) = ClientHandshake::begin(&one, NodeId::new(2));
+        let (second, welcome) = ServerHandshake::hello(&two, Some(hello)).unwrap();
         let (_, proof) = first.welcome(&one, &known(), Some(welcome.clone())).unwrap();
         let Some(pb::handshake::Step::Welcome(inner)) = welcome.step else {
             panic!("not a welcome");
         };
-        let turned = step(pb::handshake::Step::Proof(pb::PeerProof { proof: inner.proof }));
+        let reflected = step(pb::handshake::Step::Proof(pb::PeerProof { proof: inner.proof }));
         assert!(second.proof(&two, &known(), Some(turned)).is_err());
-        let (_, hello) = Caller::begin(&one, NodeId::new(2));
-        let (third, _) = Called::hello(&two, Some(hello)).unwrap();
+        let (_, hello) = ClientHandshake::begin(&one, NodeId::new(2));
+        let (third, _) = ServerHandshake::hello(&two, Some(hello)).unwrap();
         assert!(third.proof(&two, &known(), Some(proof.clone())).is_err());
         assert!(second.proof(&two, &known(), Some(proof)).is_ok());
         assert!(second.proof(&two, &known(), None).is_err());
     }
 
     #[test]
-    fn an_empty_token_is_accepted_only_if_allowed() {
+    fn empty_token_is_accepted_only_if_allowed() {
         let mut config = config(1);
         config.token.clear();
         assert!(config.check().is_err());
@@ -519,9 +519,9 @@ mod tests {
     }
 
     #[derive(Default)]
-    struct Kept(Mutex<Vec<KnownPeer>>);
+    struct TestMemory(Mutex<Vec<KnownPeer>>);
 
-    impl PeerMemory for Kept {
+    impl PeerMemory for TestMemory {
         fn load(&self) -> Vec<KnownPeer> {
             self.0.lock().clone()
         }
@@ -532,12 +532,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_outlives_the_process() {
+    fn known_peers_survive_a_restart() {
         let (one, mut two) = (config(1), config(2));
-        let kept = Arc::new(Kept::default());
+        let kept = Arc::new(TestMemory::default());
         let first = KnownPeers::new(kept.clone());
-        shake((&one, &first), (&two, &known()), 2).0.unwrap();
-        shake((&one, &first), (&two, &known()), 2).0.unwrap();
+        run_handshake((&one, &first), (&two, &known()), 2).0.unwrap();
+        run_handshake((&one, &first), (&two, &known()), 2).0.unwrap();
         assert_eq!(kept.0.lock().len(), 1, "an unchanged peer is not stored again");
         two.identity.incarnation = 9;
         let second = KnownPeers::new(kept);
@@ -545,13 +545,13 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_refusal_is_not_new() {
+    fn repeated_error_is_logged_once() {
         let known = known();
         assert!(known.is_new(NodeId::new(1), "calls", "text"));
         assert!(!known.is_new(NodeId::new(1), "calls", "text"));
         assert!(known.is_new(NodeId::new(1), "calls", "another"));
         assert!(known.is_new(NodeId::new(1), "called", "another"));
-        known.no_refusal(NodeId::new(1), "calls");
+        known.clear_error(NodeId::new(1), "calls");
         assert!(known.is_new(NodeId::new(1), "calls", "another"));
     }
 }

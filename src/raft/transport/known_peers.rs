@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::handshake::HandshakeRefusal;
+use super::handshake::HandshakeError;
 use crate::model::NodeId;
 
 /// The last known identity of a peer.
@@ -65,19 +65,19 @@ impl KnownPeers {
     ///
     /// `starts` lists the peer's recent starts, ending with the current one. It must contain the last start that this
     /// node saw, unless that start is too old for the list.
-    pub fn admit(&self, peer: KnownPeer, starts: &[u64]) -> Result<(), HandshakeRefusal> {
+    pub fn admit(&self, peer: KnownPeer, starts: &[u64]) -> Result<(), HandshakeError> {
         let new = {
             let mut known = self.known.lock();
             match known.get_mut(&peer.node) {
                 Some(seen) if seen.store_id != peer.store_id => {
-                    return Err(HandshakeRefusal::OtherStore {
+                    return Err(HandshakeError::OtherStore {
                         node: peer.node,
                         known: seen.store_id,
                         given: peer.store_id,
                     });
                 }
                 Some(seen) if seen.incarnation > peer.incarnation => {
-                    return Err(HandshakeRefusal::OlderIncarnation {
+                    return Err(HandshakeError::OlderIncarnation {
                         node: peer.node,
                         known: seen.incarnation,
                         given: peer.incarnation,
@@ -88,7 +88,7 @@ impl KnownPeers {
                         && !starts.contains(&seen.start)
                         && peer.incarnation - seen.incarnation < starts.len() as u64 =>
                 {
-                    return Err(HandshakeRefusal::OtherPast {
+                    return Err(HandshakeError::DivergedHistory {
                         node: peer.node,
                         known: seen.incarnation,
                     });
@@ -125,7 +125,7 @@ impl KnownPeers {
     }
 
     /// Returns whether `text` differs from the last error for this peer, so that a repeated error is logged only once.
-    pub fn is_new(&self, node: NodeId, side: &'static str, text: &str) -> bool {
+    pub fn should_log(&self, node: NodeId, side: &'static str, text: &str) -> bool {
         let mut logged = self.logged.lock();
         if logged.len() >= LOGGED_MAX {
             logged.clear();
@@ -134,7 +134,7 @@ impl KnownPeers {
     }
 
     /// Clears the peer's last error after a successful handshake, so that the next one is logged.
-    pub fn no_refusal(&self, node: NodeId, side: &'static str) {
+    pub fn clear_error(&self, node: NodeId, side: &'static str) {
         self.logged.lock().remove(&(node.get(), side));
     }
 }

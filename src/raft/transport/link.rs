@@ -13,16 +13,16 @@ use tokio::net::TcpStream;
 use tokio::sync::{broadcast, watch};
 use tonic::transport::{Channel, Endpoint};
 
-use super::callers::Callers;
+use super::callers::InboundSessions;
 use super::config::{PeerConfig, PeerConfigError};
-use super::counts::Up;
-use super::handshake::{Caller, HandshakeRefusal, refused};
+use super::counts::SessionGauge;
+use super::handshake::{ClientHandshake, HandshakeError, rejection};
 use super::known_peers::{KnownPeer, KnownPeers, NoMemory, PeerMemory};
 use super::map::PeerMap;
 use super::outbox::Outbox;
 use super::service::Services;
 use super::session::Session;
-use super::snapshot_progress::{SnapshotProgress, SnapshotWay, Transfers};
+use super::snapshot_progress::{SnapshotProgress, SnapshotDirection, Transfers};
 use crate::base::{Tasks, error_chain};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::model::{GroupId, NodeId, ReplicaId};
@@ -35,14 +35,14 @@ pub(super) const FRAME_BYTES_LIMIT: usize = GRPC_MESSAGE_BYTES_MAX + (4 << 20);
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 8 << 20;
 /// A session that lasted at least this long resets the backoff and is reconnected immediately.
-const GOOD_SESSION: Duration = Duration::from_secs(5);
+const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before each probe of a peer's listener after its session has ended.
-const PROBES: [Duration; 3] = [Duration::ZERO, Duration::from_millis(5), Duration::from_millis(15)];
+const PROBE_DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(5), Duration::from_millis(15)];
 /// Time to wait for a peer's inbound sessions to close. An exiting process closes all its connections together, but this
 /// node may notice them at slightly different times.
-const ALL_CLOSED: Duration = Duration::from_millis(100);
+const INBOUND_CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Capacity of the channel that reports exited peers.
-const ENDED_MAX: usize = 64;
+const EXIT_EVENTS_MAX: usize = 64;
 
 /// The state of the connection to a peer.
 #[derive(Clone)]
@@ -68,7 +68,7 @@ pub(super) struct PeersInner {
     pub config: PeerConfig,
     pub map: Arc<PeerMap>,
     pub known_peers: KnownPeers,
-    pub callers: Callers,
+    pub inbound: InboundSessions,
     pub transfers: Transfers,
     pub services: Arc<Services>,
     pub tasks: Tasks,
@@ -76,7 +76,7 @@ pub(super) struct PeersInner {
     /// Number of sessions opened so far, and the peer of the latest one.
     connected: watch::Sender<(u64, NodeId)>,
     /// Reports peers whose process has exited.
-    ended: broadcast::Sender<NodeId>,
+    exits: broadcast::Sender<NodeId>,
     /// Whether a peer has reported that this node was removed from the cluster.
     removed: watch::Sender<bool>,
 }
@@ -110,12 +110,12 @@ impl Peers {
             config,
             map,
             known_peers: KnownPeers::new(memory),
-            callers: Callers::new(),
+            inbound: InboundSessions::new(),
             services: Arc::default(),
             tasks: Tasks::new("peers"),
             links: Mutex::default(),
             connected: watch::Sender::new((0, NodeId::new(0))),
-            ended: broadcast::Sender::new(ENDED_MAX),
+            exits: broadcast::Sender::new(EXIT_EVENTS_MAX),
             removed: watch::Sender::new(false),
         })))
     }
@@ -147,7 +147,7 @@ impl Peers {
 
     /// Subscribes to peers whose process appears to have exited: the sessions in both directions have closed, and the
     /// peer refuses connections.
-    pub(in crate::raft) fn ended(&self) -> broadcast::Receiver<NodeId> {
+    pub(in crate::raft) fn subscribe_exits(&self) -> broadcast::Receiver<NodeId> {
         self.0.ended.subscribe()
     }
 
@@ -157,7 +157,7 @@ impl Peers {
     }
 
     /// Keeps a session open to the replica's node, so that an exit of that node is detected.
-    pub(in crate::raft) fn keep_up_with(&self, replica: ReplicaId) {
+    pub(in crate::raft) fn keep_connected(&self, replica: ReplicaId) {
         if let Some(node) = self.0.map.node_of(replica).filter(|node| *node != self.node()) {
             // Fails only while this node is shutting down.
             drop(self.link(node));
@@ -201,12 +201,12 @@ impl Peers {
     /// Returns the snapshots that this node is sending.
     pub fn transfers(&self) -> Vec<SnapshotProgress> {
         let mut all = self.snapshots();
-        all.retain(|snapshot| snapshot.way == SnapshotWay::Sent);
+        all.retain(|snapshot| snapshot.way == SnapshotDirection::Sent);
         all
     }
 
     /// Returns whether this node is sending a snapshot to the replica.
-    pub(in crate::raft) fn sends_snapshot(&self, group: GroupId, to: ReplicaId) -> bool {
+    pub(in crate::raft) fn is_sending_snapshot(&self, group: GroupId, to: ReplicaId) -> bool {
         self.0.transfers.sends(group, to)
     }
 
@@ -216,8 +216,8 @@ impl Peers {
     }
 
     /// Returns the groups whose snapshot was rejected because of low disk space and still does not fit.
-    pub fn without_room(&self, room: impl FnOnce() -> u64) -> Vec<GroupId> {
-        self.0.transfers.without_room(room)
+    pub fn groups_without_space(&self, free_space: impl FnOnce() -> u64) -> Vec<GroupId> {
+        self.0.transfers.without_room(free_space)
     }
 
     /// Closes every session and stops the transport's tasks.
@@ -284,15 +284,15 @@ impl Peers {
 impl PeersInner {
     /// Rejects a node that has been removed from the cluster. It may still act as the leader of some groups, whose
     /// other replicas must elect a new one.
-    pub fn belongs(&self, node: NodeId) -> Result<(), HandshakeRefusal> {
+    pub fn check_not_removed(&self, node: NodeId) -> Result<(), HandshakeError> {
         match self.map.is_removed(node) {
-            true => Err(HandshakeRefusal::Removed { node }),
+            true => Err(HandshakeError::Removed { node }),
             false => Ok(()),
         }
     }
 
     /// Maintains a session to the node until it is removed from the map.
-    async fn keep(&self, node: NodeId, state: &watch::Sender<LinkState>) {
+    async fn maintain_session(&self, node: NodeId, state: &watch::Sender<LinkState>) {
         let mut pause = self.config.reconnect_min;
         loop {
             let Some(address) = self.map.address(node) else {
@@ -302,24 +302,24 @@ impl PeersInner {
             let refused = match self.connect(node, &address).await {
                 Ok((session, serving)) => {
                     tracing::info!(%node, address, "connected to a peer");
-                    self.known_peers.no_refusal(node, "calls");
+                    self.known_peers.clear_error(node, "calls");
                     state.send_replace(LinkState::Up(session.clone()));
                     self.connected.send_modify(|(n, last)| {
                         *n += 1;
                         *last = node;
                     });
                     let begun = Instant::now();
-                    let _up = Up::new();
+                    let _up = SessionGauge::new();
                     let reason = self.serve(node, &address, &session, serving).await;
                     session.end(reason.clone());
                     tracing::info!(%node, address, reason, "the session with a peer ended");
                     // A peer that still has an inbound session is alive, even if something at its address refuses
                     // connections.
-                    if self.refuses(&address).await && self.callers.has_left(node, ALL_CLOSED).await {
+                    if self.refuses_connections(&address).await && self.inbound.has_left(node, INBOUND_CLOSE_TIMEOUT).await {
                         // There may be no listener.
-                        let _ = self.ended.send(node);
+                        let _ = self.exits.send(node);
                     }
-                    if begun.elapsed() >= GOOD_SESSION {
+                    if begun.elapsed() >= BACKOFF_RESET_INTERVAL {
                         pause = self.config.reconnect_min;
                         state.send_replace(LinkState::Connecting);
                         continue;
@@ -327,12 +327,12 @@ impl PeersInner {
                     state.send_replace(LinkState::Down(reason.into()));
                     false
                 }
-                Err(ConnectError::Refused(refusal)) => {
+                Err(ConnectError::Rejected(refusal)) => {
                     if refusal.is_removal() {
                         self.removed.send_replace(true);
                     }
                     let text = refusal.to_string();
-                    if self.known_peers.is_new(node, "calls", &text) {
+                    if self.known_peers.should_log(node, "calls", &text) {
                         tracing::error!(%node, address, error = text, "the handshake with a peer was rejected");
                     }
                     state.send_replace(LinkState::Down(text.into()));
@@ -340,7 +340,7 @@ impl PeersInner {
                     true
                 }
                 Err(ConnectError::Failed(text)) => {
-                    if self.known_peers.is_new(node, "calls", &text) {
+                    if self.known_peers.should_log(node, "calls", &text) {
                         tracing::warn!(%node, address, error = text, "a peer cannot be reached");
                     }
                     state.send_replace(LinkState::Down(text.into()));
@@ -348,7 +348,7 @@ impl PeersInner {
                     false
                 }
             };
-            let wait = if refused { self.config.refused_retry } else { pause };
+            let wait = if refused { self.config.rejected_retry_delay } else { pause };
             pause = (pause * 2).min(self.config.reconnect_max);
             let jitter = rand::rng().random_range(0.0..0.5);
             let mut changes = self.map.watch();
@@ -374,7 +374,7 @@ impl PeersInner {
             tokio::select! {
                 frame = inbound.message() => match frame {
                     Ok(Some(frame)) => {
-                        if let Err(what) = session.answers(frame) {
+                        if let Err(what) = session.handle_frame(frame) {
                             return format!("the peer violated the protocol: {what}");
                         }
                     }
@@ -389,8 +389,8 @@ impl PeersInner {
 
     /// Returns whether the address refuses connections. Probes repeatedly, because an exiting process may take a moment
     /// to close its listener.
-    async fn refuses(&self, address: &str) -> bool {
-        for pause in PROBES {
+    async fn refuses_connections(&self, address: &str) -> bool {
+        for pause in PROBE_DELAYS {
             tokio::time::sleep(pause).await;
             let attempt = tokio::time::timeout(self.config.connect_timeout, self.probe(address));
             match attempt.await {
@@ -437,7 +437,7 @@ impl PeersInner {
         address: &str,
     ) -> Result<(Arc<Session>, tonic::Streaming<pb::PeerFrame>), ConnectError> {
         let timeout = self.config.connect_timeout + self.config.handshake_timeout;
-        match tokio::time::timeout(timeout, self.shake_hands(node, address)).await {
+        match tokio::time::timeout(timeout, self.handshake(node, address)).await {
             Ok(result) => result,
             Err(_) => Err(ConnectError::Failed(format!(
                 "the handshake did not complete within {timeout:?}"
@@ -445,7 +445,7 @@ impl PeersInner {
         }
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
         node: NodeId,
         address: &str,
@@ -457,7 +457,7 @@ impl PeersInner {
             .max_encoding_message_size(FRAME_BYTES_LIMIT);
         let (outbox, frames) = Outbox::new(self.config.frame_bytes_max);
         let gone = || ConnectError::Failed("the connection closed during the handshake".into());
-        let (caller, first) = Caller::begin(&self.config, node);
+        let (caller, first) = ClientHandshake::begin(&self.config, node);
         outbox.handshake(first).map_err(|_| gone())?;
         let mut inbound = client.session(frames).await.map_err(failed)?.into_inner();
         let welcome = inbound.message().await.map_err(failed)?.and_then(|f| f.handshake);
@@ -465,20 +465,20 @@ impl PeersInner {
             Ok((_, proof)) => proof,
             Err(refusal) => {
                 // Report the reason to the peer, which may already have closed the connection.
-                let _ = outbox.handshake(refused(&refusal));
+                let _ = outbox.handshake(rejection(&refusal));
                 outbox.close();
-                return Err(ConnectError::Refused(refusal));
+                return Err(ConnectError::Rejected(refusal));
             }
         };
         outbox.handshake(proof).map_err(|_| gone())?;
         let last = inbound.message().await.map_err(failed)?.and_then(|f| f.handshake);
-        Caller::accepted(last).map_err(ConnectError::Refused)?;
+        ClientHandshake::accepted(last).map_err(ConnectError::Rejected)?;
         Ok((Session::new(node, &self.config, outbox), inbound))
     }
 }
 
 pub(super) enum ConnectError {
-    Refused(HandshakeRefusal),
+    Rejected(HandshakeError),
     Failed(String),
 }
 

@@ -63,7 +63,7 @@ impl PeerMap {
 
     /// Drops the override if it is `address`, where the node no longer responds. The node may be back at its recorded
     /// address.
-    pub fn not_at(&self, node: NodeId, address: &str) {
+    pub fn clear_moved(&self, node: NodeId, address: &str) {
         let is_it = |t: &Table| t.moved.get(&node).is_some_and(|(_, to)| to == address);
         if is_it(&self.table.read()) {
             self.change(|t| drop(t.moved.remove(&node)));
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_was_found_elsewhere_is_there_until_it_is_known_by_a_new_address() {
+    fn discovered_address_applies_until_recorded_address_changes() {
         let (map, node) = (PeerMap::default(), NodeId::new(2));
         let address = || map.address(node);
         map.set_moved(node, "unknown:1");

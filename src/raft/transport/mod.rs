@@ -28,14 +28,14 @@ mod snapshot_receive;
 mod snapshot_send;
 
 pub use config::{Dial, PeerConfig, PeerConfigError, PeerIdentity, PeerStream};
-pub use handshake::HandshakeRefusal;
+pub use handshake::HandshakeError;
 pub use known_peers::{KnownPeer, NoMemory, PeerMemory};
 pub use link::{LinkReport, Peers};
 pub use map::PeerMap;
 pub use server::PeerServer;
-pub use service::{CallError, CallFailure, CallUnderWay, PeerMethod, PeerService};
-pub use snapshot_progress::{SnapshotPhase, SnapshotProgress, SnapshotWay};
+pub use service::{CallError, CallFailure, PendingCall, PeerMethod, PeerService};
+pub use snapshot_progress::{SnapshotPhase, SnapshotProgress, SnapshotDirection};
 
-pub(super) use append::RECENT;
+pub(super) use append::VOTE_DELAY;
 pub(super) use dispatch::{RaftHandle, Replicas};
 pub(super) use network::PeerNetwork;

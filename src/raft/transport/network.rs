@@ -32,10 +32,10 @@ type RpcError = RPCError<Mainstem>;
 type CallResult = pb::call_answer::Result;
 
 /// Bounds of the backoff for an unreachable replica. The backoff is reset when its node reconnects.
-const RETRY_MIN: Duration = Duration::from_millis(100);
-const RETRY_MAX: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Initial delay before a vote request is retried after the peer returned an error. Doubles after each attempt.
-const INSIST_MIN: Duration = Duration::from_millis(2);
+const VOTE_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Creates a group's connections. On a node without peers every other replica is unreachable, but a single-voter group
 /// never connects.
@@ -113,18 +113,18 @@ impl PeerConnection {
             let session = self.session(option).await?;
             session.call(&make).await.map_err(unreachable)
         };
-        self.in_time(option, work).await
+        self.with_timeout(option, work).await
     }
 
     /// Like [`call`](Self::call), but retries while the peer returns an error. The replica of a new group may be about
     /// to start there.
-    async fn insist(
+    async fn call_with_retry(
         &self,
         option: &RPCOption,
         make: impl Fn(u64) -> pb::peer_message::Kind,
     ) -> Result<CallResult, RpcError> {
         let work = async {
-            let mut pause = INSIST_MIN;
+            let mut pause = VOTE_RETRY_DELAY;
             loop {
                 let session = self.session(option).await?;
                 match session.call(&make).await.map_err(unreachable)? {
@@ -137,10 +137,10 @@ impl PeerConnection {
                 pause *= 2;
             }
         };
-        self.in_time(option, work).await
+        self.with_timeout(option, work).await
     }
 
-    async fn in_time(
+    async fn with_timeout(
         &self,
         option: &RPCOption,
         work: impl Future<Output = Result<CallResult, RpcError>>,
@@ -163,7 +163,7 @@ impl PeerConnection {
         pre_vote: bool,
     ) -> Result<VoteResponse<Mainstem>, RpcError> {
         let answer = self
-            .insist(option, |call| {
+            .call_with_retry(option, |call| {
                 pb::peer_message::Kind::Vote(pb::VoteCall {
                     call,
                     group_id: self.group.get(),
@@ -176,9 +176,9 @@ impl PeerConnection {
             })
             .await?;
         match answer {
-            CallResult::Vote(answer) => convert::vote_answer_from_pb(&answer).map_err(unreachable),
+            CallResult::Vote(answer) => convert::vote_response_from_pb(&answer).map_err(unreachable),
             CallResult::Heartbeat(_) | CallResult::Transfer(_) | CallResult::Service(_) | CallResult::Error(_) => {
-                Err(wrong_answer())
+                Err(unexpected_response())
             }
         }
     }
@@ -188,7 +188,7 @@ impl PeerConnection {
         rpc: AppendEntriesRequest<Mainstem>,
         option: &RPCOption,
     ) -> Result<StreamAppendResult<Mainstem>, RpcError> {
-        let news = self.hold.news_for(self.to);
+        let hints = self.hold.news_for(self.to);
         let answer = self
             .call(option, |call| {
                 pb::peer_message::Kind::Heartbeat(pb::Heartbeat {
@@ -198,14 +198,14 @@ impl PeerConnection {
                     vote: Some(vote_to_pb(&rpc.vote)),
                     prev: rpc.prev_log_id.as_ref().map(log_id_to_pb),
                     commit: rpc.leader_commit.as_ref().map(log_id_to_pb),
-                    needed_after: news.needed_after,
-                    lacks_bytes: news.lacks_bytes,
-                    is_behind: news.is_behind,
+                    needed_after: hints.needed_after,
+                    lacks_bytes: hints.lacks_bytes,
+                    is_behind: hints.is_behind,
                 })
             })
             .await?;
         let CallResult::Heartbeat(answer) = answer else {
-            return Err(wrong_answer());
+            return Err(unexpected_response());
         };
         match (answer.result, rpc.prev_log_id) {
             (Some(pb::heartbeat_answer::Result::Success(_)), prev) => Ok(Ok(prev)),
@@ -214,22 +214,22 @@ impl PeerConnection {
             }
             (Some(pb::heartbeat_answer::Result::Conflict(_)), Some(prev)) => Ok(Err(StreamAppendError::Conflict(prev))),
             // A conflict is impossible without a previous entry.
-            (Some(pb::heartbeat_answer::Result::Conflict(_)), None) | (None, _) => Err(wrong_answer()),
+            (Some(pb::heartbeat_answer::Result::Conflict(_)), None) | (None, _) => Err(unexpected_response()),
         }
     }
 }
 
-fn wrong_answer() -> RpcError {
+fn unexpected_response() -> RpcError {
     unreachable("the response type does not match the call")
 }
 
 impl NetBackoff<Mainstem> for PeerConnection {
     fn backoff(&self) -> Option<Backoff> {
-        let mut pause = RETRY_MIN;
+        let mut pause = RETRY_DELAY_MIN;
         Some(Backoff::new(std::iter::from_fn(move || {
             let jitter = rand::rng().random_range(0.75..1.25);
             let this = pause.mul_f64(jitter);
-            pause = (pause * 2).min(RETRY_MAX);
+            pause = (pause * 2).min(RETRY_DELAY_MAX);
             Some(this)
         })))
     }
@@ -268,7 +268,7 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
                     Err(e) => Err(e),
                 };
                 let (hold, to) = (self.hold.clone(), self.to);
-                let unless_given_up = move |answer| match answer {
+                let abort_if_stalled = move |answer| match answer {
                     Ok(Ok(_)) if hold.take_given_up(to) => {
                         Err(unreachable("the replica is too far behind to catch up from the log"))
                     }
@@ -276,7 +276,7 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
                 };
                 Some(match opened {
                     Ok(stream) => append(stream, self.is_reconnected, first, input)
-                        .map(unless_given_up)
+                        .map(abort_if_stalled)
                         .left_stream(),
                     Err(e) => futures_util::stream::iter([Err(e)]).right_stream(),
                 })
@@ -331,7 +331,7 @@ impl NetTransferLeader<Mainstem> for PeerConnection {
             CallResult::Transfer(pb::TransferAnswer { rejected: None }) => Ok(Ok(())),
             CallResult::Transfer(pb::TransferAnswer { rejected: Some(text) }) => Err(unreachable(text)),
             CallResult::Vote(_) | CallResult::Heartbeat(_) | CallResult::Service(_) | CallResult::Error(_) => {
-                Err(wrong_answer())
+                Err(unexpected_response())
             }
         }
     }

@@ -98,7 +98,7 @@ impl Outbox {
     }
 
     /// Removes the queued requests of an aborted append stream, whose share of the budget has been released.
-    pub fn take_back(&self, stream: u64) {
+    pub fn remove_stream(&self, stream: u64) {
         self.queue.lock().bulk.retain(|(message, _)| match &message.kind {
             Some(pb::peer_message::Kind::Append(append)) => append.stream != stream,
             Some(_) | None => true,
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_are_gathered_into_frames_and_urgent_ones_go_first() {
+    async fn messages_are_batched_with_urgent_ones_first() {
         let (outbox, mut frames) = Outbox::new(100);
         for n in 1..=4 {
             outbox.push(Lane::Bulk, end(n), 40).unwrap();
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_is_gone_takes_what_was_queued_with_it() {
+    async fn closed_connection_drops_queued_messages() {
         let (outbox, frames) = Outbox::new(100);
         outbox.push(Lane::Bulk, end(1), 40).unwrap();
         drop(frames);

@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::dispatch::{Dispatch, Replicas};
-use super::handshake::{Called, HandshakeRefusal, refused};
+use super::handshake::{ServerHandshake, HandshakeError, rejection};
 use super::known_peers::KnownPeer;
 use super::link::{FRAME_BYTES_LIMIT, Peers, PeersInner, describe};
 use super::outbox::Outbox;
@@ -70,7 +70,7 @@ impl PeerServer {
             .sessions
             .clone()
             .try_acquire_owned()
-            .map_err(|_| Status::resource_exhausted(HandshakeRefusal::Busy.to_string()))
+            .map_err(|_| Status::resource_exhausted(HandshakeError::Busy.to_string()))
     }
 }
 
@@ -111,7 +111,7 @@ impl pb::peer_server::Peer for PeerServer {
 impl ServerInner {
     async fn serve(&self, mut inbound: Streaming<pb::PeerFrame>, outbox: &Outbox) {
         let config = &self.peers.config;
-        let hands = self.shake_hands(&mut inbound, outbox);
+        let hands = self.handshake(&mut inbound, outbox);
         let peer = match tokio::time::timeout(config.handshake_timeout, hands).await {
             Ok(Some(peer)) => peer,
             Ok(None) | Err(_) => return,
@@ -135,7 +135,7 @@ impl ServerInner {
                         if self.peers.map.is_removed(peer.node) {
                             return "the peer was removed from the cluster".into();
                         }
-                        if let Err(what) = dispatch.requests(frame) {
+                        if let Err(what) = dispatch.handle_frame(frame) {
                             tracing::warn!(node = %peer.node, what, "a peer violated the protocol");
                             return what.into();
                         }
@@ -143,19 +143,19 @@ impl ServerInner {
                     Ok(None) => return "the peer closed the session".into(),
                     Err(status) => return describe(&status),
                 },
-                () = dispatch.answer() => return "the peer is not reading responses".into(),
+                () = dispatch.send_responses() => return "the peer is not reading responses".into(),
             }
         }
     }
 
-    async fn shake_hands(&self, inbound: &mut Streaming<pb::PeerFrame>, outbox: &Outbox) -> Option<KnownPeer> {
+    async fn handshake(&self, inbound: &mut Streaming<pb::PeerFrame>, outbox: &Outbox) -> Option<KnownPeer> {
         let mut node = None;
         let result = async {
             let config = &self.peers.config;
             let first = inbound.message().await.ok().flatten().and_then(|f| f.handshake);
-            let (called, welcome) = Called::hello(config, first)?;
+            let (called, welcome) = ServerHandshake::hello(config, first)?;
             node = Some(called.node());
-            let gone = |_| HandshakeRefusal::Malformed("the connection closed");
+            let gone = |_| HandshakeError::Malformed("the connection closed");
             outbox.handshake(welcome).map_err(gone)?;
             let answer = inbound.message().await.ok().flatten().and_then(|f| f.handshake);
             let (peer, accepted) = called.proof(config, &self.peers.known_peers, answer)?;
@@ -169,16 +169,16 @@ impl ServerInner {
                 Some(peer)
             }
             Err(refusal) => {
-                self.refuse(node, &refusal);
+                self.log_rejection(node, &refusal);
                 // The peer may already have closed the connection.
-                let _ = outbox.handshake(refused(&refusal));
+                let _ = outbox.handshake(rejection(&refusal));
                 None
             }
         }
     }
 
     /// Logs a rejected handshake, unless the same error was just logged for this peer.
-    pub fn refuse(&self, node: Option<NodeId>, refusal: &HandshakeRefusal) {
+    pub fn log_rejection(&self, node: Option<NodeId>, refusal: &HandshakeError) {
         let text = refusal.to_string();
         if self
             .peers

@@ -55,7 +55,7 @@ pub struct CallError {
     pub message: String,
     pub retry: RetryClass,
     /// Whether the call reached the peer and was rejected there.
-    pub refused: bool,
+    pub rejected: bool,
 }
 
 impl CallError {
@@ -63,7 +63,7 @@ impl CallError {
         Self {
             message: message.into(),
             retry: RetryClass::DidNotHappen,
-            refused: false,
+            rejected: false,
         }
     }
 
@@ -71,20 +71,20 @@ impl CallError {
         Self {
             message: message.into(),
             retry: RetryClass::MayHaveHappened,
-            refused: false,
+            rejected: false,
         }
     }
 }
 
 /// A call that is in flight. Dropping it discards the response but does not cancel the call on the peer.
-pub struct CallUnderWay {
-    answer: BoxFuture<'static, Result<Bytes, CallError>>,
+pub struct PendingCall {
+    response: BoxFuture<'static, Result<Bytes, CallError>>,
 }
 
-impl CallUnderWay {
+impl PendingCall {
     /// Waits for the response until the call's deadline.
-    pub async fn answer(self) -> Result<Bytes, CallError> {
-        self.answer.await
+    pub async fn response(self) -> Result<Bytes, CallError> {
+        self.response.await
     }
 }
 
@@ -108,7 +108,7 @@ impl Peers {
         method: PeerMethod,
         payload: Bytes,
         timeout: Duration,
-    ) -> Result<CallUnderWay, CallError> {
+    ) -> Result<PendingCall, CallError> {
         let deadline = Instant::now() + timeout;
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(CallError {
@@ -117,13 +117,13 @@ impl Peers {
                     payload.len()
                 ),
                 retry: RetryClass::CannotWork,
-                refused: false,
+                rejected: false,
             });
         }
         if node == self.0.config.identity.node {
             let work = self.0.services.serve(node, method.into(), payload, millis(timeout));
-            let answer = work.map(move |answer| taken(node, Some(answer)));
-            return Ok(CallUnderWay { answer: answer.boxed() });
+            let answer = work.map(move |answer| decode_response(node, Some(answer)));
+            return Ok(PendingCall { response: answer.boxed() });
         }
         let session = self.session_with(node, timeout).await.map_err(CallError::not_sent)?;
         let permits = tokio::time::timeout_at(deadline, session.permits(payload.len()))
@@ -134,20 +134,20 @@ impl Peers {
             .map_err(|reason| CallError::not_sent(format!("node {node} is down: {reason}")))?;
         let answer = async move {
             match tokio::time::timeout_at(deadline, sent.answer()).await {
-                Ok(Ok(pb::call_answer::Result::Service(answer))) => taken(node, Some(answer)),
+                Ok(Ok(pb::call_answer::Result::Service(answer))) => decode_response(node, Some(answer)),
                 Ok(Ok(
                     pb::call_answer::Result::Heartbeat(_)
                     | pb::call_answer::Result::Vote(_)
                     | pb::call_answer::Result::Transfer(_)
                     | pb::call_answer::Result::Error(_),
-                )) => taken(node, None),
+                )) => decode_response(node, None),
                 Ok(Err(reason)) => Err(CallError::lost(format!("the session with node {node} ended: {reason}"))),
                 Err(_) => Err(CallError::lost(format!(
                     "node {node} did not respond within {timeout:?}"
                 ))),
             }
         };
-        Ok(CallUnderWay { answer: answer.boxed() })
+        Ok(PendingCall { response: answer.boxed() })
     }
 
     /// Registers `service` for `methods` until [`shutdown`](Self::shutdown). Calls of unregistered methods are
@@ -190,7 +190,7 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Converts a response into the caller's result.
-fn taken(node: NodeId, answer: Option<pb::ServiceAnswer>) -> Result<Bytes, CallError> {
+fn decode_response(node: NodeId, answer: Option<pb::ServiceAnswer>) -> Result<Bytes, CallError> {
     match answer.and_then(|a| a.result) {
         Some(pb::service_answer::Result::Payload(payload)) => Ok(payload),
         Some(pb::service_answer::Result::Refusal(refusal)) => Err(CallError {
@@ -201,7 +201,7 @@ fn taken(node: NodeId, answer: Option<pb::ServiceAnswer>) -> Result<Bytes, CallE
                 pb::PeerRetry::MayHaveHappened | pb::PeerRetry::Unspecified => RetryClass::MayHaveHappened,
             },
             message: refusal.message,
-            refused: true,
+            rejected: true,
         }),
         None => Err(CallError::lost(format!(
             "node {node} sent a response that this version does not understand"
@@ -233,7 +233,7 @@ impl Services {
                 ),
             };
             let refusal = CallFailure { message, retry };
-            return std::future::ready(answer_of(Err(refusal))).boxed();
+            return std::future::ready(encode_response(Err(refusal))).boxed();
         };
         let work = service.call(from, method, payload);
         async move {
@@ -244,14 +244,14 @@ impl Services {
                     retry: RetryClass::MayHaveHappened,
                 })
             });
-            answer_of(result)
+            encode_response(result)
         }
         .boxed()
     }
 
     /// Returns the response for a call that exceeds the concurrency limit.
     pub fn overloaded() -> pb::ServiceAnswer {
-        answer_of(Err(CallFailure {
+        encode_response(Err(CallFailure {
             message: "the node has too many calls from this peer in flight; try again".into(),
             retry: RetryClass::DidNotHappen,
         }))
@@ -263,7 +263,7 @@ impl Services {
     }
 }
 
-fn answer_of(result: Result<Bytes, CallFailure>) -> pb::ServiceAnswer {
+fn encode_response(result: Result<Bytes, CallFailure>) -> pb::ServiceAnswer {
     let result = match result {
         Ok(payload) if payload.len() <= PAYLOAD_BYTES_MAX => pb::service_answer::Result::Payload(payload),
         Ok(payload) => pb::service_answer::Result::Refusal(pb::ServiceRefusal {

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::append::REQUESTS_MAX;
 use super::config::PeerConfig;
-use super::counts::CallCounts;
+use super::counts::CallMetrics;
 use super::outbox::{Lane, Outbox};
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::wire::internal as pb;
@@ -24,15 +24,15 @@ type CallResult = pb::call_answer::Result;
 
 /// A call that is awaiting its response. A large call holds its share of the budget until the response arrives, even if
 /// the caller has stopped waiting.
-struct Waiting {
-    answer: oneshot::Sender<CallResult>,
+struct CallSlot {
+    response: oneshot::Sender<CallResult>,
     _permits: Option<CallPermits>,
     /// When the caller stopped waiting. The request may still be in the send queue.
     abandoned: Option<Instant>,
 }
 
 /// Time after which an abandoned large call releases its share of the budget without a response.
-const ABANDONED_MAX: Duration = Duration::from_secs(60);
+const ABANDONED_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Calls below this size release their share as soon as the caller stops waiting.
 const LARGE_BYTES: usize = 16 << 10;
 
@@ -60,10 +60,10 @@ pub(super) struct Session {
     service_bytes: Arc<Semaphore>,
     service_bytes_max: usize,
     service_calls: Arc<Semaphore>,
-    calls: Mutex<HashMap<u64, Waiting>>,
+    calls: Mutex<HashMap<u64, CallSlot>>,
     streams: Mutex<HashMap<u64, mpsc::Sender<Option<pb::appended::Result>>>>,
     next: AtomicU64,
-    counts: CallCounts,
+    counts: CallMetrics,
     ended: CancellationToken,
     reason: OnceLock<String>,
 }
@@ -85,7 +85,7 @@ impl Session {
             calls: Mutex::default(),
             streams: Mutex::default(),
             next: AtomicU64::new(1),
-            counts: CallCounts::new(),
+            counts: CallMetrics::new(),
             ended: CancellationToken::new(),
             reason: OnceLock::new(),
         })
@@ -117,7 +117,7 @@ impl Session {
     }
 
     /// Handles a frame of responses. Fails if the peer violates the protocol.
-    pub fn answers(&self, frame: pb::PeerFrame) -> Result<(), &'static str> {
+    pub fn handle_frame(&self, frame: pb::PeerFrame) -> Result<(), &'static str> {
         if frame.handshake.is_some() {
             return Err("unexpected handshake in an established session");
         }
@@ -177,8 +177,8 @@ impl Session {
     ) -> Result<SentCall, String> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (tx, answer) = oneshot::channel();
-        let waiting = Waiting {
-            answer: tx,
+        let waiting = CallSlot {
+            response: tx,
             _permits: permits,
             abandoned: None,
         };
@@ -192,8 +192,8 @@ impl Session {
         let mut sent = SentCall {
             session: self.clone(),
             id,
-            answer,
-            ended: None,
+            response: answer,
+            outcome: None,
             is_large: false,
         };
         self.outbox.push(lane, make(id), bytes).map_err(|_| self.reason())?;
@@ -209,7 +209,7 @@ impl Session {
     pub async fn permits(self: &Arc<Self>, bytes: usize) -> Option<CallPermits> {
         let bytes = u32::try_from(bytes.clamp(1, self.service_bytes_max)).unwrap_or(u32::MAX);
         if self.service_bytes.available_permits() < bytes as usize || self.service_calls.available_permits() == 0 {
-            let is_kept = |waiting: &Waiting| waiting.abandoned.is_none_or(|at| at.elapsed() < ABANDONED_MAX);
+            let is_kept = |waiting: &CallSlot| waiting.abandoned.is_none_or(|at| at.elapsed() < ABANDONED_CALL_TIMEOUT);
             self.calls.lock().retain(|_, waiting| is_kept(waiting));
         }
         let take = async {
@@ -239,7 +239,7 @@ impl Session {
                 group_id: group.get(),
                 to_replica: to.get(),
             }),
-            answers,
+            responses: answers,
         };
         // Check after inserting the stream, in case the session ended and cleared the map just before.
         if self.ended.is_cancelled() {
@@ -253,24 +253,24 @@ impl Session {
 pub(super) struct SentCall {
     session: Arc<Session>,
     id: u64,
-    answer: oneshot::Receiver<CallResult>,
+    response: oneshot::Receiver<CallResult>,
     /// Whether a response arrived, once that is known.
-    ended: Option<bool>,
+    outcome: Option<bool>,
     is_large: bool,
 }
 
 impl SentCall {
     /// Waits for the response. Fails if the session ends, in which case the call may or may not have been executed.
-    pub async fn answer(mut self) -> Result<CallResult, String> {
-        let answer = (&mut self.answer).await;
-        self.ended = Some(answer.is_ok());
+    pub async fn response(mut self) -> Result<CallResult, String> {
+        let answer = (&mut self.response).await;
+        self.outcome = Some(answer.is_ok());
         answer.map_err(|_| self.session.reason())
     }
 }
 
 impl Drop for SentCall {
     fn drop(&mut self) {
-        self.session.counts.ended(self.ended);
+        self.session.counts.ended(self.outcome);
         let mut calls = self.session.calls.lock();
         match calls.get_mut(&self.id).filter(|_| self.is_large) {
             Some(waiting) => waiting.abandoned = Some(Instant::now()),
@@ -287,7 +287,7 @@ pub(super) struct AppendStream {
     pub commit_hold: Duration,
     /// Sent with the first request.
     pub open: Option<pb::AppendOpen>,
-    pub answers: mpsc::Receiver<Option<pb::appended::Result>>,
+    pub responses: mpsc::Receiver<Option<pb::appended::Result>>,
 }
 
 impl AppendStream {

@@ -11,27 +11,27 @@ use crate::base::metric_names as names;
 use crate::model::{GroupId, ReplicaId};
 
 /// Window over which the transfer rate is averaged.
-const RATE_OVER: Duration = Duration::from_secs(10);
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Time after which a rejection for low disk space is forgotten, because the group may have shrunk.
-const REFUSED: Duration = Duration::from_secs(3_600);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Backoff after a comparison that ended in such a rejection, as a multiple of the comparison's duration.
-const COMPARISON_REST: u32 = 4;
+const COMPARISON_BACKOFF_FACTOR: u32 = 4;
 /// Maximum number of samples in [`RATE_WINDOW`].
 const SAMPLES_MAX: usize = 20;
 
 /// The direction of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SnapshotWay {
+pub enum SnapshotDirection {
     Sent,
     Received,
 }
 
-impl SnapshotWay {
+impl SnapshotDirection {
     /// Returns the metric label value.
     pub fn as_str(self) -> &'static str {
         match self {
-            SnapshotWay::Sent => "sent",
-            SnapshotWay::Received => "received",
+            SnapshotDirection::Sent => "sent",
+            SnapshotDirection::Received => "received",
         }
     }
 }
@@ -49,7 +49,7 @@ pub enum SnapshotPhase {
 /// The progress of a transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotProgress {
-    pub way: SnapshotWay,
+    pub direction: SnapshotDirection,
     pub phase: SnapshotPhase,
     pub group: GroupId,
     /// The receiving replica.
@@ -68,7 +68,7 @@ pub struct SnapshotProgress {
 
 impl SnapshotProgress {
     /// Returns the estimated number of bytes left to transfer.
-    pub fn left_bytes(&self) -> u64 {
+    pub fn remaining_bytes(&self) -> u64 {
         self.total_bytes.saturating_sub(self.bytes)
     }
 }
@@ -86,7 +86,7 @@ struct Meter {
 impl Meter {
     fn add(&mut self, bytes: u64, now: Instant) {
         self.bytes += bytes;
-        let step = RATE_OVER / SAMPLES_MAX as u32;
+        let step = RATE_WINDOW / SAMPLES_MAX as u32;
         if self
             .samples
             .back()
@@ -100,7 +100,7 @@ impl Meter {
     }
 
     fn rate(&self, now: Instant) -> u64 {
-        let recent = |(at, _): &&(Instant, u64)| now.duration_since(*at) <= RATE_OVER;
+        let recent = |(at, _): &&(Instant, u64)| now.duration_since(*at) <= RATE_WINDOW;
         let Some((from, before)) = self.samples.iter().find(recent) else {
             return 0;
         };
@@ -110,8 +110,8 @@ impl Meter {
 }
 
 /// A transfer in progress.
-pub(super) struct Running {
-    way: SnapshotWay,
+pub(super) struct Transfer {
+    direction: SnapshotDirection,
     group: GroupId,
     to: ReplicaId,
     begun: Instant,
@@ -122,13 +122,13 @@ pub(super) struct Running {
     counter: metrics::Counter,
 }
 
-impl Running {
-    pub fn phase(&self, phase: SnapshotPhase) {
+impl Transfer {
+    pub fn set_phase(&self, phase: SnapshotPhase) {
         self.meter.lock().phase = phase;
     }
 
     /// Sets the total bytes to transfer and the bytes that the receiver already has.
-    pub fn expect(&self, total_bytes: u64, reused_bytes: u64) {
+    pub fn set_totals(&self, total_bytes: u64, reused_bytes: u64) {
         let mut meter = self.meter.lock();
         meter.total_bytes = total_bytes;
         meter.reused_bytes = reused_bytes;
@@ -147,7 +147,7 @@ impl Running {
         let now = Instant::now();
         let meter = self.meter.lock();
         SnapshotProgress {
-            way: self.way,
+            direction: self.direction,
             phase: meter.phase,
             group: self.group,
             to: self.to,
@@ -163,18 +163,18 @@ impl Running {
 
 /// Maximum idle time that the rate limiter makes up for. Without this allowance, late timers and slow reads or writes
 /// would keep transfers well below the configured rate.
-const SAVED_MAX: Duration = Duration::from_millis(250);
+const BURST_LIMIT: Duration = Duration::from_millis(250);
 
 /// A rate limiter shared by all transfers in one direction. It allows only a small burst after an idle period.
 #[derive(Debug)]
-pub(super) struct Pacer {
+pub(super) struct RateLimiter {
     /// 0 means unlimited.
     bytes_per_second: u64,
     /// Time at which the bytes reserved so far will have been paid for.
     free_at: Mutex<Option<Instant>>,
 }
 
-impl Pacer {
+impl RateLimiter {
     pub fn new(bytes_per_second: u64) -> Self {
         Self {
             bytes_per_second,
@@ -184,13 +184,13 @@ impl Pacer {
 
     /// Reserves `bytes` and returns the time at which they may be transferred, which may be in the past. A reservation
     /// delays only later ones.
-    pub fn turn(&self, bytes: u64, now: Instant) -> Instant {
+    pub fn reserve(&self, bytes: u64, now: Instant) -> Instant {
         if self.bytes_per_second == 0 {
             return now;
         }
         let takes = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
         let mut free_at = self.free_at.lock();
-        let turn = free_at.map_or(now, |at| at.max(now.checked_sub(SAVED_MAX).unwrap_or(now)));
+        let turn = free_at.map_or(now, |at| at.max(now.checked_sub(BURST_LIMIT).unwrap_or(now)));
         *free_at = Some(turn + takes);
         turn
     }
@@ -198,13 +198,13 @@ impl Pacer {
 
 /// The transfers in progress and their shared rate limits.
 pub(super) struct Transfers {
-    running: Mutex<BTreeMap<u64, Arc<Running>>>,
+    running: Mutex<BTreeMap<u64, Arc<Transfer>>>,
     /// Groups that were rejected for low disk space, with the bytes needed and the earliest time for the next
     /// comparison.
-    refused: Mutex<BTreeMap<GroupId, (u64, Instant)>>,
+    rejected: Mutex<BTreeMap<GroupId, (u64, Instant)>>,
     next: AtomicU64,
-    pub sent: Pacer,
-    pub received: Pacer,
+    pub sent: RateLimiter,
+    pub received: RateLimiter,
 }
 
 impl Transfers {
@@ -212,10 +212,10 @@ impl Transfers {
     pub fn new(bytes_per_second: u64) -> Self {
         Self {
             running: Mutex::default(),
-            refused: Mutex::default(),
+            rejected: Mutex::default(),
             next: AtomicU64::new(0),
-            sent: Pacer::new(bytes_per_second),
-            received: Pacer::new(bytes_per_second),
+            sent: RateLimiter::new(bytes_per_second),
+            received: RateLimiter::new(bytes_per_second),
         }
     }
 
@@ -225,14 +225,14 @@ impl Transfers {
     }
 
     /// Returns whether this node is sending a snapshot to the replica.
-    pub fn sends(&self, group: GroupId, to: ReplicaId) -> bool {
+    pub fn is_sending(&self, group: GroupId, to: ReplicaId) -> bool {
         let running = self.running.lock();
-        let is_it = |r: &Arc<Running>| r.way == SnapshotWay::Sent && (r.group, r.to) == (group, to);
+        let is_it = |r: &Arc<Transfer>| r.way == SnapshotDirection::Sent && (r.group, r.to) == (group, to);
         running.values().any(is_it)
     }
 
     /// Returns the disk space reserved for admitted inbound transfers, excluding those of the group `except`.
-    fn promised(&self, except: Option<GroupId>) -> u64 {
+    fn reserved_bytes(&self, except: Option<GroupId>) -> u64 {
         let running = self.running.lock();
         let others = running
             .values()
@@ -242,21 +242,21 @@ impl Transfers {
 
     /// Reserves `bytes` of disk space for a group's inbound snapshot. Fails if the unreserved part of `free_space` is
     /// too small.
-    pub fn admit(&self, group: GroupId, bytes: u64, room: u64) -> Result<(), String> {
-        let mut refused = self.refused.lock();
-        let room = room.saturating_sub(self.promised(Some(group)));
-        let is_it = |r: &&Arc<Running>| r.way == SnapshotWay::Received && r.group == group;
-        if bytes <= room {
+    pub fn admit(&self, group: GroupId, bytes: u64, free_space: u64) -> Result<(), String> {
+        let mut rejected = self.rejected.lock();
+        let available = free_space.saturating_sub(self.reserved_bytes(Some(group)));
+        let is_it = |r: &&Arc<Transfer>| r.way == SnapshotDirection::Received && r.group == group;
+        if bytes <= available {
             for received in self.running.lock().values().filter(is_it) {
                 received.is_admitted.store(true, Ordering::Relaxed);
             }
-            refused.remove(&group);
+            rejected.remove(&group);
             return Ok(());
         }
         let took = self.running.lock().values().find(is_it).map(|r| r.begun.elapsed());
-        refused.insert(
+        rejected.insert(
             group,
-            (bytes, Instant::now() + took.unwrap_or_default() * COMPARISON_REST),
+            (bytes, Instant::now() + took.unwrap_or_default() * COMPARISON_BACKOFF_FACTOR),
         );
         Err(format!(
             "not enough disk space: the snapshot needs {bytes} bytes, but only {room} are available"
@@ -266,33 +266,33 @@ impl Transfers {
     /// Rejects a group that was short of space while the backoff of any such rejection is active. The node cannot free
     /// trimmed data during a comparison, so comparisons must not run back to back.
     pub fn may_compare(&self, group: GroupId) -> Result<(), String> {
-        let (refused, now) = (self.refused.lock(), Instant::now());
-        let is_paused = refused.values().any(|(_, again)| *again > now);
-        match refused.get(&group).filter(|_| is_paused) {
+        let (rejected, now) = (self.rejected.lock(), Instant::now());
+        let is_paused = rejected.values().any(|(_, again)| *again > now);
+        match rejected.get(&group).filter(|_| is_paused) {
             Some((bytes, _)) => Err(format!("not enough disk space: the snapshot needs {bytes} bytes")),
             None => Ok(()),
         }
     }
 
     /// Returns the rejected groups whose snapshot still does not fit.
-    pub fn without_room(&self, room: impl FnOnce() -> u64) -> Vec<GroupId> {
-        let mut refused = self.refused.lock();
-        if !refused.is_empty() {
-            let room = room().saturating_sub(self.promised(None));
+    pub fn groups_without_space(&self, free_space: impl FnOnce() -> u64) -> Vec<GroupId> {
+        let mut rejected = self.rejected.lock();
+        if !rejected.is_empty() {
+            let available = free_space().saturating_sub(self.reserved_bytes(None));
             // Old rejections expire, because the group may have shrunk.
-            refused.retain(|_, (bytes, at)| *bytes > room && at.elapsed() < REFUSED);
+            rejected.retain(|_, (bytes, at)| *bytes > available && at.elapsed() < REJECTION_TIMEOUT);
         }
-        refused.keys().copied().collect()
+        rejected.keys().copied().collect()
     }
 
-    pub fn begin(&self, way: SnapshotWay, group: GroupId, to: ReplicaId, total_bytes: u64) -> Listed<'_> {
+    pub fn begin(&self, direction: SnapshotDirection, group: GroupId, to: ReplicaId, total_bytes: u64) -> TransferGuard<'_> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let bytes = match way {
-            SnapshotWay::Sent => names::RAFT_SNAPSHOT_SENT_BYTES_TOTAL,
-            SnapshotWay::Received => names::RAFT_SNAPSHOT_RECEIVED_BYTES_TOTAL,
+        let bytes = match direction {
+            SnapshotDirection::Sent => names::RAFT_SNAPSHOT_SENT_BYTES_TOTAL,
+            SnapshotDirection::Received => names::RAFT_SNAPSHOT_RECEIVED_BYTES_TOTAL,
         };
-        let running = Arc::new(Running {
-            way,
+        let running = Arc::new(Transfer {
+            direction,
             group,
             to,
             begun: Instant::now(),
@@ -309,7 +309,7 @@ impl Transfers {
         });
         self.running.lock().insert(id, running.clone());
         metrics::gauge!(names::RAFT_SNAPSHOT_RUNNING_TRANSFERS, "way" => way.as_str()).increment(1.0);
-        Listed {
+        TransferGuard {
             transfers: self,
             id,
             running,
@@ -318,13 +318,13 @@ impl Transfers {
 }
 
 /// Keeps a transfer registered until it is dropped.
-pub(super) struct Listed<'a> {
+pub(super) struct TransferGuard<'a> {
     transfers: &'a Transfers,
     id: u64,
-    pub running: Arc<Running>,
+    pub running: Arc<Transfer>,
 }
 
-impl Drop for Listed<'_> {
+impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         self.transfers.running.lock().remove(&self.id);
         let way = self.running.way.as_str();
@@ -337,10 +337,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_shared_and_little_is_saved_up() {
+    fn rate_limit_is_shared_with_a_small_burst() {
         let begun = Instant::now();
         let after = |ms: u64| begun + Duration::from_millis(ms);
-        let pacer = Pacer::new(1_000);
+        let pacer = RateLimiter::new(1_000);
         assert_eq!(pacer.turn(2_000, begun), begun, "the first reservation is immediate");
         assert_eq!(pacer.turn(1_000, begun), after(2_000));
         assert_eq!(pacer.turn(500, begun), after(3_000), "reservations queue up");
@@ -350,7 +350,7 @@ mod tests {
             "a late reservation is immediate"
         );
         assert_eq!(pacer.turn(100, after(3_600)), after(3_600), "the delay is made up for");
-        let saved = after(60_000) - SAVED_MAX;
+        let saved = after(60_000) - BURST_LIMIT;
         assert_eq!(
             pacer.turn(1_000, after(60_000)),
             saved,
@@ -360,16 +360,16 @@ mod tests {
     }
 
     #[test]
-    fn none_is_as_fast_as_it_goes_and_the_slowest_still_goes() {
+    fn rate_limiter_handles_extreme_rates() {
         let begun = Instant::now();
-        let free = Pacer::new(0);
+        let free = RateLimiter::new(0);
         for _ in 0..10 {
             assert_eq!(free.turn(u64::MAX, begun), begun);
         }
-        let slow = Pacer::new(1);
+        let slow = RateLimiter::new(1);
         assert_eq!(slow.turn(10, begun), begun);
         assert_eq!(slow.turn(10, begun), begun + Duration::from_secs(10));
-        let fast = Pacer::new(u64::MAX);
+        let fast = RateLimiter::new(u64::MAX);
         assert_eq!(fast.turn(1 << 40, begun), begun);
         assert!(fast.turn(1, begun) < begun + Duration::from_millis(1));
     }
@@ -377,7 +377,7 @@ mod tests {
     #[test]
     fn progress_is_reported_during_the_transfer() {
         let transfers = Transfers::new(0);
-        let listed = transfers.begin(SnapshotWay::Sent, GroupId::new(7), ReplicaId::new(71), 500);
+        let listed = transfers.begin(SnapshotDirection::Sent, GroupId::new(7), ReplicaId::new(71), 500);
         listed.running.phase(SnapshotPhase::Transferring);
         listed.running.expect(1_000, 4_000);
         listed.running.add(300);
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn what_there_is_no_room_for_is_known_until_there_is() {
+    fn rejected_group_is_listed_until_it_fits() {
         let (transfers, group) = (Transfers::new(0), GroupId::new(7));
         assert_eq!(transfers.without_room(|| panic!("free space must not be queried")), []);
         assert_eq!(transfers.admit(group, 100, 100), Ok(()));
@@ -405,10 +405,10 @@ mod tests {
     }
 
     #[test]
-    fn room_is_promised_once() {
+    fn disk_space_is_reserved_only_once() {
         let transfers = Transfers::new(0);
         let [first, second] = [1, 2].map(GroupId::new);
-        let begin = |group| transfers.begin(SnapshotWay::Received, group, ReplicaId::new(1), 80);
+        let begin = |group| transfers.begin(SnapshotDirection::Received, group, ReplicaId::new(1), 80);
         let one = begin(first);
         let _other = begin(second);
         assert_eq!(transfers.admit(first, 80, 100), Ok(()));
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_is_that_of_the_last_seconds() {
+    fn rate_covers_only_the_recent_window() {
         let begun = Instant::now();
         let mut meter = Meter {
             phase: SnapshotPhase::Transferring,

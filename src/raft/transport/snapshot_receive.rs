@@ -15,11 +15,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::dispatch::{RaftHandle, Replicas as _};
-use super::handshake::{Called, HandshakeRefusal, refused};
+use super::handshake::{ServerHandshake, HandshakeError, rejection};
 use super::link::describe;
 use super::server::{PeerServer, ServerInner};
-use super::snapshot_progress::{Running, SnapshotPhase, SnapshotWay};
-use super::snapshot_send::{ALIVE_EVERY, ROUNDS_MAX};
+use super::snapshot_progress::{Transfer, SnapshotPhase, SnapshotDirection};
+use super::snapshot_send::{KEEPALIVE_INTERVAL, ROUNDS_MAX};
 use crate::base::blocking::{BlockingWorker, run_blocking};
 use crate::base::metric_names as names;
 use crate::model::{GroupId, ReplicaId, Sequence, ShardId};
@@ -33,36 +33,36 @@ use crate::wire::internal as pb;
 use pb::snapshot_frame::Kind;
 
 /// Capacity of the response queue. A transfer sends only a few responses.
-const ANSWERS_WAITING: usize = 4;
+const RESPONSE_QUEUE_LEN: usize = 4;
 /// Capacity of the queue of chunks to write.
-const CHUNKS_WAITING: usize = 4;
+const CHUNK_QUEUE_LEN: usize = 4;
 /// Capacity of the queue of pieces to compare.
-const PIECES_WAITING: usize = 256;
+const PIECE_QUEUE_LEN: usize = 256;
 /// Time to wait for the log's fsync before installing a snapshot.
-const SYNC_MAX: Duration = Duration::from_secs(10);
-const SYNC_LOOK: Duration = Duration::from_millis(2);
+const LOG_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+const LOG_SYNC_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum number of requested key ranges in one frame.
-const STRETCHES_IN_FRAME: usize = 1_024;
+const RANGES_PER_FRAME: usize = 1_024;
 
 type Frames = Streaming<pb::SnapshotFrame>;
 
 /// Sends responses to the snapshot's sender.
-struct Answers {
+struct Responder {
     frames: mpsc::Sender<Result<pb::SnapshotFrame, Status>>,
     groups: Arc<Groups>,
     /// The offered group and the sender's term.
     offered: OnceLock<(GroupId, u64)>,
 }
 
-impl Answers {
+impl Responder {
     /// Fails if the group has moved to a later term. A deposed leader with a stalled disk keeps sending keep-alives,
     /// which would block its successor's offers.
     fn check_sender(&self) -> Result<(), String> {
-        let is_over = |(group, term): &(GroupId, u64)| {
+        let is_deposed = |(group, term): &(GroupId, u64)| {
             let here = self.groups.get(*group);
             here.is_some_and(|here| here.status().term.get() > *term)
         };
-        match self.offered.get().is_some_and(is_over) {
+        match self.offered.get().is_some_and(is_deposed) {
             true => Err("the sender is no longer the leader".into()),
             false => Ok(()),
         }
@@ -76,9 +76,9 @@ impl PeerServer {
         inbound: Frames,
         permit: OwnedSemaphorePermit,
     ) -> impl Stream<Item = Result<pb::SnapshotFrame, Status>> + Send + 'static {
-        let (answers, frames) = mpsc::channel(ANSWERS_WAITING);
+        let (answers, frames) = mpsc::channel(RESPONSE_QUEUE_LEN);
         let inner = self.0.clone();
-        let answers = Answers {
+        let answers = Responder {
             frames: answers,
             groups: inner.groups.clone(),
             offered: OnceLock::new(),
@@ -105,8 +105,8 @@ impl Drop for Receiving<'_> {
 }
 
 impl ServerInner {
-    async fn receive(self: &Arc<Self>, mut inbound: Frames, answers: Answers) {
-        let last = match self.transfer(&mut inbound, &answers).await {
+    async fn receive(self: &Arc<Self>, mut inbound: Frames, responder: Responder) {
+        let last = match self.transfer(&mut inbound, &responder).await {
             Ok(done) => Kind::Done(done),
             Err(text) => {
                 metrics::counter!(names::RAFT_SNAPSHOT_FAILURES_TOTAL).increment(1);
@@ -115,13 +115,13 @@ impl ServerInner {
             }
         };
         // The sender may have disconnected.
-        let _ = answer(&answers, last).await;
+        let _ = respond(&responder, last).await;
     }
 
-    async fn transfer(self: &Arc<Self>, inbound: &mut Frames, answers: &Answers) -> Result<pb::SnapshotDone, String> {
+    async fn transfer(self: &Arc<Self>, inbound: &mut Frames, responder: &Responder) -> Result<pb::SnapshotDone, String> {
         let config = &self.peers.config;
         let stall = config.snapshot_stall_timeout;
-        tokio::time::timeout(config.handshake_timeout, self.greet(inbound, answers))
+        tokio::time::timeout(config.handshake_timeout, self.greet(inbound, responder))
             .await
             .map_err(|_| "the handshake timed out".to_string())??;
         let Some(Kind::Offer(offer)) = next(stall, inbound).await? else {
@@ -142,7 +142,7 @@ impl ServerInner {
             .as_ref()
             .map(vote_from_pb)
             .ok_or("the offer is missing a vote")?;
-        answers.offered.get_or_init(|| (group, vote.leader_id.term));
+        responder.offered.get_or_init(|| (group, vote.leader_id.term));
         let meta = SnapshotMeta {
             last_log_id: Some(
                 offer
@@ -166,24 +166,24 @@ impl ServerInner {
         let listed = self
             .peers
             .transfers
-            .begin(SnapshotWay::Received, group, to, offer.bytes);
+            .begin(SnapshotDirection::Received, group, to, offer.bytes);
         let opening = blocking(move || Staging::open(&state, group, shards));
-        let staging = alive(answers, opening).await?;
+        let staging = with_keepalive(responder, opening).await?;
         let has_something = staging.has_something();
         let admit = |bytes: u64| {
             let state = self.groups.state();
-            let room = match has_something {
+            let free_space = match has_something {
                 true => state.room_to_catch_up(),
                 false => state.room(),
             };
             // If the free space is unknown, accept the snapshot. A full disk then causes a write error.
-            self.peers.transfers.admit(group, bytes, room.unwrap_or(u64::MAX))
+            self.peers.transfers.admit(group, bytes, free_space.unwrap_or(u64::MAX))
         };
         if !has_something {
             admit(offer.bytes)?;
         }
         let staged = self
-            .stage(staging, admit, stall, inbound, answers, &listed.running)
+            .stage(staging, admit, stall, inbound, responder, &listed.running)
             .await?;
         listed.running.phase(SnapshotPhase::Installing);
         tracing::info!(%group, replica = %to, records = staged.records, bytes = staged.bytes, "received a snapshot");
@@ -192,24 +192,24 @@ impl ServerInner {
             snapshot: GroupSnapshot::received(staged),
         };
         let installing = async {
-            self.log_is_synced(group).await;
+            self.wait_for_log_sync(group).await;
             install(&raft, vote, snapshot).await
         };
-        alive(answers, installing).await
+        with_keepalive(responder, installing).await
     }
 
     /// Waits for pending fsyncs of the group's log.
     ///
     /// openraft drops the entries that a snapshot covers as soon as it receives the snapshot, and panics if a late
     /// fsync then makes it apply them. The leader appends nothing during the transfer.
-    async fn log_is_synced(&self, group: GroupId) {
+    async fn wait_for_log_sync(&self, group: GroupId) {
         let synced = async {
             while self.groups.get(group).is_some_and(|group| !group.log().is_synced()) {
-                tokio::time::sleep(SYNC_LOOK).await;
+                tokio::time::sleep(LOG_SYNC_POLL_INTERVAL).await;
             }
         };
         // On a stalled disk, proceed after the timeout.
-        let _ = tokio::time::timeout(SYNC_MAX, synced).await;
+        let _ = tokio::time::timeout(LOG_SYNC_TIMEOUT, synced).await;
     }
 
     /// Receives the missing data, requesting damaged ranges again for up to [`ROUNDS_MAX`] rounds.
@@ -219,35 +219,35 @@ impl ServerInner {
         admit: impl Fn(u64) -> Result<(), String>,
         stall: Duration,
         inbound: &mut Frames,
-        answers: &Answers,
-        running: &Running,
+        responder: &Responder,
+        running: &Transfer,
     ) -> Result<StagedGroup, String> {
         let compare = staging.has_something();
-        answer(answers, Kind::Ready(pb::SnapshotReady { compare })).await?;
+        respond(responder, Kind::Ready(pb::SnapshotReady { compare })).await?;
         let mut wanted = vec![Stretch::everything()];
         if compare {
-            let (back, compared) = compare_pieces(staging, stall, inbound, answers).await?;
+            let (back, compared) = compare_pieces(staging, stall, inbound, responder).await?;
             staging = back;
             if let Err(why) = admit(compared.wanted_bytes) {
                 staging.discard();
                 return Err(why);
             }
-            running.expect(compared.wanted_bytes, compared.reused_bytes);
+            running.set_totals(compared.wanted_bytes, compared.reused_bytes);
             metrics::counter!(names::RAFT_SNAPSHOT_REUSED_BYTES_TOTAL).increment(compared.reused_bytes);
-            want(answers, &compared.wanted, compared.wanted_bytes, compared.reused_bytes).await?;
+            request_ranges(responder, &compared.wanted, compared.wanted_bytes, compared.reused_bytes).await?;
             wanted = compared.wanted;
         }
         let mut number = 0;
         for _ in 0..ROUNDS_MAX {
-            running.phase(SnapshotPhase::Transferring);
+            running.set_phase(SnapshotPhase::Transferring);
             let (back, mut again) = self
-                .round(staging, wanted, stall, inbound, answers, running, &mut number)
+                .receive_round(staging, wanted, stall, inbound, responder, running, &mut number)
                 .await?;
             staging = back;
-            running.phase(SnapshotPhase::Installing);
+            running.set_phase(SnapshotPhase::Installing);
             if again.is_empty() {
                 let checking = blocking(move || staging.finish());
-                match alive(answers, checking).await? {
+                match with_keepalive(responder, checking).await? {
                     Finish::Complete(staged) => return Ok(staged),
                     Finish::Again(back, damaged) => {
                         staging = back;
@@ -255,7 +255,7 @@ impl ServerInner {
                     }
                 }
             }
-            want(answers, &again, 0, 0).await?;
+            request_ranges(responder, &again, 0, 0).await?;
             wanted = again;
         }
         Err(format!("received damaged data in {ROUNDS_MAX} consecutive rounds"))
@@ -263,14 +263,14 @@ impl ServerInner {
 
     /// Stages the chunks of one round, and returns the key ranges that must be resent.
     #[allow(clippy::too_many_arguments)] // The parameters are unrelated parts of one transfer.
-    async fn round(
+    async fn receive_round(
         &self,
         mut staging: Staging,
         wanted: Vec<Stretch>,
         stall: Duration,
         inbound: &mut Frames,
-        answers: &Answers,
-        running: &Running,
+        responder: &Responder,
+        running: &Transfer,
         number: &mut u64,
     ) -> Result<(Staging, Vec<Stretch>), String> {
         let writer = BlockingWorker::spawn(
@@ -301,7 +301,7 @@ impl ServerInner {
                         break None;
                     }
                 }
-                Some(Kind::Alive(_)) => answers.check_sender()?,
+                Some(Kind::Alive(_)) => responder.check_sender()?,
                 Some(Kind::End(end)) if end.chunks == *number - first => break Some(end.records),
                 Some(Kind::End(_)) => return Err("chunks are missing".into()),
                 Some(_) => return Err("expected a chunk".into()),
@@ -312,7 +312,7 @@ impl ServerInner {
             writer.send(None).await;
         }
         let writing = async { writer.finish().await.map_err(|e| e.to_string()) };
-        let (staging, received) = alive(answers, writing).await?;
+        let (staging, received) = with_keepalive(responder, writing).await?;
         let received = received.map_err(|e| e.to_string())?;
         if received.again.is_empty() && Some(received.records) != records {
             return Err("records are missing".into());
@@ -320,25 +320,25 @@ impl ServerInner {
         Ok((staging, received.again))
     }
 
-    async fn greet(&self, inbound: &mut Frames, answers: &Answers) -> Result<(), String> {
+    async fn handshake(&self, inbound: &mut Frames, responder: &Responder) -> Result<(), String> {
         let mut node = None;
         let result = async {
             let config = &self.peers.config;
-            let gone = |_| HandshakeRefusal::Malformed("the connection closed");
-            let (called, welcome) = Called::hello(config, step(inbound).await)?;
+            let gone = |_| HandshakeError::Malformed("the connection closed");
+            let (called, welcome) = ServerHandshake::hello(config, next_handshake(inbound).await)?;
             node = Some(called.node());
-            answer(answers, Kind::Handshake(welcome)).await.map_err(gone)?;
-            let (peer, accepted) = called.proof(config, &self.peers.known_peers, step(inbound).await)?;
+            respond(responder, Kind::Handshake(welcome)).await.map_err(gone)?;
+            let (peer, accepted) = called.proof(config, &self.peers.known_peers, next_handshake(inbound).await)?;
             self.peers.belongs(peer.node)?;
-            answer(answers, Kind::Handshake(accepted)).await.map_err(gone)?;
-            Ok::<_, HandshakeRefusal>(peer)
+            respond(responder, Kind::Handshake(accepted)).await.map_err(gone)?;
+            Ok::<_, HandshakeError>(peer)
         };
         match result.await {
             Ok(_) => Ok(()),
             Err(refusal) => {
-                self.refuse(node, &refusal);
+                self.log_rejection(node, &refusal);
                 // The peer may already have closed the connection.
-                let _ = answer(answers, Kind::Handshake(refused(&refusal))).await;
+                let _ = respond(responder, Kind::Handshake(rejection(&refusal))).await;
                 Err(refusal.to_string())
             }
         }
@@ -350,7 +350,7 @@ async fn compare_pieces(
     mut staging: Staging,
     stall: Duration,
     inbound: &mut Frames,
-    answers: &Answers,
+    responder: &Responder,
 ) -> Result<(Staging, Compared), String> {
     let comparer = BlockingWorker::spawn(PIECES_WAITING, move |mut waiting: mpsc::Receiver<Option<Piece>>| {
         let compared = staging.compare(|| {
@@ -369,7 +369,7 @@ async fn compare_pieces(
                 None => return Err("the connection closed".into()),
             };
             if message.pieces.is_empty() {
-                answers.check_sender()?;
+                responder.check_sender()?;
             }
             for piece in &message.pieces {
                 let (from, digest) = (ExportPosition::decode(&piece.from), Digest::from_bytes(&piece.digest));
@@ -392,15 +392,15 @@ async fn compare_pieces(
             }
         }
     };
-    alive(answers, passing).await?;
+    with_keepalive(responder, passing).await?;
     let comparing = async { comparer.finish().await.map_err(|e| e.to_string()) };
-    let (staging, compared) = alive(answers, comparing).await?;
+    let (staging, compared) = with_keepalive(responder, comparing).await?;
     Ok((staging, compared.map_err(|e| e.to_string())?))
 }
 
 /// Requests key ranges from the sender.
-async fn want(answers: &Answers, stretches: &[Stretch], wanted_bytes: u64, reused_bytes: u64) -> Result<(), String> {
-    let mut parts = stretches.chunks(STRETCHES_IN_FRAME).peekable();
+async fn request_ranges(responder: &Responder, stretches: &[Stretch], wanted_bytes: u64, reused_bytes: u64) -> Result<(), String> {
+    let mut parts = stretches.chunks(RANGES_PER_FRAME).peekable();
     loop {
         let part = parts.next().unwrap_or_default();
         let last = parts.peek().is_none();
@@ -414,7 +414,7 @@ async fn want(answers: &Answers, stretches: &[Stretch], wanted_bytes: u64, reuse
             wanted_bytes,
             reused_bytes,
         };
-        answer(answers, Kind::Wanted(wanted)).await?;
+        respond(responder, Kind::Wanted(wanted)).await?;
         if last {
             return Ok(());
         }
@@ -429,15 +429,15 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Runs `work` while sending keep-alives to the sender.
-async fn alive<T>(answers: &Answers, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+async fn with_keepalive<T>(responder: &Responder, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     tokio::pin!(work);
     loop {
-        match tokio::time::timeout(ALIVE_EVERY, &mut work).await {
+        match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut work).await {
             Ok(done) => return done,
             // Let the sender time out. While it waits, it can neither purge its log nor free trimmed data.
-            Err(_) if answers.groups.is_stuck() => {}
+            Err(_) if responder.groups.is_stuck() => {}
             // If the queue is full, the sender has unread keep-alives already.
-            Err(_) => drop(answers.frames.try_send(Ok(pb::SnapshotFrame {
+            Err(_) => drop(responder.frames.try_send(Ok(pb::SnapshotFrame {
                 kind: Some(Kind::Alive(pb::SnapshotAlive {})),
             }))),
         }
@@ -458,7 +458,7 @@ async fn install(
     })
 }
 
-async fn step(inbound: &mut Frames) -> Option<pb::Handshake> {
+async fn next_handshake(inbound: &mut Frames) -> Option<pb::Handshake> {
     match inbound.message().await {
         Ok(Some(pb::SnapshotFrame {
             kind: Some(Kind::Handshake(step)),
@@ -467,9 +467,9 @@ async fn step(inbound: &mut Frames) -> Option<pb::Handshake> {
     }
 }
 
-async fn answer(answers: &Answers, kind: Kind) -> Result<(), String> {
+async fn respond(responder: &Responder, kind: Kind) -> Result<(), String> {
     let frame = pb::SnapshotFrame { kind: Some(kind) };
-    answers
+    responder
         .frames
         .send(Ok(frame))
         .await

@@ -10,15 +10,15 @@ use openraft::impls::EmptyNode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::handshake::{Caller, refused};
+use super::handshake::{ClientHandshake, rejection};
 use super::link::{FRAME_BYTES_LIMIT, Peers, describe};
 use super::network::PeerConnection;
-use super::snapshot_progress::{Pacer, Running, SnapshotPhase, SnapshotWay};
+use super::snapshot_progress::{RateLimiter, Transfer, SnapshotPhase, SnapshotDirection};
 use crate::base::blocking::await_thread;
 use crate::base::metric_names as names;
 use crate::model::ReplicaId;
 use crate::raft::codec::{log_id_to_pb, stored_membership_to_pb, vote_from_pb, vote_to_pb};
-use crate::raft::snapshot::{Content, Exporting, GroupSnapshot, Pin};
+use crate::raft::snapshot::{Content, ExportItem, GroupSnapshot, PinnedView};
 use crate::raft::types::{LeaderId, LogId, Vote};
 use crate::storage::{ExportPosition, Stretch};
 use crate::wire::internal as pb;
@@ -26,17 +26,17 @@ use pb::peer_client::PeerClient;
 use pb::snapshot_frame::Kind;
 
 /// Time to wait for a session to the receiver's node that is still being opened.
-const SESSION: Duration = Duration::from_millis(100);
+const SESSION_TIMEOUT: Duration = Duration::from_millis(100);
 /// Delay after a transfer was aborted because of low disk space, which lets the node free the data that it held.
-const RELEASE: Duration = Duration::from_secs(40);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(40);
 /// Capacity of the queue of outgoing frames.
-const FRAMES_WAITING: usize = 2;
+const FRAME_QUEUE_LEN: usize = 2;
 /// Maximum number of piece digests in one frame.
-const PIECES_IN_FRAME: usize = 64;
+const PIECES_PER_FRAME: usize = 64;
 /// Interval between keep-alives while there is nothing else to send.
-pub(super) const ALIVE_EVERY: Duration = Duration::from_secs(5);
+pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Ratio of the cost of sending a byte to the cost of reading and hashing it. Used for rate limiting.
-const READ_SHARE: u64 = 4;
+const DIGEST_COST_DIVISOR: u64 = 4;
 /// Maximum number of rounds per transfer. Persistent damage indicates a faulty network or disk.
 pub(super) const ROUNDS_MAX: usize = 8;
 
@@ -63,15 +63,15 @@ impl Sender {
     }
 
     /// Waits until the rate limit allows `bytes`, sending keep-alives in the meantime.
-    async fn pace(&self, pacer: &Pacer, bytes: u64) -> Result<(), String> {
-        let turn = pacer.turn(bytes, Instant::now());
+    async fn pace(&self, pacer: &RateLimiter, bytes: u64) -> Result<(), String> {
+        let turn = pacer.reserve(bytes, Instant::now());
         loop {
             let wait = turn.saturating_duration_since(Instant::now());
-            if wait <= ALIVE_EVERY {
+            if wait <= KEEPALIVE_INTERVAL {
                 tokio::time::sleep(wait).await;
                 return Ok(());
             }
-            tokio::time::sleep(ALIVE_EVERY).await;
+            tokio::time::sleep(KEEPALIVE_INTERVAL).await;
             self.push(Kind::Alive(pb::SnapshotAlive {})).await?;
         }
     }
@@ -88,11 +88,11 @@ impl PeerConnection {
         let Content::Pinned(pin) = snapshot.snapshot.content else {
             return Err("the snapshot has no view of the state".into());
         };
-        if let Some(why) = pin.held_by() {
+        if let Some(why) = pin.blocked_reason() {
             return Err(why);
         }
         // The view prevents trimmed data from being freed, so release it immediately if the receiver is down.
-        self.peers()?.session(self.to, SESSION).await?;
+        self.peers()?.session(self.to, SESSION_TIMEOUT).await?;
         let last = snapshot.meta.last_log_id.ok_or("the snapshot is empty")?;
         if pin.marker.applied != Some(last) {
             return Err(format!("the state is not at {last} yet"));
@@ -113,21 +113,21 @@ impl PeerConnection {
             bytes,
         };
         let peers = self.peers()?;
-        let listed = peers.0.transfers.begin(SnapshotWay::Sent, self.group, self.to, bytes);
+        let listed = peers.0.transfers.begin(SnapshotDirection::Sent, self.group, self.to, bytes);
         let done = tokio::select! {
             biased;
             done = self.deliver(peers, &pin, last, offer, &listed.running) => Some(done),
-            () = pin.has_used_up_room() => None,
+            () = pin.disk_nearly_full() => None,
         };
         let Some(done) = done else {
             drop((pin, held, listed));
-            tokio::time::sleep(RELEASE).await;
+            tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
             return Err("the sender ran low on disk space; the snapshot will be retried".into());
         };
         let done = match done {
             Ok(done) => done,
-            Err(Failed::Peer(text)) => return Err(text),
-            Err(Failed::View) => return Err(pin.failure().await.to_string()),
+            Err(SendError::Peer(text)) => return Err(text),
+            Err(SendError::View) => return Err(pin.failure().await.to_string()),
         };
         metrics::counter!(names::RAFT_SNAPSHOT_INSTALLS_TOTAL).increment(1);
         done.vote
@@ -139,38 +139,38 @@ impl PeerConnection {
     async fn deliver(
         &self,
         peers: &Peers,
-        pin: &Pin,
+        pin: &PinnedView,
         last: LogId,
         offer: pb::SnapshotOffer,
-        running: &Running,
-    ) -> Result<pb::SnapshotDone, Failed> {
+        running: &Transfer,
+    ) -> Result<pb::SnapshotDone, SendError> {
         let begun = Instant::now();
         let stall = peers.0.config.snapshot_stall_timeout;
         let (sender, mut inbound) = within(stall, "connecting", open(peers, self.to)).await?;
         sender.push(Kind::Offer(offer)).await?;
-        let Kind::Ready(ready) = answer(stall, &mut inbound).await? else {
+        let Kind::Ready(ready) = next_response(stall, &mut inbound).await? else {
             return Err("unexpected response".to_string().into());
         };
         tracing::info!(group = %self.group, to = %self.to, last = %last, compare = ready.compare, "sending a snapshot");
         let mut wanted = vec![Stretch::everything()];
         if ready.compare {
-            let describing = self.describe(peers, pin, &sender);
+            let describing = self.send_digests(peers, pin, &sender);
             tokio::select! {
-                early = unasked(&mut inbound) => return Err(early.into()),
+                early = wait_for_abort(&mut inbound) => return Err(early.into()),
                 described = describing => described?,
             }
-            wanted = self.wanted(stall, &mut inbound, running).await?;
+            wanted = self.receive_wanted_ranges(stall, &mut inbound, running).await?;
         }
         let mut number = 0;
         for _ in 0..ROUNDS_MAX {
-            running.phase(SnapshotPhase::Transferring);
-            let streaming = self.stream(peers, pin, wanted, &sender, running, &mut number);
+            running.set_phase(SnapshotPhase::Transferring);
+            let streaming = self.send_chunks(peers, pin, wanted, &sender, running, &mut number);
             tokio::select! {
-                early = unasked(&mut inbound) => return Err(early.into()),
+                early = wait_for_abort(&mut inbound) => return Err(early.into()),
                 sent = streaming => sent?,
             }
-            running.phase(SnapshotPhase::Installing);
-            match answer(stall, &mut inbound).await? {
+            running.set_phase(SnapshotPhase::Installing);
+            match next_response(stall, &mut inbound).await? {
                 Kind::Done(done) => {
                     tracing::info!(
                         group = %self.group, to = %self.to, bytes = running.bytes(),
@@ -180,7 +180,7 @@ impl PeerConnection {
                 }
                 Kind::Wanted(first) => {
                     tracing::warn!(group = %self.group, to = %self.to, "parts of a snapshot were damaged in transit; resending them");
-                    wanted = stretches(stall, &mut inbound, first).await?.0;
+                    wanted = receive_ranges(stall, &mut inbound, first).await?.0;
                 }
                 other @ (Kind::Handshake(_)
                 | Kind::Offer(_)
@@ -196,18 +196,18 @@ impl PeerConnection {
     }
 
     /// Sends the digests of all pieces.
-    async fn describe(&self, peers: &Peers, pin: &Pin, sender: &Sender) -> Result<(), Failed> {
+    async fn send_digests(&self, peers: &Peers, pin: &PinnedView, sender: &Sender) -> Result<(), SendError> {
         let mut pieces = pin.pieces();
         let mut message = pb::SnapshotPieces::default();
         let mut sent_at = Instant::now();
         loop {
-            let piece = tokio::time::timeout(ALIVE_EVERY, await_thread(pieces.recv())).await;
+            let piece = tokio::time::timeout(KEEPALIVE_INTERVAL, await_thread(pieces.recv())).await;
             match piece {
                 Err(_) => {}
-                Ok(None) => return Err(Failed::View),
+                Ok(None) => return Err(SendError::View),
                 Ok(Some(None)) => break,
                 Ok(Some(Some(piece))) => {
-                    sender.pace(&peers.0.transfers.sent, piece.bytes / READ_SHARE).await?;
+                    sender.pace(&peers.0.transfers.sent, piece.bytes / DIGEST_COST_DIVISOR).await?;
                     message.pieces.push(pb::SnapshotPiece {
                         from: piece.from.encode(),
                         bytes: piece.bytes,
@@ -215,7 +215,7 @@ impl PeerConnection {
                     });
                 }
             }
-            if message.pieces.len() >= PIECES_IN_FRAME || sent_at.elapsed() >= ALIVE_EVERY {
+            if message.pieces.len() >= PIECES_PER_FRAME || sent_at.elapsed() >= KEEPALIVE_INTERVAL {
                 sender.push(Kind::Pieces(std::mem::take(&mut message))).await?;
                 sent_at = Instant::now();
             }
@@ -224,33 +224,33 @@ impl PeerConnection {
         Ok(sender.push(Kind::Pieces(message)).await?)
     }
 
-    async fn wanted(&self, stall: Duration, inbound: &mut Frames, running: &Running) -> Result<Vec<Stretch>, Failed> {
-        let Kind::Wanted(first) = answer(stall, inbound).await? else {
+    async fn receive_wanted_ranges(&self, stall: Duration, inbound: &mut Frames, running: &Transfer) -> Result<Vec<Stretch>, SendError> {
+        let Kind::Wanted(first) = next_response(stall, inbound).await? else {
             return Err("unexpected response".to_string().into());
         };
-        let (wanted, wanted_bytes, reused_bytes) = stretches(stall, inbound, first).await?;
-        running.expect(wanted_bytes, reused_bytes);
+        let (wanted, wanted_bytes, reused_bytes) = receive_ranges(stall, inbound, first).await?;
+        running.set_totals(wanted_bytes, reused_bytes);
         tracing::info!(group = %self.group, to = %self.to, wanted_bytes, reused_bytes, "the replica already has part of the snapshot");
         Ok(wanted)
     }
 
     /// Sends the chunks and the end marker.
-    async fn stream(
+    async fn send_chunks(
         &self,
         peers: &Peers,
-        pin: &Pin,
+        pin: &PinnedView,
         wanted: Vec<Stretch>,
         sender: &Sender,
-        running: &Running,
+        running: &Transfer,
         number: &mut u64,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), SendError> {
         let mut parts = pin.export(wanted);
         let first = *number;
         loop {
-            match tokio::time::timeout(ALIVE_EVERY, await_thread(parts.recv())).await {
+            match tokio::time::timeout(KEEPALIVE_INTERVAL, await_thread(parts.recv())).await {
                 Err(_) => sender.push(Kind::Alive(pb::SnapshotAlive {})).await?,
-                Ok(None) => return Err(Failed::View),
-                Ok(Some(Exporting::Chunk(data))) => {
+                Ok(None) => return Err(SendError::View),
+                Ok(Some(ExportItem::Chunk(data))) => {
                     let bytes = data.len() as u64;
                     sender.pace(&peers.0.transfers.sent, bytes).await?;
                     let crc = crc32fast::hash(&data);
@@ -263,7 +263,7 @@ impl PeerConnection {
                     *number += 1;
                     running.add(bytes);
                 }
-                Ok(Some(Exporting::End(exported))) => {
+                Ok(Some(ExportItem::End(exported))) => {
                     let end = pb::SnapshotEnd {
                         chunks: *number - first,
                         records: exported.records,
@@ -276,21 +276,21 @@ impl PeerConnection {
 }
 
 /// The reason why a snapshot was not delivered.
-enum Failed {
+enum SendError {
     Peer(String),
     /// Reading the view failed. [`PinnedView::failure`] returns the error.
     View,
 }
 
-impl From<String> for Failed {
+impl From<String> for SendError {
     fn from(text: String) -> Self {
-        Failed::Peer(text)
+        SendError::Peer(text)
     }
 }
 
 /// Receives the rest of a range request. Returns the ranges, the bytes to send and the bytes that the receiver already
 /// has.
-async fn stretches(
+async fn receive_ranges(
     stall: Duration,
     inbound: &mut Frames,
     first: pb::SnapshotWanted,
@@ -309,7 +309,7 @@ async fn stretches(
         if part.last {
             return Ok((crate::storage::united(all), part.wanted_bytes, part.reused_bytes));
         }
-        let Kind::Wanted(next) = answer(stall, inbound).await? else {
+        let Kind::Wanted(next) = next_response(stall, inbound).await? else {
             return Err("unexpected response".into());
         };
         part = next;
@@ -330,12 +330,12 @@ async fn open(peers: &Peers, to: ReplicaId) -> Result<(Sender, Frames), String> 
     let mut client = PeerClient::new(inner.channel(&address).await?)
         .max_decoding_message_size(FRAME_BYTES_LIMIT)
         .max_encoding_message_size(FRAME_BYTES_LIMIT);
-    let (sender, frames) = mpsc::channel(FRAMES_WAITING);
+    let (sender, frames) = mpsc::channel(FRAME_QUEUE_LEN);
     let mut sender = Sender {
         frames: sender,
         stall: inner.config.handshake_timeout,
     };
-    let (caller, hello) = Caller::begin(&inner.config, node);
+    let (caller, hello) = ClientHandshake::begin(&inner.config, node);
     sender.push(Kind::Handshake(hello)).await?;
     let answer = client.snapshot(ReceiverStream::new(frames)).await;
     let mut inbound = answer.map_err(|s| describe(&s))?.into_inner();
@@ -344,12 +344,12 @@ async fn open(peers: &Peers, to: ReplicaId) -> Result<(Sender, Frames), String> 
         Ok((_, proof)) => proof,
         Err(refusal) => {
             // The peer may already have closed the connection.
-            let _ = sender.push(Kind::Handshake(refused(&refusal))).await;
+            let _ = sender.push(Kind::Handshake(rejection(&refusal))).await;
             return Err(refusal.to_string());
         }
     };
     sender.push(Kind::Handshake(proof)).await?;
-    Caller::accepted(Some(handshake(next(&mut inbound).await?)?)).map_err(|r| r.to_string())?;
+    ClientHandshake::accepted(Some(handshake(next(&mut inbound).await?)?)).map_err(|r| r.to_string())?;
     sender.stall = inner.config.snapshot_stall_timeout;
     Ok((sender, inbound))
 }
@@ -367,7 +367,7 @@ async fn next(inbound: &mut Frames) -> Result<Option<Kind>, String> {
 }
 
 /// Returns the receiver's next message, skipping keep-alives.
-async fn answer(stall: Duration, inbound: &mut Frames) -> Result<Kind, String> {
+async fn next_response(stall: Duration, inbound: &mut Frames) -> Result<Kind, String> {
     loop {
         match within(stall, "waiting for a response", next(inbound)).await? {
             Some(Kind::Alive(_)) => {}
@@ -380,7 +380,7 @@ async fn answer(stall: Duration, inbound: &mut Frames) -> Result<Kind, String> {
 
 /// Waits for an unsolicited message, which can only mean that the receiver aborts the transfer, and returns it as an
 /// error.
-async fn unasked(inbound: &mut Frames) -> String {
+async fn wait_for_abort(inbound: &mut Frames) -> String {
     loop {
         match next(inbound).await {
             Ok(Some(Kind::Alive(_))) => {}

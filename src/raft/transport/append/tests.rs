@@ -97,7 +97,7 @@ impl Sender {
     }
 
     /// Responds, as the replica, that it has every entry up to `upto`.
-    fn answer(&self, upto: u64) {
+    fn respond(&self, upto: u64) {
         let appended = pb::Appended {
             stream: self.stream,
             result: Some(convert::appended_to_pb(&Ok(Some(id(upto))))),
@@ -120,21 +120,21 @@ impl Sender {
 }
 
 /// Lets the other tasks run without advancing time.
-async fn pass() {
+async fn run_pending_tasks() {
     for _ in 0..20 {
         tokio::task::yield_now().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_commit_is_announced_with_the_next_entries_or_soon() {
+async fn commit_is_piggybacked_or_sent_after_hold() {
     let mut sender = Sender::new(GROUP).await;
     // Send a commit-only request both before and after the replica's response.
     sender.send(request(1, 1, 0));
-    pass().await;
-    sender.answer(1);
+    run_pending_tasks().await;
+    sender.respond(1);
     sender.send(request(1, 1, 1));
-    pass().await;
+    run_pending_tasks().await;
     let begun = Instant::now();
     sender.send(request(1, 2, 1));
     assert_eq!(
@@ -143,7 +143,7 @@ async fn a_commit_is_announced_with_the_next_entries_or_soon() {
         "one request carries the entry and the commit"
     );
     assert_eq!(begun.elapsed(), Duration::ZERO);
-    sender.answer(2);
+    sender.respond(2);
     sender.send(request(2, 2, 2));
     assert_eq!(sender.sent().await, (0, 2), "the commit is sent on its own");
     let took = begun.elapsed();
@@ -151,63 +151,63 @@ async fn a_commit_is_announced_with_the_next_entries_or_soon() {
         (Duration::from_millis(1)..Duration::from_millis(3)).contains(&took),
         "{took:?}"
     );
-    sender.answer(2);
+    sender.respond(2);
     // Further commit-only requests do not extend the hold.
     let begun = Instant::now();
     sender.send(request(2, 2, 2));
-    pass().await;
+    run_pending_tasks().await;
     tokio::time::advance(Duration::from_micros(700)).await;
     sender.send(request(2, 2, 2));
     sender.sent().await;
     assert!(begun.elapsed() < Duration::from_millis(3), "{:?}", begun.elapsed());
-    sender.answer(2);
+    sender.respond(2);
     let answers = sender.end().await;
     assert_eq!(answers, [1, 2, 2, 2].map(|index| Some(id(index))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_replica_must_answer_does_not_wait() {
+async fn request_that_needs_a_response_is_not_held() {
     let mut sender = Sender::new(GROUP).await;
     let begun = Instant::now();
     // The replica may not have an entry that was never sent on this stream.
     sender.send(request(5, 5, 1));
     assert_eq!(sender.sent().await, (0, 1));
     assert_eq!(begun.elapsed(), Duration::ZERO);
-    sender.answer(1);
-    sender.answer(5);
+    sender.respond(1);
+    sender.respond(5);
     // When the input ends, the held request is sent and receives its response.
     sender.send(request(5, 5, 5));
-    pass().await;
+    run_pending_tasks().await;
     sender.input = None;
     assert_eq!(sender.sent().await, (0, 5));
-    sender.answer(5);
+    sender.respond(5);
     assert_eq!(begun.elapsed(), Duration::ZERO);
     assert_eq!(sender.end().await, [1, 5, 5].map(|index| Some(id(index))));
 }
 
 /// A leader that was paused must not treat an old response as proof that it is still the leader.
 #[tokio::test(start_paused = true)]
-async fn an_answer_to_an_entry_is_none_to_what_came_after_it() {
+async fn stale_response_does_not_confirm_later_request() {
     let mut sender = Sender::new(GROUP).await;
     // The entry was committed through another replica. This response is suppressed, because the next one covers it.
     sender.send(request(1, 1, 1));
-    pass().await;
-    sender.answer(1);
+    run_pending_tasks().await;
+    sender.respond(1);
     assert_eq!(sender.sent().await, (0, 1));
-    sender.answer(1);
-    pass().await;
+    sender.respond(1);
+    run_pending_tasks().await;
     // A client may be waiting for this commit, so a recent response is passed on. An old one is suppressed.
     for (entry, pause) in [(2, 0), (3, 100)] {
         sender.send(request(entry - 1, entry, entry - 1));
         assert_eq!(sender.sent().await, (1, entry - 1));
         tokio::time::advance(Duration::from_millis(pause)).await;
         sender.send(request(entry, entry, entry - 1));
-        pass().await;
-        sender.answer(entry);
-        pass().await;
+        run_pending_tasks().await;
+        sender.respond(entry);
+        run_pending_tasks().await;
         assert_eq!(sender.sent().await, (0, entry - 1));
-        sender.answer(entry);
-        pass().await;
+        sender.respond(entry);
+        run_pending_tasks().await;
     }
     assert_eq!(sender.end().await, [1, 2, 2, 3].map(|index| Some(id(index))));
 }
@@ -215,29 +215,29 @@ async fn an_answer_to_an_entry_is_none_to_what_came_after_it() {
 /// The leader must see the progress of a replica that always responds just after each commit. Log purges and membership
 /// changes depend on it.
 #[tokio::test(start_paused = true)]
-async fn a_slightly_slower_replica_is_seen_to_follow() {
+async fn slower_replica_still_reports_progress() {
     const ROUND: Duration = Duration::from_micros(500);
     let mut sender = Sender::new(GROUP).await;
-    sender.answer(1);
+    sender.respond(1);
     for entry in 2..=1_001 {
         sender.send(request(entry - 1, entry, entry - 1));
         // The other replicas have the entry.
         sender.send(request(entry, entry, entry));
-        pass().await;
+        run_pending_tasks().await;
         for _ in 0..sender.sent_now() {
-            sender.answer(entry);
+            sender.respond(entry);
         }
-        pass().await;
+        run_pending_tasks().await;
         tokio::time::advance(ROUND).await;
     }
     // The held request is sent when the input ends.
     sender.input = None;
-    pass().await;
+    run_pending_tasks().await;
     for _ in 0..sender.sent_now() {
-        sender.answer(1_001);
+        sender.respond(1_001);
     }
     let seen: Vec<u64> = sender.end().await.iter().map(|last| last.unwrap().index).collect();
-    let rounds = SHOWN_EVERY.as_micros() / ROUND.as_micros();
+    let rounds = REPORT_INTERVAL.as_micros() / ROUND.as_micros();
     let longest = seen.windows(2).map(|two| two[1] - two[0]).max();
     assert!(
         longest.is_some_and(|longest| u128::from(longest) <= rounds + 1),
@@ -246,13 +246,13 @@ async fn a_slightly_slower_replica_is_seen_to_follow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_catalog_does_not_wait() {
+async fn catalog_commits_are_not_held() {
     let mut sender = Sender::new(GroupId::META).await;
     let begun = Instant::now();
-    sender.answer(1);
+    sender.respond(1);
     sender.send(request(1, 1, 1));
     assert_eq!(sender.sent().await, (0, 1));
     assert_eq!(begun.elapsed(), Duration::ZERO);
-    sender.answer(1);
+    sender.respond(1);
     assert_eq!(sender.end().await, [1, 1].map(|index| Some(id(index))));
 }
