@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
-use crate::service::Refusal;
+use crate::service::ServiceError;
 use crate::wire::code_name;
 
 /// Adds error details to the status in headers or trailers, if it has none.
@@ -17,11 +17,11 @@ pub fn add_error_details(headers: &mut HeaderMap) {
     };
     if status.code() != Code::Ok && status.details().is_empty() {
         // If the details cannot be encoded as a header, omit them.
-        let _ = Refusal::from_transport(&status).into_status().add_header(headers);
+        let _ = ServiceError::from_transport(&status).into_status().add_header(headers);
     }
 }
 
-impl Refusal {
+impl ServiceError {
     /// Classifies an error from the gRPC library. Most can be told apart only by their message.
     pub fn from_transport(status: &Status) -> Self {
         let text = status.message();
@@ -76,7 +76,7 @@ mod tests {
         };
         let reason = |status: &Status| status.get_details_error_info().map(|info| info.reason);
         assert_eq!(reason(&explained(Status::new(Code::Ok, ""))), None);
-        let own = explained(Refusal::stopping().into_status());
+        let own = explained(ServiceError::stopping().into_status());
         assert_eq!(reason(&own).as_deref(), Some("STOPPING"));
         let other = explained(Status::not_found("service not registered"));
         assert_eq!(

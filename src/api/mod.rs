@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::base::budget::{BytePermit, ResponsePermit};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
-use crate::service::{Input, Refusal, Service};
+use crate::service::{Input, ServiceError, Service};
 use crate::wire::{CLUSTER_ID_HEADER, v1};
 
 use v1::cluster_service_server::{ClusterService, ClusterServiceServer};
@@ -31,13 +31,13 @@ struct Grpc(Arc<Service>);
 /// The response stream of a session.
 type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-fn frames<T>(session: impl Stream<Item = Result<T, Refusal>> + Send + 'static) -> Response<Frames<T>> {
+fn frames<T>(session: impl Stream<Item = Result<T, ServiceError>> + Send + 'static) -> Response<Frames<T>> {
     Response::new(Box::pin(session.map(|frame| frame.map_err(Status::from))))
 }
 
 fn input<T: Send + 'static>(request: Request<Streaming<T>>) -> Input<T> {
     let frames = request.into_inner();
-    Input::new(frames.map(|frame| frame.map_err(|status| Refusal::from_transport(&status))))
+    Input::new(frames.map(|frame| frame.map_err(|status| ServiceError::from_transport(&status))))
 }
 
 /// Builds a response that holds `memory` until it has been sent.
@@ -256,7 +256,7 @@ impl Interceptor for ClusterIdCheck {
             // A node that does not know its cluster yet fails the request later with its own error.
             let own = self.0.broker.view().cluster();
             if let Some(own) = own.filter(|own| wanted.as_bytes() != own.cluster_id.as_bytes()) {
-                return Err(Refusal::other_cluster(&own.cluster_name).into_status());
+                return Err(ServiceError::other_cluster(&own.cluster_name).into_status());
             }
         }
         Ok(request)

@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::service::{Refusal, VALUE_BYTES, brief};
+use crate::service::{ServiceError, VALUE_BYTES, truncate_message};
 
 /// Domain of every `google.rpc.ErrorInfo`.
 const DOMAIN: &str = "mainstem.dev";
 
-impl Refusal {
+impl ServiceError {
     /// Converts the error to a gRPC status with `google.rpc.ErrorInfo`.
     pub fn into_status(self) -> Status {
         let mut metadata = HashMap::from([("retry".to_owned(), self.retry.as_str().to_owned())]);
@@ -25,12 +25,12 @@ impl Refusal {
             metadata.insert("cluster".to_owned(), cluster.into());
         }
         let details = ErrorDetails::with_error_info(self.reason.word, DOMAIN, metadata);
-        Status::with_error_details(self.reason.code, brief(self.message), details)
+        Status::with_error_details(self.reason.code, truncate_message(self.message), details)
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Self {
+impl From<ServiceError> for Status {
+    fn from(refusal: ServiceError) -> Self {
         refusal.into_status()
     }
 }

@@ -14,7 +14,7 @@ use tonic::{Request as Call, Response, Status};
 use super::answer::ResponseBody;
 use super::{Gateway, feed, version};
 use crate::base::{Principal, reason};
-use crate::service::Refusal;
+use crate::service::ServiceError;
 use crate::wire::internal::gateway_server;
 use crate::wire::v1::RemoteRight;
 use crate::wire::{CLUSTER_HEADER, PASSED_ON_HEADER, internal as pb, v1};
@@ -96,8 +96,8 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
         move |why: String| {
             let is_paused = |remote: &v1::Remote| remote.paused && Some(&remote.name) == caller.as_ref();
             match gateway.cluster().remotes.iter().any(is_paused) {
-                true => Refusal::new(reason::CLUSTER_UNREACHABLE, why),
-                false => Refusal::new(reason::REMOTE_DENIED, why),
+                true => ServiceError::new(reason::CLUSTER_UNREACHABLE, why),
+                false => ServiceError::new(reason::REMOTE_DENIED, why),
             }
         }
     };
@@ -114,7 +114,7 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     let uses_messages = matches!(needed(request.uri().path()), RemoteRight::Publish | RemoteRight::Read);
     if uses_messages && !gateway.has_asked.load(Ordering::Acquire) {
         let why = "this node has just started and is checking whether its streams have failed over";
-        return Refusal::new(reason::NOT_READY, why).into_status().into_http();
+        return ServiceError::new(reason::NOT_READY, why).into_status().into_http();
     }
     if let Some(caller) = request.headers().get(PASSED_ON_HEADER) {
         let caller = Caller(String::from_utf8_lossy(caller.as_bytes()).into_owned());
@@ -284,7 +284,7 @@ impl gateway_server::Gateway for LinkService {
 fn caller_of<T>(request: &Call<T>) -> Result<String, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
     let nobody = || {
-        Refusal::new(
+        ServiceError::new(
             reason::REMOTE_DENIED,
             "the request does not identify the calling cluster",
         )

@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use tokio_util::sync::CancellationToken;
 
-use crate::service::Refusal;
+use crate::service::ServiceError;
 
 /// A request body that ends when the response ends. Otherwise the HTTP/2 stream would stay open until the client closed
 /// it.
@@ -52,7 +52,7 @@ impl HttpBody for RequestBody {
 /// A response body that is cut short with the error returned by `end`, if that future completes first.
 pub(super) struct ResponseBody<B, H> {
     body: Option<B>,
-    end: BoxFuture<'static, Refusal>,
+    end: BoxFuture<'static, ServiceError>,
     /// Guards that are released when the response is dropped.
     _held: H,
 }
@@ -62,7 +62,7 @@ where
     B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    pub fn until(end: impl Future<Output = Refusal> + Send + 'static, held: H, body: B) -> Body {
+    pub fn until(end: impl Future<Output = ServiceError> + Send + 'static, held: H, body: B) -> Body {
         Body::new(Self {
             body: Some(body),
             end: end.boxed(),

@@ -19,7 +19,7 @@ use crate::control::view::StreamView;
 use crate::machine::Epochs;
 use crate::machine::shard::PurgesSent;
 use crate::model::{Sequence, StreamId};
-use crate::service::{Refusal, drained};
+use crate::service::{ServiceError, drained};
 use crate::wire::{internal as pb, v1};
 
 /// Interval at which an idle feed sends its positions, so that the follower knows it is caught up.
@@ -68,7 +68,7 @@ struct Feed {
 pub(super) async fn follow(
     gateway: &Gateway,
     request: pb::FollowRequest,
-) -> Result<BoxStream<'static, Result<pb::FollowFrame, Status>>, Refusal> {
+) -> Result<BoxStream<'static, Result<pb::FollowFrame, Status>>, ServiceError> {
     let broker = gateway.broker.clone();
     let stream = gateway.active_stream(&request.stream_id).await?;
     if !request.gathers {
@@ -78,7 +78,7 @@ pub(super) async fn follow(
         // A new mirror would use the catalog's limits, which may retain less than the limits that the shards enforce.
         let what = "a rescue may have rolled back the stream's settings: check its limits in the origin cluster and \
             confirm them with `mainstem stream edit`";
-        return Err(Refusal::new(reason::MIRROR_FAILED, what));
+        return Err(ServiceError::new(reason::MIRROR_FAILED, what));
     }
     let access = broker.shard(&stream, request.shard)?;
     let access = broker.ready(&access, Consistency::Linearizable).await?;
@@ -130,7 +130,7 @@ pub(super) async fn follow(
 }
 
 /// Rejects mirroring of a detached stream. Clusters exchange neither its settings nor its writer.
-fn check_mirrorable(stream: &StreamView) -> Result<(), Refusal> {
+fn check_mirrorable(stream: &StreamView) -> Result<(), ServiceError> {
     if !stream.copy.as_ref().is_some_and(|copy| copy.detached) {
         return Ok(());
     }
@@ -139,17 +139,17 @@ fn check_mirrorable(stream: &StreamView) -> Result<(), Refusal> {
          stream that has it as a source, and mirror that",
         stream.spec.name
     );
-    Err(Refusal::new(reason::MIRROR_FAILED, what))
+    Err(ServiceError::new(reason::MIRROR_FAILED, what))
 }
 
 /// Rejects a follower that has reached the tail of a fenced copy. A heartbeat would wrongly indicate that it is up to
 /// date.
-fn check_not_fenced(stream: &StreamView) -> Result<(), Refusal> {
+fn check_not_fenced(stream: &StreamView) -> Result<(), ServiceError> {
     let Some(writer) = stream.taken_over_by() else {
         return Ok(());
     };
     let message = format!("the origin's copy is out of date: the stream has failed over to cluster {writer:?}");
-    Err(Refusal::new(reason::MIRROR_FAILED, message))
+    Err(ServiceError::new(reason::MIRROR_FAILED, message))
 }
 
 impl Feed {
@@ -220,7 +220,7 @@ impl Feed {
     }
 
     /// Adds the deduplication state to the frame if the follower has missed a purge of message ids.
-    async fn add_ids(&mut self, at: &crate::raft::Positions, frame: &mut pb::FollowFrame) -> Result<(), Refusal> {
+    async fn add_ids(&mut self, at: &crate::raft::Positions, frame: &mut pb::FollowFrame) -> Result<(), ServiceError> {
         let Some(purges) = &mut self.purges else { return Ok(()) };
         if purges.lacks(at.ids_purged, frame.batches.first()) {
             let ids = self.broker.known_ids(&self.access).await?;
@@ -230,7 +230,7 @@ impl Feed {
         Ok(())
     }
 
-    async fn next(&mut self) -> Result<Option<pb::FollowFrame>, Refusal> {
+    async fn next(&mut self) -> Result<Option<pb::FollowFrame>, ServiceError> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }
@@ -238,7 +238,7 @@ impl Feed {
             return Ok(None);
         }
         if *self.draining.borrow() {
-            return Err(Refusal::stopping());
+            return Err(ServiceError::stopping());
         }
         loop {
             let deleted = self.deleted().await?;
@@ -266,10 +266,10 @@ impl Feed {
                 () = self.removal.cancelled() => {}
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => return match self.broker.may_be_old(&self.access) {
                     // The replica may be stale, so it must not claim that there are no new messages.
-                    true => Err(Refusal::new(reason::NOT_READY, "the origin node has lost contact with the shard's leader")),
+                    true => Err(ServiceError::new(reason::NOT_READY, "the origin node has lost contact with the shard's leader")),
                     false => Ok(Some(frame)),
                 },
-                () = drained(&mut self.draining) => return Err(Refusal::stopping()),
+                () = drained(&mut self.draining) => return Err(ServiceError::stopping()),
             }
         }
     }
@@ -277,7 +277,7 @@ impl Feed {
 
 impl Gateway {
     /// Returns an active local stream by id. A miss is confirmed with a read barrier.
-    pub(super) async fn active_stream(&self, id: &str) -> Result<Arc<StreamView>, Refusal> {
+    pub(super) async fn active_stream(&self, id: &str) -> Result<Arc<StreamView>, ServiceError> {
         let view = self.control.view();
         let find = || view.stream_by_id(StreamId::parse(id)?);
         let found = match find() {
@@ -290,7 +290,7 @@ impl Gateway {
         let is_active = |stream: &Arc<StreamView>| stream.state == v1::StreamState::Active;
         found.filter(is_active).ok_or_else(|| {
             let message = format!("cluster {:?} has no active stream with id {id}", self.cluster_name);
-            Refusal::new(reason::STREAM_NOT_FOUND, message)
+            ServiceError::new(reason::STREAM_NOT_FOUND, message)
         })
     }
 }

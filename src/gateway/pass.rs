@@ -14,7 +14,7 @@ use super::Gateway;
 use super::answer::{RequestBody, ResponseBody};
 use crate::base::retry::cause;
 use crate::base::{error_chain, metric_names as names, reason};
-use crate::service::{Refusal, drained};
+use crate::service::{ServiceError, drained};
 use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, PASSED_ON_HEADER};
 
 /// Middleware that forwards requests addressed to another cluster and handles all others locally.
@@ -33,7 +33,7 @@ pub async fn forward(State(gateway): State<Arc<Gateway>>, request: Request, next
 }
 
 impl Gateway {
-    async fn forward_to(&self, cluster: &str, mut request: Request) -> Result<Response, Refusal> {
+    async fn forward_to(&self, cluster: &str, mut request: Request) -> Result<Response, ServiceError> {
         let link = self.links.read().get(cluster).cloned();
         let Some(link) = link else {
             let known: Vec<_> = self.links.read().keys().cloned().collect();
@@ -45,16 +45,16 @@ impl Gateway {
                 "this cluster, {}, has no link to {cluster:?}; {known}",
                 self.cluster_name
             );
-            return Err(Refusal::new(reason::CLUSTER_NOT_FOUND, message));
+            return Err(ServiceError::new(reason::CLUSTER_NOT_FOUND, message));
         };
         let unreachable = |why: String| {
             let message = format!("cluster {cluster:?} is unreachable: {why}; the request was not sent");
-            Refusal::new(reason::CLUSTER_UNREACHABLE, message)
+            ServiceError::new(reason::CLUSTER_UNREACHABLE, message)
         };
         let permit = link.room.clone().try_acquire_owned().map_err(|_| {
             let message =
                 format!("too many requests to cluster {cluster:?} are in flight; the request was not sent; try again");
-            Refusal::new(reason::OVERLOADED, message)
+            ServiceError::new(reason::OVERLOADED, message)
         })?;
         let method = request.uri().path().rsplit('/').next();
         let is_bulk = matches!(method, Some("ReadSession" | "ConsumeSession"));
@@ -82,7 +82,7 @@ impl Gateway {
             }
             false => {
                 let message = format!("the connection to cluster {cluster:?} was lost before it responded: {error}");
-                Refusal::new(reason::OUTCOME_UNKNOWN, message)
+                ServiceError::new(reason::OUTCOME_UNKNOWN, message)
             }
         })?;
         let (name, ended, mut draining) = (cluster.to_owned(), link.ended.clone(), self.draining.clone());
@@ -90,15 +90,15 @@ impl Gateway {
             let refusal = tokio::select! {
                 () = ended.cancelled() => {
                     let message = format!("the link to cluster {name:?} was paused, changed or removed");
-                    Refusal::new(reason::CLUSTER_UNREACHABLE, message)
+                    ServiceError::new(reason::CLUSTER_UNREACHABLE, message)
                 }
-                () = drained(&mut draining) => Refusal::stopping(),
+                () = drained(&mut draining) => ServiceError::stopping(),
             };
             // A session client tracks its own unacknowledged requests. A unary call whose response has started was
             // already executed.
             match is_session {
                 true => refusal,
-                false => Refusal::new(
+                false => ServiceError::new(
                     reason::OUTCOME_UNKNOWN,
                     format!("the response was interrupted: {}", refusal.message),
                 ),

@@ -17,7 +17,7 @@ use crate::control::takeover::{self, PromotionDecision};
 use crate::control::view::StreamView;
 use crate::machine::MetaRejection;
 use crate::model::{Sequence, StreamId};
-use crate::service::Refusal;
+use crate::service::ServiceError;
 use crate::wire::v1::RemoteRight;
 use crate::wire::{internal as pb, v1};
 use pb::hand_over_response::Result as HandOverResult;
@@ -410,7 +410,7 @@ impl Gateway {
         &self,
         caller: &str,
         request: pb::HandOverRequest,
-    ) -> Result<pb::HandOverResponse, Refusal> {
+    ) -> Result<pb::HandOverResponse, ServiceError> {
         let answer = |result| Ok(pb::HandOverResponse { result: Some(result) });
         let refused = |why: String| answer(HandOverResult::Refused(why));
         self.control.catch_up().await?;
@@ -450,7 +450,7 @@ impl Gateway {
             PromotionDecision::Seal(_) | PromotionDecision::EpochMismatch => answer(HandOverResult::Preparing(pb::Preparing {})),
             PromotionDecision::Sealed if !self.wait_for_role_applied(stream.id).await => answer(HandOverResult::Preparing(pb::Preparing {})),
             PromotionDecision::Sealed => {
-                let unread = |why: String| Refusal::new(reason::NOT_READY, why);
+                let unread = |why: String| ServiceError::new(reason::NOT_READY, why);
                 let ends = self.own_ends(&stream).await.map_err(unread)?;
                 if request.ends != ends || request.spec.as_ref() != Some(&stream.spec) {
                     let spec = Some(stream.spec.clone());

@@ -21,7 +21,7 @@ use crate::api::library;
 use crate::base::Principal;
 use crate::base::budget::ResponsePermit;
 use crate::base::metric_names as names;
-use crate::service::Refusal;
+use crate::service::ServiceError;
 use crate::wire::code_name;
 
 /// The tower layer. Each listener has one.
@@ -169,8 +169,8 @@ where
         let deadline = timeout_of(request.headers()).map(tokio::time::sleep);
         let caller = request.extensions().get::<Caller>();
         let refusal = match (caller.and_then(|caller| caller.surplus_to), principal_of(&request)) {
-            (Some(max), _) => Err(Refusal::too_many_connections(max)),
-            (None, None) => Err(Refusal::nameless()),
+            (Some(max), _) => Err(ServiceError::too_many_connections(max)),
+            (None, None) => Err(ServiceError::nameless()),
             (None, Some(principal)) => Ok(principal),
         };
         let principal = match refusal {
@@ -197,7 +197,7 @@ where
                 Some(deadline) => tokio::select! {
                     biased;
                     response = call => response?,
-                    () = deadline => Refusal::expired().into_status().into_http(),
+                    () = deadline => ServiceError::expired().into_status().into_http(),
                 },
             };
             library::add_error_details(response.headers_mut());

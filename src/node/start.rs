@@ -25,7 +25,7 @@ use crate::monitor::status::{DataStatus, SpaceStatus};
 use crate::monitor::{CopyReport, LinkReport, StatusSource};
 use crate::raft::transport::{PeerServer, Peers};
 use crate::raft::{Groups, GroupsOptions, LogRetention, RaftTimings, watch_disk_stall};
-use crate::service::{Bounds, ServerFacts, Service};
+use crate::service::{ServiceLimits, NodeInfo, Service};
 use crate::storage::{ClockFile, ClusterHints, Identity, OpenError, Store, StoreOptions, load_past, store_past};
 
 /// Size of the cache of recent batches, which serves tail readers without disk reads.
@@ -275,11 +275,11 @@ impl RunningEngine {
             context.alarms.clone(),
             sessions.clone(),
             context.draining.clone(),
-            Bounds {
+            ServiceLimits {
                 sessions_max: config.limits.sessions_max as usize,
                 read_memory: context.read_memory.clone(),
             },
-            ServerFacts {
+            NodeInfo {
                 node_name: config.node.name.clone(),
                 node_id: identity.node_id.get(),
                 incarnation: identity.incarnation,

@@ -4,7 +4,7 @@ use crate::machine::{DuplicateItem, StoredItem};
 use crate::wire::v1;
 
 /// Returns the ack for a batch of which at least one message was stored.
-pub(super) fn of_stored(shard: u32, producer_sequence: u64, stored: &StoredItem) -> v1::BatchAck {
+pub(super) fn for_stored(shard: u32, producer_sequence: u64, stored: &StoredItem) -> v1::BatchAck {
     v1::BatchAck {
         shard,
         producer_sequence,
@@ -20,7 +20,7 @@ pub(super) fn of_stored(shard: u32, producer_sequence: u64, stored: &StoredItem)
 }
 
 /// Returns the ack for a batch whose message IDs were all duplicates.
-pub(super) fn of_duplicates(shard: u32, producer_sequence: u64, item: &DuplicateItem) -> v1::BatchAck {
+pub(super) fn for_duplicates(shard: u32, producer_sequence: u64, item: &DuplicateItem) -> v1::BatchAck {
     v1::BatchAck {
         shard,
         producer_sequence,

@@ -11,14 +11,14 @@ use crate::broker::ingest::Outcome;
 use crate::machine::{ItemOutcome, PublishRejection};
 
 #[derive(Debug)]
-pub(super) struct Begun {
+pub(super) struct ProducerUsage {
     /// This session assigned the producer ID.
     is_new: bool,
     /// Shards that may have consumed one of the producer's sequences.
     shards: HashSet<u32>,
 }
 
-impl Begun {
+impl ProducerUsage {
     pub fn new(is_new: bool) -> Self {
         let shards = HashSet::new();
         Self { is_new, shards }
@@ -26,7 +26,7 @@ impl Begun {
 
     /// Records an outcome, and maps "unknown producer" to "out of order" if the shard cannot have stored anything from
     /// the producer. `is_first` means that all earlier batches to the shard have an outcome.
-    pub fn weigh(&mut self, shard: u32, outcome: Outcome, is_first: bool) -> Outcome {
+    pub fn map_unknown_producer(&mut self, shard: u32, outcome: Outcome, is_first: bool) -> Outcome {
         let retry = match &outcome {
             Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer))
                 if self.is_new && is_first && !self.shards.contains(&shard) =>
@@ -45,7 +45,7 @@ impl Begun {
 }
 
 /// Returns `true` if a batch with this outcome has consumed its producer sequence.
-pub(super) fn uses_up(outcome: &Outcome) -> bool {
+pub(super) fn consumes_sequence(outcome: &Outcome) -> bool {
     match outcome {
         Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => true,
         Ok(ItemOutcome::Rejected(refusal)) => refusal.retry() == RetryClass::CannotWork,
@@ -62,10 +62,10 @@ mod tests {
     use crate::raft::ProposeError;
 
     /// Returns the error for an unknown producer after an earlier batch had the outcome `before`.
-    fn answer_after(is_new: bool, before: Outcome) -> (Reason, RetryClass) {
-        let mut begun = Begun::new(is_new);
-        let _ = begun.weigh(3, before, true);
-        match begun.weigh(3, Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer)), true) {
+    fn error_after(is_new: bool, before: Outcome) -> (Reason, RetryClass) {
+        let mut usage = ProducerUsage::new(is_new);
+        let _ = usage.map_unknown_producer(3, before, true);
+        match usage.map_unknown_producer(3, Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer)), true) {
             Ok(ItemOutcome::Rejected(refusal)) => (refusal.reason(), refusal.retry()),
             other => panic!("{other:?}"),
         }
@@ -92,7 +92,7 @@ mod tests {
             answer_after(true, Ok(ItemOutcome::Refused(Refusal::BadBatch))),
             FORGOTTEN
         );
-        let mut begun = Begun::new(true);
+        let mut usage = ProducerUsage::new(true);
         let unknown = || Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer));
         let is_kept = |outcome| matches!(outcome, Ok(ItemOutcome::Refused(Refusal::UnknownProducer)));
         assert!(

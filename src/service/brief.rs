@@ -33,7 +33,7 @@ fn fitting(characters: impl Iterator<Item = char>, bytes_max: usize) -> usize {
 
 /// Truncates an error message to fit in a response. Removes the middle, because the start names the problem and the end
 /// names the remedy.
-pub fn brief(text: String) -> String {
+pub fn truncate_message(text: String) -> String {
     if fitting(text.chars(), TEXT_BYTES) == text.len() {
         return text;
     }
@@ -49,16 +49,16 @@ mod tests {
     use tonic_types::StatusExt as _;
 
     use crate::base::reason;
-    use crate::service::Refusal;
+    use crate::service::ServiceError;
 
     #[test]
-    fn every_error_fits_the_trailers_that_clients_take() {
+    fn every_error_fits_in_client_trailer_limit() {
         let long = |what: &str| format!("there is no {} here; try again", what.repeat(1 << 20));
         for text in [long("a"), long(" "), long("é"), long("𝄞"), long("\n"), long("%7f")] {
-            let refusal = Refusal {
+            let refusal = ServiceError {
                 leader: Some("a".repeat(1 << 20).into()),
                 actual: Some(u64::MAX),
-                ..Refusal::new(reason::SUBJECT_EXPECTATION_UNSUPPORTED, text)
+                ..ServiceError::new(reason::SUBJECT_EXPECTATION_UNSUPPORTED, text)
             };
             let frame = refusal.clone().into_frame(0, 1);
             assert!(frame.message.len() < 5 << 10);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_fits_is_not_changed() {
+    fn short_message_is_unchanged() {
         let text = "a subject of a stream ".repeat(70);
         assert_eq!(
             Refusal::new(reason::BAD_REQUEST, text.clone()).into_status().message(),

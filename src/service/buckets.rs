@@ -1,6 +1,6 @@
 //! Server-side defaults of key-value buckets.
 
-use super::{Refusal, Service};
+use super::{ServiceError, Service};
 use crate::base::reason;
 use crate::broker::buckets::{needs_marker_policy, set_marker_policy};
 use crate::broker::namespace_or_default;
@@ -8,12 +8,12 @@ use crate::wire::v1;
 
 impl Service {
     /// Completes the spec of a bucket that is about to be created. Other specs are returned unchanged.
-    pub(super) async fn with_bucket_defaults(&self, mut spec: v1::StreamSpec) -> Result<v1::StreamSpec, Refusal> {
+    pub(super) async fn with_bucket_defaults(&self, mut spec: v1::StreamSpec) -> Result<v1::StreamSpec, ServiceError> {
         if !needs_marker_policy(&spec) {
             return Ok(spec);
         }
         let found = self.control.find(namespace_or_default(&spec.namespace), &spec.name);
-        match found.await.map_err(Refusal::from) {
+        match found.await.map_err(ServiceError::from) {
             Ok(stream) => set_marker_policy(&mut spec, Some(&stream)),
             Err(refusal) if refusal.reason != reason::STREAM_NOT_FOUND => return Err(refusal),
             Err(_) if self.broker.view().feature_level() >= 3 => set_marker_policy(&mut spec, None),

@@ -24,24 +24,24 @@ pub(super) struct Claim {
     claims: Arc<Claims>,
     producer: Producer,
     /// Whether the claim is still valid. Locked while a batch is submitted.
-    speaks: Arc<Mutex<bool>>,
+    is_valid: Arc<Mutex<bool>>,
     is_used: AtomicBool,
 }
 
 impl Claims {
     /// Claims a producer for a new session. Once this returns, earlier sessions cannot submit any more batches.
     pub fn take_over(self: &Arc<Self>, producer: Producer) -> Claim {
-        let speaks = Arc::new(Mutex::new(true));
+        let is_valid = Arc::new(Mutex::new(true));
         let mut claims = self.0.lock();
         let sessions = claims.entry(producer).or_default();
         if let Some(former) = sessions.last() {
             *former.lock() = false;
         }
-        sessions.push(speaks.clone());
+        sessions.push(is_valid.clone());
         Claim {
             claims: self.clone(),
             producer,
-            speaks,
+            is_valid,
             is_used: AtomicBool::new(false),
         }
     }
@@ -50,7 +50,7 @@ impl Claims {
 impl Claim {
     /// Returns a guard that blocks a takeover, or `None` if another session has taken over.
     pub fn hold(&self) -> Option<MutexGuard<'_, bool>> {
-        let held = Some(self.speaks.lock()).filter(|speaks| **speaks)?;
+        let held = Some(self.is_valid.lock()).filter(|speaks| **speaks)?;
         self.is_used.store(true, Ordering::Relaxed);
         Some(held)
     }
@@ -62,7 +62,7 @@ impl Drop for Claim {
         let Some(sessions) = claims.get_mut(&self.producer) else {
             return;
         };
-        if let Some(at) = sessions.iter().position(|session| Arc::ptr_eq(session, &self.speaks)) {
+        if let Some(at) = sessions.iter().position(|session| Arc::ptr_eq(session, &self.is_valid)) {
             let first = if *self.is_used.get_mut() { 0 } else { at };
             sessions.drain(first..=at);
         }
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_session_speaks_and_the_place_is_given_back() {
+    fn latest_session_wins_and_claims_are_released() {
         let claims = Arc::new(Claims::default());
         let producer = |epoch| (StreamId::new(7), 1, epoch);
         let first = claims.take_over(producer(1));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_ends_without_a_batch_replaces_none() {
+    fn unused_session_does_not_displace_earlier_one() {
         let claims = Arc::new(Claims::default());
         let open = || claims.take_over((StreamId::new(7), 1, 1));
         let (live, late, later) = (open(), open(), open());

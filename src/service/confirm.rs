@@ -12,22 +12,22 @@ use crate::broker::error::ReadError;
 use crate::broker::lookup::Consistency;
 
 /// Minimum interval between two checks, for a reader that catches up repeatedly.
-const CONFIRM_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Time for which a confirmation stays valid. A reader that is delivering the messages that arrived meanwhile need not
 /// check again.
-pub(super) const CONFIRMED_FOR: Duration = Duration::from_secs(1);
+pub(super) const CONFIRMATION_AGE_LIMIT: Duration = Duration::from_secs(1);
 /// A check that takes longer is repeated, because the process may have been paused after the response arrived.
-const ANSWERED_IN: Duration = Duration::from_secs(10);
+const CHECK_DURATION_LIMIT: Duration = Duration::from_secs(10);
 /// Delay after a failed check.
-const CONFIRM_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time that a heartbeat waits for a check, so that it can report the leaders' tails.
-const HEARTBEAT_WAIT: Duration = Duration::from_secs(2);
+const HEARTBEAT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs read barriers on all shards of a session. Without them, a partitioned or paused replica would report its own
 /// tail as the end of the shard.
-pub(super) struct Confirm {
+pub(super) struct TailCheck {
     consistency: Consistency,
-    asking: Option<BoxFuture<'static, Result<(), ReadError>>>,
+    in_flight: Option<BoxFuture<'static, Result<(), ReadError>>>,
     /// Time of the last successful check. The check started after the session opened and after the last "caught up"
     /// frame, and the replicas have everything that was acknowledged before it.
     confirmed: Option<tokio::time::Instant>,
@@ -40,11 +40,11 @@ pub(super) struct Confirm {
     ended: tokio::time::Instant,
 }
 
-impl Confirm {
+impl TailCheck {
     pub(super) fn new(consistency: Consistency) -> Self {
         Self {
             consistency,
-            asking: None,
+            in_flight: None,
             confirmed: None,
             not_before: tokio::time::Instant::now(),
             unconfirmed: 0,
@@ -55,19 +55,19 @@ impl Confirm {
 
     /// Returns `true` if a recent check succeeded, so that a reader at the tail has caught up.
     pub(super) fn is_confirmed(&self) -> bool {
-        self.consistency == Consistency::Local || self.confirmed.is_some_and(|at| at.elapsed() <= CONFIRMED_FOR)
+        self.consistency == Consistency::Local || self.confirmed.is_some_and(|at| at.elapsed() <= CONFIRMATION_AGE_LIMIT)
     }
 
     /// Consumes the confirmation after a "caught up" frame was sent. The next frame needs a new one.
-    pub(super) fn used(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.confirmed = None;
-        self.asking = None;
-        self.not_before = tokio::time::Instant::now() + CONFIRM_EVERY;
+        self.in_flight = None;
+        self.not_before = tokio::time::Instant::now() + CHECK_INTERVAL_MIN;
     }
 
     /// Collects the result of the check if it is ready. A busy reader calls this regularly, because the age of a
     /// confirmation counts from when it is collected.
-    fn take_answer(&mut self) {
+    fn poll_result(&mut self) {
         // The error can be ignored, because the reader checks again when it reaches the tail.
         let _ = self.wait().now_or_never();
     }
@@ -75,19 +75,19 @@ impl Confirm {
     /// Starts a check unless one is in flight.
     pub(super) fn begin(&mut self, service: &Arc<Service>, accesses: Result<Vec<ShardAccess>, ReadError>) {
         let service = service.clone();
-        self.ask(async move { service.broker.barriers(&accesses?).await });
+        self.start(async move { service.broker.barriers(&accesses?).await });
     }
 
-    fn ask(&mut self, leaders: impl Future<Output = Result<(), ReadError>> + Send + 'static) {
-        if self.asking.is_some() {
+    fn start(&mut self, leaders: impl Future<Output = Result<(), ReadError>> + Send + 'static) {
+        if self.in_flight.is_some() {
             return;
         }
         let not_before = self.not_before;
-        self.asking = Some(Box::pin(async move {
+        self.in_flight = Some(Box::pin(async move {
             tokio::time::sleep_until(not_before).await;
-            let asked = tokio::time::Instant::now();
+            let started = tokio::time::Instant::now();
             leaders.await?;
-            match asked.elapsed() <= ANSWERED_IN {
+            match started.elapsed() <= CHECK_DURATION_LIMIT {
                 true => Ok(()),
                 false => Err(ReadError::ReplicaUnavailable),
             }
@@ -108,7 +108,7 @@ impl Confirm {
         self.unconfirmed += 1;
         self.begin(service, accesses);
         // On timeout the check keeps running, and a late result still counts.
-        match tokio::time::timeout(HEARTBEAT_WAIT, self.wait()).await {
+        match tokio::time::timeout(HEARTBEAT_CHECK_TIMEOUT, self.wait()).await {
             Ok(Err(e)) if matches!(e, ReadError::Removed) => Err(e),
             Ok(Ok(()) | Err(_)) | Err(_) => Ok(self.unconfirmed),
         }
@@ -124,21 +124,21 @@ impl Confirm {
         service: &Arc<Service>,
         accesses: impl FnOnce() -> Result<Vec<ShardAccess>, ReadError>,
     ) -> u32 {
-        let is_due = self.asking.is_none() && self.ended.elapsed() >= every;
+        let is_due = self.in_flight.is_none() && self.ended.elapsed() >= every;
         if is_due && self.consistency != Consistency::Local && !service.broker.is_alone() {
             self.begin(service, accesses());
         }
-        self.take_answer();
+        self.poll_result();
         self.failed
     }
 
     /// Waits for the result of the check. Never completes if no check is in flight. Cancel safe.
     pub(super) async fn wait(&mut self) -> Result<(), ReadError> {
-        let Some(asking) = &mut self.asking else {
+        let Some(check) = &mut self.in_flight else {
             return std::future::pending().await;
         };
-        let result = asking.await;
-        self.asking = None;
+        let result = check.await;
+        self.in_flight = None;
         self.ended = tokio::time::Instant::now();
         match result {
             Ok(()) => {
@@ -148,9 +148,9 @@ impl Confirm {
             }
             Err(e) => {
                 // An unavailable replica is not a failure: the reader switches to another one before the next check.
-                let has_left = matches!(e, ReadError::Left);
-                let pause = if has_left { CONFIRM_EVERY } else { CONFIRM_AGAIN };
-                self.failed += u32::from(!has_left);
+                let lost_replica = matches!(e, ReadError::Left);
+                let pause = if lost_replica { CHECK_INTERVAL_MIN } else { RETRY_DELAY };
+                self.failed += u32::from(!lost_replica);
                 self.not_before = tokio::time::Instant::now() + pause;
                 Err(e)
             }
@@ -163,24 +163,24 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_that_took_long_counts_from_when_it_came() {
-        let mut confirm = Confirm::new(Consistency::Linearizable);
-        confirm.ask(async {
-            tokio::time::sleep(CONFIRMED_FOR * 3).await;
+    async fn confirmation_ages_from_its_arrival() {
+        let mut confirm = TailCheck::new(Consistency::Linearizable);
+        confirm.start(async {
+            tokio::time::sleep(CONFIRMATION_AGE_LIMIT * 3).await;
             Ok(())
         });
         assert!(!confirm.is_confirmed());
         assert!(confirm.wait().await.is_ok());
         assert!(confirm.is_confirmed());
-        tokio::time::advance(CONFIRMED_FOR * 2).await;
+        tokio::time::advance(CONFIRMATION_AGE_LIMIT * 2).await;
         assert!(!confirm.is_confirmed(), "the confirmation has expired");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_to_an_old_question_does_not_count() {
-        let mut confirm = Confirm::new(Consistency::Linearizable);
-        confirm.ask(async {
-            tokio::time::sleep(ANSWERED_IN * 2).await;
+    async fn slow_check_does_not_confirm() {
+        let mut confirm = TailCheck::new(Consistency::Linearizable);
+        confirm.start(async {
+            tokio::time::sleep(CHECK_DURATION_LIMIT * 2).await;
             Ok(())
         });
         assert!(
@@ -191,13 +191,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_query_from_before_caught_up_was_sent_does_not_count_for_the_next_time() {
-        let mut confirm = Confirm::new(Consistency::Linearizable);
-        confirm.ask(async { Ok(()) });
+    async fn reset_discards_check_in_flight() {
+        let mut confirm = TailCheck::new(Consistency::Linearizable);
+        confirm.start(async { Ok(()) });
         assert!(confirm.wait().await.is_ok());
-        confirm.ask(async { Ok(()) });
-        confirm.used();
-        let wait = tokio::time::timeout(CONFIRMED_FOR, confirm.wait());
+        confirm.start(async { Ok(()) });
+        confirm.reset();
+        let wait = tokio::time::timeout(CONFIRMATION_AGE_LIMIT, confirm.wait());
         assert!(wait.await.is_err(), "no check is in flight");
         assert!(!confirm.is_confirmed());
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::{Input, Refusal, Service};
+use super::{Input, ServiceError, Service};
 use crate::base::reason;
 use crate::broker::error::ReadError;
 use crate::broker::lookup::Consistency;
@@ -13,12 +13,12 @@ use crate::control::view::StreamView;
 use crate::wire::internal::CopyRole;
 
 /// Time that a publish waits for a planned region failover to finish before it is rejected.
-const HAND_OVER: Duration = Duration::from_secs(1);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that an admin request waits for shards to learn that another cluster writes their stream.
-const SETTLE: Duration = Duration::from_secs(15);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns `true` if a planned region failover of the stream is in progress.
-fn is_on_its_way(stream: &StreamView) -> bool {
+fn is_failing_over(stream: &StreamView) -> bool {
     let copy = stream.copy.as_ref();
     copy.is_some_and(|copy| match copy.role() {
         CopyRole::HandingOver => true,
@@ -28,31 +28,31 @@ fn is_on_its_way(stream: &StreamView) -> bool {
 }
 
 /// Returns the error for a write to a copy in `role`. The error redirects to `cluster`.
-fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), Refusal> {
-    let there = |message: String| {
-        Err(Refusal {
+fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), ServiceError> {
+    let redirect = |message: String| {
+        Err(ServiceError {
             cluster: Some(cluster.into()).filter(|_| !cluster.is_empty()),
-            ..Refusal::new(reason::STREAM_IS_MIRROR, message)
+            ..ServiceError::new(reason::STREAM_IS_MIRROR, message)
         })
     };
     match role {
         CopyRole::Writer => Ok(()),
-        CopyRole::Mirror => there(format!(
+        CopyRole::Mirror => redirect(format!(
             "stream {name:?} is a mirror here; cluster {cluster:?} writes it"
         )),
-        CopyRole::Fenced => there(format!("cluster {cluster:?} has taken over stream {name:?}")),
-        CopyRole::Aside => there(format!("stream {name:?} holds quarantined messages and is read-only")),
+        CopyRole::Fenced => redirect(format!("cluster {cluster:?} has taken over stream {name:?}")),
+        CopyRole::Aside => redirect(format!("stream {name:?} holds quarantined messages and is read-only")),
         CopyRole::HandingOver => {
             let message =
                 format!("stream {name:?} is failing over to cluster {cluster:?}; nothing was stored, try again");
-            Err(Refusal::new(reason::HANDING_OVER, message))
+            Err(ServiceError::new(reason::HANDING_OVER, message))
         }
     }
 }
 
 /// Returns a token that is cancelled when a read with this consistency must stop using this cluster's copy of the
 /// stream.
-pub(super) fn outdated(stream: &StreamView, consistency: Consistency) -> CancellationToken {
+pub(super) fn takeover_token(stream: &StreamView, consistency: Consistency) -> CancellationToken {
     match consistency {
         Consistency::Linearizable => stream.takeover.clone(),
         Consistency::Local => CancellationToken::new(),
@@ -62,7 +62,7 @@ pub(super) fn outdated(stream: &StreamView, consistency: Consistency) -> Cancell
 impl Service {
     /// Rejects reads of a copy that another cluster has taken over. The error names that cluster, and clients retry
     /// there. Only local state is consulted, so a read never waits for another cluster.
-    pub(super) fn check_current(&self, stream: &StreamView) -> Result<(), Refusal> {
+    pub(super) fn check_current(&self, stream: &StreamView) -> Result<(), ServiceError> {
         let writer = stream.taken_over_by().map(str::to_owned);
         let Some(writer) = writer.or_else(|| self.operations.taken_over_by(stream)) else {
             return Ok(());
@@ -72,9 +72,9 @@ impl Service {
             "cluster {writer:?} has taken over stream {name:?}, and the copy here is out of date until `mainstem mirror \
              rejoin {name}`"
         );
-        Err(Refusal {
+        Err(ServiceError {
             cluster: (!writer.is_empty()).then(|| writer.into()),
-            ..Refusal::new(reason::STREAM_IS_MIRROR, message)
+            ..ServiceError::new(reason::STREAM_IS_MIRROR, message)
         })
     }
 
@@ -85,7 +85,7 @@ impl Service {
         namespace: &str,
         name: &str,
         consistency: Consistency,
-    ) -> Result<Arc<StreamView>, Refusal> {
+    ) -> Result<Arc<StreamView>, ServiceError> {
         let stream = self.stream(namespace, name).await?;
         if consistency == Consistency::Linearizable {
             self.check_current(&stream)?;
@@ -95,7 +95,7 @@ impl Service {
 
     /// Waits until another cluster takes over the stream, and returns the error from
     /// [`check_current`](Self::check_current).
-    pub(super) async fn taken_over(&self, stream: &StreamView) -> Refusal {
+    pub(super) async fn taken_over(&self, stream: &StreamView) -> ServiceError {
         let mut takeover = stream.takeover.clone();
         loop {
             takeover.cancelled().await;
@@ -111,7 +111,7 @@ impl Service {
     }
 
     /// Rejects changes to the messages of a stream that this cluster does not write.
-    pub(super) fn check_writes(&self, stream: &StreamView) -> Result<(), Refusal> {
+    pub(super) fn check_writes(&self, stream: &StreamView) -> Result<(), ServiceError> {
         let name = &stream.spec.name;
         if let Some(copy) = stream.written_elsewhere() {
             return check_role(name, copy.role(), &copy.cluster);
@@ -124,9 +124,9 @@ impl Service {
 
     /// Returns the current view of a stream, after waiting briefly for a planned region failover to finish. A producer
     /// that was rejected earlier would have to poll for the result.
-    pub(super) async fn decided(&self, stream: &Arc<StreamView>) -> Arc<StreamView> {
+    pub(super) async fn await_failover(&self, stream: &Arc<StreamView>) -> Arc<StreamView> {
         let view = self.broker.view();
-        let decided = view.stream_when(stream.id, HAND_OVER, |stream| !is_on_its_way(stream));
+        let decided = view.stream_when(stream.id, FAILOVER_TIMEOUT, |stream| !is_failing_over(stream));
         decided.await.unwrap_or_else(|| stream.clone())
     }
 
@@ -134,7 +134,7 @@ impl Service {
     /// has just started, the catalog may learn of a takeover before the shards have leaders.
     pub(super) async fn with_copy_settled(&self, stream: Arc<StreamView>) -> Arc<StreamView> {
         let view = self.broker.view();
-        let settled = view.stream_when(stream.id, SETTLE, StreamView::is_copy_settled);
+        let settled = view.stream_when(stream.id, SETTLE_TIMEOUT, StreamView::is_copy_settled);
         settled.await.unwrap_or(stream)
     }
 
@@ -143,13 +143,13 @@ impl Service {
         &self,
         stream: &Arc<StreamView>,
         input: &mut Input<T>,
-    ) -> Result<Option<T>, Refusal> {
-        self.decided(stream).await;
+    ) -> Result<Option<T>, ServiceError> {
+        self.await_failover(stream).await;
         input.message().await
     }
 
     /// Extends a "stream not found" error with the linked clusters that have a stream of that name.
-    pub(super) fn with_whereabouts(&self, refusal: Refusal, namespace: &str, name: &str) -> Refusal {
+    pub(super) fn with_cluster_hint(&self, refusal: ServiceError, namespace: &str, name: &str) -> ServiceError {
         if refusal.reason != reason::STREAM_NOT_FOUND {
             return refusal;
         }
@@ -166,7 +166,7 @@ impl Service {
                 several.join(", ")
             ),
         };
-        Refusal {
+        ServiceError {
             message,
             cluster: <[String; 1]>::try_from(found).ok().map(|[one]| one.into()),
             ..refusal

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
 
-use super::outgoing::ANSWER_BYTES;
+use super::outgoing::RESPONSE_BYTES_MAX;
 use super::read::{consistency_of, filters_of, message_of};
-use super::{Refusal, Service};
+use super::{ServiceError, Service};
 use crate::base::budget::BytePermit;
 use crate::base::{RetryClass, reason};
 use crate::broker::ShardAccess;
@@ -23,41 +23,41 @@ const GET_BYTES: usize = 64 << 10;
 /// Maximum number of messages in one request.
 const GET_MANY_MAX: usize = 1_000;
 /// Maximum number of shards that one request reads concurrently.
-const SHARDS_TOGETHER: usize = 8;
+const CONCURRENT_SHARDS_MAX: usize = 8;
 /// Size of a response without its results.
-const OVERHEAD: usize = 1 << 10;
+const RESPONSE_OVERHEAD: usize = 1 << 10;
 /// Size of a result without its message.
-const RESULT_BYTES: usize = 16;
+const RESULT_OVERHEAD: usize = 16;
 
-fn none_named() -> Refusal {
+fn no_selector() -> ServiceError {
     let what = "specify a message by sequence, last_by_subject, first_at_time or next_by_subject";
-    Refusal::new(reason::BAD_REQUEST, what)
+    ServiceError::new(reason::BAD_REQUEST, what)
 }
 
 impl Service {
     /// Reads one message. Hold the returned permit until the response has been sent.
-    pub async fn get(&self, request: v1::GetRequest) -> Result<(v1::GetResponse, BytePermit), Refusal> {
-        self.accepting()?;
-        let mut memory = self.memory(GET_BYTES)?;
-        let mut looks = 0;
-        let answer = loop {
+    pub async fn get(&self, request: v1::GetRequest) -> Result<(v1::GetResponse, BytePermit), ServiceError> {
+        self.ensure_accepting()?;
+        let mut memory = self.reserve_memory(GET_BYTES)?;
+        let mut retries = 0;
+        let response = loop {
             match self.get_one(&request).await {
-                Ok(answer) => break answer,
-                Err(refusal) => self.look_again(refusal, &mut looks).await?,
+                Ok(response) => break response,
+                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
             }
         };
-        let bytes = answer.encoded_len();
-        self.fit(&mut memory, bytes)?;
+        let bytes = response.encoded_len();
+        self.resize_permit(&mut memory, bytes)?;
         self.broker.metrics().read(1, bytes as u64);
-        Ok((answer, memory))
+        Ok((response, memory))
     }
 
-    async fn get_one(&self, request: &v1::GetRequest) -> Result<v1::GetResponse, Refusal> {
+    async fn get_one(&self, request: &v1::GetRequest) -> Result<v1::GetResponse, ServiceError> {
         let consistency = consistency_of(request.consistency)?;
         let stream = self
             .stream_to_read(&request.namespace, &request.stream, consistency)
             .await?;
-        let (access, wanted) = self.wanted(&stream, request.by.as_ref().ok_or_else(none_named)?)?;
+        let (access, wanted) = self.resolve_selector(&stream, request.by.as_ref().ok_or_else(no_selector)?)?;
         let found = self.broker.get(&stream, &access, wanted, consistency).await;
         let found = found.map_err(|error| self.broker.record_damage(access.place.shard, error))?;
         let local = consistency == Consistency::Local;
@@ -71,37 +71,37 @@ impl Service {
     }
 
     /// Reads several messages. Hold the returned permit until the response has been sent.
-    pub async fn get_many(&self, request: v1::GetManyRequest) -> Result<(v1::GetManyResponse, BytePermit), Refusal> {
-        self.accepting()?;
+    pub async fn get_many(&self, request: v1::GetManyRequest) -> Result<(v1::GetManyResponse, BytePermit), ServiceError> {
+        self.ensure_accepting()?;
         if request.messages.is_empty() || request.messages.len() > GET_MANY_MAX {
             let what = format!("messages: 1 to {GET_MANY_MAX}, not {}", request.messages.len());
-            return Err(Refusal::new(reason::BAD_REQUEST, what));
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
-        let mut memory = self.memory(GET_BYTES)?;
-        let mut looks = 0;
-        let mut answer = loop {
+        let mut memory = self.reserve_memory(GET_BYTES)?;
+        let mut retries = 0;
+        let mut response = loop {
             match self.get_all(&request).await {
-                Ok(answer) => break answer,
-                Err(refusal) => self.look_again(refusal, &mut looks).await?,
+                Ok(response) => break response,
+                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
             }
         };
-        let mut left = ANSWER_BYTES - OVERHEAD;
-        let fitting = answer.results.iter().take_while(|result| {
-            let bytes = result.encoded_len() + RESULT_BYTES;
+        let mut left = RESPONSE_BYTES_MAX - RESPONSE_OVERHEAD;
+        let fitting = response.results.iter().take_while(|result| {
+            let bytes = result.encoded_len() + RESULT_OVERHEAD;
             let fits = bytes <= left;
             left = left.saturating_sub(bytes);
             fits
         });
         // Always return at least one message, as a single read would.
         let fitting = fitting.count().max(1);
-        answer.results.truncate(fitting);
-        let bytes = answer.encoded_len();
-        self.fit(&mut memory, bytes)?;
+        response.results.truncate(fitting);
+        let bytes = response.encoded_len();
+        self.resize_permit(&mut memory, bytes)?;
         self.broker.metrics().read(fitting as u64, bytes as u64);
-        Ok((answer, memory))
+        Ok((response, memory))
     }
 
-    async fn get_all(&self, request: &v1::GetManyRequest) -> Result<v1::GetManyResponse, Refusal> {
+    async fn get_all(&self, request: &v1::GetManyRequest) -> Result<v1::GetManyResponse, ServiceError> {
         let consistency = consistency_of(request.consistency)?;
         let stream = self
             .stream_to_read(&request.namespace, &request.stream, consistency)
@@ -110,7 +110,7 @@ impl Service {
         let mut shards = BTreeMap::new();
         let mut results = vec![v1::GetResult::default(); request.messages.len()];
         for (at, by) in request.messages.iter().enumerate() {
-            match self.wanted(&stream, &by.by.clone().ok_or_else(none_named)?.into()) {
+            match self.resolve_selector(&stream, &by.by.clone().ok_or_else(no_selector)?.into()) {
                 Ok((access, wanted)) => {
                     let of_shard = shards.entry(access.place.index);
                     let (_, places, all) = of_shard.or_insert_with(|| (access, Vec::new(), Vec::new()));
@@ -125,7 +125,7 @@ impl Service {
         let mut shards: Vec<_> = shards.into_values().collect();
         shards.sort_by_key(|(_, places, _)| places.first().copied());
         let shards = shards.into_iter().map(async |(access, places, wanted)| {
-            let share = ANSWER_BYTES / request.messages.len() * places.len();
+            let share = RESPONSE_BYTES_MAX / request.messages.len() * places.len();
             let (shard, wanted): (_, Arc<[MessageSelector]>) = (access.place.shard, wanted.into());
             let found = self.broker.get_many(&stream, &access, wanted, share, consistency).await;
             let found = found.map_err(|error| self.broker.record_damage(shard, error))?;
@@ -133,13 +133,13 @@ impl Service {
                 let found = found.map_err(|error| self.broker.record_damage(shard, error).into());
                 Ok((at, found.map(present).or_else(missing)?))
             });
-            let results: Vec<_> = results.collect::<Result<_, Refusal>>()?;
-            Ok::<_, Refusal>((results, access.place))
+            let results: Vec<_> = results.collect::<Result<_, ServiceError>>()?;
+            Ok::<_, ServiceError>((results, access.place))
         });
         let shards: Vec<_> = shards.collect();
-        let mut shards = stream::iter(shards).buffered(SHARDS_TOGETHER);
+        let mut shards = stream::iter(shards).buffered(CONCURRENT_SHARDS_MAX);
         let (mut leader, mut bytes) = (None, 0);
-        while bytes < ANSWER_BYTES
+        while bytes < RESPONSE_BYTES_MAX
             && let Some(read) = shards.next().await
         {
             let (found, place) = read?;
@@ -160,7 +160,7 @@ impl Service {
     }
 
     /// Converts a selector, and resolves the shard that it refers to.
-    fn wanted(&self, stream: &StreamView, by: &By) -> Result<(ShardAccess, MessageSelector), Refusal> {
+    fn resolve_selector(&self, stream: &StreamView, by: &By) -> Result<(ShardAccess, MessageSelector), ServiceError> {
         let broker = &self.broker;
         Ok(match by {
             By::Sequence(by) => (
@@ -195,7 +195,7 @@ fn present(found: FoundMessage) -> v1::GetResult {
 }
 
 /// Converts a permanent error into a "missing" result. Any other error may be temporary, and fails the whole request.
-fn missing(refusal: Refusal) -> Result<v1::GetResult, Refusal> {
+fn missing(refusal: ServiceError) -> Result<v1::GetResult, ServiceError> {
     if refusal.retry != RetryClass::CannotWork {
         return Err(refusal);
     }

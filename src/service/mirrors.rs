@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::streams::known_as;
-use super::{Refusal, Service};
+use super::streams::check_request_id;
+use super::{ServiceError, Service};
 use crate::base::reason;
 use crate::broker::namespace_or_default;
 use crate::control::copies::localize_sources;
@@ -15,16 +15,16 @@ use crate::wire::internal::CopyRole;
 use crate::wire::{internal as pb, spec, v1};
 
 /// Time to wait for a promotion to take effect.
-const PROMOTION: Duration = Duration::from_secs(30);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that a planned promotion waits for a lagging mirror.
-const UP_TO_DATE: Duration = Duration::from_secs(4);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Number of epochs that a forced promotion skips after a rescue. It exceeds the number that a rescue can have lost.
 const EPOCHS_SKIPPED: u64 = 1_000;
 /// Maximum lag for a planned promotion. The stream cannot be written until the mirror has caught up.
-const BEHIND_US_MAX: u64 = 5_000_000;
+const LAG_US_MAX: u64 = 5_000_000;
 
-fn failed(why: impl Into<String>) -> Refusal {
-    Refusal::new(reason::MIRROR_FAILED, why)
+fn failed(why: impl Into<String>) -> ServiceError {
+    ServiceError::new(reason::MIRROR_FAILED, why)
 }
 
 fn role_of(copy: &pb::StreamCopy) -> v1::MirrorRole {
@@ -38,18 +38,18 @@ fn role_of(copy: &pb::StreamCopy) -> v1::MirrorRole {
 }
 
 impl Service {
-    pub async fn create_mirror(&self, request: v1::CreateMirrorRequest) -> Result<v1::CreateMirrorResponse, Refusal> {
-        self.accepting_changes()?;
-        let request_id = known_as(request.request_id)?;
+    pub async fn create_mirror(&self, request: v1::CreateMirrorRequest) -> Result<v1::CreateMirrorResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let request_id = check_request_id(request.request_id)?;
         let namespace = namespace_or_default(&request.namespace);
-        let theirs = self.operations.describe_in(&request.cluster, namespace, &request.name);
-        let theirs = theirs.await.map_err(|why| {
+        let origin = self.operations.describe_in(&request.cluster, namespace, &request.name);
+        let origin = origin.await.map_err(|why| {
             failed(format!(
                 "stream {:?} of cluster {:?} cannot be mirrored: {why}",
                 request.name, request.cluster
             ))
         })?;
-        let Some(wanted) = theirs.spec else {
+        let Some(wanted) = origin.spec else {
             return Err(failed(format!(
                 "cluster {:?} did not return the stream's settings",
                 request.cluster
@@ -66,23 +66,23 @@ impl Service {
             sources: localize_sources(&wanted, (&request.cluster, &own)),
             ..wanted
         };
-        let wanted = spec::normalise(&wanted).map_err(|e| Refusal::new(reason::BAD_SPEC, e.to_string()))?;
-        let allowed = self.operations.may_mirror(&request.cluster, &theirs.stream_id).await;
+        let wanted = spec::normalise(&wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
+        let allowed = self.operations.may_mirror(&request.cluster, &origin.stream_id).await;
         allowed.map_err(|why| failed(format!("stream {:?} cannot be mirrored: {why}", request.name)))?;
         let copy = pb::StreamCopy {
             role: CopyRole::Mirror.into(),
             cluster: request.cluster.clone(),
             ..pb::StreamCopy::default()
         };
-        let created = self.control.create_mirror(wanted, theirs.stream_id, copy, request_id);
-        let (mut stream, existed) = created.await.map_err(Refusal::from)?;
+        let created = self.control.create_mirror(wanted, origin.stream_id, copy, request_id);
+        let (mut stream, existed) = created.await.map_err(ServiceError::from)?;
         if existed {
             let follow = |own: &pb::StreamCopy| takeover::follow(own, &request.cluster);
             let changed = self
                 .control
                 .change_copy(stream.id, follow)
                 .await
-                .map_err(Refusal::from)?;
+                .map_err(ServiceError::from)?;
             let cannot = |why| {
                 failed(format!(
                     "mirror {:?} cannot follow another cluster: {why}",
@@ -96,11 +96,11 @@ impl Service {
         })
     }
 
-    pub async fn list_mirrors(&self, request: v1::ListMirrorsRequest) -> Result<v1::ListMirrorsResponse, Refusal> {
-        self.belongs()?;
+    pub async fn list_mirrors(&self, request: v1::ListMirrorsRequest) -> Result<v1::ListMirrorsResponse, ServiceError> {
+        self.ensure_member()?;
         let namespace = namespace_or_default(&request.namespace);
         let copied = self.operations.copied().await;
-        let is_asked_for = |source: &v1::GatheredSource| {
+        let is_requested = |source: &v1::GatheredSource| {
             source.namespace == namespace && (request.name.is_empty() || source.name == request.name)
         };
         let streams = match request.name.is_empty() {
@@ -115,7 +115,7 @@ impl Service {
         Ok(v1::ListMirrorsResponse {
             mirrors: self.mirrors(&streams, copied.mirrored).await,
             silent_nodes: copied.silent,
-            sources: copied.gathered.into_iter().filter(is_asked_for).collect(),
+            sources: copied.gathered.into_iter().filter(is_requested).collect(),
         })
     }
 
@@ -166,16 +166,16 @@ impl Service {
     pub async fn promote_mirror(
         &self,
         request: v1::PromoteMirrorRequest,
-    ) -> Result<v1::PromoteMirrorResponse, Refusal> {
-        self.accepting_changes()?;
+    ) -> Result<v1::PromoteMirrorResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         let stream = self.stream(&request.namespace, &request.name).await?;
-        let mark = rand::random_range(1..=u64::MAX);
+        let token = rand::random_range(1..=u64::MAX);
         let cannot = |why: String| failed(format!("stream {:?} cannot be promoted: {why}", request.name));
         if !request.force
             && let Some(copy) = stream.copy.as_ref().filter(|_| stream.written_elsewhere().is_some())
         {
-            takeover::request_promotion(copy, mark).map_err(cannot)?;
-            self.is_up_to_date(&stream).await?;
+            takeover::request_promotion(copy, token).map_err(cannot)?;
+            self.wait_up_to_date(&stream).await?;
             let origin = &copy.cluster;
             let conflict = self.operations.retention_conflict(&stream, origin).await;
             let conflict = conflict.map_err(|why| {
@@ -201,19 +201,19 @@ impl Service {
             EPOCHS_SKIPPED
         };
         let decide = |own: &pb::StreamCopy| match request.force {
-            true => takeover::force_promotion(own, mark).map(|mut copy| {
+            true => takeover::force_promotion(own, token).map(|mut copy| {
                 copy.epoch.iter_mut().for_each(|epoch| epoch.number += skipped);
                 Some(copy)
             }),
-            false => takeover::request_promotion(own, mark).map(Some),
+            false => takeover::request_promotion(own, token).map(Some),
         };
         let decided = self
             .control
             .change_copy(stream.id, decide)
             .await
-            .map_err(Refusal::from)?;
+            .map_err(ServiceError::from)?;
         decided.map_err(cannot)?;
-        let stream = self.promoted(&stream).await?;
+        let stream = self.wait_promoted(&stream).await?;
         tracing::warn!(stream = %stream.spec.name, forced = request.force, "the stream is now written in this cluster");
         Ok(v1::PromoteMirrorResponse {
             mirror: Some(self.mirror(&stream).await),
@@ -221,18 +221,18 @@ impl Service {
     }
 
     /// Waits briefly until a mirror lags by at most `LAG_US_MAX`.
-    async fn is_up_to_date(&self, stream: &Arc<StreamView>) -> Result<(), Refusal> {
-        let begun = Instant::now();
+    async fn wait_up_to_date(&self, stream: &Arc<StreamView>) -> Result<(), ServiceError> {
+        let started = Instant::now();
         let is_late = |shard: &v1::MirrorShard| {
-            !shard.problem.is_empty() || shard.behind_us.is_none_or(|behind| behind > BEHIND_US_MAX)
+            !shard.problem.is_empty() || shard.behind_us.is_none_or(|behind| behind > LAG_US_MAX)
         };
         loop {
             let mirror = self.mirror(stream).await;
             let Some(late) = mirror.shards.into_iter().find(is_late) else {
                 return Ok(());
             };
-            if begun.elapsed() < UP_TO_DATE {
-                tokio::time::sleep(UP_TO_DATE / 20).await;
+            if started.elapsed() < CATCH_UP_TIMEOUT {
+                tokio::time::sleep(CATCH_UP_TIMEOUT / 20).await;
                 continue;
             }
             let why = match late.problem.is_empty() {
@@ -248,7 +248,7 @@ impl Service {
     }
 
     /// Waits until the stream is writable in this cluster.
-    async fn promoted(&self, stream: &StreamView) -> Result<Arc<StreamView>, Refusal> {
+    async fn wait_promoted(&self, stream: &StreamView) -> Result<Arc<StreamView>, ServiceError> {
         let view = self.broker.view();
         let mut changes = view.watch();
         let wait = async {
@@ -277,21 +277,21 @@ impl Service {
                 }
             }
         };
-        let timeout = tokio::time::timeout(PROMOTION, wait).await;
+        let timeout = tokio::time::timeout(PROMOTION_TIMEOUT, wait).await;
         timeout.unwrap_or_else(|_| {
             let message = format!(
                 "the promotion did not take effect within {} s; it continues in the background, and `mainstem mirror \
                  status` shows its progress",
                 PROMOTION.as_secs()
             );
-            Err(Refusal::new(reason::NOT_SETTLED, message))
+            Err(ServiceError::new(reason::NOT_SETTLED, message))
         })
     }
 
-    pub async fn rejoin_mirror(&self, request: v1::RejoinMirrorRequest) -> Result<v1::RejoinMirrorResponse, Refusal> {
-        self.accepting_changes()?;
+    pub async fn rejoin_mirror(&self, request: v1::RejoinMirrorRequest) -> Result<v1::RejoinMirrorResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         let cannot = |why: String| failed(format!("stream {:?} cannot rejoin: {why}", request.name));
-        self.control.catch_up().await.map_err(Refusal::from)?;
+        self.control.catch_up().await.map_err(ServiceError::from)?;
         let stream = self.stream(&request.namespace, &request.name).await?;
         let stream = self.with_copy_settled(stream).await;
         let own = stream.copy.clone().unwrap_or_default();
@@ -313,7 +313,7 @@ impl Service {
                     true => Ok(Some(next.clone())),
                     false => Err("it was changed concurrently: try again".to_owned()),
                 });
-                let changed = changed.await.map_err(Refusal::from)?.map_err(cannot)?;
+                let changed = changed.await.map_err(ServiceError::from)?.map_err(cannot)?;
                 (changed.unwrap_or(stream), String::new())
             }
             _ => {
@@ -322,7 +322,7 @@ impl Service {
                 let is_free = |n: &u64| view.stream(&stream.spec.namespace, &name(*n)).is_none();
                 let aside = (1..).find(is_free).map(name).unwrap_or_default();
                 let set = self.control.set_aside(&stream, aside.clone(), next).await;
-                (set.map_err(Refusal::from)?, aside)
+                (set.map_err(ServiceError::from)?, aside)
             }
         };
         tracing::warn!(stream = %stream.spec.name, cluster = own.cluster, aside, "the stream now mirrors another cluster");
@@ -334,18 +334,18 @@ impl Service {
         })
     }
 
-    pub async fn detach_mirror(&self, request: v1::DetachMirrorRequest) -> Result<v1::DetachMirrorResponse, Refusal> {
-        self.accepting_changes()?;
+    pub async fn detach_mirror(&self, request: v1::DetachMirrorRequest) -> Result<v1::DetachMirrorResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         let stream = self.stream(&request.namespace, &request.name).await?;
-        let mark = rand::random_range(1..=u64::MAX);
-        let detach = |own: &pb::StreamCopy| takeover::detach(own, mark).map(Some);
+        let token = rand::random_range(1..=u64::MAX);
+        let detach = |own: &pb::StreamCopy| takeover::detach(own, token).map(Some);
         let detached = self
             .control
             .change_copy(stream.id, detach)
             .await
-            .map_err(Refusal::from)?;
+            .map_err(ServiceError::from)?;
         detached.map_err(|why| failed(format!("stream {:?} cannot be detached: {why}", request.name)))?;
-        let stream = self.promoted(&stream).await?;
+        let stream = self.wait_promoted(&stream).await?;
         tracing::warn!(stream = %stream.spec.name, "the mirror is now an independent stream");
         Ok(v1::DetachMirrorResponse {
             mirror: Some(self.mirror(&stream).await),

@@ -51,16 +51,16 @@ use crate::control::view::{ShardPlace, StreamView};
 use crate::model::NodeId;
 use crate::wire::{internal as pb, v1};
 
-pub use brief::{VALUE_BYTES, brief};
+pub use brief::{VALUE_BYTES, truncate_message};
 pub use input::Input;
 pub use outgoing::Frames;
-pub use refusal::Refusal;
+pub use refusal::ServiceError;
 
 /// Time that a client has to send the first frame of a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of times that a request looks up its stream again after a concurrent change.
-const LOOKS_MAX: u32 = 3;
+const VIEW_RETRIES_MAX: u32 = 3;
 
 /// Waits until the node starts shutting down.
 pub async fn drained(draining: &mut watch::Receiver<bool>) {
@@ -81,7 +81,7 @@ async fn unless_drained<T>(draining: &watch::Receiver<bool>, wait: impl Future<O
 
 /// Static information returned by `GetServerInfo`.
 #[derive(Debug, Clone)]
-pub struct ServerFacts {
+pub struct NodeInfo {
     pub node_name: String,
     pub node_id: u64,
     pub incarnation: u64,
@@ -90,7 +90,7 @@ pub struct ServerFacts {
 
 /// Errors that may be caused by a stale view of the catalog. For example, a cursor may belong to a stream that has
 /// replaced the one in the view.
-const IS_OF_VIEW: [Reason; 5] = [
+const STALE_VIEW_REASONS: [Reason; 5] = [
     reason::HEADER_NOT_ALLOWED,
     reason::SUBJECT_NOT_IN_STREAM,
     reason::MESSAGE_TOO_LARGE,
@@ -99,7 +99,7 @@ const IS_OF_VIEW: [Reason; 5] = [
 ];
 
 /// Limits on a node's sessions and responses.
-pub struct Bounds {
+pub struct ServiceLimits {
     pub sessions_max: usize,
     /// Memory for messages that were read for clients and not yet sent.
     pub read_memory: ByteBudget,
@@ -118,7 +118,7 @@ pub struct Service {
     pub sessions_max: usize,
     /// Memory for messages that were read for clients and not yet sent.
     pub read_memory: ByteBudget,
-    pub facts: ServerFacts,
+    pub node_info: NodeInfo,
     sessions: Arc<AtomicUsize>,
     claims: Arc<claims::Claims>,
 }
@@ -143,12 +143,12 @@ impl SessionKind {
 }
 
 /// One of the node's limited session slots. Dropping it releases the slot.
-pub struct SessionPlace {
+pub struct SessionPermit {
     sessions: Arc<AtomicUsize>,
     open: metrics::Gauge,
 }
 
-impl SessionPlace {
+impl SessionPermit {
     #[cfg(test)]
     fn for_test() -> Self {
         Self {
@@ -158,7 +158,7 @@ impl SessionPlace {
     }
 }
 
-impl Drop for SessionPlace {
+impl Drop for SessionPermit {
     fn drop(&mut self) {
         self.sessions.fetch_sub(1, Ordering::AcqRel);
         self.open.decrement(1.0);
@@ -167,12 +167,12 @@ impl Drop for SessionPlace {
 
 /// The response stream of a session, together with its permit. A session counts as open until its client has received
 /// all frames.
-pub struct Placed<S> {
-    answers: S,
-    _place: SessionPlace,
+pub struct SessionStream<S> {
+    responses: S,
+    _permit: SessionPermit,
 }
 
-impl<S: Stream + Unpin> Stream for Placed<S> {
+impl<S: Stream + Unpin> Stream for SessionStream<S> {
     type Item = S::Item;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
@@ -187,8 +187,8 @@ impl Service {
         alarms: Alarms,
         tasks: Tasks,
         draining: watch::Receiver<bool>,
-        bounds: Bounds,
-        facts: ServerFacts,
+        limits: ServiceLimits,
+        node_info: NodeInfo,
     ) -> Arc<Self> {
         Arc::new(Self {
             broker,
@@ -197,52 +197,52 @@ impl Service {
             alarms,
             tasks,
             draining,
-            sessions_max: bounds.sessions_max,
-            read_memory: bounds.read_memory,
-            facts,
+            sessions_max: limits.sessions_max,
+            read_memory: limits.read_memory,
+            node_info,
             sessions: Arc::default(),
             claims: Arc::default(),
         })
     }
 
     /// Rejects new requests if the node is shutting down or was removed from its cluster.
-    fn accepting(&self) -> Result<(), Refusal> {
+    fn ensure_accepting(&self) -> Result<(), ServiceError> {
         if *self.draining.borrow() {
-            return Err(Refusal::stopping());
+            return Err(ServiceError::stopping());
         }
-        self.belongs()
+        self.ensure_member()
     }
 
     /// Like [`ensure_accepting`](Self::ensure_accepting), but also rejects changes right after a process pause. The
     /// client may have retried on another node during the pause, and its request ID or message IDs may have left the
     /// deduplication window.
-    fn accepting_changes(&self) -> Result<(), Refusal> {
-        self.accepting()?;
+    fn ensure_accepting_changes(&self) -> Result<(), ServiceError> {
+        self.ensure_accepting()?;
         if self.broker.clock().has_just_resumed() {
             let message = "the node has just resumed from a pause; nothing was done, try again";
-            return Err(Refusal::new(reason::STOPPING, message));
+            return Err(ServiceError::new(reason::STOPPING, message));
         }
         Ok(())
     }
 
     /// Fails if the node was removed from its cluster, because its data is stale.
-    fn belongs(&self) -> Result<(), Refusal> {
+    fn ensure_member(&self) -> Result<(), ServiceError> {
         let removed = self.alarms.removed();
-        removed.map_or(Ok(()), |alarm| Err(Refusal::removed(alarm.reason)))
+        removed.map_or(Ok(()), |alarm| Err(ServiceError::removed(alarm.reason)))
     }
 
     /// Looks up an active stream. Catches up with the catalog before it reports that the stream does not exist.
-    async fn stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, Refusal> {
+    async fn stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, ServiceError> {
         match self.broker.stream(namespace, name) {
             Err(StreamError::NotFound { .. }) => self.control.catch_up().await?,
             found => return Ok(found?),
         }
-        let found = self.broker.stream(namespace, name).map_err(Refusal::from);
-        found.map_err(|refusal| self.with_whereabouts(refusal, namespace_or_default(namespace), name))
+        let found = self.broker.stream(namespace, name).map_err(ServiceError::from);
+        found.map_err(|refusal| self.with_cluster_hint(refusal, namespace_or_default(namespace), name))
     }
 
     /// Like [`stream`](Self::stream), but finds the stream that accepts `subject`.
-    async fn stream_by_subject(&self, namespace: &str, subject: &str) -> Result<Arc<StreamView>, Refusal> {
+    async fn stream_by_subject(&self, namespace: &str, subject: &str) -> Result<Arc<StreamView>, ServiceError> {
         match self.broker.stream_by_subject(namespace, subject) {
             Err(StreamError::NoStreamForSubject { .. }) => self.control.catch_up().await?,
             found => return Ok(found?),
@@ -252,16 +252,16 @@ impl Service {
 
     /// Catches up with the catalog if the error may be caused by a stale view, so that the caller can retry. Otherwise
     /// returns the error.
-    async fn look_again(&self, refusal: Refusal, looks: &mut u32) -> Result<(), Refusal> {
-        let looks_max = match refusal.reason {
-            reason::STREAM_CHANGED | reason::STREAM_REMOVED => LOOKS_MAX,
-            reason if IS_OF_VIEW.contains(&reason) => 1,
+    async fn refresh_view_or_fail(&self, refusal: ServiceError, retries: &mut u32) -> Result<(), ServiceError> {
+        let retries_max = match refusal.reason {
+            reason::STREAM_CHANGED | reason::STREAM_REMOVED => VIEW_RETRIES_MAX,
+            reason if STALE_VIEW_REASONS.contains(&reason) => 1,
             _ => 0,
         };
-        if refusal.retry == RetryClass::MayHaveHappened || *looks >= looks_max {
+        if refusal.retry == RetryClass::MayHaveHappened || *retries >= retries_max {
             return Err(refusal);
         }
-        *looks += 1;
+        *retries += 1;
         Ok(self.control.catch_up().await?)
     }
 
@@ -292,7 +292,7 @@ impl Service {
     /// Returns the leader of a shard if it is another node.
     fn other_leader_of(&self, place: &ShardPlace) -> Option<v1::ShardLeader> {
         let node = self.broker.leader_of(place.group)?;
-        if node.get() == self.facts.node_id {
+        if node.get() == self.node_info.node_id {
             return None;
         }
         self.leader_of(place)
@@ -303,7 +303,7 @@ impl Service {
         let view = self.broker.view();
         let nodes = view.nodes().into_iter().filter(|node| {
             let present = node.state() != pb::NodeState::Removed && !node.client_address.is_empty();
-            present && node.node_id != self.facts.node_id
+            present && node.node_id != self.node_info.node_id
         });
         let leaders: Vec<u64> = places
             .iter()
@@ -330,18 +330,18 @@ impl Service {
         })
     }
 
-    fn open_session(&self, kind: SessionKind) -> Result<SessionPlace, Refusal> {
-        self.accepting()?;
+    fn open_session(&self, kind: SessionKind) -> Result<SessionPermit, ServiceError> {
+        self.ensure_accepting()?;
         let open = metrics::gauge!(API_OPEN_SESSIONS, "kind" => kind.label());
         open.increment(1.0);
         let before = self.sessions.fetch_add(1, Ordering::AcqRel);
-        let place = SessionPlace {
+        let permit = SessionPermit {
             sessions: self.sessions.clone(),
             open,
         };
         if before >= self.sessions_max {
             return Err(ReadError::Overloaded { max: self.sessions_max }.into());
         }
-        Ok(place)
+        Ok(permit)
     }
 }

@@ -20,39 +20,39 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::SessionPlace;
+use super::SessionPermit;
 use crate::base::budget::{ByteBudget, BytePermit};
 
 /// Maximum number of frames queued for one client.
-const FRAMES: usize = 4;
+const QUEUED_FRAMES_MAX: usize = 4;
 /// Limit on the bytes in flight to one client. A new frame needs half of this to be free, or all of it if memory is
 /// scarce.
 const SESSION_BYTES: u32 = 2 << 20;
 const SESSION_STEP: u32 = SESSION_BYTES / 2;
 
 /// The default message size limit of gRPC clients. Only a response with a single message may be larger.
-pub(super) const ANSWER_BYTES: usize = 4 << 20;
+pub(super) const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 /// Size limit of a frame. A larger batch is sliced, but a message is never split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum FrameSize {
     /// The largest frame that every client accepts. Used while at most half of the memory is in use.
-    Large = ANSWER_BYTES as isize - FRAME_OVERHEAD as isize,
+    Large = RESPONSE_BYTES_MAX as isize - FRAME_OVERHEAD as isize,
     /// Used while at most three quarters of the memory is in use. One frame is in flight per session.
     Small = 1 << 20,
     /// Used when memory is nearly exhausted. One frame is in flight per session.
-    Least = 64 << 10,
+    Minimal = 64 << 10,
 }
 
-impl Step {
+impl FrameSize {
     fn of(memory: &ByteBudget) -> Self {
         let (used, limit) = (memory.used(), memory.limit());
-        if used + Step::Large.bytes() <= limit / 2 {
-            Step::Large
-        } else if used + Step::Small.bytes() <= limit / 4 * 3 {
-            Step::Small
+        if used + FrameSize::Large.bytes() <= limit / 2 {
+            FrameSize::Large
+        } else if used + FrameSize::Small.bytes() <= limit / 4 * 3 {
+            FrameSize::Small
         } else {
-            Step::Least
+            FrameSize::Minimal
         }
     }
 
@@ -64,15 +64,15 @@ impl Step {
 /// Size of a frame without its batch, which is mostly the cursor.
 const FRAME_OVERHEAD: usize = 64 << 10;
 /// Time that a client may read nothing while other sessions wait for memory.
-pub(super) const STALLED: Duration = Duration::from_secs(30);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Memory reserved for one frame.
-pub(super) struct Room {
+pub(super) struct FramePermit {
     node: BytePermit,
-    own: OwnedSemaphorePermit,
+    session: OwnedSemaphorePermit,
 }
 
-impl Room {
+impl FramePermit {
     /// Returns the bytes available for a batch. A single message may need more: see [`Sender::fit`].
     pub(super) fn bytes(&self) -> u64 {
         self.node.bytes().saturating_sub(FRAME_OVERHEAD) as u64
@@ -80,94 +80,94 @@ impl Room {
 }
 
 struct State<T> {
-    queue: VecDeque<(T, Option<Room>)>,
+    queue: VecDeque<(T, Option<FramePermit>)>,
     /// Memory of the frame that the transport took last.
-    sending: Option<Room>,
+    sending: Option<FramePermit>,
     /// Time at which the transport last took a frame, or a frame was added to the empty queue.
     taken: Instant,
     /// No frame will follow.
     ended: bool,
     /// The client has disconnected.
-    gone: bool,
+    is_disconnected: bool,
     waker: Option<Waker>,
 }
 
 struct Shared<T> {
     state: Mutex<State<T>>,
     taken: Notify,
-    gone: Notify,
+    disconnected: Notify,
 }
 
 /// The session's end of the queue.
 pub(super) struct Sender<T> {
     shared: Arc<Shared<T>>,
     memory: ByteBudget,
-    own: Arc<Semaphore>,
+    session_bytes: Arc<Semaphore>,
 }
 
 /// The client's end of the queue, which is the response body. It holds the session permit, because only the session
 /// limit bounds the memory of frames in the transport.
 pub struct Frames<T> {
     shared: Arc<Shared<T>>,
-    _place: SessionPlace,
+    _permit: SessionPermit,
 }
 
 /// The client has disconnected.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Gone;
+pub(super) struct Disconnected;
 
-pub(super) fn outgoing<T>(memory: ByteBudget, place: SessionPlace) -> (Sender<T>, Frames<T>) {
+pub(super) fn outgoing<T>(memory: ByteBudget, permit: SessionPermit) -> (Sender<T>, Frames<T>) {
     let shared = Arc::new(Shared {
         state: Mutex::new(State {
             queue: VecDeque::new(),
             sending: None,
             taken: Instant::now(),
             ended: false,
-            gone: false,
+            is_disconnected: false,
             waker: None,
         }),
         taken: Notify::new(),
-        gone: Notify::new(),
+        disconnected: Notify::new(),
     });
     let sender = Sender {
         shared: shared.clone(),
         memory,
-        own: Arc::new(Semaphore::new(SESSION_BYTES as usize)),
+        session_bytes: Arc::new(Semaphore::new(SESSION_BYTES as usize)),
     };
-    (sender, Frames { shared, _place: place })
+    (sender, Frames { shared, _permit: permit })
 }
 
 impl<T> Sender<T> {
     /// Reserves memory for a frame, waiting until earlier frames have been sent and the node has memory. The queue then
     /// has a free slot for the frame. Cancel safe.
-    pub(super) async fn room(&self) -> Result<Room, Gone> {
+    pub(super) async fn reserve(&self) -> Result<FramePermit, Disconnected> {
         let wait = async {
-            until(&self.shared.taken, || self.has_place().then_some(())).await;
+            until(&self.shared.taken, || self.has_capacity().then_some(())).await;
             let mut own = self.share(SESSION_STEP).await;
-            if Step::of(&self.memory) != Step::Large {
+            if FrameSize::of(&self.memory) != FrameSize::Large {
                 own.merge(self.share(SESSION_BYTES - SESSION_STEP).await);
             }
-            let step = Step::of(&self.memory);
+            let step = FrameSize::of(&self.memory);
             // `free` reports zero while others are waiting.
             if self.memory.free() >= step.bytes()
                 && let Some(node) = self.memory.try_acquire(step.bytes())
             {
-                return Room { node, own };
+                return FramePermit { node, session: own };
             }
-            Room {
-                node: self.take(Step::Least.bytes()).await,
-                own,
+            FramePermit {
+                node: self.take(FrameSize::Minimal.bytes()).await,
+                session: own,
             }
         };
         tokio::select! {
             biased;
-            () = self.closed() => Err(Gone),
+            () = self.closed() => Err(Disconnected),
             room = wait => Ok(room),
         }
     }
 
     async fn share(&self, bytes: u32) -> OwnedSemaphorePermit {
-        let share = Arc::clone(&self.own).acquire_many_owned(bytes).await;
+        let share = Arc::clone(&self.session_bytes).acquire_many_owned(bytes).await;
         share.expect("the semaphore of a session is never closed")
     }
 
@@ -179,36 +179,36 @@ impl<T> Sender<T> {
 
     /// Resizes a permit to the actual size of the frame, which is usually smaller. A frame with a single large message
     /// waits for more memory.
-    pub(super) async fn fit(&self, room: Room, bytes: usize) -> Result<Room, Gone> {
-        let Room { mut node, mut own } = room;
+    pub(super) async fn fit(&self, permit: FramePermit, bytes: usize) -> Result<FramePermit, Disconnected> {
+        let FramePermit { mut node, session: mut own } = permit;
         let size = u32::try_from(bytes).unwrap_or(u32::MAX).min(SESSION_BYTES);
         let held = u32::try_from(own.num_permits()).unwrap_or(u32::MAX);
         if size < held {
             drop(own.split((held - size) as usize));
-        } else if let Ok(more) = Arc::clone(&self.own).try_acquire_many_owned(size - held) {
+        } else if let Ok(more) = Arc::clone(&self.session_bytes).try_acquire_many_owned(size - held) {
             own.merge(more);
         }
         if bytes <= node.bytes() {
             node.shrink_to(bytes);
-            return Ok(Room { node, own });
+            return Ok(FramePermit { node, session: own });
         }
         // Hold no memory while waiting.
         drop(node);
         tokio::select! {
-            node = self.take(bytes) => Ok(Room { node, own }),
-            () = self.closed() => Err(Gone),
+            node = self.take(bytes) => Ok(FramePermit { node, session }),
+            () = self.closed() => Err(Disconnected),
         }
     }
 
     /// Queues a frame, waiting for a free slot.
-    pub(super) async fn send(&self, frame: T, room: Option<Room>) -> Result<(), Gone> {
-        let mut frame = Some((frame, room));
-        let place = || {
+    pub(super) async fn send(&self, frame: T, permit: Option<FramePermit>) -> Result<(), Disconnected> {
+        let mut frame = Some((frame, permit));
+        let try_push = || {
             let mut state = self.shared.state.lock();
             if state.gone {
-                return Some(Err(Gone));
+                return Some(Err(Disconnected));
             }
-            if state.queue.len() >= FRAMES {
+            if state.queue.len() >= QUEUED_FRAMES_MAX {
                 return None;
             }
             if state.queue.is_empty() {
@@ -218,12 +218,12 @@ impl<T> Sender<T> {
             wake(state);
             Some(Ok(()))
         };
-        until(&self.shared.taken, place).await
+        until(&self.shared.taken, try_push).await
     }
 
     /// Returns `true` if [`send`](Self::send) would not wait.
-    pub(super) fn has_place(&self) -> bool {
-        self.shared.state.lock().queue.len() < FRAMES
+    pub(super) fn has_capacity(&self) -> bool {
+        self.shared.state.lock().queue.len() < QUEUED_FRAMES_MAX
     }
 
     /// Queues the last frame, even if the queue is full.
@@ -239,7 +239,7 @@ impl<T> Sender<T> {
     pub(super) fn is_stalled(&self) -> bool {
         let state = self.shared.state.lock();
         let holds = state.sending.is_some() || state.queue.iter().any(|(_, room)| room.is_some());
-        holds && state.taken.elapsed() >= STALLED && self.memory.waiting() > 0
+        holds && state.taken.elapsed() >= STALL_TIMEOUT && self.memory.waiting() > 0
     }
 
     /// Drops everything that the transport has not taken, and releases all memory.
@@ -257,11 +257,11 @@ impl<T> Sender<T> {
 }
 
 /// Calls `check` after each notification until it returns a result. Any number of tasks may wait.
-async fn until<R>(changed: &Notify, mut look: impl FnMut() -> Option<R>) -> R {
+async fn until<R>(changed: &Notify, mut check: impl FnMut() -> Option<R>) -> R {
     loop {
         let mut notified = std::pin::pin!(changed.notified());
         notified.as_mut().enable();
-        if let Some(found) = look() {
+        if let Some(found) = check() {
             return found;
         }
         notified.await;
@@ -332,17 +332,17 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn open(memory: &ByteBudget) -> (Sender<u32>, Frames<u32>) {
-        outgoing(memory.clone(), SessionPlace::for_test())
+        outgoing(memory.clone(), SessionPermit::for_test())
     }
 
     async fn push(to: &Sender<u32>, frame: u32, bytes: usize) {
-        let room = to.room().await.expect("open");
+        let room = to.reserve().await.expect("open");
         let room = to.fit(room, bytes).await.expect("open");
         to.send(frame, Some(room)).await.expect("open");
     }
 
     #[tokio::test]
-    async fn a_frame_holds_its_memory_until_the_one_behind_it_is_asked_for() {
+    async fn frame_holds_memory_until_next_poll() {
         let memory = ByteBudget::new("test", 64 * MIB);
         let (to, mut from) = open(&memory);
         push(&to, 1, 300_000).await;
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_client_that_does_not_read_holds_little() {
+    async fn slow_client_holds_bounded_memory() {
         let memory = ByteBudget::new("test", 64 * MIB);
         for bytes in [100_000, 300_000, 700_000, 8 * MIB] {
             let (to, from) = open(&memory);
@@ -380,12 +380,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn when_memory_is_short_frames_are_small_and_then_wait_their_turn() {
+    async fn frames_shrink_then_wait_when_memory_is_scarce() {
         let memory = ByteBudget::new("test", 32 * MIB);
         let (to, _from) = open(&memory);
         assert_eq!(to.room().await.expect("open").bytes(), Step::Large as u64);
         let half = memory.try_acquire(16 * MIB).expect("free");
-        let small = to.room().await.expect("open");
+        let small = to.reserve().await.expect("open");
         assert_eq!(small.bytes(), Step::Small as u64);
         let small = to.fit(small, 1_000).await.expect("open");
         to.send(1, Some(small)).await.expect("open");
@@ -394,13 +394,13 @@ mod tests {
         let most = memory.try_acquire(10 * MIB).expect("free");
         assert_eq!(to.room().await.expect("open").bytes(), Step::Least as u64);
         let rest = memory.try_acquire(memory.free()).expect("free");
-        let mut waiting = Box::pin(to.room());
+        let mut waiting = Box::pin(to.reserve());
         assert!(futures_util::poll!(&mut waiting).is_pending());
         assert_eq!(memory.waiting(), 1);
         drop(rest);
         assert!(waiting.await.is_ok());
         // A message that exceeds its permit waits without holding any memory.
-        let room = to.room().await.expect("open");
+        let room = to.reserve().await.expect("open");
         let rest = memory.try_acquire(memory.free()).expect("free");
         let mut fitting = Box::pin(to.fit(room, 3 * MIB));
         assert!(futures_util::poll!(&mut fitting).is_pending());
@@ -409,13 +409,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_takes_nothing_while_others_wait_is_stalled() {
+    async fn client_is_stalled_only_while_others_wait() {
         let memory = ByteBudget::new("test", 32 * MIB);
         let (to, mut from) = open(&memory);
         push(&to, 1, 1_000).await;
         push(&to, 2, 1_000).await;
         assert_eq!(from.next().await, Some(1));
-        tokio::time::advance(STALLED * 2).await;
+        tokio::time::advance(STALL_TIMEOUT * 2).await;
         assert!(!to.is_stalled(), "no other session is waiting");
         let rest = memory.try_acquire(memory.free()).expect("free");
         let mut other = Box::pin(memory.acquire(1_500));
@@ -432,7 +432,7 @@ mod tests {
         // A client that has waited long for messages is not stalled.
         let (to, mut from) = open(&memory);
         assert_eq!(from.next().now_or_never(), None);
-        tokio::time::advance(STALLED * 2).await;
+        tokio::time::advance(STALL_TIMEOUT * 2).await;
         push(&to, 1, 1_000).await;
         let rest = memory.try_acquire(memory.free()).expect("free");
         let mut other = Box::pin(memory.acquire(1_500));

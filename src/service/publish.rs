@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Input, Placed, Refusal, Service, SessionKind, publish_session};
+use super::{Input, SessionStream, ServiceError, Service, SessionKind, publish_session};
 use crate::base::RetryClass;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
@@ -25,19 +25,19 @@ use crate::model::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_
 use crate::wire::{internal as pb, v1};
 
 /// Maximum number of frames queued for one client.
-const FRAMES: usize = 64;
+const QUEUED_FRAMES_MAX: usize = 64;
 /// Time allowed for a message to reach its shard, in microseconds.
-const ON_THE_WAY_US: u64 = 10_000_000;
+const TRANSIT_US_MAX: u64 = 10_000_000;
 
 impl Service {
     /// Stores messages, and returns once a quorum has written them to disk.
-    pub async fn publish(&self, request: v1::PublishRequest) -> Result<v1::PublishResponse, Refusal> {
-        let (received, mut looks) = (Instant::now(), 0);
+    pub async fn publish(&self, request: v1::PublishRequest) -> Result<v1::PublishResponse, ServiceError> {
+        let (received, mut retries) = (Instant::now(), 0);
         loop {
-            self.accepting_changes()?;
+            self.ensure_accepting_changes()?;
             match self.publish_messages(&request, received).await {
                 Ok(response) => return Ok(response),
-                Err(refusal) => self.look_again(refusal, &mut looks).await?,
+                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
             }
         }
     }
@@ -46,14 +46,14 @@ impl Service {
     pub fn publish_session(
         self: &Arc<Self>,
         input: Input<v1::PublishSessionRequest>,
-    ) -> Result<Placed<ReceiverStream<Result<v1::PublishSessionResponse, Refusal>>>, Refusal> {
-        let place = self.open_session(SessionKind::Publish)?;
-        let (tx, rx) = mpsc::channel(FRAMES);
+    ) -> Result<SessionStream<ReceiverStream<Result<v1::PublishSessionResponse, ServiceError>>>, ServiceError> {
+        let permit = self.open_session(SessionKind::Publish)?;
+        let (tx, rx) = mpsc::channel(QUEUED_FRAMES_MAX);
         let session = publish_session::run(self.clone(), input, tx);
         self.tasks.spawn("publish session", session);
-        Ok(Placed {
-            answers: ReceiverStream::new(rx),
-            _place: place,
+        Ok(SessionStream {
+            responses: ReceiverStream::new(rx),
+            _permit: permit,
         })
     }
 }
@@ -61,14 +61,14 @@ impl Service {
 /// The messages of a request that go to one shard, with their positions in the request.
 struct Part {
     shard: u32,
-    places: Vec<usize>,
+    positions: Vec<usize>,
     builder: BatchBuilder,
 }
 
 /// A validated part with its memory reserved.
-struct Ready {
+struct PreparedPart {
     shard: u32,
-    places: Vec<usize>,
+    positions: Vec<usize>,
     batch: Bytes,
     increments: Vec<i64>,
     instructions: Option<pb::Instructions>,
@@ -83,16 +83,16 @@ impl Service {
         &self,
         request: &v1::PublishRequest,
         received: Instant,
-    ) -> Result<v1::PublishResponse, Refusal> {
+    ) -> Result<v1::PublishResponse, ServiceError> {
         let broker = &self.broker;
         let Some(first) = request.messages.first() else {
-            return Err(Refusal::new(
+            return Err(ServiceError::new(
                 reason::NO_MESSAGES,
                 "a publish needs 1 to 1,000 messages, it has none",
             ));
         };
         if request.messages.len() > PUBLISH_MESSAGES_MAX {
-            return Err(Refusal::new(
+            return Err(ServiceError::new(
                 reason::TOO_MANY_MESSAGES,
                 format!(
                     "a publish accepts 1 to {PUBLISH_MESSAGES_MAX} messages, it has {}; use PublishSession for more",
@@ -102,14 +102,14 @@ impl Service {
         }
         let stream = if request.stream.is_empty() {
             crate::model::subject::validate_subject(&first.subject)
-                .map_err(|e| Refusal::new(reason::BAD_MESSAGE, e.to_string()))?;
+                .map_err(|e| ServiceError::new(reason::BAD_MESSAGE, e.to_string()))?;
             let found = self.stream_by_subject(&request.namespace, &first.subject);
             found.await?
         } else {
             self.stream(&request.namespace, &request.stream).await?
         };
         let stream = match stream.copy {
-            Some(_) => self.decided(&stream).await,
+            Some(_) => self.await_failover(&stream).await,
             None => stream,
         };
         self.check_writes(&stream)?;
@@ -117,12 +117,12 @@ impl Service {
         let checked = Instant::now();
         if self.broker.clock().stood_still_since(received) {
             let why = "the node has just resumed from a pause and rejects requests received before it: try again";
-            return Err(Refusal::new(reason::STOPPING, why));
+            return Err(ServiceError::new(reason::STOPPING, why));
         }
-        let until = check_repetition(&stream, request, received)?;
+        let deadline = retry_deadline(&stream, request, received)?;
         let parts = split(&stream, &request.messages)?;
         if request.atomic || has_new_expectations(request.expect.as_ref()) {
-            self.needs_version_2("an atomic publish, or one that expects several subjects")?;
+            self.require_version_2("an atomic publish, or one that expects several subjects")?;
         }
         if request.atomic && parts.len() > 1 {
             let what = format!(
@@ -130,10 +130,10 @@ impl Service {
                 parts.len(),
                 stream.spec.name
             );
-            return Err(Refusal::new(reason::SEVERAL_SHARDS, what));
+            return Err(ServiceError::new(reason::SEVERAL_SHARDS, what));
         }
         if request.expect.is_some() && parts.len() > 1 {
-            return Err(Refusal::new(
+            return Err(ServiceError::new(
                 reason::BAD_EXPECTATION,
                 format!(
                     "an expectation requires all messages to be in one shard, but these go to {}",
@@ -141,13 +141,13 @@ impl Service {
                 ),
             ));
         }
-        let counted = |refusal: Refusal| {
+        let counted = |refusal: ServiceError| {
             broker.metrics().refused(refusal.reason.word);
             refusal
         };
         let ready = self.prepare(&stream, parts, request.expect.as_ref()).map_err(counted)?;
         let (tx, mut rx) = mpsc::channel(ready.len());
-        let submitted = self.submit_all(ready, stream.revision, (request, checked, until), &tx);
+        let submitted = self.submit_all(ready, stream.revision, (request, checked, deadline), &tx);
         let places = submitted.map_err(counted)?;
         // Messages may be stored from here on, so do not return early. The channel closes if a reply is lost.
         drop(tx);
@@ -159,11 +159,11 @@ impl Service {
                 failures.push(lost_outcome());
                 break;
             };
-            let answered = match usize::try_from(tag).ok().and_then(|tag| places.get(tag)) {
+            let result = match usize::try_from(tag).ok().and_then(|tag| places.get(tag)) {
                 Some((shard, places)) => message_acks(*shard, places, outcome),
                 None => Err(lost_outcome()),
             };
-            match answered {
+            match result {
                 Ok(part) => {
                     stored += 1;
                     for (place, ack) in part {
@@ -177,8 +177,8 @@ impl Service {
         }
         let subject = failures
             .iter()
-            .find_map(|error| missed(request.expect.as_ref()?, error));
-        if let Some(mut refusal) = refusal_of(failures, stored > 0) {
+            .find_map(|error| describe_failed_expectation(request.expect.as_ref()?, error));
+        if let Some(mut refusal) = combine_failures(failures, stored > 0) {
             if let Some(text) = subject {
                 refusal.message = text;
             }
@@ -201,7 +201,7 @@ impl Service {
         stream: &StreamView,
         parts: Vec<Part>,
         expect: Option<&v1::Expectation>,
-    ) -> Result<Vec<Ready>, Refusal> {
+    ) -> Result<Vec<PreparedPart>, ServiceError> {
         let broker = &self.broker;
         let mut ready = Vec::with_capacity(parts.len());
         let count = parts.iter().map(|part| part.places.len()).sum();
@@ -211,7 +211,7 @@ impl Service {
             let batch = part
                 .builder
                 .build(Codec::None)
-                .ok_or_else(|| Refusal::new(reason::BAD_MESSAGE, "a part of the publish has no messages"))?;
+                .ok_or_else(|| ServiceError::new(reason::BAD_MESSAGE, "a part of the publish has no messages"))?;
             let valid = validate_batch(stream, part.shard, stream.map.epoch(), &batch, broker.clock());
             let instructions = valid.map_err(|fault| {
                 let record = fault
@@ -219,7 +219,7 @@ impl Service {
                     .first()
                     .and_then(|record| part.places.get(*record as usize));
                 match record {
-                    Some(place) => of_message(*place, count, fault.error),
+                    Some(place) => message_error(*place, count, fault.error),
                     None => fault.error.into(),
                 }
             })?;
@@ -230,7 +230,7 @@ impl Service {
                 broker.check_expectation(stream, part.shard, expect)?;
             }
             let batch = transform_batch(stream, &batch)?.unwrap_or(batch);
-            ready.push(Ready {
+            ready.push(PreparedPart {
                 permit: self.permit(batch.len())?,
                 ingest: broker.ingest(&access),
                 increments: increments(stream, &batch),
@@ -239,7 +239,7 @@ impl Service {
                 instructions,
                 expect: expect.map(Cow::into_owned),
                 shard: part.shard,
-                places: part.places,
+                positions: part.places,
             });
         }
         Ok(ready)
@@ -249,17 +249,17 @@ impl Service {
     /// tag.
     fn submit_all(
         &self,
-        ready: Vec<Ready>,
+        ready: Vec<PreparedPart>,
         stream_revision: Revision,
-        (request, submitted, until): (&v1::PublishRequest, Instant, Option<Instant>),
+        (request, submitted, deadline): (&v1::PublishRequest, Instant, Option<Instant>),
         replies: &mpsc::Sender<(u64, Outcome)>,
-    ) -> Result<Vec<(u32, Vec<usize>)>, Refusal> {
+    ) -> Result<Vec<(u32, Vec<usize>)>, ServiceError> {
         let ingests: Vec<Ingest> = ready.iter().map(|part| part.ingest.clone()).collect();
-        let rooms: Vec<Reservation<'_>> = ingests.iter().map(Ingest::reserve).collect::<Result<_, _>>()?;
+        let slots: Vec<Reservation<'_>> = ingests.iter().map(Ingest::reserve).collect::<Result<_, _>>()?;
         let mut places = Vec::with_capacity(ready.len());
-        for ((part, room), tag) in ready.into_iter().zip(rooms).zip(0..) {
+        for ((part, slot), tag) in ready.into_iter().zip(slots).zip(0..) {
             places.push((part.shard, part.places));
-            room.submit(Item {
+            slot.submit(Item {
                 batch: part.batch,
                 digest: None,
                 producer: None,
@@ -275,7 +275,7 @@ impl Service {
                 },
                 permit: part.permit,
                 relayed: false,
-                deadline: until,
+                deadline,
                 reply: ReplyTo {
                     tag,
                     submitted,
@@ -286,7 +286,7 @@ impl Service {
         Ok(places)
     }
 
-    fn permit(&self, bytes: usize) -> Result<BytePermit, Refusal> {
+    fn permit(&self, bytes: usize) -> Result<BytePermit, ServiceError> {
         self.broker.publish_memory().try_acquire(bytes).ok_or_else(|| {
             PublishError::Overloaded {
                 what: "memory for publishes",
@@ -298,14 +298,14 @@ impl Service {
 
 /// Rejects a retry whose first attempt may be stored if its message IDs may have left the deduplication window. Returns
 /// the deadline for proposing the messages, or `None` for a first attempt.
-fn check_repetition(
+fn retry_deadline(
     stream: &StreamView,
     request: &v1::PublishRequest,
     received: Instant,
-) -> Result<Option<Instant>, Refusal> {
+) -> Result<Option<Instant>, ServiceError> {
     let window = stream.spec.duplicate_window_us.unwrap_or(0);
     // The messages may take a while to reach the shard.
-    let safe_for = window - (window / 4).min(ON_THE_WAY_US);
+    let safe_for = window - (window / 4).min(TRANSIT_US_MAX);
     let Some(ago) = request.first_sent_us_ago else {
         return Ok(None);
     };
@@ -319,7 +319,7 @@ fn check_repetition(
         stream.spec.name,
         window / 1_000_000
     );
-    Err(Refusal::new(reason::TOO_LATE_TO_REPEAT, message))
+    Err(ServiceError::new(reason::TOO_LATE_TO_REPEAT, message))
 }
 
 /// Returns `true` if the expectation has conditions that nodes of cluster version 1 do not support.
@@ -328,7 +328,7 @@ pub(super) fn has_new_expectations(expect: Option<&v1::Expectation>) -> bool {
 }
 
 /// Describes which of several subject expectations failed.
-fn missed(expect: &v1::Expectation, error: &PublishError) -> Option<String> {
+fn describe_failed_expectation(expect: &v1::Expectation, error: &PublishError) -> Option<String> {
     let PublishError::Refused(machine::PublishRejection::OneOfSubjects { index, actual }) = error else {
         return None;
     };
@@ -349,14 +349,14 @@ fn lost_outcome() -> PublishError {
 ///
 /// A permanent error takes precedence. If any part was or may have been stored, the result is "may have happened", so
 /// that the client retries only with the same message IDs.
-fn refusal_of(failures: Vec<PublishError>, stored: bool) -> Option<Refusal> {
+fn combine_failures(failures: Vec<PublishError>, stored: bool) -> Option<ServiceError> {
     let unknown = failures.iter().any(|e| e.retry_class() == RetryClass::MayHaveHappened);
     let worst = failures.into_iter().min_by_key(|e| match e.retry_class() {
         RetryClass::CannotWork => 0,
         RetryClass::MayHaveHappened => 1,
         RetryClass::DidNotHappen => 2,
     })?;
-    let mut refusal = Refusal::from(worst);
+    let mut refusal = ServiceError::from(worst);
     if stored {
         refusal.message = format!("some of the messages were stored, but: {}", refusal.message);
     } else if unknown && refusal.retry != RetryClass::MayHaveHappened {
@@ -369,8 +369,8 @@ fn refusal_of(failures: Vec<PublishError>, stored: bool) -> Option<Refusal> {
 }
 
 /// Converts the error of one message, adding its position if the request has several.
-fn of_message(place: usize, count: usize, error: PublishError) -> Refusal {
-    let mut refusal = Refusal::from(error);
+fn message_error(position: usize, count: usize, error: PublishError) -> ServiceError {
+    let mut refusal = ServiceError::from(error);
     if count > 1 {
         refusal.message = format!("message {place}: {}", refusal.message);
     }
@@ -378,24 +378,24 @@ fn of_message(place: usize, count: usize, error: PublishError) -> Refusal {
 }
 
 /// Groups messages by shard, in order.
-fn split(stream: &StreamView, messages: &[v1::Message]) -> Result<Vec<Part>, Refusal> {
+fn split(stream: &StreamView, messages: &[v1::Message]) -> Result<Vec<Part>, ServiceError> {
     let mut parts: Vec<Part> = Vec::new();
     for (place, message) in messages.iter().enumerate() {
-        check_subject(stream, &message.subject).map_err(|e| of_message(place, messages.len(), e))?;
+        check_subject(stream, &message.subject).map_err(|e| message_error(place, messages.len(), e))?;
         let shard = if stream.shards.len() == 1 {
             0
         } else {
             let slot = slot_of(stream, &message.subject, message.key.as_deref());
             stream
                 .map
-                .shard(slot.map_err(|e| of_message(place, messages.len(), e))?)
+                .shard(slot.map_err(|e| message_error(place, messages.len(), e))?)
         };
         let index = match parts.iter().position(|p| p.shard == shard) {
             Some(index) => index,
             None => {
                 parts.push(Part {
                     shard,
-                    places: Vec::new(),
+                    positions: Vec::new(),
                     builder: BatchBuilder::new(),
                 });
                 parts.len() - 1
@@ -419,10 +419,10 @@ fn split(stream: &StreamView, messages: &[v1::Message]) -> Result<Vec<Part>, Ref
             .map_err(|e| match e {
                 BuildError::Record(RecordError::TooLarge { bytes }) => {
                     let (size, max) = (bytes as u64, MESSAGE_BYTES_MAX as u64);
-                    of_message(place, messages.len(), PublishError::MessageTooLarge { size, max })
+                    message_error(place, messages.len(), PublishError::MessageTooLarge { size, max })
                 }
                 BuildError::Record(_) => PublishError::BadMessage(format!("message {place}: {e}")).into(),
-                BuildError::Full { .. } => Refusal::new(
+                BuildError::Full { .. } => ServiceError::new(
                     reason::BATCH_TOO_LARGE,
                     format!(
                         "the messages of a publish that go to one shard are stored as one batch of at most \
@@ -491,7 +491,7 @@ mod tests {
     /// A part that may be stored is reported as such, in any order of outcomes and even if another part certainly
     /// failed.
     #[test]
-    fn a_part_that_may_be_stored_is_never_reported_as_not_happened() {
+    fn possibly_stored_part_is_never_reported_as_not_stored() {
         let full = || PublishError::Overloaded { what: "a test" };
         let wrong = || PublishError::Refused(machine::PublishRejection::BadBatch);
         use RetryClass::{CannotWork, DidNotHappen, MayHaveHappened};
@@ -518,7 +518,7 @@ mod tests {
         ];
         for (failures, stored, reason, retry) in cases {
             let text = format!("{failures:?} {stored}");
-            let refusal = refusal_of(failures, stored).expect("a failure");
+            let refusal = combine_failures(failures, stored).expect("a failure");
             assert_eq!((refusal.reason, refusal.retry), (reason, retry), "{text}");
         }
         assert!(refusal_of(Vec::new(), true).is_none());

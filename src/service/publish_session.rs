@@ -13,11 +13,11 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use self::open::open;
-use super::acks::{of_duplicates, of_stored};
-use super::begun::{Begun, uses_up};
+use super::acks::{for_duplicates, for_stored};
+use super::begun::{ProducerUsage, consumes_sequence};
 use super::claims::Claim;
 use super::publish::has_new_expectations;
-use super::{IS_OF_VIEW, Input, Refusal, Service};
+use super::{STALE_VIEW_REASONS, Input, ServiceError, Service};
 use crate::base::RetryClass;
 use crate::base::reason;
 use crate::broker::ShardAccess;
@@ -41,9 +41,9 @@ pub const WINDOW_BATCHES: usize = SESSION_WINDOW_BATCHES_MAX;
 pub const WINDOW_BYTES: u64 = 16 << 20;
 /// Time after `go_away` during which the session still accepts batches that were in flight. Later batches are never
 /// read and get no response.
-const LINGER: Duration = Duration::from_millis(500);
+const GO_AWAY_GRACE_INTERVAL: Duration = Duration::from_millis(500);
 
-type Output = mpsc::Sender<Result<v1::PublishSessionResponse, Refusal>>;
+type Output = mpsc::Sender<Result<v1::PublishSessionResponse, ServiceError>>;
 
 /// Serves one session until either side ends it.
 pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionRequest>, output: Output) {
@@ -69,7 +69,7 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
     let mut reading = true;
     let mut is_done = false;
     let mut broken = None;
-    let standstills = service.broker.clock().standstills();
+    let pauses = service.broker.clock().standstills();
     while reading || !session.in_flight.is_empty() {
         tokio::select! {
             biased;
@@ -86,7 +86,7 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
             }
             () = super::drained(&mut draining), if !asked_to_leave => {
                 asked_to_leave = true;
-                deadline = Some(tokio::time::Instant::now() + LINGER);
+                deadline = Some(tokio::time::Instant::now() + GO_AWAY_GRACE_INTERVAL);
                 let away = v1::PublishGoAway {
                     reason: "the node is stopping".into(),
                     addresses: service.other_addresses(&session.stream.shards),
@@ -104,9 +104,9 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
             frame = service.next_frame(&session.stream, &mut input), if reading => match frame {
                 // During the pause, the client may have resent the batch to another node, and its message IDs may have
                 // left the deduplication window.
-                Ok(Some(_)) if service.broker.clock().standstills() != standstills => {
+                Ok(Some(_)) if service.broker.clock().standstills() != pauses => {
                     let message = "the node has just resumed from a pause and rejects batches sent before it: open a new session";
-                    let _ = output.send(Err(Refusal::new(reason::STOPPING, message))).await;
+                    let _ = output.send(Err(ServiceError::new(reason::STOPPING, message))).await;
                     return;
                 }
                 Ok(Some(v1::PublishSessionRequest { frame: Some(In::Done(_)) })) => is_done = session.in_flight.is_empty(),
@@ -128,12 +128,12 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
                     }
                 }
                 Ok(Some(v1::PublishSessionRequest { frame: Some(In::Open(_)) })) => {
-                    let refusal = Refusal::new(reason::ALREADY_OPEN, "a session is opened once, by its first frame");
+                    let refusal = ServiceError::new(reason::ALREADY_OPEN, "a session is opened once, by its first frame");
                     let _ = output.send(Err(refusal)).await;
                     return;
                 }
                 Ok(Some(v1::PublishSessionRequest { frame: None })) => {
-                    let refusal = Refusal::new(
+                    let refusal = ServiceError::new(
                         reason::UNKNOWN_FRAME,
                         "the frame is neither `open` nor `batch`; this server may be older than the client",
                     );
@@ -184,20 +184,20 @@ struct Session {
     in_flight: BTreeMap<u64, (u32, u64, u64)>,
     bytes_in_flight: u64,
     /// Errors of the rejected batches that were submitted as empty placeholders, by tag.
-    refused_as_empty: HashMap<u64, Refusal>,
+    placeholder_errors: HashMap<u64, ServiceError>,
     /// Positions of the invalid records in the current batch, if it can be split.
-    unfit: Vec<u32>,
+    invalid_records: Vec<u32>,
     /// The current batch and its expectation after the subject transform, if that changed them.
-    renamed: Option<(Bytes, Option<v1::Expectation>)>,
+    transformed: Option<(Bytes, Option<v1::Expectation>)>,
     /// The last consumed producer sequence, by shard.
     used: BTreeMap<u32, u64>,
-    begun: Begun,
+    usage: ProducerUsage,
     /// The term of the last stored batch and the leader last sent to the client, by shard.
     leaders: HashMap<u32, (u64, u64)>,
     /// A leader change that has not been sent to the client yet.
     new_leader: Option<v1::ShardLeader>,
     /// This node's view is stale: a shard has rejected a batch because its stream has changed.
-    is_behind: bool,
+    is_view_stale: bool,
     /// Arrival time of the current batch. The worker rejects the batch if the process pauses after this time.
     received: Instant,
     /// The stream has been removed, according to an up-to-date view.
@@ -207,18 +207,18 @@ struct Session {
 impl Session {
     /// Catches up with the catalog if the view is known to be stale, or before a batch is first rejected because the
     /// stream was removed.
-    async fn catch_up(&mut self) -> Result<(), Refusal> {
+    async fn catch_up(&mut self) -> Result<(), ServiceError> {
         let view = self.service.broker.view().clone();
         let is_removed = || {
             let stream = view.stream_by_id(self.stream.id);
             stream.is_none_or(|stream| stream.state != v1::StreamState::Active)
         };
         let was_removed = std::mem::replace(&mut self.is_removed, is_removed());
-        if self.is_behind || (self.is_removed && !was_removed) {
+        if self.is_view_stale || (self.is_removed && !was_removed) {
             self.is_removed = was_removed;
             self.service.control.catch_up().await?;
             self.is_removed = is_removed();
-            self.is_behind = false;
+            self.is_view_stale = false;
         }
         Ok(())
     }
@@ -229,20 +229,20 @@ impl Session {
         &mut self,
         batch: v1::PublishBatch,
         replies: &mpsc::Sender<(u64, Outcome)>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ServiceError> {
         self.received = Instant::now();
         self.catch_up().await?;
         if let Some(stream) = self.service.broker.view().stream_by_id(self.stream.id) {
             self.service.check_writes(&stream)?;
         }
-        let Some(batch) = self.take(batch, replies, false)? else {
+        let Some(batch) = self.try_submit(batch, replies, false)? else {
             return Ok(());
         };
-        self.is_behind = true;
+        self.is_view_stale = true;
         // If the catalog is unreachable, use the current view for this batch and the following ones.
         let _ = self.catch_up().await;
-        self.is_behind = false;
-        self.take(batch, replies, true).map(drop)
+        self.is_view_stale = false;
+        self.try_submit(batch, replies, true).map(drop)
     }
 
     /// Validates a batch and submits it to its shard. An error means that the batch was not processed. Unless
@@ -250,26 +250,26 @@ impl Session {
     ///
     /// A permanently rejected batch must still consume its producer sequence, so that later batches can proceed. It is
     /// submitted as an empty placeholder, and the client receives the original error.
-    fn take(
+    fn try_submit(
         &mut self,
         mut batch: v1::PublishBatch,
         replies: &mpsc::Sender<(u64, Outcome)>,
         is_newest: bool,
-    ) -> Result<Option<v1::PublishBatch>, Refusal> {
+    ) -> Result<Option<v1::PublishBatch>, ServiceError> {
         let claim = self.claim.clone();
-        let Some(_speaks) = claim.hold() else {
-            return Err(Refusal::replaced());
+        let Some(_claim) = claim.hold() else {
+            return Err(ServiceError::replaced());
         };
         let mut instructions = None;
         let (refusal, digest) = match self.check(&batch) {
-            Ok(asked) => {
-                instructions = asked;
+            Ok(parsed) => {
+                instructions = parsed;
                 (None, None)
             }
-            Err(refusal) if !is_newest && IS_OF_VIEW.contains(&refusal.reason) => return Ok(Some(batch)),
-            Err(refusal) if batch.divisible && !self.unfit.is_empty() => {
+            Err(refusal) if !is_newest && STALE_VIEW_REASONS.contains(&refusal.reason) => return Ok(Some(batch)),
+            Err(refusal) if batch.divisible && !self.invalid_records.is_empty() => {
                 let retry = RetryClass::DidNotHappen;
-                return Err(Refusal { retry, ..refusal });
+                return Err(ServiceError { retry, ..refusal });
             }
             Err(refusal) if refusal.retry == RetryClass::CannotWork && batch.producer_sequence > 0 => {
                 let sent = std::mem::replace(&mut batch.batch, Bytes::new());
@@ -280,10 +280,10 @@ impl Session {
             }
             Err(refusal) => return Err(refusal),
         };
-        let handed = self.hand_over(batch, (digest, instructions), replies);
-        match (handed, refusal) {
+        let submitted = self.submit(batch, (digest, instructions), replies);
+        match (submitted, refusal) {
             (Ok(tag), Some(refusal)) => {
-                self.refused_as_empty.insert(tag, refusal);
+                self.placeholder_errors.insert(tag, refusal);
                 Ok(None)
             }
             (Ok(_), None) => Ok(None),
@@ -295,13 +295,13 @@ impl Session {
         }
     }
 
-    fn check(&mut self, batch: &v1::PublishBatch) -> Result<Option<pb::Instructions>, Refusal> {
-        self.unfit.clear();
-        self.renamed = None;
+    fn check(&mut self, batch: &v1::PublishBatch) -> Result<Option<pb::Instructions>, ServiceError> {
+        self.invalid_records.clear();
+        self.transformed = None;
         let broker = &self.service.broker;
         let bytes = batch.batch.len() as u64;
         if bytes > BATCH_BYTES_MAX as u64 {
-            return Err(Refusal::new(
+            return Err(ServiceError::new(
                 reason::BATCH_TOO_LARGE,
                 format!("an encoded batch of {bytes} bytes exceeds the limit of {BATCH_BYTES_MAX}"),
             ));
@@ -328,10 +328,10 @@ impl Session {
         let has_several = BatchHeader::peek(&batch.batch).is_ok_and(|header| header.count > 1);
         let valid = validate_batch(&self.stream, batch.shard, batch.map_epoch, &batch.batch, broker.clock());
         let instructions = valid.map_err(|fault| {
-            let mut refusal = Refusal::from(fault.error);
+            let mut refusal = ServiceError::from(fault.error);
             if let Some(first) = fault.records.first().filter(|_| has_several) {
                 refusal.message = format!("record {first}: {}", refusal.message);
-                self.unfit = fault.records;
+                self.invalid_records = fault.records;
             }
             refusal
         })?;
@@ -349,7 +349,7 @@ impl Session {
             broker.check_expectation(&self.stream, batch.shard, expect)?;
         }
         if batch.producer_sequence == 0 {
-            return Err(Refusal::new(
+            return Err(ServiceError::new(
                 reason::BAD_PRODUCER_SEQUENCE,
                 "producer sequences start at 1 for each shard",
             ));
@@ -366,17 +366,17 @@ impl Session {
             // Ask the client to split the batch, because a part of it may fit.
             return Err(PublishError::Refused(machine::PublishRejection::StreamFull).into());
         }
-        self.renamed = renamed.map(|batch| (batch, expect.map(Cow::into_owned)));
+        self.transformed = renamed.map(|batch| (batch, expect.map(Cow::into_owned)));
         Ok(instructions)
     }
 
-    fn hand_over(
+    fn submit(
         &mut self,
         mut batch: v1::PublishBatch,
         (mut digest, instructions): (Option<u64>, Option<pb::Instructions>),
         replies: &mpsc::Sender<(u64, Outcome)>,
-    ) -> Result<u64, Refusal> {
-        if let Some((renamed, expect)) = self.renamed.take() {
+    ) -> Result<u64, ServiceError> {
+        if let Some((renamed, expect)) = self.transformed.take() {
             digest = Some(machine::batch_digest(&batch.batch));
             batch.batch = renamed;
             batch.expect = expect;
@@ -397,7 +397,7 @@ impl Session {
             .ok_or(PublishError::Overloaded {
                 what: "memory for publishes",
             })?;
-        let wishes = BatchOptions {
+        let options = BatchOptions {
             divisible: batch.divisible,
             atomic: false,
             increments: increments(&self.stream, &batch.batch),
@@ -422,7 +422,7 @@ impl Session {
                 expect: batch.expect,
                 stream_revision: self.stream.revision,
                 source: None,
-                options: wishes,
+                options,
                 permit,
                 relayed: false,
                 deadline: None,
@@ -437,7 +437,7 @@ impl Session {
     }
 
     /// Queues a leader hint for the client if the shard's term has changed and another node now leads it.
-    fn stored_in(&mut self, shard: u32, term: u64) {
+    fn observe_term(&mut self, shard: u32, term: u64) {
         let known = self.leaders.entry(shard).or_default();
         if known.0 == term {
             return;
@@ -454,7 +454,7 @@ impl Session {
 
     /// Tells the shards that the producer closed cleanly after receiving every response, so they can forget it sooner.
     fn close(&self) {
-        let Some(_speaks) = self.claim.hold() else { return };
+        let Some(_claim) = self.claim.hold() else { return };
         for (shard, &sequence) in &self.used {
             if let Some(access) = self.shards.get(shard) {
                 let stamp = pb::ProducerStamp {
@@ -474,25 +474,25 @@ impl Session {
     }
 
     /// Builds the response frame for the outcome of a batch.
-    fn answer(&mut self, tag: u64, outcome: Outcome) -> Out {
+    fn response_frame(&mut self, tag: u64, outcome: Outcome) -> Out {
         let (shard, producer_sequence, bytes) = self.in_flight.remove(&tag).unwrap_or_default();
         self.bytes_in_flight -= bytes;
-        let refused_as_empty = self.refused_as_empty.remove(&tag);
+        let placeholder_error = self.placeholder_errors.remove(&tag);
         let is_first = !self.in_flight.range(..tag).any(|(_, before)| before.0 == shard);
-        let outcome = self.begun.weigh(shard, outcome, is_first);
-        if uses_up(&outcome) {
+        let outcome = self.usage.map_unknown_producer(shard, outcome, is_first);
+        if consumes_sequence(&outcome) {
             let used = self.used.entry(shard).or_default();
             *used = producer_sequence.max(*used);
         }
         let error = match outcome {
             Ok(ItemOutcome::Stored(stored)) => {
-                self.stored_in(shard, stored.term.get());
-                return Out::Ack(of_stored(shard, producer_sequence, &stored));
+                self.observe_term(shard, stored.term.get());
+                return Out::Ack(for_stored(shard, producer_sequence, &stored));
             }
             Ok(ItemOutcome::AllDuplicates(item)) => {
-                return Out::Ack(of_duplicates(shard, producer_sequence, &item));
+                return Out::Ack(for_duplicates(shard, producer_sequence, &item));
             }
-            Ok(ItemOutcome::Rejected(machine)) => match (machine, refused_as_empty) {
+            Ok(ItemOutcome::Rejected(machine)) => match (machine, placeholder_error) {
                 (machine::PublishRejection::BadBatch, Some(refusal)) => {
                     return Out::Error(refusal.into_frame(shard, producer_sequence));
                 }
@@ -505,7 +505,7 @@ impl Session {
                 // This batch passed validation, so the shard is repeating its result for an earlier batch with the same
                 // sequence.
                 (machine::PublishRejection::BadBatch, None) => {
-                    let refusal = Refusal {
+                    let refusal = ServiceError {
                         message: "the producer sequence was already used by a rejected batch, and this batch was not \
                             stored: resend it with the next sequence"
                             .into(),
@@ -517,9 +517,9 @@ impl Session {
             },
             Err(e) => e,
         };
-        self.is_behind |= error.reason() == reason::STREAM_CHANGED;
+        self.is_view_stale |= error.reason() == reason::STREAM_CHANGED;
         let record = error.record();
-        let mut frame = Refusal::from(error).into_frame(shard, producer_sequence);
+        let mut frame = ServiceError::from(error).into_frame(shard, producer_sequence);
         frame.records.extend(record);
         Out::Error(frame)
     }

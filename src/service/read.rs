@@ -7,9 +7,9 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use prost::{Message, length_delimiter_len};
 use tokio::time::Instant;
 
-use super::confirm::CONFIRMED_FOR;
-use super::outgoing::{ANSWER_BYTES, Frames, outgoing};
-use super::{Input, Refusal, Service, SessionKind, read_session};
+use super::confirm::CONFIRMATION_AGE_LIMIT;
+use super::outgoing::{RESPONSE_BYTES_MAX, Frames, outgoing};
+use super::{Input, ServiceError, Service, SessionKind, read_session};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::ReadError;
@@ -25,9 +25,9 @@ use crate::wire::v1;
 const FETCH_MESSAGES: u32 = 100;
 const FETCH_MESSAGES_MAX: u32 = 1_000;
 const FETCH_BYTES: usize = 1 << 20;
-const FETCH_WAIT_MAX: Duration = Duration::from_secs(30);
+const FETCH_WAIT_LIMIT: Duration = Duration::from_secs(30);
 /// Time limit for filling a page. A filter may match nothing for longer than the client is willing to wait.
-const FETCH_SCAN: Duration = Duration::from_secs(1);
+const FETCH_SCAN_LIMIT: Duration = Duration::from_secs(1);
 /// Size of a response without its messages. Each shard adds `SHARD_OVERHEAD` for its cursor position, freshness and
 /// gap.
 const PAGE_OVERHEAD: usize = 1 << 10;
@@ -35,13 +35,13 @@ const SHARD_OVERHEAD: usize = 128;
 
 impl Service {
     /// Reads a page of messages. Hold the returned permit until the response has been sent.
-    pub async fn fetch(&self, request: v1::FetchRequest) -> Result<(v1::FetchResponse, Option<BytePermit>), Refusal> {
-        self.accepting()?;
-        let mut looks = 0;
+    pub async fn fetch(&self, request: v1::FetchRequest) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
+        self.ensure_accepting()?;
+        let mut retries = 0;
         loop {
             match self.fetch_page(request.clone()).await {
                 Ok(page) => return Ok(page),
-                Err(refusal) => self.look_again(refusal, &mut looks).await?,
+                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
             }
         }
     }
@@ -50,9 +50,9 @@ impl Service {
     pub fn read_session(
         self: &Arc<Self>,
         input: Input<v1::ReadSessionRequest>,
-    ) -> Result<Frames<Result<v1::ReadSessionResponse, Refusal>>, Refusal> {
-        let place = self.open_session(SessionKind::Read)?;
-        let (output, frames) = outgoing(self.read_memory.clone(), place);
+    ) -> Result<Frames<Result<v1::ReadSessionResponse, ServiceError>>, ServiceError> {
+        let permit = self.open_session(SessionKind::Read)?;
+        let (output, frames) = outgoing(self.read_memory.clone(), permit);
         let session = read_session::run(self.clone(), input, output);
         self.tasks.spawn("read session", session);
         Ok(frames)
@@ -81,7 +81,7 @@ pub fn message_of(shard: u32, sequence: Sequence, append_time: TimeUs, record: O
 }
 
 /// Parses the filters of a request. Returns `None` if they match every subject.
-pub fn filters_of(filters: &[String]) -> Result<Option<FilterSet>, Refusal> {
+pub fn filters_of(filters: &[String]) -> Result<Option<FilterSet>, ServiceError> {
     if filters.is_empty() {
         return Ok(None);
     }
@@ -90,18 +90,18 @@ pub fn filters_of(filters: &[String]) -> Result<Option<FilterSet>, Refusal> {
             "a read may have at most {READ_FILTERS_MAX} filters, not {}",
             filters.len()
         );
-        return Err(Refusal::new(reason::BAD_FILTER, what));
+        return Err(ServiceError::new(reason::BAD_FILTER, what));
     }
-    let set = FilterSet::parse(filters).map_err(|e| Refusal::new(reason::BAD_FILTER, e.to_string()))?;
+    let set = FilterSet::parse(filters).map_err(|e| ServiceError::new(reason::BAD_FILTER, e.to_string()))?;
     Ok((!set.is_all()).then_some(set))
 }
 
 /// Parses the consistency of a request. The default is linearizable.
-pub fn consistency_of(requested: i32) -> Result<Consistency, Refusal> {
+pub fn consistency_of(requested: i32) -> Result<Consistency, ServiceError> {
     match v1::Consistency::try_from(requested) {
         Ok(v1::Consistency::Unspecified | v1::Consistency::Linearizable) => Ok(Consistency::Linearizable),
         Ok(v1::Consistency::Local) => Ok(Consistency::Local),
-        Err(_) => Err(Refusal::new(
+        Err(_) => Err(ServiceError::new(
             reason::BAD_REQUEST,
             format!("unknown consistency {requested}: expected linearizable (1) or local (2)"),
         )),
@@ -109,13 +109,13 @@ pub fn consistency_of(requested: i32) -> Result<Consistency, Refusal> {
 }
 
 /// Prepares the shards for reading, and resolves a start position to the first sequence in each.
-pub async fn begin(
+pub async fn resolve_start(
     service: &Service,
     stream: &StreamView,
     accesses: &mut [ShardAccess],
     start: Option<v1::StartPosition>,
     consistency: Consistency,
-) -> Result<Vec<Sequence>, Refusal> {
+) -> Result<Vec<Sequence>, ServiceError> {
     use v1::start_position::At;
     service.broker.all_ready(accesses, consistency).await?;
     let start = match start.and_then(|s| s.at) {
@@ -160,14 +160,14 @@ pub async fn begin(
 
 /// Returns the cursor's epoch token if its position is beyond the local tail, which happens after reading in another
 /// cluster.
-pub fn read_ahead(start: Option<&v1::StartPosition>, access: &ShardAccess, next: Sequence) -> Option<u64> {
+pub fn unverified_epoch(start: Option<&v1::StartPosition>, access: &ShardAccess, next: Sequence) -> Option<u64> {
     let Some(v1::start_position::At::Cursor(raw)) = start?.at.as_ref() else {
         return None;
     };
     let cursor = Cursor::decode(raw).ok()?;
     let at = cursor.next.iter().position(|(index, _)| *index == access.place.index)?;
-    let mark = cursor.marks.get(at).copied().unwrap_or(0);
-    (next > access.positions().tail).then_some(mark)
+    let token = cursor.marks.get(at).copied().unwrap_or(0);
+    (next > access.positions().tail).then_some(token)
 }
 
 /// Rejects a cursor that is past the point at which another cluster was promoted. The reader would miss the messages
@@ -177,7 +177,7 @@ async fn check_epochs(
     stream: &StreamView,
     accesses: &[ShardAccess],
     cursor: &Cursor,
-) -> Result<(), Refusal> {
+) -> Result<(), ServiceError> {
     if stream.copy.is_none() && cursor.marks.is_empty() {
         return Ok(());
     }
@@ -186,9 +186,9 @@ async fn check_epochs(
         let Some((index, next)) = at.and_then(|at| cursor.next.get(at)) else {
             continue;
         };
-        let mark = at.and_then(|at| cursor.marks.get(at)).copied().unwrap_or(0);
+        let token = at.and_then(|at| cursor.marks.get(at)).copied().unwrap_or(0);
         let epochs = service.broker.epochs_of(access).await?;
-        if !epochs.continues(*next, mark) {
+        if !epochs.continues(*next, token) {
             return Err(ReadError::BadCursor(format!(
                 "its position {next} in shard {index} is after messages that this copy of stream {:?} does not have, \
                  because another cluster was promoted at an earlier sequence. Start from a time before the promotion",
@@ -202,33 +202,33 @@ async fn check_epochs(
 
 impl Service {
     /// Reserves read memory for a response, or rejects the request.
-    pub(super) fn memory(&self, bytes: usize) -> Result<BytePermit, Refusal> {
+    pub(super) fn reserve_memory(&self, bytes: usize) -> Result<BytePermit, ServiceError> {
         let permit = self.read_memory.try_acquire(bytes);
         permit.ok_or_else(|| ReadError::NoMemory.into())
     }
 
     /// Resizes a permit to the actual size of the response.
-    pub(super) fn fit(&self, memory: &mut BytePermit, bytes: usize) -> Result<(), Refusal> {
+    pub(super) fn resize_permit(&self, memory: &mut BytePermit, bytes: usize) -> Result<(), ServiceError> {
         match bytes.checked_sub(memory.bytes()) {
             None => memory.shrink_to(bytes),
-            Some(more) => memory.merge(self.memory(more)?),
+            Some(more) => memory.merge(self.reserve_memory(more)?),
         }
         Ok(())
     }
 
-    async fn fetch_page(&self, request: v1::FetchRequest) -> Result<(v1::FetchResponse, Option<BytePermit>), Refusal> {
+    async fn fetch_page(&self, request: v1::FetchRequest) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
         let broker = &self.broker;
         let messages_max = match request.max_messages {
             0 => FETCH_MESSAGES,
             n if n <= FETCH_MESSAGES_MAX => n,
             n => {
-                return Err(Refusal::new(
+                return Err(ServiceError::new(
                     reason::BAD_REQUEST,
                     format!("max_messages is 1 to {FETCH_MESSAGES_MAX} (0 means {FETCH_MESSAGES}), not {n}"),
                 ));
             }
         };
-        let wait = Duration::from_micros(request.wait_us).min(FETCH_WAIT_MAX);
+        let wait = Duration::from_micros(request.wait_us).min(FETCH_WAIT_LIMIT);
         let filters = filters_of(&request.filters)?;
         let consistency = consistency_of(request.consistency)?;
         let stream = self
@@ -239,17 +239,17 @@ impl Service {
             0 => FETCH_BYTES,
             n => n as usize,
         }
-        .min(ANSWER_BYTES - PAGE_OVERHEAD - SHARD_OVERHEAD * accesses.len());
-        let turn = turn_of(request.start.as_ref());
+        .min(RESPONSE_BYTES_MAX - PAGE_OVERHEAD - SHARD_OVERHEAD * accesses.len());
+        let turn = first_shard_of(request.start.as_ref());
         let start = request.start.clone();
-        let starts = begin(self, &stream, &mut accesses, request.start, consistency).await?;
+        let starts = resolve_start(self, &stream, &mut accesses, request.start, consistency).await?;
         let confirmed = Instant::now();
         let mut readers: Vec<(ShardPlace, ShardReader)> = accesses
             .iter()
             .zip(starts)
             .map(|(access, next)| {
                 let reader = broker.reader(access, next, filters.clone()).with(consistency);
-                let reader = reader.ahead(read_ahead(start.as_ref(), access, next));
+                let reader = reader.ahead(unverified_epoch(start.as_ref(), access, next));
                 (access.place, reader.among(accesses.len()).decoding())
             })
             .collect();
@@ -265,13 +265,13 @@ impl Service {
                 return Err(ReadError::Removed.into());
             }
             if memory.is_none() && readers.iter().any(|(_, r)| r.has_more()) {
-                memory = Some(self.memory(bytes_max)?);
+                memory = Some(self.reserve_memory(bytes_max)?);
             }
-            page.fill(broker, &mut readers, Instant::now() + FETCH_SCAN).await?;
+            page.fill(broker, &mut readers, Instant::now() + FETCH_SCAN_LIMIT).await?;
             for (_, reader) in &mut readers {
                 reader.sync_tail().await;
             }
-            caught_up = has_all(&readers);
+            caught_up = all_at_tail(&readers);
             if !page.messages.is_empty() || !caught_up || Instant::now() >= deadline {
                 break;
             }
@@ -289,10 +289,10 @@ impl Service {
                 () = super::drained(&mut draining) => break,
             }
         }
-        if caught_up && consistency == Consistency::Linearizable && confirmed.elapsed() > CONFIRMED_FOR {
+        if caught_up && consistency == Consistency::Linearizable && confirmed.elapsed() > CONFIRMATION_AGE_LIMIT {
             // After a long wait, confirm the tail again before reporting it as the end.
             let again = tokio::time::timeout(READ_TIMEOUT, self.confirm(&readers)).await;
-            caught_up = matches!(again, Ok(Ok(()))) && has_all(&readers);
+            caught_up = matches!(again, Ok(Ok(()))) && all_at_tail(&readers);
         }
         let cursor = Cursor {
             stream: stream.id,
@@ -301,7 +301,7 @@ impl Service {
             marks: readers.iter().map(|(_, r)| r.mark()).collect(),
         };
         let read = page.messages.len() as u64;
-        let answer = v1::FetchResponse {
+        let response = v1::FetchResponse {
             messages: page.messages,
             cursor: cursor.encode(),
             caught_up,
@@ -317,11 +317,11 @@ impl Service {
             truncated: page.truncated,
         };
         if let Some(memory) = &mut memory {
-            let bytes = answer.encoded_len();
-            self.fit(memory, bytes)?;
+            let bytes = response.encoded_len();
+            self.resize_permit(memory, bytes)?;
             broker.metrics().record_read(read, bytes as u64);
         }
-        Ok((answer, memory))
+        Ok((response, memory))
     }
 
     /// Runs a read barrier on each replica that is being read.
@@ -331,12 +331,12 @@ impl Service {
     }
 }
 
-fn has_all(readers: &[(ShardPlace, ShardReader)]) -> bool {
+fn all_at_tail(readers: &[(ShardPlace, ShardReader)]) -> bool {
     readers.iter().all(|(_, r)| r.next() >= r.positions().tail)
 }
 
 /// Returns the shard that a page starts with, which is the first one in the previous page's cursor.
-fn turn_of(start: Option<&v1::StartPosition>) -> Option<u32> {
+fn first_shard_of(start: Option<&v1::StartPosition>) -> Option<u32> {
     match start?.at.as_ref()? {
         v1::start_position::At::Cursor(raw) => Some(Cursor::decode(raw).ok()?.next.first()?.0),
         v1::start_position::At::Beginning(_)
@@ -353,7 +353,7 @@ struct Page {
     truncated: Vec<v1::Truncated>,
     messages_max: usize,
     /// Bytes left for encoded messages. Only the first message of a page may exceed this.
-    room: usize,
+    bytes_left: usize,
     /// The next message does not fit.
     is_full: bool,
 }
@@ -364,20 +364,20 @@ impl Page {
             messages: Vec::new(),
             truncated: Vec::new(),
             messages_max: messages_max as usize,
-            room: bytes_max,
+            bytes_left: bytes_max,
             is_full: false,
         }
     }
 
     /// Adds a message if it fits, and returns whether it did.
-    fn take(&mut self, message: v1::StoredMessage) -> bool {
+    fn try_push(&mut self, message: v1::StoredMessage) -> bool {
         let bytes = message.encoded_len();
         let bytes = 1 + length_delimiter_len(bytes) + bytes;
-        if bytes > self.room && !self.messages.is_empty() {
+        if bytes > self.bytes_left && !self.messages.is_empty() {
             self.is_full = true;
             return false;
         }
-        self.room = self.room.saturating_sub(bytes);
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
         self.messages.push(message);
         true
     }
@@ -389,14 +389,14 @@ impl Page {
         broker: &Broker,
         readers: &mut [(ShardPlace, ShardReader)],
         until: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ServiceError> {
         let mut at_tail = 0;
-        while at_tail < readers.len() && self.messages.len() < self.messages_max && self.room > 0 && !self.is_full {
+        while at_tail < readers.len() && self.messages.len() < self.messages_max && self.bytes_left > 0 && !self.is_full {
             let Some((place, reader)) = readers.first_mut() else {
                 break;
             };
             let left = (self.messages_max - self.messages.len()) as u64;
-            let step = reader.step(left, self.room as u64).await;
+            let step = reader.step(left, self.bytes_left as u64).await;
             at_tail += 1;
             match step.map_err(|e| broker.record_damage(reader.shard(), e))? {
                 Step::Deliver(delivery) => {
@@ -404,7 +404,7 @@ impl Page {
                     let before = self.messages.len();
                     for (sequence, record) in delivery.records()? {
                         let message = message_of(place.index, sequence, delivery.append_time, record);
-                        if !self.take(message) {
+                        if !self.try_push(message) {
                             reader.go_back(sequence);
                             break;
                         }
@@ -449,7 +449,7 @@ mod tests {
     use crate::broker::reader::tests::TestBroker;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_page_ends_in_time_where_the_filter_lets_nothing_through() {
+    async fn page_ends_on_time_if_filter_matches_nothing() {
         let lab = TestBroker::start(1 << 20).await;
         // More batches than one step examines.
         for _ in 0..300 {
@@ -464,7 +464,7 @@ mod tests {
         let mut readers = [(access.place, reader)];
         let mut page = Page::new(10, 1 << 20);
         assert!(page.fill(broker, &mut readers, Instant::now()).await.is_ok());
-        let stands = readers[0].1.next().get();
+        let position = readers[0].1.next().get();
         assert!(page.messages.is_empty() && stands > 1 && stands < 301, "{stands}");
         let later = Instant::now() + Duration::from_secs(60);
         assert!(page.fill(broker, &mut readers, later).await.is_ok());

@@ -13,11 +13,11 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
 use tokio::time::Instant;
 
-use super::confirm::Confirm;
+use super::confirm::TailCheck;
 use super::credit::Credit;
-use super::outgoing::{self, Gone, Room};
-use super::read::{begin, consistency_of, filters_of, read_ahead};
-use super::{Input, Refusal, Service, unless_drained};
+use super::outgoing::{self, Disconnected, FramePermit};
+use super::read::{resolve_start, consistency_of, filters_of, unverified_epoch};
+use super::{Input, ServiceError, Service, unless_drained};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::ShardAccess;
@@ -30,14 +30,14 @@ use crate::wire::v1;
 use crate::wire::v1::read_session_request::Frame as In;
 use crate::wire::v1::read_session_response::Frame as Out;
 
-const HEARTBEAT: Duration = Duration::from_secs(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of consecutive unconfirmed heartbeats after which the client is sent to another node.
 const UNCONFIRMED_MAX: u32 = 2;
 /// A session that waits this long for its client or for memory drops its read-ahead.
 const IDLE: Duration = Duration::from_secs(1);
 const STOPPING: &str = "the node is stopping";
 
-type Output = outgoing::Sender<Result<v1::ReadSessionResponse, Refusal>>;
+type Output = outgoing::Sender<Result<v1::ReadSessionResponse, ServiceError>>;
 
 struct Session {
     service: Arc<Service>,
@@ -62,14 +62,14 @@ struct Session {
 /// The reason that a session ended.
 enum End {
     /// The client has disconnected or has received everything.
-    Quiet,
+    Done,
     GoAway(v1::ReadGoAway),
-    Refused(Box<Refusal>),
+    Rejected(Box<ServiceError>),
 }
 
-impl From<Refusal> for End {
-    fn from(refusal: Refusal) -> Self {
-        End::Refused(Box::new(refusal))
+impl From<ServiceError> for End {
+    fn from(refusal: ServiceError) -> Self {
+        End::Rejected(Box::new(refusal))
     }
 }
 
@@ -81,11 +81,11 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::ReadSessionRequest>
     };
     // The last frame is dropped if the client has disconnected.
     match end {
-        End::Quiet if keep_open => linger::until_closed(&service, &mut input, &output, None).await,
-        End::Quiet => {}
+        End::Done if keep_open => linger::until_closed(&service, &mut input, &output, None).await,
+        End::Done => {}
         End::GoAway(away) if keep_open => linger::until_closed(&service, &mut input, &output, Some(away)).await,
         End::GoAway(away) => output.send_last(Ok(response(Out::GoAway(away)))),
-        End::Refused(refusal) => output.send_last(Err(*refusal)),
+        End::Rejected(refusal) => output.send_last(Err(*refusal)),
     }
 }
 
@@ -98,12 +98,12 @@ async fn send(output: &Output, frame: Out) -> Result<(), End> {
 }
 
 /// Waits for queue capacity or memory, but ends the session if its client stalls.
-async fn unless_stalled<T>(output: &Output, waited: impl Future<Output = Result<T, Gone>>) -> Result<T, End> {
+async fn unless_stalled<T>(output: &Output, waited: impl Future<Output = Result<T, Disconnected>>) -> Result<T, End> {
     let mut waited = std::pin::pin!(waited);
     loop {
         tokio::select! {
             biased;
-            done = &mut waited => return done.map_err(|_| End::Quiet),
+            done = &mut waited => return done.map_err(|_| End::Done),
             () = tokio::time::sleep(IDLE) => end_if_stalled(output)?,
         }
     }
@@ -115,8 +115,8 @@ fn end_if_stalled(output: &Output) -> Result<(), End> {
         return Ok(());
     }
     output.clear();
-    let seconds = outgoing::STALLED.as_secs();
-    Err(Refusal::from(ReadError::NotReading { seconds }).into())
+    let seconds = outgoing::STALL_TIMEOUT.as_secs();
+    Err(ServiceError::from(ReadError::NotReading { seconds }).into())
 }
 
 async fn open(
@@ -126,10 +126,10 @@ async fn open(
 ) -> Result<Session, End> {
     let first = match tokio::time::timeout(super::OPEN_TIMEOUT, input.message()).await {
         Ok(Ok(Some(frame))) => frame,
-        Ok(Ok(None)) => return Err(End::Quiet),
+        Ok(Ok(None)) => return Err(End::Done),
         Ok(Err(refusal)) => return Err(refusal.into()),
         Err(_) => {
-            return Err(Refusal::new(
+            return Err(ServiceError::new(
                 reason::NO_OPEN,
                 "timed out waiting for the session's first frame, `open`",
             )
@@ -137,19 +137,19 @@ async fn open(
         }
     };
     let Some(In::Open(open)) = first.frame else {
-        return Err(Refusal::new(reason::NO_OPEN, "a session's first frame must be `open`").into());
+        return Err(ServiceError::new(reason::NO_OPEN, "a session's first frame must be `open`").into());
     };
     let filters = filters_of(&open.filters)?;
     let consistency = consistency_of(open.consistency)?;
-    let mut looks = 0;
+    let mut retries = 0;
     let (stream, accesses, starts) = loop {
         let stream = service
             .stream_to_read(&open.namespace, &open.stream, consistency)
             .await?;
-        let mut accesses = service.broker.shards_of(&stream, &open.shards).map_err(Refusal::from)?;
-        match begin(service, &stream, &mut accesses, open.start.clone(), consistency).await {
+        let mut accesses = service.broker.shards_of(&stream, &open.shards).map_err(ServiceError::from)?;
+        match resolve_start(service, &stream, &mut accesses, open.start.clone(), consistency).await {
             Ok(starts) => break (stream, accesses, starts),
-            Err(refusal) => service.look_again(refusal, &mut looks).await?,
+            Err(refusal) => service.refresh_view_or_fail(refusal, &mut retries).await?,
         }
     };
     let readers: Vec<(u32, ShardReader)> = accesses
@@ -157,7 +157,7 @@ async fn open(
         .zip(&starts)
         .map(|(access, next)| {
             let reader = service.broker.reader(access, *next, filters.clone()).with(consistency);
-            let mut reader = reader.ahead(read_ahead(open.start.as_ref(), access, *next));
+            let mut reader = reader.ahead(unverified_epoch(open.start.as_ref(), access, *next));
             if let Some(watch) = &open.watch {
                 let end = snapshot_end(watch, open.start.as_ref(), access, *next);
                 reader = reader.watching(&stream, access.place, end, watch.history);
@@ -220,7 +220,7 @@ fn position(shard: u32, sequence: Sequence) -> v1::ShardPosition {
 impl Session {
     async fn serve(&mut self, input: &mut Input<v1::ReadSessionRequest>, output: &Output) -> End {
         match self.try_serve(input, output).await {
-            Ok(()) => End::Quiet,
+            Ok(()) => End::Done,
             Err(end) => end,
         }
     }
@@ -228,10 +228,10 @@ impl Session {
     async fn try_serve(&mut self, input: &mut Input<v1::ReadSessionRequest>, output: &Output) -> Result<(), End> {
         let mut draining = self.service.draining.clone();
         let removal = self.stream.removal.clone();
-        let outdated = super::elsewhere::outdated(&self.stream, self.consistency);
+        let outdated = super::elsewhere::takeover_token(&self.stream, self.consistency);
         let mut addresses = self.service.broker.view().watch_addresses();
         let mut reported_caught_up = false;
-        let mut confirm = Confirm::new(self.consistency);
+        let mut tail_check = TailCheck::new(self.consistency);
         loop {
             if *draining.borrow() {
                 return Err(self.go_away(STOPPING));
@@ -240,23 +240,23 @@ impl Session {
                 return Err(self.go_away("another cluster has taken over the stream"));
             }
             if removal.is_cancelled() {
-                return Err(Refusal::from(ReadError::Removed).into());
+                return Err(ServiceError::from(ReadError::Removed).into());
             }
             // Check here too, because a busy reader never reaches the `select!` below. Do not block on a full queue.
-            if output.has_place() && addresses.has_changed().is_ok_and(|changed| changed) {
+            if output.has_capacity() && addresses.has_changed().is_ok_and(|changed| changed) {
                 addresses.mark_unchanged();
                 self.send_nodes(output).await?;
             }
             // A filter may match nothing for a long time.
-            if self.last_sent.elapsed() >= HEARTBEAT {
-                self.send_heartbeat(&mut confirm, output).await?;
+            if self.last_sent.elapsed() >= HEARTBEAT_INTERVAL {
+                self.send_heartbeat(&mut tail_check, output).await?;
             }
             if self.credit.may_send() && self.round(output).await? {
                 reported_caught_up = false;
-                let failed = confirm.while_busy(HEARTBEAT, &self.service, || self.accesses());
+                let failed = tail_check.while_busy(HEARTBEAT_INTERVAL, &self.service, || self.accesses());
                 self.leave_if_cut_off(failed)?;
                 // Pick up new credit and errors even while there is more to send.
-                self.take_what_came(input)?;
+                self.drain_input(input)?;
                 continue;
             }
             // "Caught up" must refer to the replica that will be read next, even if there is no credit to read it.
@@ -266,17 +266,17 @@ impl Session {
             }
             let caught_up = self.is_caught_up();
             if caught_up && !reported_caught_up {
-                if confirm.is_confirmed() {
+                if tail_check.is_confirmed() {
                     reported_caught_up = true;
                     send(output, Out::CaughtUp(self.caught_up())).await?;
                     self.last_sent = Instant::now();
-                    confirm.used();
+                    tail_check.reset();
                     if self.stop_at_tail {
                         return Ok(());
                     }
                     continue;
                 }
-                confirm.begin(&self.service, self.accesses());
+                tail_check.begin(&self.service, self.accesses());
             }
             if self.credit.is_used_up() && self.input_ended && !(caught_up && self.stop_at_tail) {
                 return Err(End::GoAway(v1::ReadGoAway {
@@ -287,14 +287,14 @@ impl Session {
             }
             let mut changes: FuturesUnordered<_> = self.readers.iter_mut().map(|(_, r)| r.changed()).collect();
             let may_send = self.credit.may_send();
-            let heartbeat_at = self.last_sent + HEARTBEAT;
+            let heartbeat_at = self.last_sent + HEARTBEAT_INTERVAL;
             let wake_at = self
                 .credit
-                .gathering_until()
+                .coalescing_until()
                 .map_or(heartbeat_at, |at| at.min(heartbeat_at));
             tokio::select! {
                 _ = changes.next(), if may_send => {}
-                result = confirm.wait() => {
+                result = tail_check.wait() => {
                     drop(changes);
                     // A following reader continues and is notified later, but one that stops at the tail must get the
                     // error. A removal is always reported, because the shards learn of it before this node's view does.
@@ -303,19 +303,19 @@ impl Session {
                         // The reader switches to another replica.
                         && !matches!(e, ReadError::Left)
                     {
-                        return Err(Refusal::from(e).into());
+                        return Err(ServiceError::from(e).into());
                     }
                 }
                 frame = input.message(), if !self.input_ended => {
                     drop(changes);
-                    self.take_input(frame)?;
+                    self.handle_input(frame)?;
                 }
                 // The heartbeat is sent at the start of the next round.
                 () = tokio::time::sleep_until(wake_at) => {}
                 () = super::drained(&mut draining) => {}
                 () = removal.cancelled() => {}
                 () = outdated.cancelled() => {}
-                Ok(()) = addresses.changed(), if output.has_place() => {
+                Ok(()) = addresses.changed(), if output.has_capacity() => {
                     drop(changes);
                     self.send_nodes(output).await?;
                 }
@@ -325,12 +325,12 @@ impl Session {
     }
 
     /// Checks that the client and the leaders are still reachable, and sends the tails to the client.
-    async fn send_heartbeat(&mut self, confirm: &mut Confirm, output: &Output) -> Result<(), End> {
+    async fn send_heartbeat(&mut self, tail_check: &mut TailCheck, output: &Output) -> Result<(), End> {
         end_if_stalled(output)?;
-        let confirmed = confirm.for_heartbeat(&self.service, self.accesses()).await;
-        self.leave_if_cut_off(confirmed.map_err(Refusal::from)?)?;
+        let confirmed = tail_check.for_heartbeat(&self.service, self.accesses()).await;
+        self.leave_if_cut_off(confirmed.map_err(ServiceError::from)?)?;
         // Skip the heartbeat if the queue is full. The next one checks for a stall again.
-        if output.has_place() {
+        if output.has_capacity() {
             let frame = v1::Heartbeat {
                 tails: self.tails(),
                 time_us: self.service.broker.clock().now_us(),
@@ -372,7 +372,7 @@ impl Session {
             true => ReadError::Removed,
             false => e,
         };
-        Refusal::from(e).into()
+        ServiceError::from(e).into()
     }
 
     async fn send_nodes(&self, output: &Output) -> Result<(), End> {
@@ -406,18 +406,18 @@ impl Session {
     }
 
     /// Handles the frames that have already arrived.
-    fn take_what_came(&mut self, input: &mut Input<v1::ReadSessionRequest>) -> Result<(), End> {
+    fn drain_input(&mut self, input: &mut Input<v1::ReadSessionRequest>) -> Result<(), End> {
         while !self.input_ended
             && let Some(frame) = input.message().now_or_never()
         {
-            self.take_input(frame)?;
+            self.handle_input(frame)?;
         }
         Ok(())
     }
 
-    fn take_input(&mut self, frame: Result<Option<v1::ReadSessionRequest>, Refusal>) -> Result<(), End> {
+    fn handle_input(&mut self, frame: Result<Option<v1::ReadSessionRequest>, ServiceError>) -> Result<(), End> {
         match frame {
-            Ok(Some(frame)) => self.take(frame),
+            Ok(Some(frame)) => self.handle_frame(frame),
             // The client may still expect messages for the credit that it has granted.
             Ok(None) => {
                 self.input_ended = true;
@@ -429,16 +429,16 @@ impl Session {
         }
     }
 
-    fn take(&mut self, frame: v1::ReadSessionRequest) -> Result<(), End> {
+    fn handle_frame(&mut self, frame: v1::ReadSessionRequest) -> Result<(), End> {
         match frame.frame {
             Some(In::Credit(credit)) => {
                 self.credit.grant(credit);
                 Ok(())
             }
             Some(In::Open(_)) => {
-                Err(Refusal::new(reason::ALREADY_OPEN, "a session is opened once, by its first frame").into())
+                Err(ServiceError::new(reason::ALREADY_OPEN, "a session is opened once, by its first frame").into())
             }
-            None => Err(Refusal::new(
+            None => Err(ServiceError::new(
                 reason::UNKNOWN_FRAME,
                 "the frame is neither `open` nor `credit`; this server may be older than the client",
             )
@@ -459,23 +459,23 @@ impl Session {
     }
 
     /// Reserves memory for a frame. Drops the read-ahead during a long wait.
-    async fn room(&mut self, output: &Output) -> Result<Room, End> {
+    async fn reserve_frame(&mut self, output: &Output) -> Result<FramePermit, End> {
         let mut draining = self.service.draining.clone();
-        let mut room = std::pin::pin!(output.room());
+        let mut reserve = std::pin::pin!(output.room());
         loop {
             tokio::select! {
                 biased;
-                room = &mut room => return room.map_err(|_| End::Quiet),
+                room = &mut reserve => return room.map_err(|_| End::Done),
                 () = super::drained(&mut draining) => return Err(self.go_away(STOPPING)),
                 () = tokio::time::sleep(IDLE) => {
-                    self.forget_ahead();
+                    self.drop_read_ahead();
                     end_if_stalled(output)?;
                 }
             }
         }
     }
 
-    fn forget_ahead(&mut self) {
+    fn drop_read_ahead(&mut self) {
         for (_, reader) in &mut self.readers {
             reader.forget_ahead();
         }
@@ -485,9 +485,9 @@ impl Session {
     /// Charges the read-ahead to the node's read memory, or drops it if that would leave less than half of the memory
     /// free.
     fn account_ahead(&mut self) {
-        let frugal = self.service.read_memory.free() < self.service.read_memory.limit() / 2;
+        let is_scarce = self.service.read_memory.free() < self.service.read_memory.limit() / 2;
         for (_, reader) in &mut self.readers {
-            reader.set_frugal(frugal);
+            reader.set_frugal(is_scarce);
         }
         let bytes: usize = self.readers.iter().map(|(_, r)| r.ahead_bytes()).sum();
         let held = self.ahead.as_ref().map_or(0, BytePermit::bytes);
@@ -505,7 +505,7 @@ impl Session {
             match (more, &mut self.ahead) {
                 (Some(more), Some(permit)) => permit.merge(more),
                 (Some(more), None) => self.ahead = Some(more),
-                (None, _) => self.forget_ahead(),
+                (None, _) => self.drop_read_ahead(),
             }
         }
     }
@@ -522,13 +522,13 @@ impl Session {
             if !self.readers.get(at).is_some_and(|(_, r)| r.has_more()) {
                 continue;
             }
-            let room = self.room(output).await?;
+            let permit = self.reserve_frame(output).await?;
             let broker = self.service.broker.clone();
             let Some((shard, reader)) = self.readers.get_mut(at) else {
                 break;
             };
             let shard = *shard;
-            let step = reader.step(self.credit.messages(), self.credit.bytes().min(room.bytes()));
+            let step = reader.step(self.credit.messages(), self.credit.bytes().min(permit.bytes()));
             let step = match unless_drained(&self.service.draining, step).await {
                 Some(Ok(step)) => step,
                 Some(Err(e)) => {
@@ -544,14 +544,14 @@ impl Session {
                     broker.metrics().read(delivery.messages, delivery.batch.len() as u64);
                     let frame = response(Out::Batch(frame_of(shard, delivery, self.cursor())));
                     self.account_ahead();
-                    let room = unless_stalled(output, output.fit(room, frame.encoded_len())).await?;
-                    output.send(Ok(frame), Some(room)).await.map_err(|_| End::Quiet)?;
+                    let permit = unless_stalled(output, output.fit(permit, frame.encoded_len())).await?;
+                    output.send(Ok(frame), Some(permit)).await.map_err(|_| End::Done)?;
                     self.last_sent = Instant::now();
                 }
                 Step::Skipped => moved = true,
                 Step::Truncated { from, to } => {
                     moved = true;
-                    drop(room);
+                    drop(permit);
                     let frame = v1::Truncated {
                         shard,
                         from: from.get(),

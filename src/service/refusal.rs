@@ -1,6 +1,6 @@
 //! The protocol-independent error that clients receive.
 
-use super::brief::brief;
+use super::brief::truncate_message;
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
 use crate::broker::error::{PublishError, ReadError, StreamError};
@@ -10,7 +10,7 @@ use crate::wire::v1;
 
 /// An error from a [`Service`](super::Service) operation.
 #[derive(Debug, Clone)]
-pub struct Refusal {
+pub struct ServiceError {
     pub reason: Reason,
     pub retry: RetryClass,
     pub message: String,
@@ -20,7 +20,7 @@ pub struct Refusal {
     pub cluster: Option<Box<str>>,
 }
 
-impl Refusal {
+impl ServiceError {
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self {
             reason,
@@ -34,7 +34,7 @@ impl Refusal {
 
     /// Marks the request as partly applied, so that the client knows that a retry may repeat that part.
     #[must_use]
-    pub fn half_done(self) -> Self {
+    pub fn partly_applied(self) -> Self {
         match self.retry {
             RetryClass::MayHaveHappened => self,
             RetryClass::DidNotHappen | RetryClass::CannotWork => Self::new(
@@ -100,7 +100,7 @@ impl Refusal {
             producer_sequence,
             code: self.reason.code as i32,
             reason: self.reason.word.to_owned(),
-            message: brief(self.message),
+            message: truncate_message(self.message),
             retry: match self.retry {
                 RetryClass::DidNotHappen => v1::RetryClass::DidNotHappen,
                 RetryClass::MayHaveHappened => v1::RetryClass::MayHaveHappened,
@@ -115,7 +115,7 @@ impl Refusal {
     }
 }
 
-impl From<StreamError> for Refusal {
+impl From<StreamError> for ServiceError {
     fn from(e: StreamError) -> Self {
         Self {
             retry: e.retry_class(),
@@ -125,7 +125,7 @@ impl From<StreamError> for Refusal {
     }
 }
 
-impl From<PublishError> for Refusal {
+impl From<PublishError> for ServiceError {
     fn from(e: PublishError) -> Self {
         Self {
             retry: e.retry_class(),
@@ -140,7 +140,7 @@ impl From<PublishError> for Refusal {
     }
 }
 
-impl From<ReadError> for Refusal {
+impl From<ReadError> for ServiceError {
     fn from(e: ReadError) -> Self {
         Self {
             retry: e.retry_class(),
@@ -154,7 +154,7 @@ impl From<ReadError> for Refusal {
     }
 }
 
-impl From<AdminError> for Refusal {
+impl From<AdminError> for ServiceError {
     fn from(e: AdminError) -> Self {
         Self {
             retry: e.retry_class(),
@@ -165,7 +165,7 @@ impl From<AdminError> for Refusal {
     }
 }
 
-impl From<OperationError> for Refusal {
+impl From<OperationError> for ServiceError {
     fn from(e: OperationError) -> Self {
         if let OperationError::Admin(admin) = e {
             return admin.into();

@@ -1,6 +1,6 @@
 //! Server information and feature checks.
 
-use super::{Refusal, Service};
+use super::{ServiceError, Service};
 use crate::base::reason;
 use crate::model::limits::LIMITS;
 use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, v1};
@@ -8,26 +8,26 @@ use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, v1};
 impl Service {
     /// Rejects a request that needs cluster version 2 while older nodes, which would ignore part of it, are still
     /// present.
-    pub(super) fn needs_version_2(&self, what: &str) -> Result<(), Refusal> {
+    pub(super) fn require_version_2(&self, what: &str) -> Result<(), ServiceError> {
         if self.broker.view().feature_level() >= 2 {
             return Ok(());
         }
         let message =
             format!("{what} needs every node to run this version; `mainstem cluster info` lists the nodes to upgrade");
-        Err(Refusal::new(reason::NOT_READY, message))
+        Err(ServiceError::new(reason::NOT_READY, message))
     }
 
     pub fn server_info(&self) -> v1::GetServerInfoResponse {
         let cluster = self.broker.view().cluster().unwrap_or_default();
-        let facts = &self.facts;
+        let node = &self.node_info;
         v1::GetServerInfoResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: cluster.cluster_name,
             cluster_id: cluster.cluster_id,
-            node_id: facts.node_id,
-            node_name: facts.node_name.clone(),
-            incarnation: facts.incarnation,
-            started_us: facts.started_us,
+            node_id: node.node_id,
+            node_name: node.node_name.clone(),
+            incarnation: node.incarnation,
+            started_us: node.started_us,
             time_us: self.broker.clock().now_us(),
             features: FEATURES.iter().map(|f| (*f).to_owned()).collect(),
             limits: LIMITS.iter().map(|l| (l.name.to_owned(), l.value)).collect(),

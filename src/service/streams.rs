@@ -6,8 +6,8 @@ use std::sync::Arc;
 use futures_util::future::try_join_all;
 use prost::{Message, length_delimiter_len};
 
-use super::outgoing::ANSWER_BYTES;
-use super::{Refusal, Service};
+use super::outgoing::RESPONSE_BYTES_MAX;
+use super::{ServiceError, Service};
 use crate::base::reason;
 use crate::broker::error::PublishError;
 use crate::broker::lookup::Consistency;
@@ -27,22 +27,22 @@ const PAGE_OVERHEAD: usize = 1 << 10;
 impl Service {
     /// Returns the shards to purge, each with its tail after a read barrier. The barrier detects a stale view of the
     /// stream's name. Messages after the tail are kept, however late the purge is applied.
-    async fn shards_to_purge(&self, request: &v1::PurgeStreamRequest) -> Result<Vec<(ShardAccess, Sequence)>, Refusal> {
+    async fn shards_to_purge(&self, request: &v1::PurgeStreamRequest) -> Result<Vec<(ShardAccess, Sequence)>, ServiceError> {
         let broker = &self.broker;
-        let standstills = broker.clock().standstills();
-        let mut looks = 0;
-        let mut meant = request.stream_id.clone();
+        let pauses = broker.clock().standstills();
+        let mut retries = 0;
+        let mut expected_id = request.stream_id.clone();
         loop {
             let stream = self.stream(&request.namespace, &request.name).await?;
             let id = stream.id.to_string();
-            if !meant.is_empty() && meant != id {
+            if !expected_id.is_empty() && expected_id != id {
                 let message = format!(
                     "the name {:?} now belongs to another stream; nothing was purged",
                     request.name
                 );
-                return Err(Refusal::new(reason::STREAM_NOT_FOUND, message));
+                return Err(ServiceError::new(reason::STREAM_NOT_FOUND, message));
             }
-            meant = id;
+            expected_id = id;
             self.check_writes(&stream)?;
             let shards = broker.shards_of(&stream, &request.shards)?;
             let barriers = shards
@@ -50,9 +50,9 @@ impl Service {
                 .map(|shard| broker.ready(shard, Consistency::Linearizable));
             match try_join_all(barriers).await {
                 // During the pause, the client may have repeated the purge on another node and then published.
-                Ok(_) if broker.clock().standstills() != standstills => {
+                Ok(_) if broker.clock().standstills() != pauses => {
                     let message = "the node has just resumed from a pause; nothing was purged, try again";
-                    return Err(Refusal::new(reason::STOPPING, message));
+                    return Err(ServiceError::new(reason::STOPPING, message));
                 }
                 Ok(shards) => {
                     let with_tail = |access: ShardAccess| {
@@ -61,14 +61,14 @@ impl Service {
                     };
                     return Ok(shards.into_iter().map(with_tail).collect());
                 }
-                Err(error) => self.look_again(error.into(), &mut looks).await?,
+                Err(error) => self.refresh_view_or_fail(error.into(), &mut retries).await?,
             }
         }
     }
 
     /// Converts a purge error. A shard also reports "removed" if another cluster has just become the writer of its
     /// stream.
-    fn purge_refusal(&self, access: &ShardAccess, error: PublishError) -> Refusal {
+    fn purge_error(&self, access: &ShardAccess, error: PublishError) -> ServiceError {
         if matches!(error, PublishError::Removed)
             && let Some(stream) = self.broker.view().stream_of(access.place.shard)
             && stream.state == v1::StreamState::Active
@@ -92,12 +92,12 @@ impl Service {
         let places: Vec<_> = streams.iter().flat_map(|s| s.shards.iter().copied()).collect();
         let groups: BTreeSet<GroupId> = places.iter().map(|place| place.group).collect();
         let gathered = operations.gather_shards(&places).await;
-        let picture = ClusterState::new(&gathered);
+        let cluster = ClusterState::new(&gathered);
         let reports: HashMap<GroupId, v1::GroupReport> = groups
             .iter()
-            .filter_map(|group| Some((*group, operations.group_report(&picture, *group)?)))
+            .filter_map(|group| Some((*group, operations.group_report(&cluster, *group)?)))
             .collect();
-        streams.iter().map(|s| stream_of(s, &picture, &reports)).collect()
+        streams.iter().map(|s| stream_of(s, &cluster, &reports)).collect()
     }
 }
 
@@ -113,7 +113,7 @@ impl Service {
         let before = found.len();
         found.truncate(size);
         let mut streams = self.describe_all(&found.iter().map(|s| &**s).collect::<Vec<_>>()).await;
-        streams.truncate(fitting(&streams, ANSWER_BYTES - PAGE_OVERHEAD));
+        streams.truncate(fitting(&streams, RESPONSE_BYTES_MAX - PAGE_OVERHEAD));
         let more = streams.len() < before;
         v1::ListStreamsResponse {
             next_page_token: next_token(more, streams.len().checked_sub(1).and_then(|last| found.get(last)), key),
@@ -133,7 +133,7 @@ fn fitting<M: Message>(messages: &[M], bytes_max: usize) -> usize {
     messages.iter().take_while(fits).count().max(1)
 }
 
-fn stream_of(stream: &StreamView, picture: &ClusterState<'_>, groups: &HashMap<GroupId, v1::GroupReport>) -> v1::Stream {
+fn stream_of(stream: &StreamView, cluster: &ClusterState<'_>, groups: &HashMap<GroupId, v1::GroupReport>) -> v1::Stream {
     let shards = stream.shards.iter().map(|place| {
         let mut shard = v1::Shard {
             index: place.index,
@@ -144,7 +144,7 @@ fn stream_of(stream: &StreamView, picture: &ClusterState<'_>, groups: &HashMap<G
             message_ids_max: Some(spec::ids_max(&stream.spec).into()),
             ..v1::Shard::default()
         };
-        if let Some(at) = picture.shard(place.group, place.shard.get()) {
+        if let Some(at) = cluster.shard(place.group, place.shard.get()) {
             shard.floor = at.floor;
             shard.tail = at.tail;
             shard.messages = at.messages;
@@ -201,45 +201,45 @@ fn replica_of(replica: &v1::ReplicaReport) -> v1::Replica {
 }
 
 impl Service {
-    pub async fn create_stream(&self, request: v1::CreateStreamRequest) -> Result<v1::CreateStreamResponse, Refusal> {
-        self.accepting_changes()?;
+    pub async fn create_stream(&self, request: v1::CreateStreamRequest) -> Result<v1::CreateStreamResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         let spec = request
             .spec
-            .ok_or_else(|| Refusal::new(reason::BAD_SPEC, "a stream needs a spec with at least a name"))?;
+            .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "a stream needs a spec with at least a name"))?;
         let spec = self.with_bucket_defaults(spec).await?;
         let (stream, existed) = self
             .control
-            .create_stream(spec, known_as(request.request_id)?)
+            .create_stream(spec, check_request_id(request.request_id)?)
             .await
-            .map_err(Refusal::from)?;
+            .map_err(ServiceError::from)?;
         Ok(v1::CreateStreamResponse {
             stream: Some(self.describe(&stream).await),
             existed,
         })
     }
 
-    pub async fn get_stream(&self, request: v1::GetStreamRequest) -> Result<v1::GetStreamResponse, Refusal> {
-        self.belongs()?;
+    pub async fn get_stream(&self, request: v1::GetStreamRequest) -> Result<v1::GetStreamResponse, ServiceError> {
+        self.ensure_member()?;
         let stream = self
             .control
             .find(namespace_or_default(&request.namespace), &request.name)
             .await
-            .map_err(Refusal::from)
+            .map_err(ServiceError::from)
             .map_err(|refusal| {
-                self.with_whereabouts(refusal, namespace_or_default(&request.namespace), &request.name)
+                self.with_cluster_hint(refusal, namespace_or_default(&request.namespace), &request.name)
             })?;
         Ok(v1::GetStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
     }
 
-    pub async fn list_streams(&self, request: v1::ListStreamsRequest) -> Result<v1::ListStreamsResponse, Refusal> {
-        self.belongs()?;
+    pub async fn list_streams(&self, request: v1::ListStreamsRequest) -> Result<v1::ListStreamsResponse, ServiceError> {
+        self.ensure_member()?;
         let size = match request.page_size {
             0 => PAGE,
             n if n <= PAGE_MAX => n,
             n => {
-                return Err(Refusal::new(
+                return Err(ServiceError::new(
                     reason::BAD_REQUEST,
                     format!("page_size is 1 to {PAGE_MAX} (0 means {PAGE}), not {n}"),
                 ));
@@ -267,11 +267,11 @@ impl Service {
         Ok(self.page(&mut page, size, |s| s.spec.name.clone()).await)
     }
 
-    pub async fn update_stream(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, Refusal> {
-        self.accepting_changes()?;
+    pub async fn update_stream(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         let spec = request
             .spec
-            .ok_or_else(|| Refusal::new(reason::BAD_SPEC, "an update needs a spec with the stream's name"))?;
+            .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "an update needs a spec with the stream's name"))?;
         let paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
         let stream = self
             .control
@@ -279,17 +279,17 @@ impl Service {
                 spec,
                 &paths,
                 (&request.stream_id, request.expected_revision),
-                known_as(request.request_id)?,
+                check_request_id(request.request_id)?,
             )
             .await
-            .map_err(Refusal::from)?;
+            .map_err(ServiceError::from)?;
         Ok(v1::UpdateStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
     }
 
-    pub async fn delete_stream(&self, request: v1::DeleteStreamRequest) -> Result<v1::DeleteStreamResponse, Refusal> {
-        self.accepting_changes()?;
+    pub async fn delete_stream(&self, request: v1::DeleteStreamRequest) -> Result<v1::DeleteStreamResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         let stream = self
             .control
             .remove_stream(
@@ -297,10 +297,10 @@ impl Service {
                 &request.name,
                 request.grace_us,
                 (request.stream_id, request.expected_revision),
-                known_as(request.request_id)?,
+                check_request_id(request.request_id)?,
             )
             .await
-            .map_err(Refusal::from)?;
+            .map_err(ServiceError::from)?;
         Ok(v1::DeleteStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
@@ -309,12 +309,12 @@ impl Service {
     pub async fn undelete_stream(
         &self,
         request: v1::UndeleteStreamRequest,
-    ) -> Result<v1::UndeleteStreamResponse, Refusal> {
-        self.accepting_changes()?;
+    ) -> Result<v1::UndeleteStreamResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         if let Some(id) = &request.stream_id
             && StreamId::parse(id).is_none()
         {
-            return Err(Refusal::new(
+            return Err(ServiceError::new(
                 reason::BAD_REQUEST,
                 format!("{id:?} is not a stream id: expected 32 hex digits"),
             ));
@@ -325,17 +325,17 @@ impl Service {
                 namespace_or_default(&request.namespace),
                 &request.name,
                 request.stream_id,
-                known_as(request.request_id)?,
+                check_request_id(request.request_id)?,
             )
             .await
-            .map_err(Refusal::from)?;
+            .map_err(ServiceError::from)?;
         Ok(v1::UndeleteStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
     }
 
-    pub async fn purge_stream(&self, request: v1::PurgeStreamRequest) -> Result<v1::PurgeStreamResponse, Refusal> {
-        self.accepting_changes()?;
+    pub async fn purge_stream(&self, request: v1::PurgeStreamRequest) -> Result<v1::PurgeStreamResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         let upto = match request.upto {
             None => PurgeUpto::Everything,
             Some(v1::purge_stream_request::Upto::BeforeSequence(n)) => PurgeUpto::Before(Sequence::new(n)),
@@ -343,19 +343,19 @@ impl Service {
             Some(v1::purge_stream_request::Upto::OnlySequence(n)) => PurgeUpto::Only(Sequence::new(n)),
         };
         if matches!(upto, PurgeUpto::Only(_)) {
-            self.needs_version_2("removing a single message")?;
+            self.require_version_2("removing a single message")?;
         }
         let shards = self.shards_to_purge(&request).await?;
         if matches!(upto, PurgeUpto::Only(_)) && (shards.len() != 1 || !request.filter.is_empty()) {
             let what = "to remove a single message, specify exactly one shard and no filter";
-            return Err(Refusal::new(reason::BAD_REQUEST, what));
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
         let mut purged = 0;
         for (done, (access, tail)) in shards.iter().enumerate() {
             let shard = access.place.shard;
-            let purge = upto.for_shard(shard, &request.filter, *tail).map_err(Refusal::from)?;
+            let purge = upto.for_shard(shard, &request.filter, *tail).map_err(ServiceError::from)?;
             let purging = self.broker.purge_at_leader(access, purge);
-            let result = purging.await.map_err(|error| self.purge_refusal(access, error));
+            let result = purging.await.map_err(|error| self.purge_error(access, error));
             purged += result.map_err(|refusal| match done {
                 0 => refusal,
                 // A retry would also purge the messages published to the earlier shards since.
@@ -369,9 +369,9 @@ impl Service {
 }
 
 /// Checks the length of a request ID, which the catalog keeps for deduplication.
-pub(super) fn known_as(request_id: String) -> Result<String, Refusal> {
+pub(super) fn check_request_id(request_id: String) -> Result<String, ServiceError> {
     if request_id.len() > REQUEST_ID_BYTES_MAX {
-        return Err(Refusal::new(
+        return Err(ServiceError::new(
             reason::BAD_REQUEST,
             format!(
                 "a request id may have at most {REQUEST_ID_BYTES_MAX} bytes, not {}; use a UUID, for example",
@@ -398,7 +398,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_has_no_more_bytes_than_clients_take() {
+    fn page_fits_in_client_message_limit() {
         let stream = |bytes| v1::Stream {
             stream_id: "x".repeat(bytes),
             ..v1::Stream::default()

@@ -3,26 +3,26 @@
 use futures_util::future::try_join_all;
 
 use super::read::{consistency_of, filters_of};
-use super::{Refusal, Service};
+use super::{ServiceError, Service};
 use crate::model::limits::PAGE_SIZE_MAX;
 use crate::wire::v1;
 
 /// Minimum number of subjects requested from each shard, regardless of the number of shards.
-const OF_SHARD_MIN: u32 = 16;
+const PER_SHARD_MIN: u32 = 16;
 
 impl Service {
-    pub async fn list_subjects(&self, request: v1::ListSubjectsRequest) -> Result<v1::ListSubjectsResponse, Refusal> {
-        self.accepting()?;
-        let mut looks = 0;
+    pub async fn list_subjects(&self, request: v1::ListSubjectsRequest) -> Result<v1::ListSubjectsResponse, ServiceError> {
+        self.ensure_accepting()?;
+        let mut retries = 0;
         loop {
             match self.page_of_subjects(request.clone()).await {
                 Ok(page) => return Ok(page),
-                Err(refusal) => self.look_again(refusal, &mut looks).await?,
+                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
             }
         }
     }
 
-    async fn page_of_subjects(&self, request: v1::ListSubjectsRequest) -> Result<v1::ListSubjectsResponse, Refusal> {
+    async fn page_of_subjects(&self, request: v1::ListSubjectsRequest) -> Result<v1::ListSubjectsResponse, ServiceError> {
         let consistency = consistency_of(request.consistency)?;
         let filters = match filters_of(&request.filters)? {
             Some(_) => request.filters,
@@ -38,10 +38,10 @@ impl Service {
             size => size.min(PAGE_SIZE_MAX),
         };
         let count = u32::try_from(shards.len().max(1)).unwrap_or(u32::MAX);
-        let of_shard = (2 * max / count).max(OF_SHARD_MIN).min(max);
+        let per_shard = (2 * max / count).max(PER_SHARD_MIN).min(max);
         let pages = shards
             .iter()
-            .map(|access| self.broker.subjects(access, &filters, &request.after, of_shard));
+            .map(|access| self.broker.subjects(access, &filters, &request.after, per_shard));
         let pages = try_join_all(pages).await?;
         // The merged list is complete only up to the earliest end of any shard's page.
         let mut upto = pages.iter().filter_map(|page| page.upto.clone()).min();

@@ -13,7 +13,7 @@ use crate::broker::{Broker, ShardAccess};
 use crate::machine::Claimed;
 use crate::model::Sequence;
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
-use crate::service::Refusal;
+use crate::service::ServiceError;
 use crate::service::read::filters_of;
 use crate::wire::{internal as pb, v1};
 use pb::SettledKind;
@@ -26,14 +26,14 @@ const WINDOW_MAX: u64 = 1 << 20;
 /// Claimed runs are read in one pass if the gap between them is at most this many sequences.
 const GAP_MAX: u64 = 4_096;
 /// Time to wait for the replica to apply the messages that the leader has assigned.
-const BEHIND: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for scanning a claim for matching messages.
-const LOOK_MAX: Duration = Duration::from_secs(3);
+const SCAN_TIME_LIMIT: Duration = Duration::from_secs(3);
 /// A claim that takes longer than both this and a tenth of the ack wait is returned and made again. Clients measure the
 /// ack wait from the arrival of a message, and allow only that much margin.
-const SLOW: Duration = Duration::from_secs(1);
+const CLAIM_DURATION_LIMIT: Duration = Duration::from_secs(1);
 
-pub(super) enum TakeError {
+pub(super) enum ClaimError {
     /// The shard does not have the consumer.
     NoConsumer,
     Read(ReadError),
@@ -46,14 +46,14 @@ pub(super) fn ack_wait(spec: &v1::ConsumerSpec) -> Duration {
     Duration::from_micros(shortest)
 }
 
-impl From<ReadError> for TakeError {
+impl From<ReadError> for ClaimError {
     fn from(error: ReadError) -> Self {
-        TakeError::Read(error)
+        ClaimError::Read(error)
     }
 }
 
 /// Messages to deliver, with their delivery count including this delivery.
-pub(super) struct Taken {
+pub(super) struct ClaimedBatch {
     pub delivery: Delivery,
     pub attempt: u32,
 }
@@ -77,26 +77,26 @@ pub(super) struct Claimer {
     /// because the leader then enforces the limit.
     max_deliver: u32,
     /// Ranges that do not match, to be reported with the next claim together with the dead letters in `dead`.
-    passed: Vec<u64>,
+    skipped: Vec<u64>,
     dead: Vec<u64>,
     /// Ranges that were claimed but not delivered, until the leader confirms their return.
     unused: Vec<u64>,
     /// Number of messages of the current claim that may still be delivered. A filtered consumer claims more sequences
     /// than `max_ack_pending` allows messages.
-    left: u64,
+    deliverable: u64,
     pending_max: u64,
     /// The generation and start time of a claim that got no response.
-    unanswered: Option<(u64, Instant)>,
+    unconfirmed_claim: Option<(u64, Instant)>,
     /// Bytes that the rate limit still allows for the current claim. The last message may exceed it.
     allowed: Option<i64>,
     /// The session's priority, thresholds and credit.
     pub standing: Option<pb::Standing>,
     /// The leader's last response.
-    pub said: pb::RelayConsumed,
+    pub last_response: pb::RelayConsumed,
     /// The consumer's revision at the last claim. Acks for that claim are ignored after a reset.
-    claimed_in: u64,
+    claim_revision: u64,
     /// Number of consecutive calls that did not reach the leader.
-    pub unheard: u32,
+    pub failed_calls: u32,
 }
 
 impl Claimer {
@@ -105,7 +105,7 @@ impl Claimer {
         access: ShardAccess,
         consumer: &pb::ConsumerRecord,
         session: u64,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, ServiceError> {
         let spec = consumer.spec.clone().unwrap_or_default();
         let filters = match spec.sharing() {
             // The shard's leader has read the subjects.
@@ -129,26 +129,26 @@ impl Claimer {
             claimed_at: Instant::now(),
             ack_wait: ack_wait(&spec),
             max_deliver: if has_filters { spec.max_deliver } else { 0 },
-            passed: Vec::new(),
+            skipped: Vec::new(),
             dead: Vec::new(),
             unused: Vec::new(),
-            left: 0,
+            deliverable: 0,
             pending_max: match (has_filters, spec.max_ack_pending) {
                 (false, _) => u64::MAX,
                 (true, 0) => ACK_PENDING_DEFAULT,
                 (true, max) => max.into(),
             },
-            unanswered: None,
+            unconfirmed_claim: None,
             allowed: None,
             standing: None,
-            said: pb::RelayConsumed::default(),
-            claimed_in: 0,
-            unheard: 0,
+            last_response: pb::RelayConsumed::default(),
+            claim_revision: 0,
+            failed_calls: 0,
         })
     }
 
     /// Divides the read-ahead budget among `claimers` shards.
-    pub fn among(mut self, claimers: usize) -> Self {
+    pub fn share_read_ahead(mut self, claimers: usize) -> Self {
         self.reader = self.reader.share_read_ahead(claimers);
         self
     }
@@ -164,7 +164,7 @@ impl Claimer {
         settled: Vec<pb::Settled>,
         claim: Option<pb::Claim>,
         wait: Duration,
-    ) -> Result<(), TakeError> {
+    ) -> Result<(), ClaimError> {
         // A claim for zero messages only waits.
         let claims = claim.as_ref().is_some_and(|claim| claim.max > 0);
         let consume = pb::RelayConsume {
@@ -175,17 +175,17 @@ impl Claimer {
             claim,
             wait_us: u64::try_from(wait.as_micros()).unwrap_or(u64::MAX),
         };
-        self.unheard += 1;
-        let answered = self.broker.ask_consumer(&self.access, What::Consume(consume)).await?;
-        self.unheard = 0;
-        match answered {
-            Answered::Consumed(said) => {
-                self.allowed = said.bytes.map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
-                self.claimed_in = if claims { said.revision } else { self.claimed_in };
-                self.said = said;
+        self.failed_calls += 1;
+        let response = self.broker.ask_consumer(&self.access, What::Consume(consume)).await?;
+        self.failed_calls = 0;
+        match response {
+            Answered::Consumed(consumed) => {
+                self.allowed = consumed.bytes.map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+                self.claim_revision = if claims { consumed.revision } else { self.claim_revision };
+                self.last_response = consumed;
                 Ok(())
             }
-            Answered::NoConsumer(_) => Err(TakeError::NoConsumer),
+            Answered::NoConsumer(_) => Err(ClaimError::NoConsumer),
             Answered::Elsewhere(_) | Answered::Set(_) | Answered::Removed(_) | Answered::Consumers(_) => {
                 Err(ReadError::Unreachable("another node sent an unexpected response".into()).into())
             }
@@ -193,24 +193,24 @@ impl Claimer {
     }
 
     /// Waits up to `wait` for messages to become available, and returns whether there may be some.
-    pub async fn wait(&mut self, wait: Duration) -> Result<bool, TakeError> {
+    pub async fn wait(&mut self, wait: Duration) -> Result<bool, ClaimError> {
         let claim = pb::Claim {
             session: self.session,
             number: u64::MAX,
             ..pb::Claim::default()
         };
         self.call(Vec::new(), Some(claim), wait).await?;
-        Ok(self.said.has_any)
+        Ok(self.last_response.has_any)
     }
 
     /// Claims up to `messages` messages, waiting up to `wait`. Returns `false` if there were none. See [`pb::Claim`]
     /// for `generation`.
-    pub async fn claim(&mut self, messages: u64, generation: u64, wait: Duration) -> Result<bool, TakeError> {
+    pub async fn claim(&mut self, messages: u64, generation: u64, wait: Duration) -> Result<bool, ClaimError> {
         if !self.claimed.is_empty() {
             return Ok(true);
         }
         self.claim_once(messages, generation, wait).await?;
-        let is_slow = self.claimed_at.elapsed() > SLOW.max(self.ack_wait / 10);
+        let is_slow = self.claimed_at.elapsed() > CLAIM_DURATION_LIMIT.max(self.ack_wait / 10);
         if is_slow && self.session != 0 && !self.claimed.is_empty() {
             self.give_back().await?;
             self.claim_once(messages, generation, wait).await?;
@@ -218,7 +218,7 @@ impl Claimer {
         Ok(!self.claimed.is_empty())
     }
 
-    async fn claim_once(&mut self, messages: u64, generation: u64, wait: Duration) -> Result<(), TakeError> {
+    async fn claim_once(&mut self, messages: u64, generation: u64, wait: Duration) -> Result<(), ClaimError> {
         if !self.unused.is_empty() {
             self.give_back().await?;
         }
@@ -234,25 +234,25 @@ impl Claimer {
             takes_over: false,
             generation,
         };
-        let first = self.unanswered.filter(|_| self.session != 0);
-        let begun = first.map_or_else(Instant::now, |(_, begun)| begun);
-        self.unanswered = Some((generation, begun));
-        self.call(self.passed(), Some(claim), wait).await?;
-        self.unanswered = None;
-        self.forget_passed();
-        (self.number, self.claimed_at, self.left) = (number, begun, self.pending_max);
-        self.claimed = Claimed::from_numbers(&self.said.claimed).into();
+        let first = self.unconfirmed_claim.filter(|_| self.session != 0);
+        let started = first.map_or_else(Instant::now, |(_, begun)| begun);
+        self.unconfirmed_claim = Some((generation, started));
+        self.call(self.pending_reports(), Some(claim), wait).await?;
+        self.unconfirmed_claim = None;
+        self.clear_pending_reports();
+        (self.number, self.claimed_at, self.deliverable) = (number, started, self.pending_max);
+        self.claimed = Claimed::from_numbers(&self.last_response.claimed).into();
         Ok(())
     }
 
-    fn passed(&self) -> Vec<pb::Settled> {
-        let kinds = [(SettledKind::Passed, &self.passed), (SettledKind::Dead, &self.dead)];
+    fn pending_reports(&self) -> Vec<pb::Settled> {
+        let kinds = [(SettledKind::Passed, &self.skipped), (SettledKind::Dead, &self.dead)];
         let kinds = kinds.into_iter().filter(|(_, ranges)| !ranges.is_empty());
         kinds.map(|(kind, ranges)| self.settled(kind, ranges.clone())).collect()
     }
 
-    fn forget_passed(&mut self) {
-        self.passed.clear();
+    fn clear_pending_reports(&mut self) {
+        self.skipped.clear();
         self.dead.clear();
     }
 
@@ -279,14 +279,14 @@ impl Claimer {
             // The leader's ack wait may have started later. Return the messages before the next claim, so that they are
             // redelivered before newer ones.
             if self.session != 0 {
-                self.note_unused();
+                self.mark_unused();
             }
             self.forget();
         }
         is_overdue
     }
 
-    fn note_unused(&mut self) {
+    fn mark_unused(&mut self) {
         let claimed = self.claimed.drain(..);
         self.unused.extend(claimed.flat_map(|run| [run.first.get(), run.count]));
     }
@@ -300,7 +300,7 @@ impl Claimer {
             // Acks and dead letters apply regardless of who holds the message, so they carry the revision to be ignored
             // after a reset.
             revision: match matches!(kind, SettledKind::Done | SettledKind::Dead) {
-                true => self.claimed_in,
+                true => self.claim_revision,
                 false => 0,
             },
             ..pb::Settled::default()
@@ -308,7 +308,7 @@ impl Claimer {
     }
 
     /// Returns the next claimed ranges that can be read in one pass.
-    fn together(&self) -> Vec<(Sequence, Sequence)> {
+    fn next_ranges(&self) -> Vec<(Sequence, Sequence)> {
         let mut ranges: Vec<(Sequence, Sequence)> = Vec::new();
         let mut attempt = None;
         for run in &self.claimed {
@@ -326,7 +326,7 @@ impl Claimer {
 
     /// Records the parts of `ranges` below `next` that were not delivered. Gaps between the ranges are left alone,
     /// because the client may hold those messages.
-    fn pass(&mut self, ranges: &[(Sequence, Sequence)], next: Sequence, delivered: &[(Sequence, Sequence)]) {
+    fn record_skipped(&mut self, ranges: &[(Sequence, Sequence)], next: Sequence, delivered: &[(Sequence, Sequence)]) {
         let mut delivered = delivered.iter().copied().peekable();
         for (first, end) in ranges {
             let (mut at, end) = (*first, next.min(*end));
@@ -335,7 +335,7 @@ impl Claimer {
                 let (from, to) = delivered.peek().copied().unwrap_or((end, end));
                 let from = from.min(end);
                 if at < from {
-                    self.passed.extend([at.get(), from.since(at)]);
+                    self.skipped.extend([at.get(), from.since(at)]);
                 }
                 at = from.max(to.min(end));
             }
@@ -355,19 +355,19 @@ impl Claimer {
     }
 
     /// Reads the next claimed messages. Returns `None` if none are left or the rate limit allows no more.
-    pub async fn next(&mut self, messages: u64, bytes: u64) -> Result<Option<Taken>, TakeError> {
+    pub async fn next(&mut self, messages: u64, bytes: u64) -> Result<Option<ClaimedBatch>, ClaimError> {
         self.forget_if_overdue();
         let bytes = match self.allowed {
             Some(..=0) => return Ok(None),
             Some(allowed) => bytes.min(allowed.unsigned_abs()),
             None => bytes,
         };
-        if self.left == 0 {
+        if self.deliverable == 0 {
             self.give_back().await?;
         }
-        let messages = messages.min(self.left);
+        let messages = messages.min(self.deliverable);
         while let Some(run) = self.claimed.front().copied() {
-            let ranges = self.together();
+            let ranges = self.next_ranges();
             let end = ranges.last().map_or(run.first, |(_, end)| *end);
             self.reader.read_ranges(&ranges);
             let step = self.reader.step(messages, bytes).await;
@@ -388,7 +388,7 @@ impl Claimer {
             let next = self.reader.next().min(end);
             match step {
                 Step::Deliver(delivery) => {
-                    self.pass(&ranges, next, &delivery.ranges());
+                    self.record_skipped(&ranges, next, &delivery.ranges());
                     self.advance(ranges.len(), next);
                     self.window = match next < end {
                         // Next time, claim twice the sequences that were needed.
@@ -406,13 +406,13 @@ impl Claimer {
                         continue;
                     }
                     let delivered = delivery.ranges().iter().map(|(from, to)| to.since(*from)).sum();
-                    self.left = self.left.saturating_sub(delivered);
-                    return Ok(Some(Taken { delivery, attempt }));
+                    self.deliverable = self.deliverable.saturating_sub(delivered);
+                    return Ok(Some(ClaimedBatch { delivery, attempt }));
                 }
                 Step::Skipped | Step::Truncated { .. } => {
-                    self.pass(&ranges, next, &[]);
+                    self.record_skipped(&ranges, next, &[]);
                     self.advance(ranges.len(), next);
-                    if self.claimed_at.elapsed() >= LOOK_MAX.min(self.ack_wait / 2) {
+                    if self.claimed_at.elapsed() >= SCAN_TIME_LIMIT.min(self.ack_wait / 2) {
                         // Report the skipped ranges before their ack wait expires.
                         self.window = (self.window / 2).max(WINDOW_MIN);
                         self.give_back().await?;
@@ -422,7 +422,7 @@ impl Claimer {
                 }
                 // The replica has not yet applied all the messages that the leader assigned.
                 Step::AtTail(_) => {
-                    if tokio::time::timeout(BEHIND, self.reader.wait_for_message()).await.is_err() {
+                    if tokio::time::timeout(CATCH_UP_TIMEOUT, self.reader.wait_for_message()).await.is_err() {
                         self.reader.switch_replica().await?;
                     }
                 }
@@ -456,11 +456,11 @@ impl Claimer {
     }
 
     /// Reports the skipped ranges to the leader, and returns the undelivered messages to it.
-    pub async fn give_back(&mut self) -> Result<(), TakeError> {
-        let mut settled = self.passed();
+    pub async fn give_back(&mut self) -> Result<(), ClaimError> {
+        let mut settled = self.pending_reports();
         // Never deliver them after this point: the leader may reassign them even if its response is lost. In that case
         // they are returned again before the next claim.
-        self.note_unused();
+        self.mark_unused();
         if !self.unused.is_empty() {
             settled.push(self.settled(SettledKind::Unused, self.unused.clone()));
         }
@@ -472,23 +472,23 @@ impl Claimer {
             }
             returned?;
         }
-        self.forget_passed();
+        self.clear_pending_reports();
         Ok(())
     }
 
     /// Like [`give_back`](Self::give_back), but also returns `ranges`, which were read but never reached the client.
-    pub async fn give_back_with(&mut self, ranges: Vec<u64>) -> Result<(), TakeError> {
+    pub async fn give_back_with(&mut self, ranges: Vec<u64>) -> Result<(), ClaimError> {
         self.unused.extend(ranges);
         self.give_back().await
     }
 
     /// Drops the read-ahead while nothing is claimed.
-    pub fn rest(&mut self) {
+    pub fn drop_read_ahead(&mut self) {
         self.reader.drop_read_ahead();
     }
 
     /// Acknowledges delivered messages on behalf of a consumer whose ack policy is `none`.
-    pub async fn acknowledge(&mut self, ranges: Vec<u64>) -> Result<(), TakeError> {
+    pub async fn acknowledge(&mut self, ranges: Vec<u64>) -> Result<(), ClaimError> {
         let settled = self.settled(SettledKind::Done, ranges);
         let allowed = self.allowed.take();
         self.call(vec![settled], None, Duration::ZERO).await?;
@@ -497,8 +497,8 @@ impl Claimer {
     }
 
     /// Returns everything that was claimed and not sent, including a claim whose response was lost.
-    pub async fn return_unsent(&mut self) -> Result<(), TakeError> {
-        if let Some((generation, _)) = self.unanswered {
+    pub async fn return_unsent(&mut self) -> Result<(), ClaimError> {
+        if let Some((generation, _)) = self.unconfirmed_claim {
             // Repeat the claim to learn its result.
             self.claim_once(1, generation, Duration::ZERO).await?;
         }
@@ -506,7 +506,7 @@ impl Claimer {
     }
 
     /// Ends the session with these kinds of [`pb::Settled`]. `received` is a message that the application is known to have received.
-    pub async fn end(&mut self, kinds: &[SettledKind], received: Option<u64>) -> Result<(), TakeError> {
+    pub async fn end(&mut self, kinds: &[SettledKind], received: Option<u64>) -> Result<(), ClaimError> {
         self.return_unsent().await?;
         let ranges = received.map_or_else(Vec::new, |sequence| vec![sequence, 1]);
         let settled = kinds.iter().map(|kind| self.settled(*kind, ranges.clone())).collect();

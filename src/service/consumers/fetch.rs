@@ -8,17 +8,17 @@ use futures_util::future::{select_all, try_join_all};
 use prost::{Message, length_delimiter_len};
 use tokio::time::Instant;
 
-use super::claimer::{Claimer, TakeError, Taken, ack_wait};
-use super::{Known, not_found};
+use super::claimer::{Claimer, ClaimError, ClaimedBatch, ack_wait};
+use super::{ResolvedConsumer, not_found};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::base::tasks::Tasks;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
-use crate::service::outgoing::ANSWER_BYTES;
+use crate::service::outgoing::RESPONSE_BYTES_MAX;
 use crate::service::read::message_of;
-use crate::service::{Refusal, Service};
+use crate::service::{ServiceError, Service};
 use crate::wire::consumer_spec::retry_delay_us;
 use crate::wire::internal as pb;
 use crate::wire::settled::{CALL_WEIGHT_MAX, weight};
@@ -28,18 +28,18 @@ use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 
 const MESSAGES_MAX: u32 = 1_000;
-const BYTES: usize = 1 << 20;
-const WAIT_MAX: Duration = Duration::from_secs(30);
+const DEFAULT_BYTES: usize = 1 << 20;
+const WAIT_LIMIT: Duration = Duration::from_secs(30);
 /// Duration of one long poll to a leader.
-const WAIT: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Size of a response without its messages.
 const OVERHEAD: usize = 1 << 10;
 
 /// Validates a client's acks, and groups them by shard in the form that the leaders accept.
-pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap<u32, Vec<pb::Settled>>, Refusal> {
+pub(super) fn acks_by_shard(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap<u32, Vec<pb::Settled>>, ServiceError> {
     let mut by_shard: BTreeMap<u32, Vec<pb::Settled>> = BTreeMap::new();
     for ack in acks {
-        let bad = |why: String| Err(Refusal::new(reason::BAD_REQUEST, why));
+        let bad = |why: String| Err(ServiceError::new(reason::BAD_REQUEST, why));
         let kind = match AckKind::try_from(ack.kind) {
             Ok(AckKind::Unspecified | AckKind::Done) => SettledKind::Done,
             Ok(AckKind::Return) => SettledKind::Returned,
@@ -98,34 +98,34 @@ pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap
     }
     if let Some((shard, _)) = by_shard.iter().find(|(_, settled)| weight(settled) > CALL_WEIGHT_MAX) {
         let why = format!("too many acks for shard {shard} in one call or frame: send at most a million at a time");
-        return Err(Refusal::new(reason::BAD_REQUEST, why));
+        return Err(ServiceError::new(reason::BAD_REQUEST, why));
     }
     Ok(by_shard)
 }
 
-impl Known {
-    pub(super) fn refusal(&self, error: TakeError) -> Refusal {
+impl ResolvedConsumer {
+    pub(super) fn claim_error(&self, error: ClaimError) -> ServiceError {
         match error {
-            TakeError::NoConsumer => not_found(&self.stream, &self.spec().name),
-            TakeError::Read(error) => error.into(),
+            ClaimError::NoConsumer => not_found(&self.stream, &self.spec().name),
+            ClaimError::Read(error) => error.into(),
         }
     }
 
     /// Converts an error from one shard. Only the first shard is authoritative for whether the consumer exists; the
     /// others catch up soon.
-    pub(super) fn refusal_of(&self, shard: u32, error: TakeError) -> Refusal {
+    pub(super) fn shard_claim_error(&self, shard: u32, error: ClaimError) -> ServiceError {
         match error {
-            TakeError::NoConsumer if shard > 0 => Refusal::new(
+            ClaimError::NoConsumer if shard > 0 => ServiceError::new(
                 reason::NOT_READY,
                 format!("shard {shard} does not have the consumer or its latest change yet"),
             ),
-            error @ (TakeError::NoConsumer | TakeError::Read(_)) => self.refusal(error),
+            error @ (ClaimError::NoConsumer | ClaimError::Read(_)) => self.claim_error(error),
         }
     }
 }
 
 /// Time that a request keeps collecting messages after it has the first one.
-const MORE: Duration = Duration::from_secs(1);
+const FILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A `Consume` response under construction.
 struct Page {
@@ -133,15 +133,15 @@ struct Page {
     /// Time at which the first message was claimed, which starts its ack wait.
     claimed_at: Option<Instant>,
     /// Time after `claimed_at` at which the page is closed.
-    more: Duration,
+    fill_timeout: Duration,
     messages_max: usize,
-    room: usize,
+    bytes_left: usize,
     is_full: bool,
 }
 
 impl Page {
     fn left(&self) -> u64 {
-        let is_over = self.claimed_at.is_some_and(|at| at.elapsed() >= self.more);
+        let is_over = self.claimed_at.is_some_and(|at| at.elapsed() >= self.fill_timeout);
         match self.is_full || is_over {
             true => 0,
             false => (self.messages_max - self.deliveries.len()) as u64,
@@ -152,7 +152,7 @@ impl Page {
     fn add(
         &mut self,
         shard: u32,
-        taken: Taken,
+        taken: ClaimedBatch,
         spec: &v1::ConsumerSpec,
     ) -> Result<Option<crate::model::Sequence>, ReadError> {
         for (sequence, mut record) in taken.delivery.records()? {
@@ -167,11 +167,11 @@ impl Page {
             };
             let bytes = delivery.encoded_len();
             let bytes = 1 + length_delimiter_len(bytes) + bytes;
-            if bytes > self.room && !self.deliveries.is_empty() {
+            if bytes > self.bytes_left && !self.deliveries.is_empty() {
                 self.is_full = true;
                 return Ok(Some(sequence));
             }
-            self.room = self.room.saturating_sub(bytes);
+            self.bytes_left = self.bytes_left.saturating_sub(bytes);
             self.deliveries.push(delivery);
         }
         Ok(None)
@@ -198,8 +198,8 @@ impl Drop for Claimers<'_> {
 
 impl Service {
     /// Commits acks. They are durable when this returns.
-    async fn settle(&self, known: &Known, acks: Vec<v1::Ack>) -> Result<(), Refusal> {
-        let settled = settled_from(acks, known.shards.len())?;
+    async fn commit_acks(&self, known: &ResolvedConsumer, acks: Vec<v1::Ack>) -> Result<(), ServiceError> {
+        let settled = acks_by_shard(acks, known.shards.len())?;
         let calls = settled.into_iter().filter_map(|(shard, mut settled)| {
             // Restrict the return to unary claims. A retry could otherwise take the messages from a session that has
             // since received them with the same delivery count.
@@ -207,7 +207,7 @@ impl Service {
             unused.for_each(|one| one.of_calls = one.session == 0);
             let access = known.shards.get(shard as usize)?;
             let consume = pb::RelayConsume {
-                consumer: known.consumer.id,
+                consumer: known.record.id,
                 settled,
                 ..pb::RelayConsume::default()
             };
@@ -217,9 +217,9 @@ impl Service {
                     .map_ok(move |answer| (shard, answer)),
             )
         });
-        for (shard, answer) in try_join_all(calls).await? {
+        for (shard, response) in try_join_all(calls).await? {
             if matches!(answer, Answered::NoConsumer(_)) {
-                return Err(known.refusal_of(shard, TakeError::NoConsumer));
+                return Err(known.shard_claim_error(shard, ClaimError::NoConsumer));
             }
         }
         Ok(())
@@ -230,11 +230,11 @@ impl Service {
     pub async fn consume(
         &self,
         request: v1::ConsumeRequest,
-    ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), Refusal> {
-        self.accepting()?;
+    ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), ServiceError> {
+        self.ensure_accepting()?;
         if request.max_messages > MESSAGES_MAX {
             let what = format!("max_messages must be 0 to {MESSAGES_MAX}, not {}", request.max_messages);
-            return Err(Refusal::new(reason::BAD_REQUEST, what));
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
         let known = self
             .consumer(&request.namespace, &request.stream, &request.consumer)
@@ -243,18 +243,18 @@ impl Service {
         let is_for_sessions = matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed);
         if request.max_messages > 0 && is_for_sessions {
             let what = "an exclusive or keyed consumer delivers to sessions only";
-            return Err(Refusal::new(reason::BAD_REQUEST, what));
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
         if request.max_messages > 0 {
             self.check_current(&known.stream)?;
         }
-        self.settle(&known, request.acks).await?;
+        self.commit_acks(&known, request.acks).await?;
         if request.max_messages == 0 {
             return Ok((v1::ConsumeResponse::default(), None));
         }
         let shards = known.shards.len();
         let claimer = |access: &ShardAccess| {
-            let claimer = Claimer::new(&self.broker, access.clone(), &known.consumer, 0);
+            let claimer = Claimer::new(&self.broker, access.clone(), &known.record, 0);
             claimer.map(|claimer| claimer.among(shards).decoding())
         };
         let mut claimers = Claimers {
@@ -265,17 +265,17 @@ impl Service {
         // Start at a random shard, for fairness.
         let turn = rand::random_range(0..claimers.len().max(1));
         claimers.rotate_left(turn);
-        let until = Instant::now() + Duration::from_micros(request.wait_us).min(WAIT_MAX);
+        let until = Instant::now() + Duration::from_micros(request.wait_us).min(WAIT_LIMIT);
         let bytes_max = match request.max_bytes {
-            0 => BYTES,
+            0 => DEFAULT_BYTES,
             bytes => bytes as usize,
         };
         let mut page = Page {
             deliveries: Vec::new(),
-            more: MORE.min(ack_wait(&spec) / 4),
+            fill_timeout: FILL_TIMEOUT.min(ack_wait(&spec) / 4),
             claimed_at: None,
             messages_max: request.max_messages as usize,
-            room: bytes_max.min(ANSWER_BYTES - OVERHEAD),
+            bytes_left: bytes_max.min(RESPONSE_BYTES_MAX - OVERHEAD),
             is_full: false,
         };
         let mut delivered = vec![Vec::new(); shards];
@@ -283,7 +283,7 @@ impl Service {
         let mut memory;
         loop {
             // Reserve memory before claiming, because claimed messages that cannot be returned count as delivered.
-            memory = Some(self.memory(page.room)?);
+            memory = Some(self.reserve_memory(page.bytes_left)?);
             let mut failed = None;
             for (claimer, delivered) in claimers.iter_mut().zip(&mut delivered) {
                 // A leaderless shard must not use up the ack wait of messages from other shards.
@@ -293,7 +293,7 @@ impl Service {
                 if let Ok(Err(error)) = tokio::time::timeout(left.unwrap_or(Duration::MAX), filling).await {
                     // If this fails too, the messages are redelivered after the ack wait.
                     let _ = claimer.give_back().await;
-                    failed = Some(known.refusal_of(claimer.access.place.index, error));
+                    failed = Some(known.shard_claim_error(claimer.access.place.index, error));
                 }
             }
             if let Some(refusal) = failed.filter(|_| page.deliveries.is_empty()) {
@@ -309,8 +309,8 @@ impl Service {
                 let (known, shard) = (&known, claimer.access.place.index);
                 Box::pin(
                     claimer
-                        .wait(left.min(WAIT))
-                        .map_err(move |error| known.refusal_of(shard, error)),
+                        .wait(left.min(POLL_TIMEOUT))
+                        .map_err(move |error| known.shard_claim_error(shard, error)),
                 )
             });
             tokio::select! {
@@ -323,7 +323,7 @@ impl Service {
             // Another client may have acknowledged them by now.
             return Ok((v1::ConsumeResponse::default(), None));
         }
-        let answer = v1::ConsumeResponse {
+        let response = v1::ConsumeResponse {
             behind: claimers
                 .iter()
                 .map(|claimer| claimer.said.tail.saturating_sub(claimer.said.next))
@@ -331,15 +331,15 @@ impl Service {
             deliveries: page.deliveries,
         };
         if let Some(memory) = &mut memory {
-            let bytes = answer.encoded_len();
-            if let Err(refusal) = self.fit(memory, bytes) {
+            let bytes = response.encoded_len();
+            if let Err(refusal) = self.resize_permit(memory, bytes) {
                 for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
                     // If this fails too, the messages are redelivered after the ack wait.
                     let _ = claimer.give_back_with(delivered).await;
                 }
                 return Err(refusal);
             }
-            self.broker.metrics().read(answer.deliveries.len() as u64, bytes as u64);
+            self.broker.metrics().read(response.deliveries.len() as u64, bytes as u64);
         }
         // Acknowledge last, because the request must not fail afterwards.
         for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
@@ -348,7 +348,7 @@ impl Service {
                 let _ = claimer.acknowledge(delivered).await;
             }
         }
-        Ok((answer, memory))
+        Ok((response, memory))
     }
 
     /// Adds the messages of one shard to the page, and their ranges to `delivered`.
@@ -356,41 +356,41 @@ impl Service {
         &self,
         page: &mut Page,
         claimer: &mut Claimer,
-        known: &Known,
+        known: &ResolvedConsumer,
         delivered: &mut Vec<u64>,
-    ) -> Result<(), TakeError> {
+    ) -> Result<(), ClaimError> {
         let spec = known.spec();
         // Limit the time, so that a busy shard without matches does not starve the others.
-        let begun = Instant::now();
+        let started = Instant::now();
         while page.left() > 0
-            && begun.elapsed() < MORE
+            && started.elapsed() < FILL_TIMEOUT
             && !claimer.is_spent()
             && claimer.claim(page.left(), 0, Duration::ZERO).await?
         {
-            if claimer.said.revision < known.consumer.reset_revision {
+            if claimer.last_response.revision < known.record.reset_revision {
                 // The shard has not applied the reset yet. It would redeliver these messages afterwards, even if they
                 // were acknowledged.
-                return Err(TakeError::NoConsumer);
+                return Err(ClaimError::NoConsumer);
             }
             // A suspected poison message is delivered in a response of its own.
-            let isolate = claimer.said.isolate;
+            let isolate = claimer.last_response.isolate;
             if isolate && !page.deliveries.is_empty() {
                 break;
             }
             let max = if isolate { 1 } else { u64::MAX };
             while page.left() > 0
-                && let Some(taken) = claimer.next(page.left().min(max), page.room as u64).await?
+                && let Some(taken) = claimer.next(page.left().min(max), page.bytes_left as u64).await?
             {
                 page.is_full |= isolate;
                 let (attempt, ranges) = (taken.attempt, taken.delivery.ranges());
-                let room = page.room;
-                let refused = page.add(claimer.access.place.index, taken, &spec)?;
+                let bytes_left = page.bytes_left;
+                let first_omitted = page.add(claimer.access.place.index, taken, &spec)?;
                 if !page.deliveries.is_empty() {
                     page.claimed_at.get_or_insert(claimer.claimed_at.into());
                 }
-                claimer.sent(room.saturating_sub(page.room) as u64);
+                claimer.sent(bytes_left.saturating_sub(page.bytes_left) as u64);
                 for (from, to) in ranges {
-                    let end = refused.map_or(to, |refused| refused.clamp(from, to));
+                    let end = first_omitted.map_or(to, |refused| refused.clamp(from, to));
                     if end < to {
                         claimer.put_back(end, to, attempt);
                     }

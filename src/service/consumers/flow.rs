@@ -14,26 +14,26 @@ use crate::wire::v1::{ConsumeAcked, ReadCredit};
 pub(super) struct Credit {
     left: Mutex<ReadCredit>,
     /// The client has asked for no more messages.
-    is_over: AtomicBool,
+    is_stopped: AtomicBool,
     more: Notify,
     /// Queues the shards in FIFO order, so that none takes all the credit.
-    line: tokio::sync::Mutex<()>,
+    queue: tokio::sync::Mutex<()>,
 }
 
 impl Credit {
     /// Stops delivery permanently.
     pub fn stop(&self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.is_stopped.store(true, Ordering::Relaxed);
     }
 
-    pub fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Relaxed)
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Ordering::Relaxed)
     }
 
     /// Returns the number of messages that the client accepts now.
     pub fn messages(&self) -> u64 {
         let left = self.left.lock();
-        match left.bytes == 0 || self.is_over() {
+        match left.bytes == 0 || self.is_stopped() {
             true => 0,
             false => left.messages,
         }
@@ -50,12 +50,12 @@ impl Credit {
     /// Waits for credit, and takes one shard's share of the message credit. The byte credit is returned but not
     /// deducted.
     pub async fn take(&self, shards: u64) -> ReadCredit {
-        let _first = self.line.lock().await;
+        let _first = self.queue.lock().await;
         loop {
             let more = self.more.notified();
             {
                 let mut left = self.left.lock();
-                if left.messages > 0 && left.bytes > 0 && !self.is_over() {
+                if left.messages > 0 && left.bytes > 0 && !self.is_stopped() {
                     let messages = left.messages.div_ceil(shards);
                     left.messages -= messages;
                     let bytes = left.bytes;
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_wait_in_line_for_credit() {
+    fn shards_queue_for_credit() {
         let credit = Credit::default();
         let mut first = Box::pin(credit.take(2));
         let mut second = Box::pin(credit.take(2));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 
-use super::{Known, unexpected};
+use super::{ResolvedConsumer, unexpected};
 use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
@@ -16,52 +16,52 @@ use crate::broker::lookup::Consistency;
 use crate::machine::Claimed;
 use crate::model::Sequence;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
-use crate::service::outgoing::ANSWER_BYTES;
+use crate::service::outgoing::RESPONSE_BYTES_MAX;
 use crate::service::read::message_of;
-use crate::service::{Refusal, Service};
+use crate::service::{ServiceError, Service};
 use crate::wire::internal as pb;
 use crate::wire::v1;
 use pb::SettledKind;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 
-const LETTERS: u32 = 100;
-const LETTERS_MAX: u32 = 1_000;
+const DEFAULT_PAGE_SIZE: u32 = 100;
+const PAGE_SIZE_MAX: u32 = 1_000;
 const NAMED_MAX: usize = 100_000;
 /// Upper bound on the size of a dead letter without its message.
 const LETTER_OVERHEAD: usize = DEAD_REASON_BYTES_MAX + 64;
 
 impl Service {
     /// Returns one page of a shard's dead letters at or after `from`, with the reasons that clients gave.
-    async fn letters(&self, known: &Known, access: &ShardAccess, from: u64) -> Result<pb::RelayConsumers, Refusal> {
+    async fn dead_letters(&self, known: &ResolvedConsumer, access: &ShardAccess, from: u64) -> Result<pb::RelayConsumers, ServiceError> {
         let look = pb::RelayConsumerLook {
             name: known.spec().name,
             max: 1,
             dead_from: from.max(1),
             ..pb::RelayConsumerLook::default()
         };
-        self.look(access, look).await
+        self.query_consumers(access, look).await
     }
 
     pub async fn list_dead_letters(
         &self,
         request: v1::ListDeadLettersRequest,
-    ) -> Result<v1::ListDeadLettersResponse, Refusal> {
-        self.belongs()?;
+    ) -> Result<v1::ListDeadLettersResponse, ServiceError> {
+        self.ensure_member()?;
         let max = match request.max_messages {
-            0 => LETTERS,
-            max if max <= LETTERS_MAX => max,
+            0 => DEFAULT_PAGE_SIZE,
+            max if max <= PAGE_SIZE_MAX => max,
             max => {
                 let what = format!("max_messages must be 1 to {LETTERS_MAX} (0 means {LETTERS}), not {max}");
-                return Err(Refusal::new(reason::BAD_REQUEST, what));
+                return Err(ServiceError::new(reason::BAD_REQUEST, what));
             }
         };
         let known = self
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         let after = request.after.unwrap_or_default();
-        let (mut answer, mut bytes) = (v1::ListDeadLettersResponse::default(), 0);
-        let _memory = self.memory(ANSWER_BYTES)?;
+        let (mut response, mut bytes) = (v1::ListDeadLettersResponse::default(), 0);
+        let _memory = self.reserve_memory(RESPONSE_BYTES_MAX)?;
         for access in known.shards.iter().skip(after.shard as usize) {
             let shard = access.place.index;
             let mut from = if shard == after.shard {
@@ -70,15 +70,15 @@ impl Service {
                 1
             };
             loop {
-                let mut letters = self.letters(&known, access, from).await?;
+                let mut letters = self.dead_letters(&known, access, from).await?;
                 let runs = Claimed::from_numbers(&letters.dead);
                 let sequences = runs.iter().flat_map(|run| {
                     let all = run.first.get().max(from)..run.first.get() + run.count;
                     all.map(|sequence| (sequence, run.attempt))
                 });
                 for (sequence, attempt) in sequences {
-                    if answer.letters.len() >= max as usize {
-                        return Ok(answer);
+                    if response.letters.len() >= max as usize {
+                        return Ok(response);
                     }
                     let wanted = MessageSelector::Sequence(Sequence::new(sequence));
                     let found = self
@@ -91,10 +91,10 @@ impl Service {
                         Err(error) => return Err(error.into()),
                     };
                     bytes += message.encoded_len() + LETTER_OVERHEAD;
-                    if bytes > ANSWER_BYTES && !answer.letters.is_empty() {
-                        return Ok(answer);
+                    if bytes > RESPONSE_BYTES_MAX && !response.letters.is_empty() {
+                        return Ok(response);
                     }
-                    answer.letters.push(v1::Delivery {
+                    response.letters.push(v1::Delivery {
                         message: Some(message),
                         retry_delay_us: None,
                         reason: letters.reasons.remove(&sequence).unwrap_or_default(),
@@ -104,7 +104,7 @@ impl Service {
                             max => attempt.min(max),
                         },
                     });
-                    answer.next = Some(v1::MessagePosition { shard, sequence });
+                    response.next = Some(v1::MessagePosition { shard, sequence });
                 }
                 match runs.last() {
                     Some(last) => from = last.first.get() + last.count,
@@ -112,15 +112,15 @@ impl Service {
                 }
             }
         }
-        answer.next = None;
-        Ok(answer)
+        response.next = None;
+        Ok(response)
     }
 
     pub async fn settle_dead_letters(
         &self,
         request: v1::SettleDeadLettersRequest,
-    ) -> Result<v1::SettleDeadLettersResponse, Refusal> {
-        self.accepting_changes()?;
+    ) -> Result<v1::SettleDeadLettersResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         let known = self
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
@@ -135,10 +135,10 @@ impl Service {
     /// Replays or drops dead letters, and adds their number to `settled` even if a later step fails.
     async fn settle_letters(
         &self,
-        known: &Known,
+        known: &ResolvedConsumer,
         request: &v1::SettleDeadLettersRequest,
         settled: &mut u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ServiceError> {
         let mut named: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
         for letter in &request.letters {
             named.entry(letter.shard).or_default().extend([letter.sequence, 1]);
@@ -146,7 +146,7 @@ impl Service {
         if request.letters.len() > NAMED_MAX {
             let what =
                 format!("at most {NAMED_MAX} dead letters can be listed in one request; list none to select all");
-            return Err(Refusal::new(reason::BAD_REQUEST, what));
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
         let kind = match request.drop {
             true => SettledKind::Dropped,
@@ -157,7 +157,7 @@ impl Service {
             let mut from = 1;
             loop {
                 let ranges = match request.letters.is_empty() {
-                    true => Claimed::from_numbers(&self.letters(known, access, from).await?.dead),
+                    true => Claimed::from_numbers(&self.dead_letters(known, access, from).await?.dead),
                     false => Vec::new(),
                 };
                 from = ranges.last().map_or(from, |last| last.first.get() + last.count);
@@ -167,7 +167,7 @@ impl Service {
                     break;
                 }
                 let consume = pb::RelayConsume {
-                    consumer: known.consumer.id,
+                    consumer: known.record.id,
                     settled: vec![pb::Settled {
                         kind: kind.into(),
                         ranges,

@@ -18,9 +18,9 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
-use self::start::{check_arrived, check_start, check_start_time};
-use super::read::begin;
-use super::{Refusal, Service};
+use self::start::{check_within_tail, check_start, check_start_time};
+use super::read::resolve_start;
+use super::{ServiceError, Service};
 use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::consumers::key_of;
@@ -37,23 +37,23 @@ use pb::relay_consumer_set::Conflict;
 const LAST_PER_SUBJECT_MAX: usize = 100_000;
 
 /// Maximum number of retries when a create races with a change or deletion of the consumer.
-const TRIES: usize = 5;
+const CREATE_RETRIES_MAX: usize = 5;
 
 /// A consumer together with its stream and the stream's shards.
-struct Known {
+struct ResolvedConsumer {
     stream: Arc<StreamView>,
     shards: Vec<ShardAccess>,
-    consumer: pb::ConsumerRecord,
+    record: pb::ConsumerRecord,
 }
 
-impl Known {
+impl ResolvedConsumer {
     fn spec(&self) -> v1::ConsumerSpec {
-        self.consumer.spec.clone().unwrap_or_default()
+        self.record.spec.clone().unwrap_or_default()
     }
 }
 
 /// Builds a query for the consumer with this name.
-fn named(name: &str) -> pb::RelayConsumerLook {
+fn query_by_name(name: &str) -> pb::RelayConsumerLook {
     pb::RelayConsumerLook {
         name: name.to_owned(),
         max: 1,
@@ -61,28 +61,28 @@ fn named(name: &str) -> pb::RelayConsumerLook {
     }
 }
 
-fn not_found(stream: &StreamView, name: &str) -> Refusal {
+fn not_found(stream: &StreamView, name: &str) -> ServiceError {
     let message = format!("stream {:?} has no consumer {name:?}", stream.spec.name);
-    Refusal::new(reason::CONSUMER_NOT_FOUND, message)
+    ServiceError::new(reason::CONSUMER_NOT_FOUND, message)
 }
 
-fn unexpected() -> Refusal {
+fn unexpected() -> ServiceError {
     ReadError::Unreachable("another node sent an unexpected response".into()).into()
 }
 
 /// Returns the error for a change that is committed in the first shard but has not reached the `silent` shards.
-fn not_settled(silent: &[u32]) -> Refusal {
+fn not_settled(silent: &[u32]) -> ServiceError {
     let shards: Vec<String> = silent.iter().map(u32::to_string).collect();
     let message = format!(
         "the change is made, but shards {} have not responded: they receive it within a minute after they are back, \
          or when you repeat it; until then, interest retention keeps no messages there for a new consumer",
         shards.join(", ")
     );
-    Refusal::new(reason::NOT_SETTLED, message)
+    ServiceError::new(reason::NOT_SETTLED, message)
 }
 
 impl Service {
-    async fn look(&self, access: &ShardAccess, look: pb::RelayConsumerLook) -> Result<pb::RelayConsumers, Refusal> {
+    async fn query_consumers(&self, access: &ShardAccess, look: pb::RelayConsumerLook) -> Result<pb::RelayConsumers, ServiceError> {
         match self.broker.ask_consumer(access, What::Look(look)).await? {
             Answered::Consumers(consumers) => Ok(consumers),
             Answered::NoConsumer(_) => Err(ReadError::Removed.into()),
@@ -93,52 +93,52 @@ impl Service {
     }
 
     /// Returns `true` if the stream has any consumer in this cluster.
-    pub(super) async fn has_consumers(&self, stream: &StreamView) -> Result<bool, Refusal> {
+    pub(super) async fn has_consumers(&self, stream: &StreamView) -> Result<bool, ServiceError> {
         let shards = self.broker.shards_of(stream, &[0])?;
         let look = pb::RelayConsumerLook {
             max: 1,
             ..pb::RelayConsumerLook::default()
         };
-        let found = self.look(shards.first().ok_or_else(unexpected)?, look).await?;
+        let found = self.query_consumers(shards.first().ok_or_else(unexpected)?, look).await?;
         Ok(!found.consumers.is_empty())
     }
 
     /// Resolves a stream and queries its first shard for consumers. The query also proves that the stream has not been
     /// removed.
-    async fn look_first(
+    async fn query_first_shard(
         &self,
         (namespace, stream): (&str, &str),
         look: pb::RelayConsumerLook,
-    ) -> Result<(Arc<StreamView>, Vec<ShardAccess>, Vec<pb::ConsumerFigures>), Refusal> {
-        let mut looks = 0;
+    ) -> Result<(Arc<StreamView>, Vec<ShardAccess>, Vec<pb::ConsumerFigures>), ServiceError> {
+        let mut retries = 0;
         loop {
             let stream = self.stream(namespace, stream).await?;
             let shards = self.broker.shards_of(&stream, &[])?;
-            match self.look(shards.first().ok_or_else(unexpected)?, look.clone()).await {
+            match self.query_consumers(shards.first().ok_or_else(unexpected)?, look.clone()).await {
                 Ok(found) => return Ok((stream, shards, found.consumers)),
-                Err(refusal) => self.look_again(refusal, &mut looks).await?,
+                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
             }
         }
     }
 
     /// Looks up a consumer by name.
-    async fn consumer(&self, namespace: &str, stream: &str, name: &str) -> Result<Known, Refusal> {
-        let (stream, shards, found) = self.look_first((namespace, stream), named(name)).await?;
+    async fn consumer(&self, namespace: &str, stream: &str, name: &str) -> Result<ResolvedConsumer, ServiceError> {
+        let (stream, shards, found) = self.query_first_shard((namespace, stream), query_by_name(name)).await?;
         let found = found.into_iter().next();
         let consumer = found
             .and_then(|found| found.consumer)
             // For an empty name, the shard would list its consumers instead.
             .filter(|_| !name.is_empty())
             .ok_or_else(|| not_found(&stream, name))?;
-        Ok(Known {
+        Ok(ResolvedConsumer {
             stream,
             shards,
-            consumer,
+            record: consumer,
         })
     }
 
     /// Writes a consumer's record to one shard.
-    async fn set_in(&self, access: &ShardAccess, consumer: &pb::ConsumerRecord) -> Result<Option<Conflict>, Refusal> {
+    async fn set_in_shard(&self, access: &ShardAccess, consumer: &pb::ConsumerRecord) -> Result<Option<Conflict>, ServiceError> {
         let spec = consumer.spec.clone().unwrap_or_default();
         let next = consumer.starts.get(access.place.index as usize);
         let next = next.copied().unwrap_or_default();
@@ -181,14 +181,14 @@ impl Service {
     }
 
     /// Returns `true` if the first shard of this shard's stream does not have the consumer.
-    async fn is_removed(&self, access: &ShardAccess, id: u64) -> Result<bool, Refusal> {
+    async fn is_removed(&self, access: &ShardAccess, id: u64) -> Result<bool, ServiceError> {
         let stream = self.broker.view().stream_of(access.place.shard);
         let first = self.broker.shards_of(&*stream.ok_or_else(unexpected)?, &[0])?;
         let look = pb::RelayConsumerLook {
             ids: vec![id],
             ..pb::RelayConsumerLook::default()
         };
-        let found = self.look(first.first().ok_or_else(unexpected)?, look).await?;
+        let found = self.query_consumers(first.first().ok_or_else(unexpected)?, look).await?;
         Ok(found.missing.contains(&id))
     }
 
@@ -198,18 +198,18 @@ impl Service {
         &self,
         shards: &[ShardAccess],
         consumer: &pb::ConsumerRecord,
-    ) -> Result<Option<Conflict>, Refusal> {
+    ) -> Result<Option<Conflict>, ServiceError> {
         let (first, others) = shards.split_first().ok_or_else(unexpected)?;
-        if let Some(conflict) = self.set_in(first, consumer).await? {
+        if let Some(conflict) = self.set_in_shard(first, consumer).await? {
             return Ok(Some(conflict));
         }
         let others = others.iter().map(async |access| {
-            let set = self.set_in(access, consumer).await;
+            let set = self.set_in_shard(access, consumer).await;
             set.map_err(|_| access.place.index)
         });
         let (mut conflict, mut silent) = (None, Vec::new());
-        for answer in join_all(others).await {
-            match answer {
+        for result in join_all(others).await {
+            match result {
                 // The only possible conflict here is a deletion after the first shard was updated.
                 Ok(other) => conflict = conflict.or(other),
                 Err(index) => silent.push(index),
@@ -228,7 +228,7 @@ impl Service {
         shards: &mut [ShardAccess],
         spec: &v1::ConsumerSpec,
         start: Option<v1::StartPosition>,
-    ) -> Result<Vec<u64>, Refusal> {
+    ) -> Result<Vec<u64>, ServiceError> {
         let new = v1::StartPosition {
             at: Some(v1::start_position::At::New(v1::New {})),
         };
@@ -237,8 +237,8 @@ impl Service {
             false => start.or(spec.start.clone()),
         };
         check_start_time(start.as_ref(), self.broker.clock().now_us()).await?;
-        let starts = begin(self, stream, shards, start.clone(), Consistency::Linearizable).await?;
-        check_arrived(stream, shards, start, &starts)?;
+        let starts = resolve_start(self, stream, shards, start.clone(), Consistency::Linearizable).await?;
+        check_within_tail(stream, shards, start, &starts)?;
         // Check the subject limit of the other shards before the first shard commits. Their counts can only decrease
         // afterwards.
         for (access, start) in shards.iter().zip(&starts).skip(1).filter(|_| spec.last_per_subject) {
@@ -254,7 +254,7 @@ impl Service {
         access: &ShardAccess,
         spec: &v1::ConsumerSpec,
         below: u64,
-    ) -> Result<(Vec<u64>, Vec<u32>), Refusal> {
+    ) -> Result<(Vec<u64>, Vec<u32>), ServiceError> {
         let stream = self
             .broker
             .view()
@@ -280,7 +280,7 @@ impl Service {
                     "last_per_subject: a shard has more than {LAST_PER_SUBJECT_MAX} subjects; use `filters`, or \
                      start at the beginning"
                 );
-                return Err(Refusal::new(reason::BAD_CONSUMER, what));
+                return Err(ServiceError::new(reason::BAD_CONSUMER, what));
             }
             match page.upto {
                 Some(upto) => after = upto,
@@ -294,28 +294,28 @@ impl Service {
     }
 
     /// Describes a consumer with the state of all its shards, including the backlog.
-    async fn describe_consumer(&self, known: &Known) -> v1::Consumer {
+    async fn describe_consumer(&self, known: &ResolvedConsumer) -> v1::Consumer {
         self.report_consumer(known, true).await
     }
 
     /// Describes a consumer. Counting the backlog may require a scan of each shard.
-    async fn report_consumer(&self, known: &Known, count_backlog: bool) -> v1::Consumer {
+    async fn report_consumer(&self, known: &ResolvedConsumer, count_backlog: bool) -> v1::Consumer {
         let spec = known.spec();
         let look = pb::RelayConsumerLook {
             count_backlog,
-            ..named(&spec.name)
+            ..query_by_name(&spec.name)
         };
         let shards = known.shards.iter().map(async |access| {
-            let found = self.look(access, look.clone()).await;
+            let found = self.query_consumers(access, look.clone()).await;
             let found = found.ok().and_then(|found| found.consumers.into_iter().next());
-            shard_of(access, found)
+            shard_report(access, found)
         });
         v1::Consumer {
             shards: join_all(shards).await,
-            id: known.consumer.id,
-            revision: known.consumer.revision,
-            created_us: known.consumer.created_us,
-            reset_revision: known.consumer.reset_revision,
+            id: known.record.id,
+            revision: known.record.revision,
+            created_us: known.record.created_us,
+            reset_revision: known.record.reset_revision,
             spec: Some(spec),
         }
     }
@@ -323,20 +323,20 @@ impl Service {
     pub async fn create_consumer(
         &self,
         request: v1::CreateConsumerRequest,
-    ) -> Result<v1::CreateConsumerResponse, Refusal> {
-        self.accepting_changes()?;
-        self.needs_version_2("a consumer")?;
+    ) -> Result<v1::CreateConsumerResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        self.require_version_2("a consumer")?;
         let spec = request.spec.unwrap_or_default();
-        let spec = consumer_spec::normalise(&spec).map_err(|e| Refusal::new(reason::BAD_CONSUMER, e.to_string()))?;
+        let spec = consumer_spec::normalise(&spec).map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
         let (stream, mut shards, found) = self
-            .look_first((&spec.namespace, &spec.stream), named(&spec.name))
+            .query_first_shard((&spec.namespace, &spec.stream), query_by_name(&spec.name))
             .await?;
         check_start(&stream, &spec, None)?;
         // Resolve the start position only for a new consumer.
         let mut found = found.into_iter().next().and_then(|found| found.consumer);
-        let mut tries = 0..TRIES;
+        let mut tries = 0..CREATE_RETRIES_MAX;
         let (consumer, existed) = loop {
-            let known = match found.take() {
+            let existing = match found.take() {
                 Some(known) => known,
                 None => {
                     let consumer = pb::ConsumerRecord {
@@ -352,27 +352,27 @@ impl Service {
                     match self.set_consumer(&shards, &consumer).await? {
                         None => break (consumer, false),
                         Some(Conflict::Exists(known)) => known,
-                        Some(conflict) => return Err(refused(conflict)),
+                        Some(conflict) => return Err(conflict_error(conflict)),
                     }
                 }
             };
-            let there = known.spec.clone().unwrap_or_default();
-            if let Some(difference) = consumer_spec::difference(&there, &spec) {
+            let existing_spec = existing.spec.clone().unwrap_or_default();
+            if let Some(difference) = consumer_spec::difference(&existing_spec, &spec) {
                 let message = format!("consumer {:?} exists, and differs in {difference}", there.name);
-                return Err(Refusal::new(reason::CONSUMER_DIFFERS, message));
+                return Err(ServiceError::new(reason::CONSUMER_DIFFERS, message));
             }
             // An earlier create may not have reached every shard.
-            match self.set_consumer(&shards, &known).await? {
-                None => break (known, true),
+            match self.set_consumer(&shards, &existing).await? {
+                None => break (existing, true),
                 // The consumer was changed or deleted concurrently.
-                Some(conflict) if tries.next().is_none() => return Err(refused(conflict)),
+                Some(conflict) if tries.next().is_none() => return Err(conflict_error(conflict)),
                 Some(_) => {}
             }
         };
-        let known = Known {
+        let known = ResolvedConsumer {
             stream,
             shards,
-            consumer,
+            record: consumer,
         };
         Ok(v1::CreateConsumerResponse {
             consumer: Some(self.describe_consumer(&known).await),
@@ -380,8 +380,8 @@ impl Service {
         })
     }
 
-    pub async fn get_consumer(&self, request: v1::GetConsumerRequest) -> Result<v1::GetConsumerResponse, Refusal> {
-        self.belongs()?;
+    pub async fn get_consumer(&self, request: v1::GetConsumerRequest) -> Result<v1::GetConsumerResponse, ServiceError> {
+        self.ensure_member()?;
         let known = self
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
@@ -393,8 +393,8 @@ impl Service {
     pub async fn list_consumers(
         &self,
         request: v1::ListConsumersRequest,
-    ) -> Result<v1::ListConsumersResponse, Refusal> {
-        self.belongs()?;
+    ) -> Result<v1::ListConsumersResponse, ServiceError> {
+        self.ensure_member()?;
         let max = match request.page_size {
             0 => PAGE_SIZE_MAX,
             size => size.min(PAGE_SIZE_MAX),
@@ -406,9 +406,9 @@ impl Service {
             ..pb::RelayConsumerLook::default()
         };
         let (_, shards, first) = self
-            .look_first((&request.namespace, &request.stream), look.clone())
+            .query_first_shard((&request.namespace, &request.stream), look.clone())
             .await?;
-        let pages = join_all(shards.iter().skip(1).map(|access| self.look(access, look.clone()))).await;
+        let pages = join_all(shards.iter().skip(1).map(|access| self.query_consumers(access, look.clone()))).await;
         let others: Vec<_> = pages
             .into_iter()
             .map(|page| page.map(|page| page.consumers).unwrap_or_default())
@@ -428,7 +428,7 @@ impl Service {
                 shards: shards
                     .iter()
                     .zip(figures)
-                    .map(|(access, figures)| shard_of(access, figures))
+                    .map(|(access, figures)| shard_report(access, figures))
                     .collect(),
                 id: consumer.id,
                 revision: consumer.revision,
@@ -446,21 +446,21 @@ impl Service {
     pub async fn update_consumer(
         &self,
         request: v1::UpdateConsumerRequest,
-    ) -> Result<v1::UpdateConsumerResponse, Refusal> {
-        self.accepting_changes()?;
+    ) -> Result<v1::UpdateConsumerResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         let wanted = request.spec.unwrap_or_default();
         // The stream may have been removed, and created again.
         self.control.catch_up().await?;
         let mut known = self.consumer(&wanted.namespace, &wanted.stream, &wanted.name).await?;
         let now = known.consumer.revision;
         if request.expected_revision.is_some_and(|expected| expected != now) {
-            return Err(refused(Conflict::Revision(now)));
+            return Err(conflict_error(Conflict::Revision(now)));
         }
         let spec = consumer_spec::apply_mask(&known.spec(), &wanted, &request.paths);
-        known.consumer.spec = Some(spec.map_err(|e| Refusal::new(reason::BAD_CONSUMER, e.to_string()))?);
+        known.consumer.spec = Some(spec.map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?);
         known.consumer.revision += 1;
         if let Some(conflict) = self.set_consumer(&known.shards, &known.consumer).await? {
-            return Err(refused(conflict));
+            return Err(conflict_error(conflict));
         }
         Ok(v1::UpdateConsumerResponse {
             consumer: Some(self.describe_consumer(&known).await),
@@ -470,21 +470,21 @@ impl Service {
     pub async fn reset_consumer(
         &self,
         request: v1::ResetConsumerRequest,
-    ) -> Result<v1::ResetConsumerResponse, Refusal> {
-        self.accepting_changes()?;
+    ) -> Result<v1::ResetConsumerResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         self.control.catch_up().await?;
         let mut known = self
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         let now = known.consumer.revision;
-        if let Some(meant) = request.revision.filter(|meant| *meant != now) {
-            let is_repeated = known.consumer.reset_revision == meant.saturating_add(1);
+        if let Some(expected) = request.revision.filter(|meant| *meant != now) {
+            let is_repeated = known.consumer.reset_revision == expected.saturating_add(1);
             if !is_repeated || known.consumer.reset_start != request.start {
-                return Err(refused(Conflict::Revision(now)));
+                return Err(conflict_error(Conflict::Revision(now)));
             }
             // This is a retry, and the first attempt may not have reached every shard.
             return match self.set_consumer(&known.shards, &known.consumer).await? {
-                Some(conflict) => Err(refused(conflict)),
+                Some(conflict) => Err(conflict_error(conflict)),
                 None => Ok(v1::ResetConsumerResponse {
                     consumer: Some(self.describe_consumer(&known).await),
                 }),
@@ -492,22 +492,22 @@ impl Service {
         }
         let spec = known.spec();
         check_start(&known.stream, &spec, request.start.as_ref())?;
-        if known.consumer.created_starts.is_empty() {
-            known.consumer.created_starts = known.consumer.starts.clone();
+        if known.record.created_starts.is_empty() {
+            known.record.created_starts = known.record.starts.clone();
         }
-        let created = known.consumer.created_starts.clone();
-        known.consumer.reset_start = request.start.clone();
-        known.consumer.starts = match request.start.is_none() && !spec.last_per_subject && !created.is_empty() {
+        let created = known.record.created_starts.clone();
+        known.record.reset_start = request.start.clone();
+        known.record.starts = match request.start.is_none() && !spec.last_per_subject && !created.is_empty() {
             true => created,
             false => {
                 self.starts_of(&known.stream, &mut known.shards, &spec, request.start)
                     .await?
             }
         };
-        known.consumer.revision += 1;
-        known.consumer.reset_revision = known.consumer.revision;
-        if let Some(conflict) = self.set_consumer(&known.shards, &known.consumer).await? {
-            return Err(refused(conflict));
+        known.record.revision += 1;
+        known.record.reset_revision = known.record.revision;
+        if let Some(conflict) = self.set_consumer(&known.shards, &known.record).await? {
+            return Err(conflict_error(conflict));
         }
         Ok(v1::ResetConsumerResponse {
             consumer: Some(self.describe_consumer(&known).await),
@@ -517,8 +517,8 @@ impl Service {
     pub async fn delete_consumer(
         &self,
         request: v1::DeleteConsumerRequest,
-    ) -> Result<v1::DeleteConsumerResponse, Refusal> {
-        self.accepting_changes()?;
+    ) -> Result<v1::DeleteConsumerResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         self.control.catch_up().await?;
         let known = self.consumer(&request.namespace, &request.stream, &request.name).await;
         let known = match known {
@@ -535,7 +535,7 @@ impl Service {
     }
 }
 
-fn shard_of(access: &ShardAccess, figures: Option<pb::ConsumerFigures>) -> v1::ConsumerShard {
+fn shard_report(access: &ShardAccess, figures: Option<pb::ConsumerFigures>) -> v1::ConsumerShard {
     let shard = figures.and_then(|figures| figures.shard);
     v1::ConsumerShard {
         index: access.place.index,
@@ -544,28 +544,28 @@ fn shard_of(access: &ShardAccess, figures: Option<pb::ConsumerFigures>) -> v1::C
     }
 }
 
-fn refused(conflict: Conflict) -> Refusal {
+fn conflict_error(conflict: Conflict) -> ServiceError {
     match conflict {
         Conflict::Exists(other) => {
             let name = other.spec.unwrap_or_default().name;
             let message = format!("consumer {name:?} exists with other settings");
-            Refusal::new(reason::CONSUMER_DIFFERS, message)
+            ServiceError::new(reason::CONSUMER_DIFFERS, message)
         }
-        Conflict::Revision(revision) => Refusal {
+        Conflict::Revision(revision) => ServiceError {
             actual: Some(revision),
-            ..Refusal::new(
+            ..ServiceError::new(
                 reason::REVISION_MISMATCH,
                 format!("the consumer has revision {revision} now"),
             )
         },
-        Conflict::Overlaps(other) => Refusal::new(
+        Conflict::Overlaps(other) => ServiceError::new(
             reason::CONSUMERS_OVERLAP,
             format!(
                 "consumer {other:?} receives some of these messages, but in a work queue each message has only \
                 one consumer"
             ),
         ),
-        Conflict::TooMany(_) => Refusal::new(reason::LIMIT_REACHED, "the stream has reached its limit of consumers"),
-        Conflict::Removed(_) => Refusal::new(reason::CONSUMER_NOT_FOUND, "the consumer was deleted concurrently"),
+        Conflict::TooMany(_) => ServiceError::new(reason::LIMIT_REACHED, "the stream has reached its limit of consumers"),
+        Conflict::Removed(_) => ServiceError::new(reason::CONSUMER_NOT_FOUND, "the consumer was deleted concurrently"),
     }
 }

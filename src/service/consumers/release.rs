@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 
 use super::unexpected;
 use crate::base::reason;
-use crate::service::{Refusal, Service};
+use crate::service::{ServiceError, Service};
 use crate::wire::internal as pb;
 use crate::wire::v1::{self, ConsumerSharing};
 use pb::SettledKind;
@@ -15,14 +15,14 @@ impl Service {
     pub async fn release_consumer(
         &self,
         request: v1::ReleaseConsumerRequest,
-    ) -> Result<v1::ReleaseConsumerResponse, Refusal> {
-        self.accepting_changes()?;
+    ) -> Result<v1::ReleaseConsumerResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
         let known = self
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         if known.spec().sharing() != ConsumerSharing::Exclusive {
             let what = "the consumer is not exclusive, so there is nothing to release";
-            return Err(Refusal::new(reason::BAD_REQUEST, what));
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
         let first = known.shards.first().ok_or_else(unexpected)?;
         let consume = pb::RelayConsume {
@@ -30,20 +30,20 @@ impl Service {
             claim: Some(pb::Claim::default()),
             ..pb::RelayConsume::default()
         };
-        let Answered::Consumed(said) = self.broker.ask_consumer(first, What::Consume(consume)).await? else {
+        let Answered::Consumed(current) = self.broker.ask_consumer(first, What::Consume(consume)).await? else {
             return Err(unexpected());
         };
-        if said.holder == 0 {
+        if current.holder == 0 {
             return Ok(v1::ReleaseConsumerResponse::default());
         }
         let shards = self.describe_consumer(&known).await.shards;
         let settled = |kind: SettledKind| pb::Settled {
             kind: kind.into(),
-            session: said.holder,
+            session: current.holder,
             ..pb::Settled::default()
         };
         let consume = pb::RelayConsume {
-            consumer: known.consumer.id,
+            consumer: known.record.id,
             // The client has not returned its prefetched messages, so the session counts as lost.
             settled: [SettledKind::Left, SettledKind::Ended].map(settled).into(),
             ..pb::RelayConsume::default()

@@ -6,24 +6,24 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
-use super::{named, unexpected};
+use super::{query_by_name, unexpected};
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::control::view::StreamView;
 use crate::model::ShardId;
-use crate::service::{Refusal, Service};
+use crate::service::{ServiceError, Service};
 use crate::wire::internal as pb;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 
 /// Interval between checks for inactive ephemeral consumers.
-const LOOK: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of checks between two reconciliations of each stream's consumers.
-const LOOKS: u32 = 6;
+const CHECKS_PER_RECONCILE: u32 = 6;
 
 impl Service {
     /// Deletes a consumer. The first shard decides; any shard that misses the deletion finds out during reconciliation.
-    pub(super) async fn remove_consumer(&self, shards: &[ShardAccess], consumer: u64) -> Result<(), Refusal> {
+    pub(super) async fn remove_consumer(&self, shards: &[ShardAccess], consumer: u64) -> Result<(), ServiceError> {
         let (first, others) = shards.split_first().ok_or_else(unexpected)?;
         self.remove_from(first, consumer).await?;
         for removed in join_all(others.iter().map(|access| self.remove_from(access, consumer))).await {
@@ -38,7 +38,7 @@ impl Service {
         Ok(())
     }
 
-    async fn remove_from(&self, access: &ShardAccess, consumer: u64) -> Result<(), Refusal> {
+    async fn remove_from(&self, access: &ShardAccess, consumer: u64) -> Result<(), ServiceError> {
         let remove = pb::RemoveConsumer {
             shard_id: access.place.shard.get(),
             consumer,
@@ -54,15 +54,15 @@ impl Service {
 
     /// Deletes inactive consumers and reconciles shards periodically, until `token` is cancelled.
     pub async fn remove_unused_consumers(self: Arc<Self>, token: CancellationToken) {
-        let mut looks = 0;
-        while token.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
+        let mut checks = 0;
+        while token.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
             for (shard, consumer) in self.broker.unused_consumers() {
                 if let Some(stream) = self.broker.view().stream_of_first_shard(shard) {
                     self.remove_if_unused(&stream, &consumer).await;
                 }
             }
-            looks += 1;
-            if looks % LOOKS == 0 {
+            checks += 1;
+            if checks % CHECKS_PER_RECONCILE == 0 {
                 for shard in self.broker.shards_with_consumers() {
                     self.compare(shard).await;
                 }
@@ -77,21 +77,21 @@ impl Service {
         let Ok(shards) = self.broker.shards_of(stream, &[]) else {
             return;
         };
-        let look = named(&spec.name);
-        let begun = Instant::now();
+        let look = query_by_name(&spec.name);
+        let started = Instant::now();
         let unused = shards.iter().map(async |access| {
-            let found = self.look(access, look.clone()).await?.consumers;
+            let found = self.query_consumers(access, look.clone()).await?.consumers;
             // A shard that does not have the consumer yet has seen no client.
             let is_used = |figures: &pb::ConsumerFigures| {
                 let is_changed = |now: &pb::ConsumerRecord| now.id == consumer.id && now.revision > consumer.revision;
                 Some(figures.unused_us) <= spec.inactive_us || figures.consumer.as_ref().is_some_and(is_changed)
             };
-            Ok::<_, Refusal>(!found.iter().any(is_used))
+            Ok::<_, ServiceError>(!found.iter().any(is_used))
         });
         let is_unused = join_all(unused).await.into_iter().all(|unused| unused.unwrap_or(false));
         // The result is stale if this process was paused during the check.
         let resumed = self.broker.clock().last_standstill();
-        if !is_unused || resumed.is_some_and(|at| at > begun) {
+        if !is_unused || resumed.is_some_and(|at| at > started) {
             return;
         }
         let name = spec.name;
@@ -111,7 +111,7 @@ impl Service {
 
     /// Reconciles the consumers of a locally led shard. The first shard sends the others any create, change or reset
     /// that they missed. The other shards check whether their consumers still exist in the first.
-    async fn compare(&self, shard: ShardId) {
+    async fn reconcile_consumers(&self, shard: ShardId) {
         let consumers = self.broker.consumers_of(shard);
         let Some(stream) = self.broker.view().stream_of(shard) else {
             return;
@@ -128,7 +128,7 @@ impl Service {
         };
         if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
             // The first shard always gets a consumer before the others, so a missing one was deleted.
-            let found = self.look(first, look).await;
+            let found = self.query_consumers(first, look).await;
             for id in found.map(|found| found.missing).unwrap_or_default() {
                 // A failure is retried in the next round.
                 let _ = self.remove_from(access, id).await;
@@ -142,15 +142,15 @@ impl Service {
         // Update the shards concurrently, so that an unreachable one delays no other. Never write to the first shard,
         // which may have deleted a consumer since.
         let set = others.iter().map(async |access| {
-            let missing = self.look(access, look.clone()).await?.missing;
+            let missing = self.query_consumers(access, look.clone()).await?.missing;
             for consumer in consumers.iter().filter(|consumer| missing.contains(&consumer.id)) {
                 // The consumer may have been deleted since.
                 if self.broker.has_consumer(shard, consumer) {
                     // A failure is retried in the next round.
-                    let _ = self.set_in(access, consumer).await;
+                    let _ = self.set_in_shard(access, consumer).await;
                 }
             }
-            Ok::<_, Refusal>(())
+            Ok::<_, ServiceError>(())
         });
         join_all(set).await;
     }

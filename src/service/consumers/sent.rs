@@ -10,13 +10,13 @@ use crate::model::limits::ACK_PENDING_MAX;
 use crate::wire::v1::{Ack, AckKind};
 
 #[derive(Default)]
-pub(super) struct Sent {
+pub(super) struct SentMessages {
     /// Unacknowledged sequences, each with the number of the frame that first contained it.
     open: BTreeMap<u64, u64>,
     frames: u64,
 }
 
-impl Sent {
+impl SentMessages {
     /// Records a sent frame that contains these ranges.
     pub(super) fn add(&mut self, ranges: &[(Sequence, Sequence)]) {
         self.frames += 1;
@@ -67,15 +67,15 @@ mod tests {
 
     const SESSION: u64 = 7;
 
-    fn sent(frames: &[(u64, u64)]) -> Sent {
-        let mut sent = Sent::default();
+    fn sent(frames: &[(u64, u64)]) -> SentMessages {
+        let mut sent = SentMessages::default();
         for (from, to) in frames {
             sent.add(&[(Sequence::new(*from), Sequence::new(*to))]);
         }
         sent
     }
 
-    fn say(sent: &mut Sent, kind: AckKind, sequence: u64, session: u64) -> Vec<u64> {
+    fn apply_ack(sent: &mut SentMessages, kind: AckKind, sequence: u64, session: u64) -> Vec<u64> {
         let ack = Ack {
             sequence,
             session,
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ack_is_for_what_came_before_and_was_not_returned() {
+    fn ack_covers_earlier_messages_except_returned_ones() {
         let mut sent = sent(&[(1, 4), (11, 15)]);
         assert!(say(&mut sent, AckKind::InProgress, 1, SESSION).is_empty());
         assert!(say(&mut sent, AckKind::Return, 2, SESSION).is_empty());
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_not_for_what_the_client_may_not_have_got() {
+    fn ack_does_not_cover_messages_sent_later() {
         let mut sent = sent(&[(5, 7), (2, 3), (8, 10)]);
         assert!(say(&mut sent, AckKind::Done, 5, SESSION).is_empty(), "2 came later");
         assert!(say(&mut sent, AckKind::Done, 7, SESSION).is_empty(), "it was not sent");

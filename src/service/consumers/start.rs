@@ -8,11 +8,11 @@ use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
 use crate::model::Sequence;
-use crate::service::Refusal;
+use crate::service::ServiceError;
 use crate::wire::v1;
 
 /// A start time up to this far in the future is attributed to the client's clock, and the request waits for it.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
+const CLOCK_SKEW_LIMIT: Duration = Duration::from_secs(2);
 
 /// Checks that the stream supports the start position. `start` overrides the position in `spec`.
 ///
@@ -21,14 +21,14 @@ pub(super) fn check_start(
     stream: &StreamView,
     spec: &v1::ConsumerSpec,
     start: Option<&v1::StartPosition>,
-) -> Result<(), Refusal> {
+) -> Result<(), ServiceError> {
     if spec.last_per_subject && !stream.partitioning.keeps_subject_together() {
         let what = "last_per_subject: the stream is partitioned by key, so a subject has no single last message";
-        return Err(Refusal::new(reason::BAD_CONSUMER, what));
+        return Err(ServiceError::new(reason::BAD_CONSUMER, what));
     }
     if spec.last_per_subject && start.is_some() {
         let what = "start: the consumer starts with the last message of each subject; leave it out";
-        return Err(Refusal::new(reason::BAD_CONSUMER, what));
+        return Err(ServiceError::new(reason::BAD_CONSUMER, what));
     }
     let at = start.or(spec.start.as_ref()).and_then(|start| start.at.as_ref());
     let is_beginning = !spec.last_per_subject && matches!(at, None | Some(At::Beginning(_)));
@@ -37,21 +37,21 @@ pub(super) fn check_start(
     }
     let what =
         "start: consumers of a work queue must start at the beginning, or skipped messages would never be consumed";
-    Err(Refusal::new(reason::BAD_CONSUMER, what))
+    Err(ServiceError::new(reason::BAD_CONSUMER, what))
 }
 
 /// Rejects a start time in the future: the consumer would start at the tail, and receive messages from before that time.
-pub(super) async fn check_start_time(start: Option<&v1::StartPosition>, now_us: u64) -> Result<(), Refusal> {
+pub(super) async fn check_start_time(start: Option<&v1::StartPosition>, now_us: u64) -> Result<(), ServiceError> {
     let Some(At::TimeUs(time)) = start.and_then(|start| start.at.as_ref()) else {
         return Ok(());
     };
     let ahead = Duration::from_micros(time.saturating_sub(now_us));
-    if ahead > CLOCK_SKEW_MAX {
+    if ahead > CLOCK_SKEW_LIMIT {
         let what = format!(
             "start: the time is {} s in the future; to delay delivery, start with new messages and pause the consumer",
             ahead.as_secs()
         );
-        return Err(Refusal::new(reason::BAD_CONSUMER, what));
+        return Err(ServiceError::new(reason::BAD_CONSUMER, what));
     }
     if !ahead.is_zero() {
         tokio::time::sleep(ahead).await;
@@ -60,12 +60,12 @@ pub(super) async fn check_start_time(start: Option<&v1::StartPosition>, now_us: 
 }
 
 /// Rejects a start beyond the end of the stream: the consumer would start at the tail, and receive everything in between.
-pub(super) fn check_arrived(
+pub(super) fn check_within_tail(
     stream: &StreamView,
     shards: &[ShardAccess],
     start: Option<v1::StartPosition>,
     starts: &[Sequence],
-) -> Result<(), Refusal> {
+) -> Result<(), ServiceError> {
     let mut tails = shards.iter().map(|access| access.positions().tail).zip(starts);
     let what = match start.and_then(|start| start.at) {
         // The sequence applies to every shard, and some shards may never have that many messages.
@@ -81,12 +81,12 @@ pub(super) fn check_arrived(
         }
     };
     if stream.written_elsewhere().is_none() {
-        return Err(Refusal::new(reason::BAD_CONSUMER, what));
+        return Err(ServiceError::new(reason::BAD_CONSUMER, what));
     }
     let name = &stream.spec.name;
     let what = format!(
         "start: the mirror has not reached that position; `mainstem mirror status {name}` shows when it has \
             caught up"
     );
-    Err(Refusal::new(reason::NOT_READY, what))
+    Err(ServiceError::new(reason::NOT_READY, what))
 }

@@ -8,33 +8,33 @@ use super::{In, Session, WINDOW_BATCHES, WINDOW_BYTES};
 use crate::base::reason;
 use crate::broker::UsedSequences;
 use crate::model::limits::BATCH_BYTES_MAX;
-use crate::service::begun::Begun;
-use crate::service::{Input, OPEN_TIMEOUT, Refusal, Service};
+use crate::service::begun::ProducerUsage;
+use crate::service::{Input, OPEN_TIMEOUT, ServiceError, Service};
 use crate::wire::v1;
 
 /// Time that a new session waits to catch up with the catalog before it uses this node's current view.
-const NEWEST_VIEW: Duration = Duration::from_millis(300);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(super) async fn open(
     service: &Arc<Service>,
     input: &mut Input<v1::PublishSessionRequest>,
-) -> Result<Option<(Session, v1::PublishOpened)>, Refusal> {
+) -> Result<Option<(Session, v1::PublishOpened)>, ServiceError> {
     let first = match tokio::time::timeout(OPEN_TIMEOUT, input.message()).await {
         Ok(Ok(Some(frame))) => frame,
         Ok(Ok(None)) => return Ok(None),
         Ok(Err(refusal)) => return Err(refusal),
         Err(_) => {
-            return Err(Refusal::new(
+            return Err(ServiceError::new(
                 reason::NO_OPEN,
                 "timed out waiting for the session's first frame, `open`",
             ));
         }
     };
     let Some(In::Open(open)) = first.frame else {
-        return Err(Refusal::new(reason::NO_OPEN, "a session's first frame must be `open`"));
+        return Err(ServiceError::new(reason::NO_OPEN, "a session's first frame must be `open`"));
     };
     if open.producer_id == Some(0) {
-        return Err(Refusal::new(
+        return Err(ServiceError::new(
             reason::BAD_PRODUCER,
             "a producer id must be 1 or more; omit it to have one assigned",
         ));
@@ -47,15 +47,15 @@ pub(super) async fn open(
     if open.producer_id.is_none() {
         // The stream may have just been removed and created again. A resuming producer learns that from the shards
         // instead.
-        let _ = tokio::time::timeout(NEWEST_VIEW, service.control.catch_up()).await;
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, service.control.catch_up()).await;
     }
-    let mut looks = 0;
+    let mut retries = 0;
     let (stream, claim, last) = loop {
         let stream = service
             .decided(&service.stream(&open.namespace, &open.stream).await?)
             .await;
         if let Err(refusal) = service.check_writes(&stream) {
-            service.look_again(refusal, &mut looks).await?;
+            service.look_again(refusal, &mut retries).await?;
             continue;
         }
         // Take over before the query, so that every batch of an earlier session is queued ahead of it.
@@ -73,7 +73,7 @@ pub(super) async fn open(
             .producer_sequences(&stream, producer, epoch, open.some_shards);
         match used.await {
             Ok(last) => break (stream, claim, last),
-            Err(refusal) => service.look_again(refusal.into(), &mut looks).await?,
+            Err(refusal) => service.look_again(refusal.into(), &mut retries).await?,
         }
     };
     let leaders: Vec<_> = stream
@@ -108,14 +108,14 @@ pub(super) async fn open(
         next_tag: 0,
         in_flight: BTreeMap::new(),
         bytes_in_flight: 0,
-        refused_as_empty: HashMap::new(),
-        unfit: Vec::new(),
-        renamed: None,
+        placeholder_errors: HashMap::new(),
+        invalid_records: Vec::new(),
+        transformed: None,
         used: BTreeMap::new(),
-        begun: Begun::new(open.producer_id.is_none()),
+        usage: ProducerUsage::new(open.producer_id.is_none()),
         leaders: leaders.iter().map(|l| (l.shard, (0, l.node_id))).collect(),
         new_leader: None,
-        is_behind: false,
+        is_view_stale: false,
         received: super::Instant::now(),
         is_removed: false,
     };

@@ -48,7 +48,7 @@ pub(super) async fn until_closed(
         () = closed => {}
         () = stopping => {}
         () = output.closed() => {}
-        end = stalled => if let super::End::Refused(refusal) = end {
+        end = stalled => if let super::End::Rejected(refusal) = end {
             // Queued frames were dropped, so the call must not end as if it were complete.
             return output.send_last(Err(*refusal));
         }

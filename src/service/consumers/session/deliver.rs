@@ -7,13 +7,13 @@ use prost::Message;
 use tokio::sync::Mutex;
 
 use super::isolation::Permit;
-use super::{CHANGED, End, OUT_OF_REACH, Out, PAUSE, Session, TAKEN_AWAY, UNHEARD_MAX, response};
+use super::{CHANGED, End, OUT_OF_REACH, Out, RETRY_DELAY, Session, TAKEN_AWAY, FAILED_CALLS_MAX, response};
 use crate::base::RetryClass;
 use crate::broker::consumers::{key_of, silence_timeout};
 use crate::broker::error::ReadError;
 use crate::broker::reader::Delivery;
 use crate::machine::consumer::ack_wait_us;
-use crate::service::consumers::claimer::{Claimer, TakeError};
+use crate::service::consumers::claimer::{Claimer, ClaimError};
 use crate::service::consumers::headers_only::without_payloads;
 use crate::service::read_session::frame_of;
 use crate::wire::consumer_spec::retry_delay_us;
@@ -21,16 +21,16 @@ use crate::wire::internal as pb;
 use crate::wire::v1::{self, AckPolicy, ConsumerSharing};
 
 /// Duration of one long poll to a leader.
-const WAIT: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between attempts to acquire an exclusive consumer, or to use a shard that has not caught up.
-const LOOK: Duration = Duration::from_millis(500);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a session that is waiting for its client calls the leaders.
-const ALIVE: Duration = Duration::from_secs(3);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// Time that a claim waits for messages, which saves a call if one arrives soon. It is short, because the claim holds
 /// credit that another shard could use.
-const CLAIM_WAIT: Duration = Duration::from_millis(20);
+const CLAIM_TIMEOUT: Duration = Duration::from_millis(20);
 /// Upper bound on the size of a frame without its batch.
-const FRAME_BYTES: usize = 6;
+const FRAME_OVERHEAD: usize = 6;
 
 impl Session {
     /// Delivers the messages of one shard.
@@ -42,17 +42,17 @@ impl Session {
             self.grant_back(credit.messages);
             match end {
                 Ok(end) => return end,
-                Err(TakeError::Read(_)) if claimer.unheard >= UNHEARD_MAX && !self.other_addresses().is_empty() => {
+                Err(ClaimError::Read(_)) if claimer.unheard >= FAILED_CALLS_MAX && !self.other_addresses().is_empty() => {
                     return End::GoAway(OUT_OF_REACH);
                 }
                 // The other shards continue while this one has no leader.
-                Err(TakeError::Read(error)) if error.retry_class() == RetryClass::DidNotHappen => {
+                Err(ClaimError::Read(error)) if error.retry_class() == RetryClass::DidNotHappen => {
                     tracing::debug!(shard, %error, "a consumer's shard cannot be served now");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 // Only the first shard is authoritative for whether the consumer exists. This one catches up soon.
-                Err(TakeError::NoConsumer) if shard > 0 => tokio::time::sleep(LOOK).await,
-                Err(error) => return self.known.refusal(error).into(),
+                Err(ClaimError::NoConsumer) if shard > 0 => tokio::time::sleep(RECHECK_INTERVAL).await,
+                Err(error) => return self.consumer.claim_error(error).into(),
             }
         }
     }
@@ -63,17 +63,17 @@ impl Session {
         shard: usize,
         claimer: &mut Claimer,
         credit: &mut v1::ReadCredit,
-    ) -> Result<End, TakeError> {
+    ) -> Result<End, ClaimError> {
         let is_exclusive = self.spec.sharing() == ConsumerSharing::Exclusive;
-        let shards = self.known.shards.len() as u64;
+        let shards = self.consumer.shards.len() as u64;
         let (mut has_none, mut isolate) = (false, false);
         loop {
             // Wait for messages without holding credit that another shard could use.
             if has_none && self.credit.messages() > 0 {
-                claimer.rest();
-                self.say_standing(claimer);
-                let has_any = claimer.wait(WAIT).await?;
-                if let Some(end) = self.why_over(claimer) {
+                claimer.drop_read_ahead();
+                self.update_standing(claimer);
+                let has_any = claimer.wait(POLL_TIMEOUT).await?;
+                if let Some(end) = self.end_reason(claimer) {
                     return Ok(end);
                 }
                 if !has_any {
@@ -81,7 +81,7 @@ impl Session {
                 }
             }
             let generation = match is_exclusive && shard > 0 {
-                true => self.generation_now().await,
+                true => self.wait_for_generation().await,
                 false => 0,
             };
             *credit = match self.keep_alive(claimer, self.credit.take(shards)).await? {
@@ -95,50 +95,50 @@ impl Session {
                 },
                 None => None,
             };
-            self.say_standing(claimer);
+            self.update_standing(claimer);
             let has_some = {
-                let _unused = self.returned[shard].unused.lock().await;
-                claimer.claim(credit.messages, generation, CLAIM_WAIT).await?
+                let _unused = self.shard_states[shard].unused.lock().await;
+                claimer.claim(credit.messages, generation, CLAIM_TIMEOUT).await?
             };
-            if let Some(end) = self.why_over(claimer) {
+            if let Some(end) = self.end_reason(claimer) {
                 return Ok(end);
             }
-            if self.is_behind(claimer.said.revision) {
+            if self.is_behind(claimer.last_response.revision) {
                 claimer.give_back().await?;
                 drop(permit);
                 self.grant_back(std::mem::take(credit).messages);
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(RECHECK_INTERVAL).await;
                 continue;
             }
             if is_exclusive && shard == 0 {
-                let is_ours = claimer.said.holder == self.id;
+                let is_ours = claimer.last_response.holder == self.id;
                 self.generation
-                    .send_replace(if is_ours { claimer.said.generation } else { 0 });
+                    .send_replace(if is_ours { claimer.last_response.generation } else { 0 });
                 if !is_ours {
                     claimer.forget();
                     drop(permit);
                     self.grant_back(std::mem::take(credit).messages);
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(RECHECK_INTERVAL).await;
                     continue;
                 }
             }
-            if is_exclusive && claimer.said.generation > generation && shard > 0 {
+            if is_exclusive && claimer.last_response.generation > generation && shard > 0 {
                 // Another session holds the consumer or is about to. The first shard's loop ends this session.
                 claimer.forget();
                 drop(permit);
                 self.grant_back(std::mem::take(credit).messages);
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(RECHECK_INTERVAL).await;
                 continue;
             }
             has_none = !has_some;
-            isolate = has_some && claimer.said.isolate && permit.is_some();
+            isolate = has_some && claimer.last_response.isolate && permit.is_some();
             if isolate {
                 // Other messages may be unsettled. In that case the claim is returned, and made again with an exclusive permit.
                 let messages = u64::from(permit.as_ref().is_some_and(Permit::is_exclusive));
                 self.grant_back(std::mem::replace(&mut credit.messages, messages) - messages);
             }
             if has_some && !self.send_claimed(claimer, credit).await? {
-                return Ok(End::Gone);
+                return Ok(End::Disconnected);
             }
             self.grant_back(std::mem::take(credit).messages);
             if let Some(permit) = permit.filter(|permit| isolate && permit.is_exclusive())
@@ -151,7 +151,7 @@ impl Session {
 
     /// Returns `true` if a shard at `revision` has yet to apply a reset or a pause that the first shard has applied.
     fn is_behind(&self, revision: u64) -> bool {
-        let (consumer, clock) = (&self.known.consumer, self.service.broker.clock());
+        let (consumer, clock) = (&self.consumer.record, self.service.broker.clock());
         let is_paused = self.spec.paused_until_us.is_some_and(|until| clock.now_us() < until);
         revision < consumer.reset_revision || (is_paused && revision < consumer.revision)
     }
@@ -160,30 +160,30 @@ impl Session {
     fn keys_of(&self, delivery: &Delivery) -> Result<Vec<u32>, ReadError> {
         let mut keys = Vec::new();
         if self.spec.sharing() == ConsumerSharing::Keyed {
-            let partitioning = &self.known.stream.partitioning;
+            let partitioning = &self.consumer.stream.partitioning;
             delivery.visit(|_, record| keys.push(key_of(partitioning, record.subject, record.key)))?;
         }
         Ok(keys)
     }
 
     /// Returns the reason to end the session, if the leader's last response shows one.
-    fn why_over(&self, claimer: &Claimer) -> Option<End> {
-        if self.spec.sharing() == ConsumerSharing::Exclusive && self.has_lost_it(claimer) {
+    fn end_reason(&self, claimer: &Claimer) -> Option<End> {
+        if self.spec.sharing() == ConsumerSharing::Exclusive && self.has_lost_exclusive(claimer) {
             return Some(End::GoAway(TAKEN_AWAY));
         }
-        (claimer.said.revision > self.known.consumer.revision).then_some(End::GoAway(CHANGED))
+        (claimer.last_response.revision > self.consumer.record.revision).then_some(End::GoAway(CHANGED))
     }
 
     /// Returns `true` if the session has lost an exclusive consumer that it held. A delayed release may be visible in
     /// only one shard.
-    fn has_lost_it(&self, claimer: &Claimer) -> bool {
-        let (known, said) = (*self.generation.borrow(), &claimer.said);
-        let is_others = claimer.access.place.index == 0 && said.holder != self.id;
+    fn has_lost_exclusive(&self, claimer: &Claimer) -> bool {
+        let (known, response) = (*self.generation.borrow(), &claimer.last_response);
+        let is_others = claimer.access.place.index == 0 && response.holder != self.id;
         // The consumer may have been released and reacquired. A former leader may report an older generation.
-        known > 0 && (said.generation > known || (said.generation == known && is_others))
+        known > 0 && (response.generation > known || (response.generation == known && is_others))
     }
 
-    fn say_standing(&self, claimer: &mut Claimer) {
+    fn update_standing(&self, claimer: &mut Claimer) {
         let credit = self.credit.messages();
         claimer.standing = Some(pb::Standing {
             credit,
@@ -196,11 +196,11 @@ impl Session {
         &self,
         claimer: &mut Claimer,
         future: impl Future<Output = T>,
-    ) -> Result<Result<T, End>, TakeError> {
+    ) -> Result<Result<T, End>, ClaimError> {
         let mut future = Box::pin(future);
-        let interval = silence_timeout(&self.spec).map_or(ALIVE, |timeout| ALIVE.min(timeout / 2));
+        let interval = silence_timeout(&self.spec).map_or(KEEPALIVE_INTERVAL, |timeout| KEEPALIVE_INTERVAL.min(timeout / 2));
         // Report the exhausted credit immediately, because lower priorities are waiting for that.
-        let mut pause = if claimer.said.has_ranks {
+        let mut pause = if claimer.last_response.has_ranks {
             Duration::ZERO
         } else {
             interval
@@ -210,10 +210,10 @@ impl Session {
                 biased;
                 output = &mut future => return Ok(Ok(output)),
                 () = tokio::time::sleep(pause) => {
-                    claimer.rest();
-                    self.say_standing(claimer);
+                    claimer.drop_read_ahead();
+                    self.update_standing(claimer);
                     claimer.wait(Duration::ZERO).await?;
-                    if let Some(end) = self.why_over(claimer) {
+                    if let Some(end) = self.end_reason(claimer) {
                         return Ok(Err(end));
                     }
                     pause = interval;
@@ -222,7 +222,7 @@ impl Session {
         }
     }
 
-    async fn generation_now(&self) -> u64 {
+    async fn wait_for_generation(&self) -> u64 {
         let mut generation = self.generation.subscribe();
         let known = generation.wait_for(|generation| *generation > 0).await;
         known.map_or(0, |generation| *generation)
@@ -236,14 +236,14 @@ impl Session {
 
     /// Sends claimed messages within the credit, and returns the rest to the leader. Returns `false` if the client has
     /// disconnected.
-    async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, TakeError> {
+    async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, ClaimError> {
         let metrics = self.service.broker.metrics();
-        let returned = &self.returned[claimer.access.place.index as usize];
-        while credit.messages > 0 && credit.bytes > 0 && !self.credit.is_over() {
-            let Ok(room) = self.output.room().await else {
+        let state = &self.shard_states[claimer.access.place.index as usize];
+        while credit.messages > 0 && credit.bytes > 0 && !self.credit.is_stopped() {
+            let Ok(permit) = self.output.reserve().await else {
                 return Ok(false);
             };
-            let Some(taken) = claimer.next(credit.messages, credit.bytes.min(room.bytes())).await? else {
+            let Some(taken) = claimer.next(credit.messages, credit.bytes.min(permit.bytes())).await? else {
                 break;
             };
             let delivery = match self.spec.headers_only {
@@ -258,11 +258,11 @@ impl Session {
                 attempt: taken.attempt,
                 age_us: u64::MAX,
             };
-            let Ok(room) = self.output.fit(room, batch.encoded_len() + FRAME_BYTES).await else {
+            let Ok(permit) = self.output.fit(permit, batch.encoded_len() + FRAME_OVERHEAD).await else {
                 return Ok(false);
             };
-            let sending = returned.sending.lock().await;
-            if claimer.is_overdue() || self.credit.is_over() || returned.is_new.swap(false, Ordering::Relaxed) {
+            let sending = state.sending.lock().await;
+            if claimer.is_overdue() || self.credit.is_stopped() || state.is_new.swap(false, Ordering::Relaxed) {
                 for (from, to) in ranges.into_iter().rev() {
                     claimer.put_back(from, to, taken.attempt);
                 }
@@ -275,7 +275,7 @@ impl Session {
             claimer.sent(size);
             metrics.read(count, size);
             if self.spec.ack() == AckPolicy::All {
-                returned.sent.lock().add(&ranges);
+                state.sent.lock().add(&ranges);
             }
             if let Some(isolation) = &self.isolation {
                 let ack_wait = Duration::from_micros(ack_wait_us(&self.spec, taken.attempt));
@@ -284,7 +284,7 @@ impl Session {
             batch.age_us = u64::try_from(claimer.claimed_at.elapsed().as_micros()).unwrap_or(u64::MAX);
             if self
                 .output
-                .send(Ok(response(Out::Batch(batch))), Some(room))
+                .send(Ok(response(Out::Batch(batch))), Some(permit))
                 .await
                 .is_err()
             {

@@ -15,7 +15,7 @@ use crate::wire::v1::{Ack, AckKind, AckPolicy, ConsumerSpec};
 /// Expired messages are removed once at least this many messages are tracked.
 const PRUNE_MIN: usize = 1_024;
 /// Longer ack waits are shortened to this, so that deadlines cannot overflow.
-const ACK_WAIT_MAX: Duration = Duration::from_secs(365 * 86_400);
+const ACK_WAIT_LIMIT: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Default)]
 struct Unsettled {
@@ -72,7 +72,7 @@ impl Isolation {
             unsettled: Mutex::default(),
             emptied: Notify::new(),
             gate: RwLock::new(()),
-            timeout: Duration::from_micros(ack_wait_us(spec, spec.max_deliver)).min(ACK_WAIT_MAX),
+            timeout: Duration::from_micros(ack_wait_us(spec, spec.max_deliver)).min(ACK_WAIT_LIMIT),
         })
     }
 
@@ -115,7 +115,7 @@ impl Isolation {
         if unsettled.messages.len() >= unsettled.prune_at {
             unsettled.prune();
         }
-        let wait = (Instant::now(), ack_wait.min(ACK_WAIT_MAX));
+        let wait = (Instant::now(), ack_wait.min(ACK_WAIT_LIMIT));
         let sequences = ranges.iter().flat_map(|(from, to)| from.get()..to.get());
         unsettled
             .messages

@@ -1,29 +1,29 @@
 //! Opens a consumer session.
 
-use super::{End, In, Known};
+use super::{End, In, ResolvedConsumer};
 use crate::base::reason;
-use crate::service::{Input, OPEN_TIMEOUT, Refusal, Service};
+use crate::service::{Input, OPEN_TIMEOUT, ServiceError, Service};
 use crate::wire::v1;
 
 /// Maximum length of the name that a client reports for itself.
-const CLIENT_BYTES: usize = 128;
+const CLIENT_NAME_BYTES_MAX: usize = 128;
 
 pub(super) async fn open(
     service: &Service,
     input: &mut Input<v1::ConsumeSessionRequest>,
-) -> Result<(Known, v1::ConsumeOpen), End> {
-    let no_open = |why: &str| End::Refused(Refusal::new(reason::NO_OPEN, why));
+) -> Result<(ResolvedConsumer, v1::ConsumeOpen), End> {
+    let no_open = |why: &str| End::Rejected(ServiceError::new(reason::NO_OPEN, why));
     let first = tokio::time::timeout(OPEN_TIMEOUT, input.message()).await;
     let first = first.map_err(|_| no_open("timed out waiting for the session's first frame, `open`"))??;
-    let Some(In::Open(open)) = first.ok_or(End::Gone)?.frame else {
+    let Some(In::Open(open)) = first.ok_or(End::Disconnected)?.frame else {
         return Err(no_open("a session's first frame must be `open`"));
     };
-    if open.client.len() > CLIENT_BYTES {
+    if open.client.len() > CLIENT_NAME_BYTES_MAX {
         let what = format!(
             "`client` has {} bytes; at most {CLIENT_BYTES} are allowed",
             open.client.len()
         );
-        return Err(End::Refused(Refusal::new(reason::BAD_REQUEST, what)));
+        return Err(End::Rejected(ServiceError::new(reason::BAD_REQUEST, what)));
     }
     let known = service.consumer(&open.namespace, &open.stream, &open.consumer).await?;
     service.check_current(&known.stream)?;

@@ -7,9 +7,9 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, timeout};
 
 use super::isolation::Isolation;
-use super::{ACKS_WAITING, Answered, CHANGED, End, Out, Session, What, response};
+use super::{QUEUED_ACKS_MAX, Answered, CHANGED, End, Out, Session, What, response};
 use crate::broker::error::ReadError;
-use crate::service::consumers::claimer::{Claimer, TakeError};
+use crate::service::consumers::claimer::{Claimer, ClaimError};
 use crate::service::{Input, drained};
 use crate::wire::internal::{self as pb, SettledKind};
 use crate::wire::v1::{self, ConsumerSharing};
@@ -27,8 +27,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 impl Session {
     pub(super) async fn run(&self, input: &mut Input<v1::ConsumeSessionRequest>, claimers: &[Mutex<Claimer>]) {
         let opened = v1::ConsumeOpened {
-            stream_id: self.known.stream.id.to_string(),
-            consumer: Some(self.service.report_consumer(&self.known, false).await),
+            stream_id: self.consumer.stream.id.to_string(),
+            consumer: Some(self.service.report_consumer(&self.consumer, false).await),
             session: self.id,
         };
         if self.output.send(Ok(response(Out::Opened(opened))), None).await.is_err() {
@@ -42,7 +42,7 @@ impl Session {
             };
             match end {
                 End::GoAway(reason) => self.send_away(reason, acks, claimers).await,
-                End::Closed | End::Gone | End::Refused(_) => end,
+                End::Closed | End::Disconnected | End::Rejected(_) => end,
             }
         };
         let release = self.release(&end, claimers);
@@ -52,22 +52,22 @@ impl Session {
         } else {
             release.await;
         }
-        if let End::Refused(refusal) = end {
+        if let End::Rejected(refusal) = end {
             self.output.send_last(Err(refusal));
         }
     }
 
     /// Handles the client's frames. Never returns [`End::GoAway`].
     async fn serve_acks(&self, input: &mut Input<v1::ConsumeSessionRequest>) -> End {
-        let shards = self.known.shards.len();
-        let (senders, receivers): (Vec<_>, Vec<_>) = (0..shards).map(|_| mpsc::channel(ACKS_WAITING)).unzip();
+        let shards = self.consumer.shards.len();
+        let (senders, receivers): (Vec<_>, Vec<_>) = (0..shards).map(|_| mpsc::channel(QUEUED_ACKS_MAX)).unzip();
         let receivers = receivers.into_iter().enumerate();
-        let acknowledging = receivers.map(|(shard, acks)| Box::pin(self.pass_on(shard, acks)));
+        let acknowledging = receivers.map(|(shard, acks)| Box::pin(self.forward_acks(shard, acks)));
         tokio::select! {
-            end = self.take_input(input, senders) => end,
+            end = self.handle_input(input, senders) => end,
             (end, ..) = select_all(acknowledging) => end,
             end = self.confirm_by_shard() => end,
-            () = self.output.closed() => End::Gone,
+            () = self.output.closed() => End::Disconnected,
         }
     }
 
@@ -78,12 +78,12 @@ impl Session {
         let sent_away = async { go_away.wait_for(Option::is_some).await.ok().and_then(|reason| *reason) };
         tokio::select! {
             (end, ..) = select_all(delivering) => end,
-            end = self.beat() => end,
+            end = self.send_heartbeats() => end,
             end = self.watch_consumer() => end,
             Some(reason) = sent_away => End::GoAway(reason),
             () = drained(&mut draining) => End::GoAway("the node is stopping"),
-            () = self.known.stream.removal.cancelled() => End::Refused(ReadError::Removed.into()),
-            refusal = self.service.taken_over(&self.known.stream) => End::Refused(refusal),
+            () = self.consumer.stream.removal.cancelled() => End::Rejected(ReadError::Removed.into()),
+            refusal = self.service.taken_over(&self.consumer.stream) => End::Rejected(refusal),
         }
     }
 
@@ -100,11 +100,11 @@ impl Session {
             match self
                 .service
                 .broker
-                .ask_consumer(&self.known.shards[0], What::Look(look.clone()))
+                .ask_consumer(&self.consumer.shards[0], What::Look(look.clone()))
                 .await
             {
                 Ok(Answered::Consumers(found)) if found.missing.is_empty() => return End::GoAway(CHANGED),
-                Ok(Answered::NoConsumer(_)) => return self.known.refusal(TakeError::NoConsumer).into(),
+                Ok(Answered::NoConsumer(_)) => return self.consumer.claim_error(ClaimError::NoConsumer).into(),
                 Ok(_) | Err(_) => tokio::time::sleep_until(next_poll).await,
             }
         }
@@ -148,7 +148,7 @@ impl Session {
     /// are not redelivered until the ack wait expires. An exclusive consumer always passes to the next client without
     /// that delay.
     async fn release(&self, end: &End, claimers: &[Mutex<Claimer>]) {
-        let kinds: &[SettledKind] = if matches!(end, End::Closed) && self.credit.is_over() {
+        let kinds: &[SettledKind] = if matches!(end, End::Closed) && self.credit.is_stopped() {
             &[SettledKind::Ended]
         } else if self.spec.sharing() == ConsumerSharing::Exclusive {
             &[SettledKind::Left, SettledKind::Ended]
