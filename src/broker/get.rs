@@ -77,7 +77,7 @@ pub(super) fn message_in(
     sequence: Sequence,
 ) -> Result<Option<StoredMessage>, ViewError> {
     let offset = sequence.since(batch.base);
-    let deleted = view.deleted_of(shard, batch.base)?;
+    let deleted = view.deleted_offsets(shard, batch.base)?;
     if deleted.is_none_or(|deleted| deleted.iter().any(|hole| u64::from(*hole) == offset)) {
         return Ok(None);
     }

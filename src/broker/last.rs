@@ -69,7 +69,7 @@ fn scan_backwards(state: &StateDb, shard: ShardId, tail: Sequence, n: u64, timeo
         }
         let batch = state.batch_at_or_before(shard, Sequence::new(at.get() - 1))?;
         let Some(batch) = batch else { return Ok(Sequence::FIRST) };
-        let Some(deleted) = state.deleted_of(shard, batch.base)? else {
+        let Some(deleted) = state.deleted_offsets(shard, batch.base)? else {
             // This batch and all earlier ones are being trimmed.
             return Ok(batch.end());
         };

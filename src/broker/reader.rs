@@ -410,7 +410,7 @@ impl ShardReader {
         }
         match found {
             NextMatch::At(next) => self.next = next.min(tail),
-            NextMatch::Nowhere => self.next = tail,
+            NextMatch::NotFound => self.next = tail,
             NextMatch::TooManySubjects => self.misses_before_index = usize::MAX,
         }
         Ok(None)

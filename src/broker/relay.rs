@@ -389,7 +389,7 @@ fn read_local(
         let is_end = read.is_empty();
         let mut batches = Vec::with_capacity(read.len());
         for batch in read {
-            let Some(holes) = state.deleted_of(shard, batch.base).map_err(damaged)? else {
+            let Some(holes) = state.deleted_offsets(shard, batch.base).map_err(damaged)? else {
                 // This batch and all earlier ones were trimmed after they were read.
                 batches.clear();
                 continue;

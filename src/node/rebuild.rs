@@ -9,7 +9,7 @@ use super::engine::{Context, StartError};
 use super::start::{LEADERSHIP_TRANSFER_TIMEOUT, STORE_CHECK_INTERVAL, facts};
 use crate::base::AlarmKind;
 use crate::control::Control;
-use crate::storage::{Identity, Rebuild, Store, held_and_free, note_damage, noted_damage};
+use crate::storage::{Identity, Rebuild, Store, held_and_free, record_damage, recorded_damage};
 
 /// Time that startup waits for the cluster to agree to a rebuild, if an earlier run recorded damage. The node can run
 /// without the agreement, and keeps asking in the background.
@@ -30,7 +30,7 @@ pub(super) async fn resume(context: &Context) -> Result<Option<String>, StartErr
         return Ok(None);
     }
     let dir = context.config.node.data_dir.clone();
-    let recorded = tokio::task::spawn_blocking(move || noted_damage(&dir)).await;
+    let recorded = tokio::task::spawn_blocking(move || recorded_damage(&dir)).await;
     let Some(why) = recorded.map_err(|e| StartError::Failed(e.to_string()))? else {
         return Ok(None);
     };
@@ -130,7 +130,7 @@ async fn check_free_space(context: &Context) -> Result<(), String> {
 /// Records damage in the data directory, for the next start.
 pub(super) async fn record_damage(context: &Context, what: String) -> Result<(), String> {
     let dir = context.config.node.data_dir.clone();
-    let recorded = tokio::task::spawn_blocking(move || note_damage(&dir, &what)).await;
+    let recorded = tokio::task::spawn_blocking(move || record_damage(&dir, &what)).await;
     let recorded = recorded.map_err(|e| e.to_string())?;
     recorded.map_err(|e| format!("cannot record the damage in the data directory: {e}"))
 }
@@ -139,7 +139,7 @@ pub(super) async fn record_damage(context: &Context, what: String) -> Result<(),
 /// lose its quorum, and nothing changes locally before that. The agreement is final, so free space is checked first.
 pub(super) async fn request_rebuild(context: &Context, why: &str) -> Result<(), StartError> {
     let (config, dir) = (&context.config, context.config.node.data_dir.clone());
-    let known = Rebuild::of(&dir, context.clock.now_us() / 1_000_000).filter(|_| context.peer_listener.is_some());
+    let known = Rebuild::plan(&dir, context.clock.now_us() / 1_000_000).filter(|_| context.peer_listener.is_some());
     let Some(rebuild) = known else {
         return Err(StartError::Damaged(why.to_owned()));
     };
@@ -172,7 +172,7 @@ pub(super) async fn request_rebuild(context: &Context, why: &str) -> Result<(), 
 
 async fn quarantine(context: &Context, rebuild: Rebuild) -> Result<(), StartError> {
     let dir = context.config.node.data_dir.clone();
-    let aside = tokio::task::spawn_blocking(move || rebuild.set_aside(&dir)).await;
+    let aside = tokio::task::spawn_blocking(move || rebuild.quarantine(&dir)).await;
     let aside = aside.map_err(|e| StartError::Failed(e.to_string()))?;
     let aside =
         aside.map_err(|e| StartError::Failed(format!("cannot quarantine the damaged data: {e}; restart the node")))?;

@@ -507,7 +507,7 @@ impl RaftLogStorage<Mainstem> for GroupLog {
         // A leader sends the entries to its followers next. Write in the background so that the local write and the
         // followers' writes overlap.
         match has_followers {
-            true => self.db.append_aside(self.group, records, done),
+            true => self.db.append_queued(self.group, records, done),
             false => self.db.append(self.group, records, done),
         }
         Ok(())

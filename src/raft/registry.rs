@@ -177,7 +177,7 @@ impl Groups {
                 ));
             }
             None if meta.owner.is_none() => {
-                let owned = self.run_log_op(|done| self.log.own(id, replica, done)).await;
+                let owned = self.run_log_op(|done| self.log.set_owner(id, replica, done)).await;
                 owned.map_err(|e| stopped(e.to_string()))?;
             }
             None => {}
@@ -245,7 +245,7 @@ impl Groups {
         }
         // Quarantine the log first. A purged log without the matching state would be reported as damaged.
         if !self.log.meta(id)?.quarantined {
-            self.run_log_op(|done| self.log.set_aside(id, done)).await?;
+            self.run_log_op(|done| self.log.quarantine(id, done)).await?;
         }
         let (state, directory, local_groups) = (self.context.state.clone(), self.directory().clone(), self.log.groups());
         let dropped = run_blocking(move || {
@@ -379,7 +379,7 @@ impl Groups {
         group.shutdown().await;
         // Wait for the replica's queued log writes, so that none lands after the log is reopened. This fails on a
         // quarantined log, which has no queued writes.
-        let _ = self.run_log_op(|done| self.log.own(group.id, group.replica, done)).await;
+        let _ = self.run_log_op(|done| self.log.set_owner(group.id, group.replica, done)).await;
         group.has_stopped_writing()
     }
 
@@ -519,7 +519,7 @@ impl Groups {
         let groups = self.all();
         let count = groups.len();
         // If the free space is unknown, assume that there is none.
-        let free = self.context.state.room().unwrap_or(0);
+        let free = self.context.state.available_bytes().unwrap_or(0);
         for group in groups {
             let durable = self.context.state.durable_applied(group.id);
             let Some(durable) = durable.filter(|d| Some(d.get()) > group.log().purged().map(|id| id.index)) else {

@@ -14,7 +14,7 @@ use super::shard::ShardDirectory;
 use crate::base::blocking::{BlockingWorker, await_thread};
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, ShardId};
-use crate::storage::{Exported, ExportedShards, GroupView, Piece, StagedGroup, StateDb, StorageError, Stretch};
+use crate::storage::{Exported, ExportedShards, GroupView, Piece, StagedGroup, StateDb, StorageError, ExportRange};
 
 /// Capacity of the queue between the chunk reader and the sender or writer.
 const CHUNK_QUEUE_LEN: usize = 4;
@@ -65,7 +65,7 @@ impl GroupSnapshot {
 enum ViewRequest {
     /// Send all pieces, followed by `None`.
     Pieces(mpsc::Sender<Option<Piece>>),
-    Export(Vec<Stretch>, mpsc::Sender<ExportItem>),
+    Export(Vec<ExportRange>, mpsc::Sender<ExportItem>),
 }
 
 /// An item in the output of an export.
@@ -162,7 +162,7 @@ impl PinnedView {
 
     /// Streams the given key ranges, which must be sorted and disjoint. If the channel closes before
     /// [`ExportItem::End`], the view has [failed](Self::failure).
-    pub fn export(&self, stretches: Vec<Stretch>) -> mpsc::Receiver<ExportItem> {
+    pub fn export(&self, stretches: Vec<ExportRange>) -> mpsc::Receiver<ExportItem> {
         let (tx, rx) = mpsc::channel(CHUNK_QUEUE_LEN);
         self.worker.try_send(ViewRequest::Export(stretches, tx));
         rx

@@ -22,12 +22,12 @@ const SLOT_BYTES: usize = 40;
 
 /// The content of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Note {
+struct ClockRecord {
     number: u64,
     time_us: u64,
 }
 
-fn encode(note: Note) -> [u8; SLOT_BYTES] {
+fn encode(note: ClockRecord) -> [u8; SLOT_BYTES] {
     slots::encode(MAGIC, |slot| {
         slot[16..24].copy_from_slice(&note.number.to_le_bytes());
         slot[24..32].copy_from_slice(&note.time_us.to_le_bytes());
@@ -35,8 +35,8 @@ fn encode(note: Note) -> [u8; SLOT_BYTES] {
 }
 
 /// Reads both slots. An invalid slot yields `None`.
-fn notes(file: &File) -> std::io::Result<[Option<Note>; 2]> {
-    let note = |slot: [u8; SLOT_BYTES]| Note {
+fn read_slots(file: &File) -> std::io::Result<[Option<ClockRecord>; 2]> {
+    let note = |slot: [u8; SLOT_BYTES]| ClockRecord {
         number: slots::number(&slot, 16),
         time_us: slots::number(&slot, 24),
     };
@@ -55,7 +55,7 @@ pub fn last_time_us(dir: &Path) -> Option<u64> {
             return None;
         }
     };
-    let found = notes(&file).ok().and_then(|notes| notes.into_iter().flatten().max());
+    let found = read_slots(&file).ok().and_then(|notes| notes.into_iter().flatten().max());
     if found.is_none() {
         tracing::warn!("cannot read the clock file; trusting the wall clock");
     }
@@ -79,7 +79,7 @@ impl ClockFile {
             .create(true)
             .truncate(false)
             .open(dir.join(CLOCK_FILE))?;
-        let [first, second] = notes(&file)?;
+        let [first, second] = read_slots(&file)?;
         Ok(Self {
             file,
             number: first.max(second).map_or(0, |note| note.number),
@@ -88,9 +88,9 @@ impl ClockFile {
     }
 
     /// Records the time with one small blocking write.
-    pub fn note(&mut self, time_us: u64) -> std::io::Result<()> {
+    pub fn record(&mut self, time_us: u64) -> std::io::Result<()> {
         self.number += 1;
-        let slot = encode(Note {
+        let slot = encode(ClockRecord {
             number: self.number,
             time_us,
         });
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_note_counts_and_a_torn_one_leaves_the_one_before() {
+    fn latest_slot_wins_and_torn_slot_is_ignored() {
         let dir = tempfile::tempdir().expect("a directory");
         assert_eq!(last_time_us(dir.path()), None);
         let path = dir.path().join(CLOCK_FILE);

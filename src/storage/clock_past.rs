@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_and_damage_is_no_past() {
+    fn round_trips_and_ignores_corrupt_file() {
         let dir = tempfile::tempdir().expect("a directory");
         assert_eq!(load_past(dir.path()), Past::default());
         let shift = |n| Correction {

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_and_damage_is_seen() {
+    fn round_trips_and_detects_corruption() {
         let dir = tempfile::tempdir().expect("a directory");
         assert_eq!(ClusterHints::load(dir.path()), Ok(None));
         let hints = ClusterHints {

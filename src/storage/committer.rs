@@ -22,10 +22,10 @@ use super::error::StorageError;
 use super::keys::{self, Key};
 use super::log::{LogInner, LogState, LogStates};
 use super::metric_names as names;
-use super::queue::{Done, Op, Queue, Request, Taken};
+use super::queue::{Done, Op, Queue, Request, CommitBatch};
 use super::record::{frame, frame_into};
 use super::shared::Shared;
-use super::witness::{Mark, Witness};
+use super::witness::{WriteMark, Witness};
 use crate::model::{GroupId, LogIndex, ReplicaId};
 
 /// Size of a RocksDB write batch header: sequence (8) and count (4). RocksDB fills it in later.
@@ -38,9 +38,9 @@ const RANGE_DELETES_MAX: usize = 4096;
 /// Limits for committing inline on the caller's thread. The request must be small. The log must have been idle, because
 /// otherwise further requests are likely and could share the fsync. Recent fsyncs must have been fast, because the
 /// caller's thread also runs other tasks.
-const ALONE_BYTES_MAX: usize = 16 << 10;
-const ALONE_IDLE_MIN: Duration = Duration::from_micros(50);
-const ALONE_SYNC_MAX: Duration = Duration::from_micros(500);
+const INLINE_BYTES_MAX: usize = 16 << 10;
+const INLINE_IDLE_MIN: Duration = Duration::from_micros(50);
+const INLINE_SYNC_LIMIT: Duration = Duration::from_micros(500);
 
 /// The bounds that a group's log will have once all accepted requests are written.
 #[derive(Debug, Clone, Copy, Default)]
@@ -81,9 +81,9 @@ enum Change {
     Quarantined,
     Cleared(Option<ReplicaId>),
     Owned(ReplicaId),
-    Refused,
+    Rejected,
     /// A truncation was rejected, so the entries that it hid from readers become visible again.
-    TruncationRefused,
+    TruncationRejected,
 }
 
 struct Outcome {
@@ -101,20 +101,20 @@ pub(super) struct Committer {
     written: Arc<AtomicU64>,
     witness: Witness,
     /// The last fsynced write.
-    mark: Mark,
+    mark: WriteMark,
     batch_bytes_max: usize,
     plans: HashMap<GroupId, Plan>,
     buffer: Vec<u8>,
     key: Vec<u8>,
     range_deletes: usize,
     /// Moving average of the duration of a write and its fsync. Starts high, so the disk is assumed to be slow.
-    usual_sync: Duration,
+    average_sync: Duration,
     /// Completion time of the last write.
     ended_at: Instant,
 }
 
 impl Committer {
-    pub fn new(log: &LogInner, witness: Witness, mark: Mark, batch_bytes_max: usize) -> Committer {
+    pub fn new(log: &LogInner, witness: Witness, mark: WriteMark, batch_bytes_max: usize) -> Committer {
         let plans = log.groups.lock().iter().map(|(g, log)| (*g, Plan::of(log))).collect();
         Committer {
             db: log.db.clone(),
@@ -129,7 +129,7 @@ impl Committer {
             buffer: Vec::new(),
             key: Vec::new(),
             range_deletes: 0,
-            usual_sync: 2 * ALONE_SYNC_MAX,
+            average_sync: 2 * INLINE_SYNC_LIMIT,
             ended_at: Instant::now(),
         }
     }
@@ -147,7 +147,7 @@ impl Committer {
                 break;
             }
         }
-        committer.lock().end();
+        committer.lock().shut_down();
     }
 
     /// Commits the waiting requests, if any, as one write on the caller's thread.
@@ -156,17 +156,17 @@ impl Committer {
         if let Some(taken) = queue.take(self.batch_bytes_max)
             && self.commit(taken).is_err()
         {
-            self.end();
+            self.shut_down();
         }
     }
 
-    fn end(&mut self) {
+    fn shut_down(&mut self) {
         for request in self.queue.drain() {
             let error = self.shared.check().err().unwrap_or(StorageError::Closed);
             (request.done)(Err(error));
         }
         if self.shared.check().is_ok()
-            && let Err(error) = self.witness.settle(self.mark)
+            && let Err(error) = self.witness.persist(self.mark)
         {
             tracing::warn!(%error, "could not sync the witness while closing");
         }
@@ -176,14 +176,14 @@ impl Committer {
     ///
     /// Returns the request if it must be queued instead, for example because other requests are waiting or the disk is
     /// not known to be fast.
-    pub fn commit_alone(committer: &Mutex<Committer>, group: GroupId, op: Op, done: Done) -> Result<(), (Op, Done)> {
-        if !matches!(op, Op::Append(_)) || op.bytes() > ALONE_BYTES_MAX {
+    pub fn commit_inline(committer: &Mutex<Committer>, group: GroupId, op: Op, done: Done) -> Result<(), (Op, Done)> {
+        if !matches!(op, Op::Append(_)) || op.bytes() > INLINE_BYTES_MAX {
             return Err((op, done));
         }
         let Some(mut committer) = committer.try_lock() else {
             return Err((op, done));
         };
-        if committer.usual_sync > ALONE_SYNC_MAX || committer.ended_at.elapsed() < ALONE_IDLE_MIN {
+        if committer.usual_sync > INLINE_SYNC_LIMIT || committer.ended_at.elapsed() < INLINE_IDLE_MIN {
             return Err((op, done));
         }
         committer.queue.push_alone(group, op, done)?;
@@ -195,16 +195,16 @@ impl Committer {
         Ok(())
     }
 
-    fn commit(&mut self, taken: Taken) -> Result<(), ()> {
+    fn commit(&mut self, taken: CommitBatch) -> Result<(), ()> {
         let result = self.commit_inner(taken);
         self.ended_at = Instant::now();
         result
     }
 
-    fn commit_inner(&mut self, taken: Taken) -> Result<(), ()> {
-        let begun = Instant::now();
+    fn commit_inner(&mut self, taken: CommitBatch) -> Result<(), ()> {
+        let started = Instant::now();
         if let Some(first) = taken.requests.first() {
-            metrics::histogram!(names::COMMIT_WAIT_SECONDS).record(begun - first.asked_at);
+            metrics::histogram!(names::COMMIT_WAIT_SECONDS).record(started - first.asked_at);
         }
         let requests = taken.requests.len();
         let mut batch = WriteBatch::default();
@@ -222,7 +222,7 @@ impl Committer {
         }
         if batch.is_empty() {
             // Nothing to write, but a no-op truncation must still stop hiding entries.
-            self.show(&outcomes, BTreeMap::new());
+            self.publish(&outcomes, BTreeMap::new());
             finish(outcomes);
             return Ok(());
         }
@@ -244,14 +244,14 @@ impl Committer {
             }
             return Err(());
         }
-        let took = begun.elapsed();
-        self.usual_sync = (self.usual_sync * 7 + took) / 8;
+        let took = started.elapsed();
+        self.average_sync = (self.average_sync * 7 + took) / 8;
         metrics::histogram!(names::SYNC_SECONDS).record(took);
         metrics::histogram!(names::COMMIT_BYTES).record(bytes as f64);
         metrics::histogram!(names::COMMIT_REQUESTS).record(requests as f64);
         self.shared.accepted_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.written.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.show(&outcomes, taken.committed);
+        self.publish(&outcomes, taken.committed);
         finish(outcomes);
         self.resolve_range_deletes();
         Ok(())
@@ -259,8 +259,8 @@ impl Committer {
 
     /// Appends the batch record, which holds the write number and the rolling digest of all writes so far. The record
     /// has a fixed length so that `wal_check` can locate it from the end of the batch.
-    fn seal(&mut self, batch: &mut WriteBatch) -> Mark {
-        let mark = Mark {
+    fn seal(&mut self, batch: &mut WriteBatch) -> WriteMark {
+        let mark = WriteMark {
             number: self.mark.number + 1,
             digest: next_digest(self.mark.digest, &batch.data()[BATCH_HEAD_BYTES..]),
         };
@@ -269,7 +269,7 @@ impl Committer {
         mark
     }
 
-    fn write(&mut self, batch: WriteBatch, mark: Mark) -> Result<(), (&'static str, String)> {
+    fn write(&mut self, batch: WriteBatch, mark: WriteMark) -> Result<(), (&'static str, String)> {
         self.db
             .write_opt(batch, &engine::synced())
             .map_err(|e| ("writing and syncing the log", e.to_string()))?;
@@ -277,7 +277,7 @@ impl Committer {
         // Update the witness before completing any request. Otherwise, if the process were killed in between and the
         // tail of the log were then corrupted, acknowledged entries could be lost undetected.
         self.witness
-            .note(mark)
+            .record(mark)
             .map_err(|e| ("writing the witness", e.to_string()))
     }
 
@@ -285,9 +285,9 @@ impl Committer {
     fn plan(&mut self, batch: &mut WriteBatch, request: Request) -> Outcome {
         let group = request.group;
         let mut plan = self.plans.get(&group).copied().unwrap_or_default();
-        let refused = match request.op {
-            Op::Truncate(_) => Change::TruncationRefused,
-            Op::Append(_) | Op::Vote(_) | Op::Purge(..) | Op::Quarantine | Op::Clear(_) | Op::Own(_) => Change::Refused,
+        let rejected = match request.op {
+            Op::Truncate(_) => Change::TruncationRejected,
+            Op::Append(_) | Op::Vote(_) | Op::Purge(..) | Op::Quarantine | Op::Clear(_) | Op::SetOwner(_) => Change::Rejected,
         };
         let planned = if plan.quarantined && !matches!(request.op, Op::Clear(_)) {
             Err(StorageError::Quarantined(group))
@@ -325,7 +325,7 @@ impl Committer {
                     plan = Plan::default();
                     Ok(Change::Cleared(retired))
                 }
-                Op::Own(replica) => {
+                Op::SetOwner(replica) => {
                     put(batch, &Key::Owner(group), &replica.get().to_le_bytes());
                     Ok(Change::Owned(replica))
                 }
@@ -336,7 +336,7 @@ impl Committer {
                 self.plans.insert(group, plan);
                 (change, Ok(()))
             }
-            Err(error) => (refused, Err(error)),
+            Err(error) => (rejected, Err(error)),
         };
         Outcome {
             group,
@@ -452,7 +452,7 @@ impl Committer {
     }
 
     /// Makes the written entries visible to readers.
-    fn show(&self, outcomes: &[Outcome], committed: BTreeMap<GroupId, Bytes>) {
+    fn publish(&self, outcomes: &[Outcome], committed: BTreeMap<GroupId, Bytes>) {
         let mut groups = self.groups.lock();
         for outcome in outcomes {
             if matches!(outcome.change, Change::Refused) && !groups.contains_key(&outcome.group) {
@@ -483,10 +483,10 @@ impl Committer {
                     }
                 }
                 Change::Owned(replica) => log.owner = Some(*replica),
-                Change::TruncationRefused => {
+                Change::TruncationRejected => {
                     log.truncating.pop_front();
                 }
-                Change::Refused => {}
+                Change::Rejected => {}
             }
         }
         for (group, hint) in committed {
@@ -513,17 +513,17 @@ pub(super) fn next_digest(before: u64, records: &[u8]) -> u64 {
     xxh3_64_with_seed(records, before)
 }
 
-pub(super) fn encode_batch_record(key: &[u8], mark: Mark) -> Vec<u8> {
+pub(super) fn encode_batch_record(key: &[u8], mark: WriteMark) -> Vec<u8> {
     frame(key, 16, |out| {
         out.extend_from_slice(&mark.number.to_le_bytes());
         out.extend_from_slice(&mark.digest.to_le_bytes());
     })
 }
 
-pub(super) fn decode_batch_record(mut payload: &[u8]) -> Option<Mark> {
+pub(super) fn decode_batch_record(mut payload: &[u8]) -> Option<WriteMark> {
     let number = super::record::take_u64(&mut payload)?;
     let digest = super::record::take_u64(&mut payload)?;
-    payload.is_empty().then_some(Mark { number, digest })
+    payload.is_empty().then_some(WriteMark { number, digest })
 }
 
 #[cfg(test)]
@@ -535,7 +535,7 @@ mod tests {
 
     /// RocksDB blocks even a flush with `wait = false` until the previous one is done.
     #[test]
-    fn the_committer_begins_no_flush() {
+    fn committer_never_starts_a_flush() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut opts = StoreOptions::new(dir.path());
         (opts.min_free_bytes, opts.threads) = (0, false);
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncation_that_removes_nothing_hides_nothing() {
+    fn no_op_truncation_hides_no_entries() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut opts = StoreOptions::new(dir.path());
         (opts.min_free_bytes, opts.threads) = (0, false);

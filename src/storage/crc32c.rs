@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_values_by_both_ways() {
+    fn both_implementations_match_known_values() {
         for (bytes, want) in [
             (&b"123456789"[..], 0xE306_9283u32),
             (&[0; 32][..], 0x8A91_36AA),

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use rocksdb::Cache;
 
-use super::engine::{self, How};
+use super::engine::{self, OpenMode};
 use super::error::{Area, OpenError};
 use super::floors::DurableFloors;
 use super::identity::{self, FORMAT_FILE, FORMAT_VERSION, IDENTITY_FILE, Identity, TextFault};
 use super::lock::LOCK_FILE;
 use super::options::StoreOptions;
-use super::rebuild::{ASIDE, REBUILD_FILE, Rebuild};
+use super::rebuild::{QUARANTINE_PREFIX, REBUILD_FILE, Rebuild};
 use super::witness::Witness;
 use crate::model::NodeId;
 
@@ -43,7 +43,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
                 Err(TextFault::Bad(why)) => return Err(text_damage(dir, FORMAT_FILE, &why)),
             }
             match text.and_then(|t| Identity::parse(&t)) {
-                Ok(identity) => was_made(dir).map(|()| Some(identity)),
+                Ok(identity) => remove_init_marker(dir).map(|()| Some(identity)),
                 Err(TextFault::Newer(found)) => Err(newer(found)),
                 Err(TextFault::Bad(why)) => Err(text_damage(dir, IDENTITY_FILE, &why)),
             }
@@ -63,7 +63,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
 
 /// Removes the creation marker once the identity file exists. If the marker stayed and the identity were later lost,
 /// the store would be recreated empty.
-fn was_made(dir: &Path) -> Result<(), OpenError> {
+fn remove_init_marker(dir: &Path) -> Result<(), OpenError> {
     let removed = match fs::remove_file(dir.join(INIT_FILE)) {
         Ok(()) => identity::sync_dir(dir),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -97,7 +97,7 @@ fn may_create(dir: &Path, has_format: bool) -> Result<Option<Identity>, OpenErro
     // A node that is being rebuilt keeps its quarantined data in the same directory.
     let unfinished = format!("{INIT_FILE}.tmp");
     let ignored = [LOCK_FILE, "lost+found", REBUILD_FILE, &unfinished];
-    names.retain(|n| !ignored.contains(&n.as_str()) && !n.starts_with(ASIDE));
+    names.retain(|n| !ignored.contains(&n.as_str()) && !n.starts_with(QUARANTINE_PREFIX));
     match names.first() {
         None => Ok(None),
         Some(name) => Err(OpenError::NotADataDir {
@@ -138,10 +138,10 @@ pub(super) fn create(opts: &StoreOptions, node_id: NodeId, cache: &Cache) -> Res
     };
     drop(engine::open_log(&dir.join(Area::Log.as_str()), opts, cache, true).map_err(engine_error)?);
     let floors = Arc::new(DurableFloors::default());
-    drop(engine::open_state(&dir.join(Area::State.as_str()), opts, cache, &floors, How::Create).map_err(engine_error)?);
+    drop(engine::open_state(&dir.join(Area::State.as_str()), opts, cache, &floors, OpenMode::Create).map_err(engine_error)?);
     Witness::create(dir, identity.store_id).map_err(io)?;
     identity::write_atomically(dir, IDENTITY_FILE, &identity.to_text()).map_err(io)?;
-    was_made(dir)?;
+    remove_init_marker(dir)?;
     Ok(identity)
 }
 
@@ -181,7 +181,7 @@ mod tests {
 
     /// A crash can leave the creation marker behind, because removing it is the last step.
     #[test]
-    fn a_store_that_was_used_is_never_made_again_from_nothing() {
+    fn used_store_is_never_recreated() {
         for opened_again in [true, false] {
             let dir = tempfile::tempdir().expect("a directory");
             let mut opts = StoreOptions::new(dir.path());

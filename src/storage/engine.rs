@@ -107,12 +107,12 @@ fn open_log_once(dir: &Path, opts: &StoreOptions, cache: &Cache, create: bool) -
 
 /// How to open state/.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum How {
+pub enum OpenMode {
     /// Create the database, for a new directory.
     Create,
     Open,
     /// Roll back to the newest state for which all files exist, discarding later changes.
-    GoBack,
+    BestEffort,
 }
 
 /// Opens state/.
@@ -121,7 +121,7 @@ pub fn open_state(
     opts: &StoreOptions,
     cache: &Cache,
     floors: &Arc<DurableFloors>,
-    how: How,
+    how: OpenMode,
 ) -> Result<DB, rocksdb::Error> {
     open_with_retries(|| open_state_once(dir, opts, cache, floors, how))
 }
@@ -131,15 +131,15 @@ fn open_state_once(
     opts: &StoreOptions,
     cache: &Cache,
     floors: &Arc<DurableFloors>,
-    how: How,
+    how: OpenMode,
 ) -> Result<DB, rocksdb::Error> {
     let string = "avoid_flush_during_shutdown=true;force_consistency_checks=true";
     let mut db = base_options(match how {
-        How::Create | How::Open => string,
-        How::GoBack => "avoid_flush_during_shutdown=true;force_consistency_checks=true;best_efforts_recovery=true",
+        OpenMode::Create | OpenMode::Open => string,
+        OpenMode::BestEffort => "avoid_flush_during_shutdown=true;force_consistency_checks=true;best_efforts_recovery=true",
     })?;
-    db.create_if_missing(how == How::Create);
-    db.create_missing_column_families(how == How::Create);
+    db.create_if_missing(how == OpenMode::Create);
+    db.create_missing_column_families(how == OpenMode::Create);
     db.set_atomic_flush(true);
     db.set_bytes_per_sync(1 << 20);
 
@@ -282,7 +282,7 @@ pub fn is_stale(floors: &FloorTable, key: &[u8], value: &[u8]) -> bool {
 }
 
 /// Delay between attempts to open a database.
-const OPEN_PAUSE: Duration = Duration::from_millis(10);
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(10);
 const OPEN_ATTEMPTS: u32 = 20;
 
 /// Opens a database, retrying if RocksDB aborts the open. RocksDB's timer rejects a task that is due before the running
@@ -292,7 +292,7 @@ fn open_with_retries(open: impl Fn() -> Result<DB, rocksdb::Error>) -> Result<DB
         match open() {
             Err(error) if error.kind() == rocksdb::ErrorKind::Aborted => {
                 tracing::warn!(%error, "RocksDB aborted the open; retrying");
-                std::thread::sleep(OPEN_PAUSE);
+                std::thread::sleep(OPEN_RETRY_DELAY);
             }
             opened => return opened,
         }

@@ -23,10 +23,10 @@ pub(super) enum Fault {
 
 /// Classifies a RocksDB error.
 pub(super) fn of_engine(error: &rocksdb::Error) -> Fault {
-    judge(error.kind(), error.as_ref())
+    classify(error.kind(), error.as_ref())
 }
 
-fn judge(kind: ErrorKind, text: &str) -> Fault {
+fn classify(kind: ErrorKind, text: &str) -> Fault {
     let failed_check = match kind {
         ErrorKind::Corruption => true,
         ErrorKind::IOError | ErrorKind::NotFound => text.contains("No such file"),
@@ -83,7 +83,7 @@ impl StorageError {
 
 /// Returns whether the directory exists and is not empty. An unmounted volume leaves an empty directory. An I/O error
 /// is returned as such and does not count as a missing directory.
-pub(super) fn has_folder(dir: &Path) -> io::Result<bool> {
+pub(super) fn is_nonempty_dir(dir: &Path) -> io::Result<bool> {
     match fs::metadata(dir) {
         Ok(found) => Ok(found.is_dir() && fs::read_dir(dir)?.next().is_some()),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),

@@ -11,7 +11,7 @@ use super::identity::{FORMAT_VERSION, Identity, TextFault, format_text, parse_fo
 use super::keys::{self, Key};
 use super::offsets;
 use super::record::{frame, put_varint, take_varint, unframe};
-use super::witness::{Mark, encode_slot};
+use super::witness::{WriteMark, encode_slot};
 use crate::model::{GroupId, LogIndex, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
 
 fn hex(bytes: &[u8]) -> String {
@@ -19,7 +19,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn keys_byte_for_byte() {
+fn key_encoding_is_stable() {
     let (g, s, q) = (GroupId::new(0x0102), ShardId::new(0x0304), Sequence::new(0x0506));
     let table: Vec<(Key<'_>, &str)> = vec![
         (Key::Applied(g), "010000000000000102"),
@@ -62,7 +62,7 @@ fn keys_byte_for_byte() {
 }
 
 #[test]
-fn values_byte_for_byte() {
+fn value_encoding_is_stable() {
     let key = Key::Vote(GroupId::new(1)).encode();
     let value = frame(&key, 2, |out| out.extend_from_slice(b"hi"));
     assert_eq!(hex(&value), GOLDEN_VOTE);
@@ -91,7 +91,7 @@ fn values_byte_for_byte() {
     envelope::encode_into(&mut value, &key, &numbered);
     assert_eq!(hex(&value), GOLDEN_NUMBERED);
     assert_eq!(envelope::decode(&key, &value).expect("good"), numbered);
-    let mark = Mark { number: 7, digest: 8 };
+    let mark = WriteMark { number: 7, digest: 8 };
     assert_eq!(hex(&encode_slot(0x0A0B, mark)), GOLDEN_SLOT);
     let key = Key::BatchRecord.encode();
     assert_eq!(hex(&encode_batch_record(&key, mark)), GOLDEN_RECORD);
@@ -118,7 +118,7 @@ const GOLDEN_RECORD: &str = "0196fb986507000000000000000800000000000000";
 const GOLDEN_DIGEST: u64 = 354_506_267_425_228_083;
 
 #[test]
-fn texts_word_for_word() {
+fn text_file_encoding_is_stable() {
     assert_eq!(FORMAT_VERSION, 1);
     assert_eq!(format_text(), GOLDEN_FORMAT);
     assert_eq!(parse_format(GOLDEN_FORMAT), Ok(1));
@@ -137,7 +137,7 @@ fn texts_word_for_word() {
     assert_eq!(Identity::parse(GOLDEN_IDENTITY), Ok(identity.clone()));
     let mut opened = identity;
     for start in 1..=100 {
-        opened.open_again(start);
+        opened.record_start(start);
         assert_eq!(Identity::parse(&opened.to_text()), Ok(opened.clone()));
     }
     assert_eq!(opened.incarnation, 112);
@@ -187,7 +187,7 @@ fn build<'a>(kind: u8, a: u64, b: u64, bytes: &'a [u8]) -> Key<'a> {
 }
 
 #[test]
-fn every_record_of_a_shard_is_in_one_range_of_it() {
+fn each_shard_key_is_in_exactly_one_range() {
     for kind in 0..23 {
         let key = build(kind, 7, 9, b"a.b");
         let bytes = key.encode();
@@ -306,8 +306,8 @@ proptest! {
 }
 
 #[test]
-fn batch_records_come_back() {
-    let mark = Mark {
+fn batch_records_round_trip() {
+    let mark = WriteMark {
         number: u64::MAX,
         digest: 3,
     };

@@ -80,7 +80,7 @@ impl Identity {
     }
 
     /// Increments the incarnation and records the random number of this start.
-    pub fn open_again(&mut self, start: u64) {
+    pub fn record_start(&mut self, start: u64) {
         self.incarnation += 1;
         self.starts.push(start);
         let over = self.starts.len().saturating_sub(STARTS_MAX);

@@ -12,8 +12,8 @@ pub const LOCK_FILE: &str = "LOCK";
 
 /// How long to wait for the lock. A child that the previous holder has just forked keeps the lock until it calls
 /// `exec`.
-const PASSES_WITHIN: Duration = Duration::from_millis(500);
-const PAUSE: Duration = Duration::from_millis(10);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Held for as long as either database is open.
 #[derive(Debug)]
@@ -36,10 +36,10 @@ impl DirLock {
             .truncate(false)
             .open(dir.join(LOCK_FILE))
             .map_err(|e| io("opening the lock file", e))?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let locked = loop {
             match file.try_lock() {
-                Err(TryLockError::WouldBlock) if begun.elapsed() < PASSES_WITHIN => std::thread::sleep(PAUSE),
+                Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_TIMEOUT => std::thread::sleep(RETRY_DELAY),
                 locked => break locked,
             }
         };

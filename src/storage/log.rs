@@ -119,11 +119,11 @@ impl LogDb {
             done(self.0.shared.check());
             return;
         }
-        self.ask(group, Op::Append(entries), done);
+        self.submit(group, Op::Append(entries), done);
     }
 
     /// Like [`append`](Self::append), but never commits inline, so the caller is not blocked on the disk.
-    pub fn append_aside(&self, group: GroupId, entries: Vec<(LogIndex, Bytes)>, done: Done) {
+    pub fn append_queued(&self, group: GroupId, entries: Vec<(LogIndex, Bytes)>, done: Done) {
         match self.0.shared.check() {
             Ok(()) if !entries.is_empty() => self.0.queue.push(group, Op::Append(entries), done),
             checked => done(checked),
@@ -132,7 +132,7 @@ impl LogDb {
 
     /// Saves a vote and calls `done` after the fsync.
     pub fn save_vote(&self, group: GroupId, vote: Bytes, done: Done) {
-        self.ask(group, Op::Vote(vote), done);
+        self.submit(group, Op::Vote(vote), done);
     }
 
     /// Removes all entries after `last`, or all entries if `last` is `None`. They are hidden from readers immediately.
@@ -142,7 +142,7 @@ impl LogDb {
             let log = groups.entry(group).or_default();
             log.truncating.push_back(last.map_or(0, |l| l.get() + 1));
         }
-        self.ask(group, Op::Truncate(last), done);
+        self.submit(group, Op::Truncate(last), done);
     }
 
     /// Removes all entries up to and including `upto`. They are hidden from readers immediately, and `done` is called
@@ -155,7 +155,7 @@ impl LogDb {
                 log.purged = Some((upto, log_id.clone()));
             }
         }
-        self.ask(group, Op::Purge(upto, log_id), done);
+        self.submit(group, Op::Purge(upto, log_id), done);
     }
 
     /// Saves the committed log ID as a hint. It is included in the next write and may be lost in a crash.
@@ -164,28 +164,28 @@ impl LogDb {
     }
 
     /// Quarantines a group. Once `done` is called, the group is no longer listed or writable. Its data is kept.
-    pub fn set_aside(&self, group: GroupId, done: Done) {
-        self.ask(group, Op::Quarantine, done);
+    pub fn quarantine(&self, group: GroupId, done: Done) {
+        self.submit(group, Op::Quarantine, done);
     }
 
     /// Deletes a group's log, even if it is quarantined, and calls `done` after the fsync. The group can then start
     /// again with a replica newer than `retired`. The caller must ensure that the log is not accessed in the meantime.
     pub fn clear(&self, group: GroupId, retired: Option<ReplicaId>, done: Done) {
-        self.ask(group, Op::Clear(retired), done);
+        self.submit(group, Op::Clear(retired), done);
     }
 
     /// Records the replica that owns a log, and calls `done` after the fsync. Must precede all other writes to the log.
-    pub fn own(&self, group: GroupId, replica: ReplicaId, done: Done) {
-        self.ask(group, Op::Own(replica), done);
+    pub fn set_owner(&self, group: GroupId, replica: ReplicaId, done: Done) {
+        self.submit(group, Op::SetOwner(replica), done);
     }
 
-    fn ask(&self, group: GroupId, op: Op, done: Done) {
+    fn submit(&self, group: GroupId, op: Op, done: Done) {
         if let Err(error) = self.0.shared.check() {
             done(Err(error));
             return;
         }
         let (op, done) = match self.0.committer.get() {
-            Some(committer) => match Committer::commit_alone(committer, group, op, done) {
+            Some(committer) => match Committer::commit_inline(committer, group, op, done) {
                 Ok(()) => return,
                 Err(back) => back,
             },
@@ -311,7 +311,7 @@ mod tests {
 
     /// Inline commits are enabled here, and must still not be used.
     #[test]
-    fn a_caller_with_other_work_never_writes() {
+    fn queued_append_never_commits_inline() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut opts = StoreOptions::new(dir.path());
         opts.min_free_bytes = 0;

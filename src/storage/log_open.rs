@@ -16,25 +16,25 @@ use super::log::LogState;
 use super::options::StoreOptions;
 use super::record::{corrupt, take_u64, unframe};
 use super::shared::read_error;
-use super::wal_check::{self, Known, WalFault};
-use super::witness::{Mark, WITNESS_FILE};
+use super::wal_check::{self, Expected, WalFault};
+use super::witness::{WriteMark, WITNESS_FILE};
 use crate::model::{GroupId, LogIndex, ReplicaId};
 
 /// A log that has passed verification.
 pub(super) struct OpenedLog {
     pub db: DB,
     pub groups: BTreeMap<GroupId, LogState>,
-    pub mark: Mark,
+    pub mark: WriteMark,
 }
 
-pub(super) fn open(opts: &StoreOptions, cache: &Cache, known: Known) -> Result<OpenedLog, OpenError> {
+pub(super) fn open(opts: &StoreOptions, cache: &Cache, known: Expected) -> Result<OpenedLog, OpenError> {
     let (dir, witness) = (opts.dir.join(Area::Log.as_str()), known.witness);
     // An I/O error does not mean that the log is corrupt.
     let failed = |what, fault, e: &dyn std::fmt::Display| match fault {
         Fault::Damage => damaged(&dir, e),
         Fault::System => io(&opts.dir, what, e),
     };
-    if !fault::has_folder(&dir).map_err(|e| io(&opts.dir, "looking for log/", e))? {
+    if !fault::is_nonempty_dir(&dir).map_err(|e| io(&opts.dir, "looking for log/", e))? {
         return Err(damaged(&dir, super::error::FOLDER_MISSING));
     }
     let aside = opts.dir.join(super::store::ASIDE_DIR);
@@ -86,13 +86,13 @@ fn io(dir: &Path, what: &'static str, e: impl std::fmt::Display) -> OpenError {
     }
 }
 
-fn last_mark(db: &DB) -> Result<Mark, StorageError> {
+fn last_mark(db: &DB) -> Result<WriteMark, StorageError> {
     let key = Key::BatchRecord.encode();
     let value = db
         .get_pinned(&key)
         .map_err(|e| read_error(Area::Log, "reading the batch record", &e))?;
     let Some(value) = value else {
-        return Ok(Mark::default());
+        return Ok(WriteMark::default());
     };
     let payload = unframe(Area::Log, &key, &value)?;
     decode_batch_record(payload).ok_or_else(|| corrupt(Area::Log, &key, "invalid encoding"))

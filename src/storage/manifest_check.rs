@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::{Area, OpenError};
 use super::store::ASIDE_DIR;
-use super::wal_check::{BLOCK, Bad, FIRST, HEADER, LAST, MIDDLE, WHOLE, cut, parse};
+use super::wal_check::{BLOCK, InvalidTail, FIRST, HEADER, LAST, MIDDLE, WHOLE, truncate_tail, parse};
 
 /// The record types that RocksDB uses in recycled files.
 const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
@@ -46,12 +46,12 @@ pub(super) fn check(dir: &Path) -> Result<(), OpenError> {
 fn cut_torn_tail(dir: &Path, area: Area) -> Result<(), OpenError> {
     let torn = read(&dir.join(area.as_str())).and_then(|(file, bytes)| Some((file, torn_tail(&bytes)?)));
     let Some((file, at)) = torn else { return Ok(()) };
-    let bad = Bad {
+    let bad = InvalidTail {
         file,
         at: at as u64,
         what: "a torn manifest record".into(),
     };
-    cut(&bad, &dir.join(ASIDE_DIR)).map_err(|e| OpenError::Io {
+    truncate_tail(&bad, &dir.join(ASIDE_DIR)).map_err(|e| OpenError::Io {
         dir: dir.to_owned(),
         what: "truncating a torn manifest record",
         detail: e.to_string(),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_which_a_page_is_missing_is_torn() {
+    fn record_with_missing_page_is_torn() {
         let whole = record(WHOLE, 100);
         let first = record(FIRST, BLOCK - whole.len() - HEADER);
         let (last, zeros) = (record(LAST, 10), vec![0; first.len()]);

@@ -27,7 +27,7 @@ pub(super) enum Op {
     Quarantine,
     /// Deletes the log and retires the given replica.
     Clear(Option<ReplicaId>),
-    Own(ReplicaId),
+    SetOwner(ReplicaId),
 }
 
 impl Op {
@@ -36,7 +36,7 @@ impl Op {
         match self {
             Op::Append(entries) => entries.iter().map(|(_, e)| e.len() + OVERHEAD).sum(),
             Op::Vote(b) | Op::Purge(_, b) => b.len() + OVERHEAD,
-            Op::Truncate(_) | Op::Quarantine | Op::Clear(_) | Op::Own(_) => OVERHEAD,
+            Op::Truncate(_) | Op::Quarantine | Op::Clear(_) | Op::SetOwner(_) => OVERHEAD,
         }
     }
 }
@@ -45,7 +45,7 @@ pub(super) struct Request {
     pub group: GroupId,
     pub op: Op,
     pub done: Done,
-    pub asked_at: Instant,
+    pub queued_at: Instant,
 }
 
 #[derive(Default)]
@@ -58,7 +58,7 @@ struct GroupQueue {
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     groups: HashMap<GroupId, GroupQueue>,
     /// Round-robin order of the groups with requests. Each group appears at most once.
     turn: VecDeque<GroupId>,
@@ -72,14 +72,14 @@ struct Waiting {
 
 /// The requests that make up one group commit.
 #[derive(Default)]
-pub(super) struct Taken {
+pub(super) struct CommitBatch {
     pub requests: Vec<Request>,
     pub committed: BTreeMap<GroupId, Bytes>,
 }
 
 #[derive(Default)]
 pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueueState>,
     ready: Condvar,
 }
 
@@ -90,7 +90,7 @@ impl Queue {
             group,
             op,
             done,
-            asked_at: Instant::now(),
+            queued_at: Instant::now(),
         };
         let mut waiting = self.waiting.lock();
         if waiting.closing {
@@ -105,7 +105,7 @@ impl Queue {
 
     /// Enqueues a request for an inline commit, without waking the committer thread. The caller must hold the committer
     /// and dequeue the request immediately. Returns the request if the queue is not empty or is closing.
-    pub fn push_alone(&self, group: GroupId, op: Op, done: Done) -> Result<(), (Op, Done)> {
+    pub fn push_inline(&self, group: GroupId, op: Op, done: Done) -> Result<(), (Op, Done)> {
         let mut waiting = self.waiting.lock();
         if waiting.closing || !waiting.turn.is_empty() {
             return Err((op, done));
@@ -114,7 +114,7 @@ impl Queue {
             group,
             op,
             done,
-            asked_at: Instant::now(),
+            queued_at: Instant::now(),
         });
         Ok(())
     }
@@ -139,20 +139,20 @@ impl Queue {
 
     /// Dequeues a batch, which may be empty. Returns `None` if the queue is closing and empty. Only the holder of the
     /// committer may call this, and it must write each batch before taking the next.
-    pub fn take(&self, bytes_max: usize) -> Option<Taken> {
+    pub fn take(&self, bytes_max: usize) -> Option<CommitBatch> {
         let mut waiting = self.waiting.lock();
         if waiting.turn.is_empty() {
             if !waiting.closing {
-                return Some(Taken::default());
+                return Some(CommitBatch::default());
             }
             let committed = std::mem::take(&mut waiting.committed);
             // Write the remaining commit hints before closing.
-            return (!committed.is_empty()).then(|| Taken {
+            return (!committed.is_empty()).then(|| CommitBatch {
                 requests: Vec::new(),
                 committed,
             });
         }
-        let mut taken = Taken::default();
+        let mut taken = CommitBatch::default();
         let mut bytes = 0;
         waiting.take_urgent(&mut taken.requests, &mut bytes, bytes_max);
         waiting.take_in_turn(&mut taken.requests, &mut bytes, bytes_max);
@@ -179,7 +179,7 @@ impl Queue {
     }
 }
 
-impl Waiting {
+impl QueueState {
     fn add(&mut self, request: Request) {
         let group = request.group;
         self.bytes += request.op.bytes();
@@ -259,13 +259,13 @@ mod tests {
             Op::Purge(..) => "purge",
             Op::Quarantine => "quarantine",
             Op::Clear(_) => "clear",
-            Op::Own(_) => "own",
+            Op::SetOwner(_) => "own",
         };
         taken.requests.iter().map(|r| (r.group.get(), name(&r.op))).collect()
     }
 
     #[test]
-    fn votes_and_the_meta_group_go_first_and_a_groups_order_is_kept() {
+    fn votes_and_catalog_go_first_in_group_order() {
         let queue = Queue::default();
         push(&queue, 5, entry(0, 10));
         push(&queue, 6, entry(0, 10));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_take_turns_under_the_cap() {
+    fn groups_are_served_round_robin() {
         let queue = Queue::default();
         for index in 0..4 {
             push(&queue, 7, entry(index, 1000));
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_ride_along_and_the_last_ones_go_when_closing() {
+    fn hints_are_piggybacked_and_written_on_close() {
         let queue = Queue::default();
         queue.set_committed(GroupId::new(3), Bytes::from_static(b"a"));
         queue.set_committed(GroupId::new(3), Bytes::from_static(b"b"));

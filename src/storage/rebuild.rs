@@ -19,7 +19,7 @@ pub(super) const REBUILD_FILE: &str = "RENEWAL";
 /// File that describes corruption detected at run time.
 const DAMAGED_FILE: &str = "DAMAGED";
 /// Name prefix of the directories that hold quarantined data.
-pub(super) const ASIDE: &str = "damaged-";
+pub(super) const QUARANTINE_PREFIX: &str = "damaged-";
 
 /// A plan to replace an abandoned store with a new one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct Rebuild {
     pub former_node: NodeId,
     pub cluster_id: String,
     /// Name of the subdirectory that receives the old data.
-    pub aside: String,
+    pub quarantine_dir: String,
     /// The addresses of the former node's peers.
     pub peers: Vec<String>,
 }
@@ -56,7 +56,7 @@ impl Rebuild {
 
     /// Plans a rebuild of the data directory without changing anything. Returns `None` if the directory has no cluster
     /// ID or peer list, in which case no other node can supply the data.
-    pub fn of(dir: &Path, now_s: u64) -> Option<Self> {
+    pub fn plan(dir: &Path, now_s: u64) -> Option<Self> {
         let former = read_identity(dir)?;
         let (Some(cluster_id), Ok(Some(hints))) = (former.cluster_id, ClusterHints::load(dir)) else {
             return None;
@@ -67,7 +67,7 @@ impl Rebuild {
             former_store_id: former.store_id,
             former_node: former.node_id,
             cluster_id,
-            aside: format!("{ASIDE}{now_s}"),
+            quarantine_dir: format!("{ASIDE}{now_s}"),
             peers: peers
                 .map(|peer| peer.address.clone())
                 .filter(|address| !address.is_empty())
@@ -77,7 +77,7 @@ impl Rebuild {
 
     /// Checks that [`begin`](Self::begin) can write its file and that the old data can be moved. This must be known
     /// before the cluster approves the rebuild. Blocks on disk I/O.
-    pub fn try_out(&self, dir: &Path) -> io::Result<()> {
+    pub fn preflight(&self, dir: &Path) -> io::Result<()> {
         const NO_FILE: &str = "no such file";
         for entry in old_data(dir)? {
             // `rename` reports a mount point, including a bind mount, before it reports the missing file.
@@ -101,15 +101,15 @@ impl Rebuild {
     }
 
     /// Returns whether the directory still contains all or part of the abandoned store.
-    pub fn is_to_be_set_aside(&self, dir: &Path) -> bool {
+    pub fn needs_quarantine(&self, dir: &Path) -> bool {
         read_identity(dir).is_some_and(|identity| identity.store_id == self.former_store_id)
     }
 
     /// Moves the old data into the quarantine directory. The identity file is moved last, so an interrupted move is
     /// repeated at the next start. Blocks on disk I/O.
-    pub fn set_aside(&self, dir: &Path) -> io::Result<PathBuf> {
+    pub fn quarantine(&self, dir: &Path) -> io::Result<PathBuf> {
         let _lock = DirLock::take(dir).map_err(|e| io::Error::other(e.to_string()))?;
-        let aside = dir.join(&self.aside);
+        let aside = dir.join(&self.quarantine_dir);
         fs::create_dir_all(&aside)?;
         for entry in old_data(dir)? {
             fs::rename(entry.path(), aside.join(entry.file_name()))?;
@@ -155,13 +155,13 @@ impl Rebuild {
         let node: u64 = next("former-node")?.parse().ok()?;
         let (cluster, aside) = (next("cluster")?.to_owned(), next("aside")?.to_owned());
         let peers: Option<Vec<String>> = lines.map(|line| Some(line.strip_prefix("peer ")?.to_owned())).collect();
-        let is_plain = aside.starts_with(ASIDE) && !aside.contains(['/', '\\']);
+        let is_plain = aside.starts_with(QUARANTINE_PREFIX) && !aside.contains(['/', '\\']);
         is_plain.then_some(Self {
             store_id: store,
             former_store_id: former,
             former_node: NodeId::new(node),
             cluster_id: cluster,
-            aside,
+            quarantine_dir: aside,
             peers: peers?,
         })
     }
@@ -169,12 +169,12 @@ impl Rebuild {
 
 /// Records corruption that was detected at run time, because the startup checks might miss it. The record is
 /// quarantined along with the data. Blocks on disk I/O.
-pub fn note_damage(dir: &Path, what: &str) -> io::Result<()> {
+pub fn record_damage(dir: &Path, what: &str) -> io::Result<()> {
     identity::write_atomically(dir, DAMAGED_FILE, what)
 }
 
 /// Returns the recorded corruption, if there is any and the directory is not in use.
-pub fn noted_damage(dir: &Path) -> Option<String> {
+pub fn recorded_damage(dir: &Path) -> Option<String> {
     let what = fs::read(dir.join(DAMAGED_FILE)).ok()?;
     let _lock = DirLock::take(dir).ok()?;
     Some(String::from_utf8_lossy(&what).into_owned())
@@ -201,7 +201,7 @@ fn old_data(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
     all.retain(|entry| {
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        ![LOCK_FILE, REBUILD_FILE, IDENTITY_FILE, "lost+found"].contains(&&*name) && !name.starts_with(ASIDE)
+        ![LOCK_FILE, REBUILD_FILE, IDENTITY_FILE, "lost+found"].contains(&&*name) && !name.starts_with(QUARANTINE_PREFIX)
     });
     Ok(all)
 }
@@ -240,10 +240,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_up_is_set_aside_and_the_new_store_is_the_one_that_was_named() {
+    fn quarantines_old_store_and_creates_planned_successor() {
         let (dir, former) = member();
         let dir = dir.path();
-        let rebuild = Rebuild::of(dir, 5).expect("it is in a cluster");
+        let rebuild = Rebuild::plan(dir, 5).expect("it is in a cluster");
         assert_eq!(Rebuild::load(dir).expect("read"), None, "nothing is changed yet");
         assert_ne!(rebuild.store_id, former.store_id);
         assert_eq!(
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_cluster_no_other_node_has_the_data() {
+    fn standalone_store_cannot_be_rebuilt() {
         let dir = tempfile::tempdir().expect("a directory");
         Store::open(options(dir.path()), None)
             .expect("a new store")
@@ -290,7 +290,7 @@ mod tests {
     #[test]
     fn a_damaged_file_is_reported() {
         let (dir, _) = member();
-        let rebuild = Rebuild::of(dir.path(), 5).expect("it is in a cluster");
+        let rebuild = Rebuild::plan(dir.path(), 5).expect("it is in a cluster");
         rebuild.begin(dir.path()).expect("written");
         let path = dir.path().join(REBUILD_FILE);
         let text = fs::read_to_string(&path)

@@ -30,8 +30,8 @@ use super::metric_names as names;
 use super::options::StoreOptions;
 use super::space::SpaceMeter;
 use super::state::StateDb;
-use super::state_stage::KEPT_FOR;
-use super::upkeep::Upkeep;
+use super::state_stage::STAGED_IDLE_TIMEOUT;
+use super::upkeep::StopSignal;
 use super::wal_check::wal_files;
 use crate::model::{Sequence, ShardId};
 
@@ -45,15 +45,15 @@ const INDEX_BYTES_MIN: u64 = 1 << 20;
 /// the WAL. Its tables are also compacted if they exceed this size.
 const IDLE_WAL_BYTES: u64 = 16 << 20;
 /// After compacting trimmed ranges, wait this many times as long as the compaction took.
-const COMPACT_REST: u32 = 9;
+const COMPACT_PAUSE_FACTOR: u32 = 9;
 /// After collecting blob garbage, wait this many times as long as the collection took.
-const COLLECT_REST: u32 = 2;
+const COLLECT_PAUSE_FACTOR: u32 = 2;
 /// Below this write rate, the garbage limit is reduced by `QUIET_SHARE`, because rewriting live data does not slow
 /// clients down.
 const QUIET_BYTES_PER_SECOND: f64 = (4 << 20) as f64;
 const QUIET_SHARE: f64 = 1.0 / 3.0;
 /// Time without writes after which the log counts as idle.
-const IDLE_TIME: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// RocksDB property for the total size of a column family's tables.
 const TABLE_BYTES: &str = "rocksdb.total-sst-files-size";
@@ -71,13 +71,13 @@ pub(super) struct Reclaim {
     log: LogDb,
     state: StateDb,
     opts: StoreOptions,
-    upkeep: Arc<Upkeep>,
+    upkeep: Arc<StopSignal>,
     /// Floor at the last compaction of each shard's index.
     indexed: HashMap<ShardId, Sequence>,
     /// Shards whose removed batches are not compacted yet.
     pending: HashSet<ShardId>,
     /// Whether tombstones left by the previous run have been compacted.
-    has_looked_back: bool,
+    leftovers_compacted: bool,
     /// Whether free space is low.
     is_low: bool,
     /// Time since which trims have been waiting for their floor to become durable.
@@ -93,7 +93,7 @@ pub(super) struct Reclaim {
 }
 
 impl Reclaim {
-    pub fn new(log: LogDb, state: StateDb, opts: StoreOptions, upkeep: Arc<Upkeep>) -> Reclaim {
+    pub fn new(log: LogDb, state: StateDb, opts: StoreOptions, upkeep: Arc<StopSignal>) -> Reclaim {
         Reclaim {
             log,
             state,
@@ -101,7 +101,7 @@ impl Reclaim {
             upkeep,
             indexed: HashMap::new(),
             pending: HashSet::new(),
-            has_looked_back: false,
+            leftovers_compacted: false,
             is_low: false,
             waiting_since: None,
             compact_not_before: Instant::now(),
@@ -127,7 +127,7 @@ impl Reclaim {
             // When space is low, delete staged snapshot data instead of keeping it for reuse.
             self.is_low = self.state.space().low;
             self.state
-                .sweep_incoming(if self.is_low { Duration::ZERO } else { KEPT_FOR });
+                .sweep_incoming(if self.is_low { Duration::ZERO } else { STAGED_IDLE_TIMEOUT });
             if self.upkeep.wait(self.opts.reclaim_interval) {
                 return;
             }
@@ -145,20 +145,20 @@ impl Reclaim {
         let quiet = self.is_quiet();
         self.flush_waiting_trims()?;
         self.remove_trimmed()?;
-        if !self.has_looked_back {
+        if !self.leftovers_compacted {
             self.compact_left_over();
-            self.has_looked_back = true;
+            self.leftovers_compacted = true;
         }
         let is_waiting = !self.pending.is_empty() || !self.state.0.dropped.lock().is_empty();
         if is_waiting && !self.upkeep.is_closing() && Instant::now() >= self.compact_not_before {
             let begun = Instant::now();
             self.compact_removed()?;
-            self.compact_not_before = Instant::now() + begun.elapsed() * COMPACT_REST;
+            self.compact_not_before = Instant::now() + begun.elapsed() * COMPACT_PAUSE_FACTOR;
         }
         if !self.upkeep.is_closing() && Instant::now() >= self.collect_not_before {
             let begun = Instant::now();
             self.collect_garbage(quiet)?;
-            self.collect_not_before = Instant::now() + begun.elapsed() * COLLECT_REST;
+            self.collect_not_before = Instant::now() + begun.elapsed() * COLLECT_PAUSE_FACTOR;
         }
         if !self.upkeep.is_closing() {
             self.compact_indexes();
@@ -228,7 +228,7 @@ impl Reclaim {
             if holds_deletions && !self.upkeep.is_closing() {
                 inner
                     .db
-                    .compact_range_cf_opt(inner.batches(), file.start_key, file.end_key, &beside_others());
+                    .compact_range_cf_opt(inner.batches(), file.start_key, file.end_key, &non_exclusive());
             }
         }
     }
@@ -247,7 +247,7 @@ impl Reclaim {
             inner.dropped.lock().extend(&dropped);
         }
         pending.extend(&dropped);
-        let options = beside_others();
+        let options = non_exclusive();
         if pending.len() > RANGES_MAX {
             inner
                 .db
@@ -270,8 +270,8 @@ impl Reclaim {
         let parts: [fn(ShardId) -> keys::KeyRange; 2] = [|shard| keys::postings_of(shard, b""), keys::ids_of];
         for part in parts {
             let ranges: Vec<_> = dropped.iter().map(|shard| part(*shard)).collect();
-            let asked: Vec<_> = ranges.iter().map(|(from, to)| Range::new(from, to)).collect();
-            let sizes = inner.db.get_approximate_sizes(&asked);
+            let queried: Vec<_> = ranges.iter().map(|(from, to)| Range::new(from, to)).collect();
+            let sizes = inner.db.get_approximate_sizes(&queried);
             let large: Vec<_> = ranges
                 .iter()
                 .zip(&sizes)
@@ -281,10 +281,10 @@ impl Reclaim {
             match (large.len(), ranges.first(), ranges.last()) {
                 // Many small ranges: compact them as one, including what lies between them.
                 (0 | RANGES_MAX.., Some((from, _)), Some((_, to))) if all >= INDEX_BYTES_MIN => {
-                    inner.db.compact_range_opt(Some(from), Some(to), &beside_others());
+                    inner.db.compact_range_opt(Some(from), Some(to), &non_exclusive());
                 }
                 _ => large.iter().for_each(|((from, to), _)| {
-                    inner.db.compact_range_opt(Some(from), Some(to), &beside_others());
+                    inner.db.compact_range_opt(Some(from), Some(to), &non_exclusive());
                 }),
             }
         }
@@ -319,7 +319,7 @@ impl Reclaim {
                 })
         };
         set("true", cutoff)?;
-        let mut options = beside_others();
+        let mut options = non_exclusive();
         // The batches to move are in the last level, which must be rewritten although nothing in it changed.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         inner
@@ -370,7 +370,7 @@ impl Reclaim {
         if written != self.log_seen.0 {
             self.log_seen = (written, Instant::now());
         }
-        let is_idle = self.log_seen.1.elapsed() >= IDLE_TIME;
+        let is_idle = self.log_seen.1.elapsed() >= IDLE_TIMEOUT;
         if !(is_idle || self.is_low) || written - self.log_flushed < IDLE_WAL_BYTES {
             return;
         }
@@ -382,13 +382,13 @@ impl Reclaim {
         }
         let tables = db.property_int_value(TABLE_BYTES).ok().flatten();
         if tables.is_some_and(|bytes| bytes >= IDLE_WAL_BYTES) {
-            db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &beside_others());
+            db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &non_exclusive());
         }
     }
 }
 
 /// Returns options for a manual compaction that does not block automatic compactions.
-fn beside_others() -> CompactOptions {
+fn non_exclusive() -> CompactOptions {
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     options
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_files_are_collected_than_it_takes() {
+    fn collects_no_more_files_than_necessary() {
         let count = |list: &[(u64, u64)]| files_to_collect(&files(list), 0.2, 50, 1200);
         assert_eq!(count(&[]), 0);
         assert_eq!(count(&[(100, 0), (100, 0)]), 0);
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_the_listing_is_understood() {
+    fn parses_blob_file_listing() {
         let line = "blob_file_number: 12 total_blob_count: 3 total_blob_bytes: 4096 checksum_method:  \
                     checksum_value:  linked_ssts: { 14 } garbage_blob_count: 1 garbage_blob_bytes: 1024";
         let want = BlobFile {

@@ -13,20 +13,20 @@ use super::metric_names;
 
 /// Corruption that was detected at run time.
 #[derive(Debug, Clone)]
-pub struct DamageNote {
+pub struct DamageReport {
     pub area: Area,
     pub what: String,
     pub found_at: SystemTime,
 }
 
 /// Maximum number of corruption reports to keep. Further reports are only counted.
-const NOTES_MAX: usize = 256;
+const REPORTS_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Shared {
     poison: OnceLock<Poison>,
     poison_tx: watch::Sender<Option<Poison>>,
-    damage: Mutex<Vec<DamageNote>>,
+    damage: Mutex<Vec<DamageReport>>,
     damage_found: AtomicU64,
     last_damage: Mutex<Option<Instant>>,
     /// Bytes written to either database since free space was last measured.
@@ -63,7 +63,7 @@ impl Shared {
         });
         if let Some(damage) = damage {
             let area = if what.contains("log") { Area::Log } else { Area::State };
-            self.note_damage(area, damage);
+            self.record_damage(area, damage);
         }
         let first = self.poison_tx.send_if_modified(|p| {
             let first = p.is_none();
@@ -91,14 +91,14 @@ impl Shared {
     }
 
     /// Records any corruption that `result` reports, and returns `result` unchanged.
-    pub fn note<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
+    pub fn track_damage<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
         if let Err(error) = &result {
-            self.note_error(error);
+            self.record_error(error);
         }
         result
     }
 
-    pub fn note_error(&self, error: &StorageError) {
+    pub fn record_error(&self, error: &StorageError) {
         let area = match error {
             StorageError::Corrupt { area, .. } => *area,
             StorageError::Hole { .. } => Area::Log,
@@ -110,17 +110,17 @@ impl Shared {
             | StorageError::Closed
             | StorageError::Engine { .. } => return,
         };
-        self.note_damage(area, error.to_string());
+        self.record_damage(area, error.to_string());
     }
 
-    pub fn note_damage(&self, area: Area, what: String) {
+    pub fn record_damage(&self, area: Area, what: String) {
         self.damage_found.fetch_add(1, Ordering::Relaxed);
         *self.last_damage.lock() = Some(Instant::now());
         metrics::counter!(metric_names::DAMAGE_FOUND, "area" => area.as_str()).increment(1);
         let mut notes = self.damage.lock();
-        if notes.len() < NOTES_MAX && !notes.iter().any(|n| n.what == what) {
+        if notes.len() < REPORTS_MAX && !notes.iter().any(|n| n.what == what) {
             tracing::error!(%area, what, "damaged data found");
-            notes.push(DamageNote {
+            notes.push(DamageReport {
                 area,
                 what,
                 found_at: SystemTime::now(),
@@ -136,7 +136,7 @@ impl Shared {
         *self.last_damage.lock()
     }
 
-    pub fn first_damage(&self) -> Option<DamageNote> {
+    pub fn first_damage(&self) -> Option<DamageReport> {
         self.damage.lock().first().cloned()
     }
 }

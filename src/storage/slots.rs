@@ -35,7 +35,7 @@ pub fn number<const N: usize>(slot: &[u8; N], at: usize) -> u64 {
     u64::from_le_bytes(slot[at..at + 8].try_into().expect("eight bytes"))
 }
 
-fn is_good<const N: usize>(slot: &[u8; N], magic: &[u8; 8]) -> bool {
+fn is_valid<const N: usize>(slot: &[u8; N], magic: &[u8; 8]) -> bool {
     let crc = u32::from_le_bytes(slot[12..16].try_into().expect("four bytes"));
     &slot[..8] == magic && slot[8] == VERSION && crc == crc_of(slot)
 }
@@ -45,7 +45,7 @@ pub fn read<const N: usize>(file: &File, magic: &[u8; 8]) -> std::io::Result<[Op
     let read = |at: u64| {
         let mut slot = [0; N];
         match file.read_exact_at(&mut slot, at) {
-            Ok(()) => Ok(is_good(&slot, magic).then_some(slot)),
+            Ok(()) => Ok(is_valid(&slot, magic).then_some(slot)),
             Err(e) if e.kind() == ErrorKind::UnexpectedEof => Ok(None),
             Err(e) => Err(e),
         }

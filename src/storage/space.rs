@@ -101,7 +101,7 @@ impl StateDb {
     }
 
     /// Returns the number of bytes that can be written before space becomes low.
-    pub fn room(&self) -> std::io::Result<u64> {
+    pub fn available_bytes(&self) -> std::io::Result<u64> {
         Ok(self.free()?.saturating_sub(self.0.min_free_bytes))
     }
 
@@ -110,8 +110,8 @@ impl StateDb {
     /// Such a snapshot may use part of the space that is reserved from publishes. Otherwise a replica with a full disk
     /// could never learn of deletions. Two snapshots can be received concurrently, and half of `min_free_bytes` remains for
     /// the log.
-    pub fn room_to_catch_up(&self) -> std::io::Result<u64> {
-        Ok(self.room()?.max(self.free()?.saturating_sub(self.reserve()) / 2))
+    pub fn catch_up_bytes(&self) -> std::io::Result<u64> {
+        Ok(self.available_bytes()?.max(self.free()?.saturating_sub(self.reserve()) / 2))
     }
 
     /// Returns the free space that snapshots must leave for the log.
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn once_low_it_takes_a_quarter_more_to_be_well_again() {
+    fn low_space_has_hysteresis() {
         let (meter, shared) = (SpaceMeter::default(), Shared::new());
         let low = |free: u64, accepted: u64| {
             meter.free.store(free, Ordering::Relaxed);

@@ -16,7 +16,7 @@ use super::state_pieces::{Digest, ExportPosition, Family, take_record};
 use super::state_stage::{StageError, io_error};
 use crate::model::GroupId;
 
-pub(super) const NOTE_SUFFIX: &str = ".toc";
+pub(super) const TOC_SUFFIX: &str = ".toc";
 /// Target file size for each column family. A crash loses the open file, and one outdated piece invalidates a whole
 /// file. Index files are smaller because the index changes in many places.
 const FILE_BYTES: [u64; 2] = [8 << 20, 32 << 20];
@@ -35,7 +35,7 @@ pub(super) struct StagedFile {
 }
 
 impl StagedFile {
-    pub fn note_name(&self) -> String {
+    pub fn toc_name(&self) -> String {
         format!("{}{NOTE_SUFFIX}", self.name)
     }
 
@@ -80,7 +80,7 @@ impl StagedFile {
 
     pub fn remove(&self, dir: &Path) {
         // Remove the sidecar first, because a table without one is ignored.
-        for name in [self.note_name(), self.name.clone()] {
+        for name in [self.toc_name(), self.name.clone()] {
             if let Err(error) = fs::remove_file(dir.join(&name))
                 && error.kind() != io::ErrorKind::NotFound
             {
@@ -153,7 +153,7 @@ impl<'o> TableWriter<'o> {
         }
     }
 
-    pub fn put(&mut self, piece: &Checked) -> Result<(), StageError> {
+    pub fn put(&mut self, piece: &CheckedPiece) -> Result<(), StageError> {
         let (family, first) = (piece.from.family, &piece.from.key);
         if let Some((writer, file, last)) = &self.open
             && (file.family != family || last >= first || writer.file_size() >= FILE_BYTES[family as usize])
@@ -207,27 +207,27 @@ fn open_at(writer: &SstFileWriter<'_>, path: &Path) -> Result<(), StageError> {
 }
 
 /// A decoded piece whose records have been verified to belong to the group.
-pub(super) struct Checked {
+pub(super) struct CheckedPiece {
     pub from: ExportPosition,
     digest: Digest,
     bytes: u64,
     pub records: Vec<(Bytes, Bytes)>,
 }
 
-impl Checked {
+impl CheckedPiece {
     pub fn new(group: GroupId, shards: &ExportedShards, data: Bytes) -> Result<Self, StageError> {
         let (digest, bytes) = (Digest::of(&data), data.len() as u64);
-        let refused = |what: &str| StageError::Refused(what.into());
+        let rejected = |what: &str| StageError::Rejected(what.into());
         let mut rest = data;
         let mut records: Vec<(Bytes, Bytes)> = Vec::new();
         let mut of = None;
         while !rest.is_empty() {
-            let (family, key, value) = take_record(&mut rest).ok_or_else(|| refused("a record is truncated"))?;
+            let (family, key, value) = take_record(&mut rest).ok_or_else(|| rejected("a record is truncated"))?;
             if *of.get_or_insert(family) != family {
-                return Err(refused("a piece spans two column families"));
+                return Err(rejected("a piece spans two column families"));
             }
             if records.last().is_some_and(|(last, _)| *last >= key) {
-                return Err(refused("records are out of order"));
+                return Err(rejected("records are out of order"));
             }
             check(group, family, &key, &value, shards)?;
             records.push((key, value));
@@ -240,7 +240,7 @@ impl Checked {
                 bytes,
                 records,
             }),
-            _ => Err(refused("a piece is empty")),
+            _ => Err(rejected("a piece is empty")),
         }
     }
 
@@ -257,6 +257,6 @@ pub(super) fn digests(files: &[StagedFile]) -> HashSet<Digest> {
         .collect()
 }
 
-pub(super) fn is_whole(dir: &Path, file: &StagedFile) -> bool {
+pub(super) fn is_intact(dir: &Path, file: &StagedFile) -> bool {
     crc_of(&dir.join(&file.name)).is_ok_and(|crc| crc == file.crc)
 }

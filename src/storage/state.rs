@@ -47,7 +47,7 @@ pub(super) struct StateInner {
     /// Bytes written since the last flush began.
     pub dirty_bytes: AtomicUsize,
     /// Number of writes started. A write is in progress while this differs from `writes_ended`.
-    pub writes_begun: AtomicUsize,
+    pub writes_started: AtomicUsize,
     pub writes_ended: AtomicUsize,
     /// A flush is requested when this many bytes are dirty.
     pub flush_at_bytes: usize,
@@ -197,11 +197,11 @@ impl StateDb {
         &self,
         group: GroupId,
         shard: ShardId,
-        goes: impl FnOnce(&[u8]) -> bool,
+        should_drop: impl FnOnce(&[u8]) -> bool,
     ) -> Result<(), StorageError> {
         let found = self.shard_record(shard)?;
         let mut batch = self.batch();
-        if found.is_some_and(|(owner, record)| owner == group && goes(&record)) {
+        if found.is_some_and(|(owner, record)| owner == group && should_drop(&record)) {
             batch.drop_shard(shard);
         }
         self.write(batch)
@@ -257,7 +257,7 @@ impl StateDb {
         let inner = &*self.0;
         let mut number = inner.flushing.lock();
         inner.shared.check()?;
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let applied = inner.applied.lock().clone();
         let floors = inner.floors.read().clone();
         inner.dirty_bytes.store(0, Ordering::Relaxed);
@@ -292,7 +292,7 @@ impl StateDb {
             inner.durable_floors.advance(still);
         }
         *inner.durable_applied.write() = applied;
-        metrics::histogram!(names::STATE_FLUSH_SECONDS).record(begun.elapsed());
+        metrics::histogram!(names::STATE_FLUSH_SECONDS).record(started.elapsed());
         inner.generation.send_replace(*number);
         Ok(())
     }

@@ -81,7 +81,7 @@ impl StateBatch {
     }
 
     /// Deletes a shard and its floors, except for the batches in `kept`. The ranges must be sorted.
-    pub(super) fn drop_shard_but(&mut self, shard: ShardId, kept: &[KeyRange]) {
+    pub(super) fn drop_shard_except(&mut self, shard: ShardId, kept: &[KeyRange]) {
         for of_shard in keys::INDEX_OF_SHARD {
             self.delete_range(of_shard(shard));
         }
@@ -221,7 +221,7 @@ impl ShardSink for StateBatch {
     }
 
     fn drop_shard(&mut self, shard: ShardId) {
-        self.drop_shard_but(shard, &[]);
+        self.drop_shard_except(shard, &[]);
     }
 
     fn put_meta(&mut self, kind: MetaKind, key: &[u8], record: &[u8]) {

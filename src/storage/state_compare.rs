@@ -4,17 +4,17 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 
-use super::staged_file::{Checked, TableOptions, digests};
+use super::staged_file::{CheckedPiece, TableOptions, digests};
 use super::state_export::{ExportedShards, Visited};
-use super::state_pieces::{Digest, Family, Piece, Stretch, put_record, united};
+use super::state_pieces::{Digest, Family, Piece, ExportRange, put_record, merge_ranges};
 use super::state_stage::{StageError, Staging};
 use crate::model::ShardId;
 
 /// The result of a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Compared {
+pub struct Comparison {
     /// The ranges that must be transferred, sorted and merged.
-    pub wanted: Vec<Stretch>,
+    pub wanted: Vec<ExportRange>,
     pub wanted_bytes: u64,
     /// Number of bytes that do not need to be transferred.
     pub reused_bytes: u64,
@@ -23,48 +23,48 @@ pub struct Compared {
 impl Staging {
     /// Compares the sender's pieces with the local data. `next` must yield the pieces in order, then `None`. Reads the
     /// group's entire state and blocks, so do not call it from an async task.
-    pub fn compare(&mut self, next: impl FnMut() -> Result<Option<Piece>, String>) -> Result<Compared, StageError> {
+    pub fn compare(&mut self, next: impl FnMut() -> Result<Option<Piece>, String>) -> Result<Comparison, StageError> {
         let options = TableOptions::new();
         let mut writer = self.writer(&options);
         let staged: HashSet<Digest> = digests(&self.files);
-        let (group, shards) = (self.place.group, self.shards.clone());
+        let (group, shards) = (self.incoming.group, self.shards.clone());
         // Matching index pieces are copied before the transfer's free-space check, so limit their size here.
-        let mut room = self.place.db.room_to_catch_up().unwrap_or(u64::MAX);
-        let mut along = Along::new(next, |piece, data| {
-            if piece.from.family == Family::Index && !staged.contains(&piece.digest) && piece.bytes <= room {
-                room -= piece.bytes;
-                writer.put(&Checked::new(group, &shards, data)?)?;
+        let mut available = self.incoming.db.catch_up_bytes().unwrap_or(u64::MAX);
+        let mut matcher = PieceMatcher::new(next, |piece, data| {
+            if piece.from.family == Family::Index && !staged.contains(&piece.digest) && piece.bytes <= available {
+                available -= piece.bytes;
+                writer.put(&CheckedPiece::new(group, &shards, data)?)?;
             }
             Ok(())
         })?;
-        let db = &self.place.db;
+        let db = &self.incoming.db;
         let mut here = ExportedShards::new();
         let walked = db.view_group(group, |view| {
             // Ignore shards that another local group still owns, because that group can delete them at any time.
             let owned = |shard: &ShardId| view.shards().contains_key(shard);
             here = self.shards.clone();
             here.retain(|shard, _| owned(shard));
-            view.walk(&here, &Stretch::everything(), |record| {
+            view.walk(&here, &ExportRange::everything(), |record| {
                 if let Visited::Damaged(_, _, error) = &record {
                     db.0.shared.note_error(error);
                 }
-                along.visit(record)
+                matcher.visit(record)
             })
         });
         if let Err(error) = &walked {
             tracing::warn!(%group, %error, "could not compare all local state with the snapshot; the rest will be replaced");
-            along.spoilt = true;
+            matcher.spoilt = true;
         }
-        let found = along.end()?;
+        let found = matcher.end()?;
         writer.close()?;
-        self.take_over(writer);
-        self.kept_of = here.into_keys().collect();
+        self.collect_files(writer);
+        self.kept_shards = here.into_keys().collect();
         Ok(self.decide(found))
     }
 
-    fn decide(&mut self, found: Vec<(Piece, bool)>) -> Compared {
+    fn decide(&mut self, found: Vec<(Piece, bool)>) -> Comparison {
         let all: HashSet<Digest> = found.iter().map(|(piece, _)| piece.digest).collect();
-        let dir = &self.place.dir;
+        let dir = &self.incoming.dir;
         self.files.retain(|file| {
             let current = file.pieces.iter().all(|(_, digest)| all.contains(digest));
             if !current {
@@ -73,14 +73,14 @@ impl Staging {
             current
         });
         let staged = digests(&self.files);
-        let mut compared = Compared {
+        let mut compared = Comparison {
             wanted: Vec::new(),
             wanted_bytes: 0,
             reused_bytes: 0,
         };
         let mut kept = Vec::new();
         for (at, (piece, same)) in found.iter().enumerate() {
-            let stretch = Stretch {
+            let stretch = ExportRange {
                 from: piece.from.clone(),
                 to: found.get(at + 1).map(|(next, _)| next.from.clone()),
             };
@@ -93,15 +93,15 @@ impl Staging {
             }
             compared.reused_bytes += piece.bytes;
         }
-        compared.wanted = united(compared.wanted);
-        self.kept = united(kept);
+        compared.wanted = merge_ranges(compared.wanted);
+        self.kept = merge_ranges(kept);
         self.starts = found.into_iter().map(|(piece, _)| piece.from).collect();
         compared
     }
 }
 
 /// Matches local records against the sender's pieces in a single ordered pass.
-struct Along<N, T> {
+struct PieceMatcher<N, T> {
     next: N,
     take: T,
     current: Option<Piece>,
@@ -109,12 +109,12 @@ struct Along<N, T> {
     /// The local records within the current piece, in transfer format.
     data: Vec<u8>,
     /// Set once the local records can no longer match the current piece.
-    spoilt: bool,
+    mismatch: bool,
     found: Vec<(Piece, bool)>,
     failed: Option<StageError>,
 }
 
-impl<N, T> Along<N, T>
+impl<N, T> PieceMatcher<N, T>
 where
     N: FnMut() -> Result<Option<Piece>, String>,
     T: FnMut(&Piece, Bytes) -> Result<(), StageError>,
@@ -126,7 +126,7 @@ where
             current: None,
             following: None,
             data: Vec::new(),
-            spoilt: false,
+            mismatch: false,
             found: Vec::new(),
             failed: None,
         };
@@ -136,10 +136,10 @@ where
     }
 
     fn pull(&mut self) -> Result<Option<Piece>, StageError> {
-        let piece = (self.next)().map_err(StageError::Ended)?;
+        let piece = (self.next)().map_err(StageError::Interrupted)?;
         match (&self.following, &piece) {
             (Some(before), Some(piece)) if before.from >= piece.from => {
-                Err(StageError::Refused("pieces are out of order".into()))
+                Err(StageError::Rejected("pieces are out of order".into()))
             }
             _ => Ok(piece),
         }
@@ -148,14 +148,14 @@ where
     /// Ends the current piece and starts the next.
     fn advance(&mut self) -> Result<(), StageError> {
         if let Some(piece) = self.current.take() {
-            let same = !self.spoilt && self.data.len() as u64 == piece.bytes && Digest::of(&self.data) == piece.digest;
+            let same = !self.mismatch && self.data.len() as u64 == piece.bytes && Digest::of(&self.data) == piece.digest;
             if same {
                 (self.take)(&piece, Bytes::copy_from_slice(&self.data))?;
             }
             self.found.push((piece, same));
         }
         self.data.clear();
-        self.spoilt = false;
+        self.mismatch = false;
         if self.following.is_some() {
             let pulled = self.pull()?;
             self.current = std::mem::replace(&mut self.following, pulled);
@@ -175,13 +175,13 @@ where
             }
         }
         match record {
-            Visited::Record(_, _, value) if !self.spoilt => {
+            Visited::Record(_, _, value) if !self.mismatch => {
                 put_record(&mut self.data, family, key, value);
                 // Stop buffering once the data is longer than the piece.
-                self.spoilt = (self.current.as_ref()).is_none_or(|piece| self.data.len() as u64 > piece.bytes);
+                self.mismatch = (self.current.as_ref()).is_none_or(|piece| self.data.len() as u64 > piece.bytes);
             }
             Visited::Record(..) => {}
-            Visited::Damaged(..) => self.spoilt = true,
+            Visited::Damaged(..) => self.mismatch = true,
         }
         true
     }

@@ -18,7 +18,7 @@ use super::keys::{self, Key, KeyRange};
 use super::record::{corrupt, take_u64, unframe};
 use super::shared::read_error;
 use super::state::StateDb;
-use super::state_pieces::{Cut, Cutter, Digest, Family, Piece, Stretch};
+use super::state_pieces::{Chunk, Chunker, Digest, Family, Piece, ExportRange};
 use super::state_stage::StageError;
 use crate::model::{GroupId, LogIndex, Sequence, ShardId};
 
@@ -31,16 +31,16 @@ pub struct Exported {
 
 /// Stops durable floors from advancing during an export. This is necessary because the compaction filter ignores
 /// RocksDB snapshots and would remove trimmed records that the export still needs.
-struct Held<'a>(&'a StateDb);
+struct ExportGuard<'a>(&'a StateDb);
 
-impl<'a> Held<'a> {
+impl<'a> ExportGuard<'a> {
     fn new(db: &'a StateDb) -> Self {
         db.0.exports.fetch_add(1, Ordering::SeqCst);
-        Held(db)
+        ExportGuard(db)
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for ExportGuard<'_> {
     fn drop(&mut self) {
         self.0.0.exports.fetch_sub(1, Ordering::SeqCst);
     }
@@ -56,7 +56,7 @@ pub struct GroupView<'a> {
     snapshot: rocksdb::Snapshot<'a>,
     applied: Option<(LogIndex, Bytes)>,
     shards: ExportedShards,
-    _held: Held<'a>,
+    _guard: ExportGuard<'a>,
 }
 
 /// A record found while scanning a view.
@@ -85,14 +85,14 @@ fn ranges_of(group: GroupId, shards: &ExportedShards) -> Vec<(Family, KeyRange)>
 
 impl<'a> GroupView<'a> {
     fn new(db: &'a StateDb, group: GroupId) -> Result<Self, StorageError> {
-        let held = Held::new(db);
+        let held = ExportGuard::new(db);
         let mut view = Self {
             db,
             group,
             snapshot: db.0.db.snapshot(),
             applied: None,
             shards: ExportedShards::new(),
-            _held: held,
+            _guard: held,
         };
         if let Some(value) = view.get(&Key::Applied(group))? {
             let mut payload = &value[..];
@@ -116,7 +116,7 @@ impl<'a> GroupView<'a> {
 
     /// Passes a description of each piece to `sink`. Stops and returns `false` if `sink` returns `false`.
     pub fn pieces(&self, mut sink: impl FnMut(Piece) -> bool) -> Result<bool, StorageError> {
-        self.cut(&[Stretch::everything()], |cut| {
+        self.cut(&[ExportRange::everything()], |cut| {
             sink(Piece {
                 bytes: cut.data.len() as u64,
                 digest: Digest::of(&cut.data),
@@ -129,11 +129,11 @@ impl<'a> GroupView<'a> {
     /// `sink` returns `false`.
     pub fn export(
         &self,
-        stretches: &[Stretch],
+        ranges: &[ExportRange],
         mut sink: impl FnMut(Bytes) -> bool,
     ) -> Result<Option<Exported>, StorageError> {
         let mut done = Exported::default();
-        let all = self.cut(stretches, |cut| {
+        let all = self.cut(ranges, |cut| {
             done.records += cut.records;
             done.bytes += cut.data.len() as u64;
             sink(cut.data)
@@ -141,12 +141,12 @@ impl<'a> GroupView<'a> {
         Ok(all.then_some(done))
     }
 
-    fn cut(&self, stretches: &[Stretch], mut sink: impl FnMut(Cut) -> bool) -> Result<bool, StorageError> {
-        let mut cutter = Cutter::default();
-        for stretch in stretches {
+    fn cut(&self, ranges: &[ExportRange], mut sink: impl FnMut(Chunk) -> bool) -> Result<bool, StorageError> {
+        let mut cutter = Chunker::default();
+        for stretch in ranges {
             let mut last = Family::Index;
             let mut failed = None;
-            let goes_on = self.walk(&self.shards, stretch, |record| match record {
+            let keep_going = self.walk(&self.shards, stretch, |record| match record {
                 Visited::Record(family, key, value) => {
                     // A piece never spans column families.
                     let before = (family != last).then(|| cutter.take()).flatten();
@@ -162,7 +162,7 @@ impl<'a> GroupView<'a> {
             if let Some(error) = failed {
                 return Err(error);
             }
-            if !goes_on || !cutter.take().is_none_or(&mut sink) {
+            if !keep_going || !cutter.take().is_none_or(&mut sink) {
                 return Ok(false);
             }
         }
@@ -173,7 +173,7 @@ impl<'a> GroupView<'a> {
     pub(super) fn walk(
         &self,
         shards: &ExportedShards,
-        stretch: &Stretch,
+        stretch: &ExportRange,
         mut visit: impl FnMut(Visited<'_>) -> bool,
     ) -> Result<bool, StorageError> {
         let inner = &*self.db.0;
@@ -206,12 +206,12 @@ impl<'a> GroupView<'a> {
             iter.seek(from);
             while let Some((key, value)) = iter.item() {
                 // Verify stale records too, so that corruption in them is detected.
-                let goes_on = match unframe(Area::State, key, value) {
+                let keep_going = match unframe(Area::State, key, value) {
                     Err(error) => visit(Visited::Damaged(family, key, error)),
                     Ok(_) if engine::is_stale(&floors, key, value) => true,
                     Ok(_) => visit(Visited::Record(family, key, value)),
                 };
-                if !goes_on {
+                if !keep_going {
                     return Ok(false);
                 }
                 iter.next();
@@ -292,30 +292,30 @@ pub(super) fn check(
     value: &[u8],
     shards: &ExportedShards,
 ) -> Result<(), StageError> {
-    let refused = |what: String| Err(StageError::Refused(what));
-    let mut payload = unframe(Area::State, key, value).map_err(|e| StageError::Refused(e.to_string()))?;
+    let rejected = |what: String| Err(StageError::Rejected(what));
+    let mut payload = unframe(Area::State, key, value).map_err(|e| StageError::Rejected(e.to_string()))?;
     let Some(key) = Key::decode(key) else {
-        return refused("unknown key type".into());
+        return rejected("unknown key type".into());
     };
     if matches!(key, Key::Meta(..)) && group == GroupId::META && family == Family::Index {
         return Ok(());
     }
-    let Some(of) = key.shard() else {
-        return refused(format!("unexpected {} record", key.kind()));
+    let Some(shard) = key.shard() else {
+        return rejected(format!("unexpected {} record", key.kind()));
     };
     if matches!(key, Key::Shard(_)) && take_u64(&mut payload) != Some(group.get()) {
-        return refused(format!("{of} belongs to another group"));
+        return rejected(format!("{of} belongs to another group"));
     }
     if let Key::BatchFloor(_) | Key::IdFloor(_) = key {
         let of_batches = matches!(key, Key::BatchFloor(_));
-        let announced = shards.get(&of).map(|f| if of_batches { f.batches } else { f.ids });
+        let announced = shards.get(&shard).map(|f| if of_batches { f.batches } else { f.ids });
         if take_u64(&mut payload).map(Sequence::new) != announced {
-            return refused(format!("a floor of {of} differs from the announced value"));
+            return rejected(format!("a floor of {of} differs from the announced value"));
         }
     }
     let right_family = (family == Family::Batches) == matches!(key, Key::Batch(..));
-    if !right_family || !shards.contains_key(&of) {
-        return refused(format!("unexpected {} record for {of}", key.kind()));
+    if !right_family || !shards.contains_key(&shard) {
+        return rejected(format!("unexpected {} record for {of}", key.kind()));
     }
     Ok(())
 }
@@ -338,6 +338,6 @@ impl StateDb {
         group: GroupId,
         sink: impl FnMut(Bytes) -> bool,
     ) -> Result<Option<Exported>, StorageError> {
-        self.view_group(group, |view| view.export(&[Stretch::everything()], sink))
+        self.view_group(group, |view| view.export(&[ExportRange::everything()], sink))
     }
 }

@@ -31,7 +31,7 @@ use super::keys::KeyRange;
 use super::staged_file::{hex, unhex};
 use super::state::StateDb;
 use super::state_export::ExportedShards;
-use super::state_pieces::{ExportPosition, Family, Stretch};
+use super::state_pieces::{ExportPosition, Family, ExportRange};
 use super::state_stage::{INCOMING_DIR, INSTALL_FILE, StagedGroup, remove_dir};
 use crate::machine::port::ShardSink as _;
 use crate::model::{GroupId, LogIndex, Sequence, ShardId};
@@ -70,13 +70,13 @@ impl StateDb {
         marker: &[u8],
     ) -> Result<(), StorageError> {
         self.0.shared.check()?;
-        let base = self.0.applied.lock().get(&staged.place.group).copied();
+        let base = self.0.applied.lock().get(&staged.incoming.group).copied();
         let manifest = Manifest::of(&staged, sealed, applied, marker, base);
-        if manifest.keeps() {
+        if manifest.keeps_data() {
             self.still_owns(&staged)?;
             self.flush()?;
         }
-        let dir = &staged.place.dir;
+        let dir = &staged.incoming.dir;
         let poison = |what, e: &dyn std::fmt::Display| StorageError::from(self.0.shared.poison(what, e));
         let incoming = self.incoming();
         // Also fsync the parent directories, whose entries may be new.
@@ -93,9 +93,9 @@ impl StateDb {
 
     /// Verifies that the group still owns every shard in which batches are kept.
     fn still_owns(&self, staged: &StagedGroup) -> Result<(), StorageError> {
-        let mut needed: BTreeSet<ShardId> = staged.kept_of.clone();
+        let mut needed: BTreeSet<ShardId> = staged.kept_shards.clone();
         for (shard, owner, _) in self.shards()? {
-            if owner == staged.place.group {
+            if owner == staged.incoming.group {
                 needed.remove(&shard);
             }
         }
@@ -111,7 +111,7 @@ impl StateDb {
     fn finish_install(&self, dir: &Path, manifest: &Manifest) -> Result<(), StorageError> {
         self.remove_replaced(manifest)?;
         for family in Family::ALL {
-            self.take_files_over(dir, manifest, family)?;
+            self.ingest_files(dir, manifest, family)?;
         }
         self.set_installed(manifest)?;
         let poison = |e: &dyn std::fmt::Display| StorageError::from(self.0.shared.poison("installing a group", e));
@@ -138,18 +138,18 @@ impl StateDb {
                 true => &manifest.kept[..],
                 false => &[],
             };
-            batch.drop_shard_but(shard, kept);
+            batch.drop_shard_except(shard, kept);
         }
         if manifest.group == GroupId::META {
             batch.drop_all_meta();
         }
         // If `INSTALL` is lost, the remaining data must not be mistaken for the state at that index.
-        batch.set_applied(manifest.group, manifest.index_meanwhile(), INSTALLING);
+        batch.set_applied(manifest.group, manifest.interim_index(), INSTALLING);
         self.write(batch)?;
         self.flush()
     }
 
-    fn take_files_over(&self, dir: &Path, manifest: &Manifest, family: Family) -> Result<(), StorageError> {
+    fn ingest_files(&self, dir: &Path, manifest: &Manifest, family: Family) -> Result<(), StorageError> {
         let poison = |e: &dyn std::fmt::Display| StorageError::from(self.0.shared.poison("installing a group", e));
         let of_family = manifest.files.iter().filter(|(f, _)| *f == family);
         let files: Vec<PathBuf> = of_family.map(|(_, name)| dir.join(name)).collect();
@@ -265,7 +265,7 @@ impl StateDb {
 
 impl Manifest {
     /// Returns the applied index that is stored with [`INSTALLING`].
-    fn index_meanwhile(&self) -> LogIndex {
+    fn interim_index(&self) -> LogIndex {
         self.base.unwrap_or(LogIndex::new(0))
     }
 
@@ -278,7 +278,7 @@ impl Manifest {
     ) -> Self {
         let received = |shard: &ShardId| staged.shards.contains_key(shard);
         Self {
-            group: staged.place.group,
+            group: staged.incoming.group,
             applied,
             marker: marker.to_vec(),
             shards: staged.shards.clone(),
@@ -290,7 +290,7 @@ impl Manifest {
     }
 
     /// Returns whether any local data is kept.
-    fn keeps(&self) -> bool {
+    fn keeps_data(&self) -> bool {
         !self.kept.is_empty() || !self.sealed.is_empty()
     }
 
@@ -372,7 +372,7 @@ fn links_to(files: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Converts a range of the batches column family to a key range.
-fn batches_in(stretch: &Stretch) -> KeyRange {
+fn batches_in(stretch: &ExportRange) -> KeyRange {
     let end = |place: &ExportPosition| place.key.to_vec();
     // Sorts after every batch key.
     let to = stretch.to.as_ref().map_or_else(|| vec![u8::MAX; 32], end);

@@ -18,7 +18,7 @@ use crate::model::{FilterSet, Sequence, ShardId};
 pub enum NextMatch {
     /// The first matching message. It may have been deleted since.
     At(Sequence),
-    Nowhere,
+    NotFound,
     /// The search would exceed the subject limit.
     TooManySubjects,
 }
@@ -117,7 +117,7 @@ impl StateDb {
         options.set_iterate_upper_bound(end);
         let mut iter = self.0.db.raw_iterator_opt(options);
         let mut first: Option<Sequence> = None;
-        let mut looked = 0;
+        let mut examined = 0;
         for filter in filters.filters() {
             // The common prefix of all subjects that can match.
             let prefix = match (filter.is_literal(), filter.literal_prefix()) {
@@ -131,8 +131,8 @@ impl StateDb {
                 let Some(subject) = subject_here(&iter)?.filter(|_| iter.key() < Some(end.as_slice())) else {
                     break;
                 };
-                looked += 1;
-                if looked > subjects_max {
+                examined += 1;
+                if examined > subjects_max {
                     return Ok(NextMatch::TooManySubjects);
                 }
                 if filter.matches(&subject) {
@@ -142,7 +142,7 @@ impl StateDb {
                 at = keys::postings_of_subject(shard, subject.as_bytes()).1;
             }
         }
-        Ok(first.map_or(NextMatch::Nowhere, NextMatch::At))
+        Ok(first.map_or(NextMatch::NotFound, NextMatch::At))
     }
 }
 

@@ -16,7 +16,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use rocksdb::{Cache, DB};
 use tokio::sync::watch;
 
-use super::engine::{self, How};
+use super::engine::{self, OpenMode};
 use super::error::{Area, FOLDER_MISSING, OpenError};
 use super::fault::{self, Fault};
 use super::floors::DurableFloors;
@@ -55,7 +55,7 @@ pub(super) fn open(
             detail,
         },
     };
-    match fault::has_folder(&dir) {
+    match fault::is_nonempty_dir(&dir) {
         Ok(true) => {}
         Ok(false) => return Err(damaged(FOLDER_MISSING.into())),
         Err(e) => return Err(failed("looking for state/", Fault::System, e.to_string())),
@@ -88,7 +88,7 @@ pub(super) fn open(
         shard_gate: RwLock::new(()),
         removed: Mutex::default(),
         dropped: Mutex::default(),
-        writes_begun: AtomicUsize::new(0),
+        writes_started: AtomicUsize::new(0),
         writes_ended: AtomicUsize::new(0),
         exports: AtomicUsize::new(0),
         receiving: Mutex::default(),
@@ -117,12 +117,12 @@ fn peek_applied(dir: &Path, cache: &Cache, logs: &BTreeMap<GroupId, LogState>) -
 }
 
 fn open_db(dir: &Path, opts: &StoreOptions, cache: &Cache, floors: &Arc<DurableFloors>) -> Result<DB, rocksdb::Error> {
-    let open = |how| engine::open_state(dir, opts, cache, floors, how);
-    match open(How::Open) {
+    let open = |mode| engine::open_state(dir, opts, cache, floors, mode);
+    match open(OpenMode::Open) {
         Err(error) if fault::of_engine(&error) == Fault::Damage && is_installing(&opts.dir) => {
             tracing::warn!(%error, "a snapshot installation was interrupted; rolling state/ back and repeating it");
-            drop(open(How::GoBack)?);
-            open(How::Open)
+            drop(open(OpenMode::BestEffort)?);
+            open(OpenMode::Open)
         }
         opened => opened,
     }

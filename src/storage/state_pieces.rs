@@ -81,12 +81,12 @@ impl ExportPosition {
 
 /// A half-open range of an export. If `to` is `None`, the range extends to the end.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stretch {
+pub struct ExportRange {
     pub from: ExportPosition,
     pub to: Option<ExportPosition>,
 }
 
-impl Stretch {
+impl ExportRange {
     /// The whole export.
     pub fn everything() -> Self {
         Self {
@@ -101,10 +101,10 @@ impl Stretch {
 }
 
 /// Sorts ranges and merges those that overlap or touch.
-pub fn united(mut stretches: Vec<Stretch>) -> Vec<Stretch> {
-    stretches.sort_by(|a, b| a.from.cmp(&b.from));
-    let mut out: Vec<Stretch> = Vec::new();
-    for next in stretches {
+pub fn merge_ranges(mut ranges: Vec<ExportRange>) -> Vec<ExportRange> {
+    ranges.sort_by(|a, b| a.from.cmp(&b.from));
+    let mut out: Vec<ExportRange> = Vec::new();
+    for next in ranges {
         match out.last_mut() {
             Some(last) if !last.ends_before(&next.from) => {
                 if let (Some(to), further) = (&last.to, &next.to)
@@ -120,7 +120,7 @@ pub fn united(mut stretches: Vec<Stretch>) -> Vec<Stretch> {
 }
 
 /// Intersects two lists of ranges. Both must be sorted and merged.
-pub fn common(a: &[Stretch], b: &[Stretch]) -> Vec<Stretch> {
+pub fn intersect_ranges(a: &[ExportRange], b: &[ExportRange]) -> Vec<ExportRange> {
     let earlier = |a: &Option<ExportPosition>, b: &Option<ExportPosition>| match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b).clone()),
         (one, None) | (None, one) => one.clone(),
@@ -131,7 +131,7 @@ pub fn common(a: &[Stretch], b: &[Stretch]) -> Vec<Stretch> {
             let from = (&a.from).max(&b.from).clone();
             let to = earlier(&a.to, &b.to);
             if to.as_ref().is_none_or(|to| from < *to) {
-                out.push(Stretch { from, to });
+                out.push(ExportRange { from, to });
             }
         }
     }
@@ -205,7 +205,7 @@ pub(super) fn take_record(chunk: &mut Bytes) -> Option<(Family, Bytes, Bytes)> {
 
 /// Splits the sorted records of one column family into pieces.
 #[derive(Debug, Default)]
-pub(super) struct Cutter {
+pub(super) struct Chunker {
     data: Vec<u8>,
     from: Option<ExportPosition>,
     records: u64,
@@ -213,15 +213,15 @@ pub(super) struct Cutter {
 
 /// A piece together with its data.
 #[derive(Debug, Clone)]
-pub(super) struct Cut {
+pub(super) struct Chunk {
     pub from: ExportPosition,
     pub data: Bytes,
     pub records: u64,
 }
 
-impl Cutter {
+impl Chunker {
     /// Adds a record. Returns up to two completed pieces: one that ends before the record, and one that ends with it.
-    pub fn push(&mut self, family: Family, key: &[u8], value: &[u8]) -> [Option<Cut>; 2] {
+    pub fn push(&mut self, family: Family, key: &[u8], value: &[u8]) -> [Option<Chunk>; 2] {
         let bytes = key.len() + value.len() + 8;
         let before = (self.data.len() + bytes > PIECE_BYTES_MAX)
             .then(|| self.take())
@@ -236,10 +236,10 @@ impl Cutter {
     }
 
     /// Returns the piece collected so far.
-    pub fn take(&mut self) -> Option<Cut> {
+    pub fn take(&mut self) -> Option<Chunk> {
         let from = self.from.take()?;
         let data = std::mem::replace(&mut self.data, Vec::with_capacity(PIECE_BYTES + (PIECE_BYTES >> 1)));
-        Some(Cut {
+        Some(Chunk {
             from,
             data: data.into(),
             records: std::mem::take(&mut self.records),
@@ -258,8 +258,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn cut(records: &[(Vec<u8>, Vec<u8>)]) -> Vec<Cut> {
-        let mut cutter = Cutter::default();
+    fn cut(records: &[(Vec<u8>, Vec<u8>)]) -> Vec<Chunk> {
+        let mut cutter = Chunker::default();
         let mut out = Vec::new();
         for (key, value) in records {
             out.extend(cutter.push(Family::Batches, key, value).into_iter().flatten());
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_spoils_only_the_pieces_around_it() {
+    fn change_affects_only_neighboring_pieces() {
         let all = records(50_000, 1_000);
         let digests = |records: &[(Vec<u8>, Vec<u8>)]| -> std::collections::BTreeSet<Digest> {
             cut(records).iter().map(|p| Digest::of(&p.data)).collect()
@@ -316,9 +316,9 @@ mod tests {
     }
 
     #[test]
-    fn stretches_unite_and_meet() {
+    fn ranges_merge_and_intersect() {
         let place = |n: u8| ExportPosition::new(Family::Index, vec![n]);
-        let stretch = |from: u8, to: u8| Stretch {
+        let stretch = |from: u8, to: u8| ExportRange {
             from: place(from),
             to: (to > 0).then(|| place(to)),
         };
@@ -330,7 +330,7 @@ mod tests {
             stretch(9, 0),
             stretch(10, 12),
         ];
-        let one = united(many);
+        let one = merge_ranges(many);
         assert_eq!(one, [stretch(1, 3), stretch(5, 7), stretch(9, 0)]);
         assert_eq!(common(&one, &[stretch(2, 6)]), [stretch(2, 3), stretch(5, 6)]);
         assert_eq!(common(&one, &[Stretch::everything()]), one);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn places_travel() {
+    fn positions_and_digests_round_trip() {
         for place in [
             ExportPosition::start(),
             ExportPosition::new(Family::Batches, vec![1, 2]).after(),

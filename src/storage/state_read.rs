@@ -97,11 +97,11 @@ impl StateDb {
         from: Sequence,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, StorageError> {
-        let result = self.read_batches_unnoted(shard, from, bytes_max);
+        let result = self.read_batches_inner(shard, from, bytes_max);
         self.0.shared.note(result)
     }
 
-    fn read_batches_unnoted(
+    fn read_batches_inner(
         &self,
         shard: ShardId,
         from: Sequence,
@@ -140,7 +140,7 @@ impl StateDb {
 
     /// Returns the offsets of the deleted records in the batch at `base`. Returns `None` if the batch has been trimmed,
     /// because its list of deletions may then have been removed.
-    pub fn deleted_of(&self, shard: ShardId, base: Sequence) -> Result<Option<Vec<u32>>, ViewError> {
+    pub fn deleted_offsets(&self, shard: ShardId, base: Sequence) -> Result<Option<Vec<u32>>, ViewError> {
         let offsets = self.holes(shard, base)?;
         // Check the floor last, because the offsets are removed only after the floor is raised.
         Ok((base >= self.batch_floor(shard)).then_some(offsets))

@@ -14,26 +14,26 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 
 use super::identity;
-use super::staged_file::{Checked, NOTE_SUFFIX, StagedFile, TableOptions, TableWriter, is_whole};
+use super::staged_file::{CheckedPiece, TOC_SUFFIX, StagedFile, TableOptions, TableWriter, is_intact};
 use super::state::StateDb;
 use super::state_export::ExportedShards;
-use super::state_pieces::{ExportPosition, Stretch, common, united};
+use super::state_pieces::{ExportPosition, ExportRange, intersect_ranges, merge_ranges};
 use crate::model::{GroupId, ShardId};
 
 pub(super) const INCOMING_DIR: &str = "incoming";
 pub(super) const INSTALL_FILE: &str = "INSTALL";
 /// How long the files of an interrupted transfer are kept.
-pub(super) const KEPT_FOR: Duration = Duration::from_secs(600);
+pub(super) const STAGED_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Error returned when a snapshot cannot be staged. The applied state is unchanged.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StageError {
     /// The received data is malformed or corrupt.
     #[error("invalid snapshot data: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The transfer was interrupted.
     #[error("{0}")]
-    Ended(String),
+    Interrupted(String),
     #[error("cannot write the received snapshot: {0}")]
     Io(String),
     #[error("a snapshot of {0} is already being received")]
@@ -45,19 +45,19 @@ pub(super) fn io_error(e: impl std::fmt::Display) -> StageError {
 }
 
 /// Exclusive access to a group's directory in `incoming/`.
-pub(super) struct Incoming {
+pub(super) struct IncomingDir {
     pub db: StateDb,
     pub group: GroupId,
     pub dir: PathBuf,
 }
 
-impl Incoming {
+impl IncomingDir {
     fn new(db: &StateDb, group: GroupId) -> Result<Self, StageError> {
         let dir = db.incoming().join(group.to_string());
         let mut receiving = db.0.receiving.lock();
         fs::create_dir_all(&dir).map_err(io_error)?;
         // After a failed installation, the next start needs the files unchanged.
-        if is_begun(&dir) || !receiving.insert(group) {
+        if install_started(&dir) || !receiving.insert(group) {
             return Err(StageError::Busy(group));
         }
         Ok(Self {
@@ -68,7 +68,7 @@ impl Incoming {
     }
 }
 
-impl std::fmt::Debug for Incoming {
+impl std::fmt::Debug for IncomingDir {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Incoming")
             .field("dir", &self.dir)
@@ -76,14 +76,14 @@ impl std::fmt::Debug for Incoming {
     }
 }
 
-impl Drop for Incoming {
+impl Drop for IncomingDir {
     fn drop(&mut self) {
         self.db.0.receiving.lock().remove(&self.group);
     }
 }
 
 /// Returns whether an installation from this directory has started. Assumes that it has if the check fails.
-fn is_begun(dir: &Path) -> bool {
+fn install_started(dir: &Path) -> bool {
     !matches!(dir.join(INSTALL_FILE).try_exists(), Ok(false))
 }
 
@@ -101,7 +101,7 @@ pub struct Received {
     /// Number of records received intact.
     pub records: u64,
     /// Ranges that were corrupted in transit and must be resent, sorted and merged.
-    pub again: Vec<Stretch>,
+    pub resend: Vec<ExportRange>,
 }
 
 /// The result of verifying the staged files.
@@ -109,34 +109,34 @@ pub struct Received {
 pub enum Finish {
     Complete(StagedGroup),
     /// Some files were corrupt, and these ranges must be resent. The ranges are sorted and merged.
-    Again(Staging, Vec<Stretch>),
+    Resend(Staging, Vec<ExportRange>),
 }
 
 /// A snapshot that is being received. Dropping it keeps the completed files on disk.
 #[derive(Debug)]
 pub struct Staging {
-    pub(super) place: Incoming,
+    pub(super) incoming: IncomingDir,
     pub(super) shards: ExportedShards,
     pub(super) files: Vec<StagedFile>,
     next_file: u32,
     /// Start position of every known piece. Each piece extends to the next start.
     pub(super) starts: BTreeSet<ExportPosition>,
     /// Ranges of local batches that match the snapshot and stay in place.
-    pub(super) kept: Vec<Stretch>,
+    pub(super) kept: Vec<ExportRange>,
     /// The shards that may contain the kept batches.
-    pub(super) kept_of: BTreeSet<ShardId>,
+    pub(super) kept_shards: BTreeSet<ShardId>,
 }
 
 /// A snapshot that is complete and durable, but not yet installed.
 #[derive(Debug)]
 pub struct StagedGroup {
-    pub(super) place: Incoming,
+    pub(super) incoming: IncomingDir,
     pub(super) shards: ExportedShards,
     pub(super) files: Vec<StagedFile>,
     /// Ranges of local batches that stay in place, sorted and merged.
-    pub(super) kept: Vec<Stretch>,
+    pub(super) kept: Vec<ExportRange>,
     /// The shards that may contain the kept batches.
-    pub(super) kept_of: BTreeSet<ShardId>,
+    pub(super) kept_shards: BTreeSet<ShardId>,
     /// The number of records in the files.
     pub records: u64,
     /// Total size of those records in transfer format.
@@ -156,29 +156,29 @@ impl StagedGroup {
 
     /// Deletes the staged files without installing them.
     pub fn discard(self) {
-        remove_dir(&self.place.dir);
+        remove_dir(&self.incoming.dir);
     }
 }
 
 impl Staging {
     /// Starts or resumes receiving a snapshot with these shards. Verifies every file left by an earlier attempt.
     pub fn open(db: &StateDb, group: GroupId, shards: ExportedShards) -> Result<Self, StageError> {
-        let place = Incoming::new(db, group)?;
+        let incoming = IncomingDir::new(db, group)?;
         let mut files = Vec::new();
         let mut others = Vec::new();
         let mut next_file = 0;
-        for entry in fs::read_dir(&place.dir).map_err(io_error)? {
+        for entry in fs::read_dir(&incoming.dir).map_err(io_error)? {
             let name = entry.map_err(io_error)?.file_name().to_string_lossy().into_owned();
             let number = name.split('.').next().and_then(|n| n.parse::<u32>().ok());
             next_file = next_file.max(number.map_or(0, |n| n + 1));
             others.push(name);
         }
         others.sort();
-        for note in others.iter().filter(|name| name.ends_with(NOTE_SUFFIX)) {
-            let name = note.trim_end_matches(NOTE_SUFFIX);
-            let text = fs::read_to_string(place.dir.join(note)).unwrap_or_default();
+        for note in others.iter().filter(|name| name.ends_with(TOC_SUFFIX)) {
+            let name = note.trim_end_matches(TOC_SUFFIX);
+            let text = fs::read_to_string(incoming.dir.join(note)).unwrap_or_default();
             match StagedFile::parse(name, &text) {
-                Some(file) if is_whole(&place.dir, &file) => files.push(file),
+                Some(file) if is_intact(&incoming.dir, &file) => files.push(file),
                 Some(_) | None => {
                     tracing::warn!(%group, name, "a staged snapshot file is corrupt and will be received again");
                 }
@@ -186,28 +186,28 @@ impl Staging {
         }
         let kept: HashSet<String> = files.iter().flat_map(|f| [f.name.clone(), f.note_name()]).collect();
         for name in others.iter().filter(|name| !kept.contains(*name)) {
-            fs::remove_file(place.dir.join(name)).map_err(io_error)?;
+            fs::remove_file(incoming.dir.join(name)).map_err(io_error)?;
         }
         Ok(Self {
-            place,
+            incoming,
             shards,
             files,
             next_file,
             starts: BTreeSet::new(),
             kept: Vec::new(),
-            kept_of: BTreeSet::new(),
+            kept_shards: BTreeSet::new(),
         })
     }
 
     /// Returns whether a comparison could save anything, because there are staged files or local state for the group.
-    pub fn has_something(&self) -> bool {
-        let db = &self.place.db;
-        !self.files.is_empty() || db.0.applied.lock().contains_key(&self.place.group)
+    pub fn has_local_data(&self) -> bool {
+        let db = &self.incoming.db;
+        !self.files.is_empty() || db.0.applied.lock().contains_key(&self.incoming.group)
     }
 
     /// Deletes all staged files.
     pub fn discard(self) {
-        remove_dir(&self.place.dir);
+        remove_dir(&self.incoming.dir);
     }
 
     /// Returns the total size of the completed files.
@@ -216,10 +216,10 @@ impl Staging {
     }
 
     pub(super) fn writer<'o>(&self, options: &'o TableOptions) -> TableWriter<'o> {
-        TableWriter::new(options, &self.place.dir, self.next_file)
+        TableWriter::new(options, &self.incoming.dir, self.next_file)
     }
 
-    pub(super) fn take_over(&mut self, writer: TableWriter<'_>) {
+    pub(super) fn collect_files(&mut self, writer: TableWriter<'_>) {
         self.next_file = writer.next;
         self.files.extend(writer.done);
     }
@@ -228,7 +228,7 @@ impl Staging {
     /// fails, the pieces received so far are kept. Blocks, so do not call it from an async task.
     pub fn receive(
         &mut self,
-        wanted: &[Stretch],
+        wanted: &[ExportRange],
         mut next: impl FnMut() -> Result<Option<(u32, Bytes)>, String>,
     ) -> Result<Received, StageError> {
         let options = TableOptions::new();
@@ -239,16 +239,16 @@ impl Staging {
             let (crc, data) = match next() {
                 Ok(Some(chunk)) => chunk,
                 Ok(None) => break Ok(()),
-                Err(text) => break Err(StageError::Ended(text)),
+                Err(text) => break Err(StageError::Interrupted(text)),
             };
             if crc != crc32fast::hash(&data) {
-                tracing::warn!(group = %self.place.group, "a snapshot piece was corrupted in transit and will be resent");
+                tracing::warn!(group = %self.incoming.group, "a snapshot piece was corrupted in transit and will be resent");
                 gaps.damaged();
                 continue;
             }
-            let put = Checked::new(self.place.group, &self.shards, data).and_then(|piece| {
+            let put = CheckedPiece::new(self.incoming.group, &self.shards, data).and_then(|piece| {
                 if gaps.last.as_ref().is_some_and(|last| *last >= piece.from) {
-                    return Err(StageError::Refused("pieces are out of order".into()));
+                    return Err(StageError::Rejected("pieces are out of order".into()));
                 }
                 writer.put(&piece)?;
                 Ok(piece)
@@ -263,17 +263,17 @@ impl Staging {
             }
         };
         let closed = writer.close();
-        self.take_over(writer);
+        self.collect_files(writer);
         match result.and(closed) {
             Ok(()) => Ok(Received {
                 records,
-                again: common(&united(gaps.end()), wanted),
+                resend: intersect_ranges(&merge_ranges(gaps.end()), wanted),
             }),
             Err(error) => {
                 // The disk may be full, so free the space.
                 if matches!(error, StageError::Io(_)) {
                     self.files.clear();
-                    remove_dir(&self.place.dir);
+                    remove_dir(&self.incoming.dir);
                 }
                 Err(error)
             }
@@ -282,15 +282,15 @@ impl Staging {
 
     /// Verifies the CRC of every staged file. Blocks, so do not call it from an async task.
     pub fn finish(mut self) -> Result<Finish, StageError> {
-        let dir = self.place.dir.clone();
+        let dir = self.incoming.dir.clone();
         let mut again = Vec::new();
-        let (starts, group) = (&self.starts, self.place.group);
+        let (starts, group) = (&self.starts, self.incoming.group);
         self.files.retain(|file| {
-            if is_whole(&dir, file) {
+            if is_intact(&dir, file) {
                 return true;
             }
             tracing::warn!(%group, name = file.name, "a staged snapshot file is corrupt and will be received again");
-            again.extend(file.pieces.iter().map(|(place, _)| Stretch {
+            again.extend(file.pieces.iter().map(|(place, _)| ExportRange {
                 from: place.clone(),
                 to: starts.range(place.after()..).next().cloned(),
             }));
@@ -298,17 +298,17 @@ impl Staging {
             false
         });
         if !again.is_empty() {
-            return Ok(Finish::Again(self, united(again)));
+            return Ok(Finish::Resend(self, merge_ranges(again)));
         }
         identity::sync_dir(&dir).map_err(io_error)?;
         Ok(Finish::Complete(StagedGroup {
             records: self.files.iter().map(|f| f.records).sum(),
             bytes: self.bytes(),
-            place: self.place,
+            incoming: self.incoming,
             shards: self.shards,
             files: self.files,
             kept: self.kept,
-            kept_of: self.kept_of,
+            kept_shards: self.kept_shards,
         }))
     }
 }
@@ -319,7 +319,7 @@ struct Gaps {
     /// The last record received.
     last: Option<ExportPosition>,
     open: Option<ExportPosition>,
-    gaps: Vec<Stretch>,
+    gaps: Vec<ExportRange>,
 }
 
 impl Gaps {
@@ -332,9 +332,9 @@ impl Gaps {
         self.open = Some(self.open.take().unwrap_or_else(from));
     }
 
-    fn received(&mut self, piece: &Checked) {
+    fn received(&mut self, piece: &CheckedPiece) {
         if let Some(from) = self.open.take() {
-            self.gaps.push(Stretch {
+            self.gaps.push(ExportRange {
                 from,
                 to: Some(piece.from.clone()),
             });
@@ -342,8 +342,8 @@ impl Gaps {
         self.last = Some(piece.last());
     }
 
-    fn end(mut self) -> Vec<Stretch> {
-        self.gaps.extend(self.open.map(|from| Stretch { from, to: None }));
+    fn end(mut self) -> Vec<ExportRange> {
+        self.gaps.extend(self.open.map(|from| ExportRange { from, to: None }));
         self.gaps
     }
 }
@@ -367,10 +367,10 @@ impl StateDb {
             file.remove(&staging.place.dir);
         }
         let with_crc = |data: Bytes| (crc32fast::hash(&data), data);
-        staging.receive(&[Stretch::everything()], || Ok(next()?.map(with_crc)))?;
+        staging.receive(&[ExportRange::everything()], || Ok(next()?.map(with_crc)))?;
         match staging.finish()? {
             Finish::Complete(staged) => Ok(staged),
-            Finish::Again(..) => Err(StageError::Io("a staged file failed verification".into())),
+            Finish::Resend(..) => Err(StageError::Io("a staged file failed verification".into())),
         }
     }
 
@@ -385,10 +385,10 @@ impl StateDb {
         for dir in entries.flatten() {
             let name = dir.file_name().to_string_lossy().into_owned();
             let path = dir.path();
-            if active.contains(&name) || is_begun(&path) {
+            if active.contains(&name) || install_started(&path) {
                 continue;
             }
-            let touched = newest(&path);
+            let touched = last_modified(&path);
             let idle = touched.and_then(|at| SystemTime::now().duration_since(at).ok());
             if idle.is_some_and(|idle| idle >= idle_for) {
                 tracing::info!(dir = %path.display(), "removing an incomplete snapshot");
@@ -399,7 +399,7 @@ impl StateDb {
 }
 
 /// Returns the latest modification time of a directory and its files.
-fn newest(dir: &Path) -> Option<SystemTime> {
+fn last_modified(dir: &Path) -> Option<SystemTime> {
     let of = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     files.filter_map(|file| of(&file.path())).chain(of(dir)).max()

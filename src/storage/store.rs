@@ -18,13 +18,13 @@ use super::log_open;
 use super::options::StoreOptions;
 use super::queue::Queue;
 use super::reclaim::Reclaim;
-use super::shared::{DamageNote, Shared};
+use super::shared::{DamageReport, Shared};
 use super::space::{Space, SpaceMeter};
 use super::state::StateDb;
 use super::state_open;
-use super::upkeep::{self, Upkeep};
-use super::wal_check::Known;
-use super::witness::{Mark, WITNESS_FILE, Witness, WitnessFault};
+use super::upkeep::{self, StopSignal};
+use super::wal_check::Expected;
+use super::witness::{WriteMark, WITNESS_FILE, Witness, WitnessFault};
 use crate::model::NodeId;
 
 /// Directory in which truncated file tails are kept for inspection.
@@ -44,7 +44,7 @@ pub struct Store {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Set only if the store runs without background threads.
     pub(super) committer: OnceLock<Arc<Mutex<Committer>>>,
-    upkeep: Arc<Upkeep>,
+    upkeep: Arc<StopSignal>,
 }
 
 impl Store {
@@ -76,7 +76,7 @@ impl Store {
             });
         }
         let shared = Arc::new(Shared::new());
-        let (mut witness, testimony) = Witness::open(&opts.dir, identity.store_id).map_err(|fault| match fault {
+        let (mut witness, contents) = Witness::open(&opts.dir, identity.store_id).map_err(|fault| match fault {
             WitnessFault::Io(detail) => OpenError::Io {
                 dir: opts.dir.clone(),
                 what: "reading the witness",
@@ -87,15 +87,15 @@ impl Store {
                 file: opts.dir.join(WITNESS_FILE),
             },
         })?;
-        if testimony.one_slot_bad {
+        if contents.one_slot_bad {
             // A power failure can tear the slot that is being written. The other slot is sufficient.
             tracing::warn!("one of the two witness slots is unreadable; rewriting it");
         }
-        let known = Known {
+        let expected = Expected {
             store_id: identity.store_id,
-            witness: testimony.mark,
+            witness: contents.mark,
         };
-        let opened = log_open::open(&opts, &cache, known)?;
+        let opened = log_open::open(&opts, &cache, expected)?;
         let meter = Arc::new(SpaceMeter::default());
         meter
             .measure(&opts.dir, &shared)
@@ -124,13 +124,13 @@ impl Store {
             opts,
             threads: Mutex::new(Vec::new()),
             committer: OnceLock::new(),
-            upkeep: Arc::new(Upkeep::default()),
+            upkeep: Arc::new(StopSignal::default()),
         });
         store.start_threads(witness, opened.mark)?;
         Ok(store)
     }
 
-    fn start_threads(&self, witness: Witness, mark: Mark) -> Result<(), OpenError> {
+    fn start_threads(&self, witness: Witness, mark: WriteMark) -> Result<(), OpenError> {
         let committer = Committer::new(&self.log.0, witness, mark, self.opts.commit_batch_bytes_max);
         let committer = Arc::new(Mutex::new(committer));
         if !self.opts.threads {
@@ -243,7 +243,7 @@ impl Store {
     }
 
     /// Returns the first corruption that was detected at run time, if any.
-    pub fn first_damage(&self) -> Option<DamageNote> {
+    pub fn first_damage(&self) -> Option<DamageReport> {
         self.shared.first_damage()
     }
 
@@ -358,7 +358,7 @@ mod tests {
     use crate::model::{GroupId, LogIndex};
 
     #[test]
-    fn a_poisoned_store_writes_nothing_more_and_opens_again() {
+    fn poisoned_store_rejects_writes_until_reopened() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut opts = StoreOptions::new(dir.path());
         opts.min_free_bytes = 0;

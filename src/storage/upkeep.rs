@@ -53,12 +53,12 @@ pub(super) fn run_flusher(state: &StateDb, interval: Duration, min_bytes: usize)
 
 /// Shutdown signal for the space and reclaim threads.
 #[derive(Debug, Default)]
-pub(super) struct Upkeep {
+pub(super) struct StopSignal {
     closing: Mutex<bool>,
     changed: Condvar,
 }
 
-impl Upkeep {
+impl StopSignal {
     pub fn close(&self) {
         *self.closing.lock() = true;
         self.changed.notify_all();
@@ -91,14 +91,14 @@ pub(super) fn flush_log(db: &DB, shared: &Shared) {
 
 /// Measures free space periodically, and flushes the log on request. This has its own thread because the reclaim thread
 /// can be busy with long compactions.
-pub(super) fn run_space(db: &DB, meter: &SpaceMeter, shared: &Shared, opts: &StoreOptions, upkeep: &Upkeep) {
+pub(super) fn run_space(db: &DB, meter: &SpaceMeter, shared: &Shared, opts: &StoreOptions, stop: &StopSignal) {
     loop {
         flush_log(db, shared);
         if let Err(error) = meter.measure(&opts.dir, shared) {
             tracing::warn!(%error, "could not measure free space");
         }
         meter.read(opts.min_free_bytes, shared);
-        if upkeep.wait(opts.space_interval) {
+        if stop.wait(opts.space_interval) {
             return;
         }
     }

@@ -33,7 +33,7 @@ use super::error::Area;
 use super::identity::sync_dir;
 use super::keys::Key;
 use super::record::{FRAME_BYTES, unframe};
-use super::witness::Mark;
+use super::witness::WriteMark;
 
 /// The block size of RocksDB's log format, which manifests use as well.
 pub(super) const BLOCK: usize = 32 << 10;
@@ -54,17 +54,17 @@ const CHUNK: usize = 1 << 20;
 
 /// The values that the log must match.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Known {
+pub(super) struct Expected {
     pub store_id: u128,
     /// The last fsynced write according to the witness.
-    pub witness: Mark,
+    pub witness: WriteMark,
 }
 
 /// The result of a successful check.
 #[derive(Debug, Default)]
 pub(super) struct WalReport {
     /// Every write in the WAL files, in order.
-    pub marks: Vec<Mark>,
+    pub marks: Vec<WriteMark>,
     /// Each file, and the offset from which its content may not be on disk.
     unproven: Vec<(PathBuf, u64)>,
 }
@@ -91,7 +91,7 @@ impl From<std::io::Error> for WalFault {
 }
 
 /// The location of an invalid record.
-pub(super) struct Bad {
+pub(super) struct InvalidTail {
     pub file: PathBuf,
     /// Offset of the end of the last valid record.
     pub at: u64,
@@ -100,21 +100,21 @@ pub(super) struct Bad {
 
 /// Verifies every WAL file, truncates a torn tail, and makes the rest durable. Recovered writes are valid from then on,
 /// even if they had never been fsynced.
-pub(super) fn check(dir: &Path, aside: &Path, known: Known) -> Result<WalReport, WalFault> {
-    let report = look_through(dir, aside, known)?;
+pub(super) fn check(dir: &Path, aside: &Path, expected: Expected) -> Result<WalReport, WalFault> {
+    let report = verify_files(dir, aside, expected)?;
     for (path, from) in &report.unproven {
-        write_again(path, *from)?;
+        rewrite_tail(path, *from)?;
     }
     sync_dir(dir)?;
     match report.marks.last() {
         // The pages may have been evicted before they were rewritten. A second pass detects that as a torn tail.
-        Some(last) if last.number > known.witness.number => look_through(dir, aside, known),
+        Some(last) if last.number > expected.witness.number => verify_files(dir, aside, expected),
         Some(_) | None => Ok(report),
     }
 }
 
 /// Rewrites a file in place from offset `from`, and fsyncs it.
-fn write_again(path: &Path, from: u64) -> std::io::Result<()> {
+fn rewrite_tail(path: &Path, from: u64) -> std::io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let left = file.metadata()?.len().saturating_sub(from);
     let mut chunk = vec![0; CHUNK.min(left as usize)];
@@ -128,12 +128,12 @@ fn write_again(path: &Path, from: u64) -> std::io::Result<()> {
     file.sync_all()
 }
 
-fn look_through(dir: &Path, aside: &Path, known: Known) -> Result<WalReport, WalFault> {
-    let witness = known.witness;
+fn verify_files(dir: &Path, aside: &Path, expected: Expected) -> Result<WalReport, WalFault> {
+    let witness = expected.witness;
     let mut report = WalReport::default();
-    let mut bad: Option<Bad> = None;
+    let mut bad: Option<InvalidTail> = None;
     for path in &wal_files(dir)? {
-        let scan = Scan::run(path, report.marks.last().copied(), known)?;
+        let scan = Scan::run(path, report.marks.last().copied(), expected)?;
         let damaged = |what: String| WalFault::Damaged {
             file: path.clone(),
             what,
@@ -160,7 +160,7 @@ fn look_through(dir: &Path, aside: &Path, known: Known) -> Result<WalReport, Wal
                     "{what} at byte {at}, and the previous file also has an invalid tail"
                 )));
             }
-            bad = Some(Bad {
+            bad = Some(InvalidTail {
                 file: path.clone(),
                 at,
                 what,
@@ -187,7 +187,7 @@ fn look_through(dir: &Path, aside: &Path, known: Known) -> Result<WalReport, Wal
                 ),
             });
         }
-        cut(&bad, aside)?;
+        truncate_tail(&bad, aside)?;
     }
     Ok(report)
 }
@@ -211,7 +211,7 @@ pub(super) fn wal_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 /// Truncates a file at the invalid record, and saves the removed bytes in the directory `aside`.
-pub(super) fn cut(bad: &Bad, aside: &Path) -> std::io::Result<()> {
+pub(super) fn truncate_tail(bad: &InvalidTail, aside: &Path) -> std::io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(&bad.file)?;
     let length = file.metadata()?.len();
     let cut_bytes = length - bad.at;
@@ -234,8 +234,8 @@ pub(super) fn cut(bad: &Bad, aside: &Path) -> std::io::Result<()> {
 
 /// The state of a scan of one WAL file.
 struct Scan {
-    known: Known,
-    marks: Vec<Mark>,
+    known: Expected,
+    marks: Vec<WriteMark>,
     /// End offset of the last write that the witness proves to be durable.
     proven_end: u64,
     /// Whether the file has writes that start with the store ID.
@@ -247,7 +247,7 @@ struct Scan {
     /// Set if the records are intact but the chain of writes has a gap or a wrong digest.
     broken_chain: Option<String>,
     /// The previous write, in this file or the one before.
-    before: Option<Mark>,
+    before: Option<WriteMark>,
     /// Whether a write was already read from this file.
     in_file: bool,
     /// Start offset and accumulated content of a fragmented record.
@@ -257,7 +257,7 @@ struct Scan {
 }
 
 impl Scan {
-    fn run(path: &Path, before: Option<Mark>, known: Known) -> std::io::Result<Scan> {
+    fn run(path: &Path, before: Option<WriteMark>, known: Expected) -> std::io::Result<Scan> {
         let mut scan = Scan {
             known,
             marks: Vec::new(),
@@ -411,7 +411,7 @@ impl Scan {
 
     /// Returns whether a write found after an invalid record belongs to this log, rather than to a torn write's
     /// payload.
-    fn is_later(&self, mark: Mark, content: &[u8]) -> bool {
+    fn is_later(&self, mark: WriteMark, content: &[u8]) -> bool {
         let ours = match store_of(content) {
             Some(id) => id == self.known.store_id,
             None => !self.has_ids,
@@ -444,7 +444,7 @@ fn store_of(content: &[u8]) -> Option<u128> {
 }
 
 /// Reads the mark at the end of a write. Returns `None` for an empty write, which RocksDB occasionally produces.
-fn read_mark(content: &[u8]) -> Result<Option<Mark>, String> {
+fn read_mark(content: &[u8]) -> Result<Option<WriteMark>, String> {
     if content.len() == BATCH_HEAD_BYTES {
         return Ok(None);
     }

@@ -26,7 +26,7 @@ const SLOT_BYTES: usize = 64;
 
 /// Identifies one group commit in the log's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Mark {
+pub struct WriteMark {
     /// Write number, starting at 1. Zero means that nothing has been written.
     pub number: u64,
     /// Rolling digest of all writes up to and including this one.
@@ -35,9 +35,9 @@ pub struct Mark {
 
 /// The contents of the witness file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Testimony {
+pub struct WitnessContents {
     /// The later of the valid slots.
-    pub mark: Mark,
+    pub mark: WriteMark,
     /// Whether one slot was torn or corrupt. The other slot is at most one write older.
     pub one_slot_bad: bool,
 }
@@ -73,7 +73,7 @@ pub struct Witness {
 }
 
 /// Encodes one slot.
-pub fn encode_slot(store_id: u128, mark: Mark) -> [u8; SLOT_BYTES] {
+pub fn encode_slot(store_id: u128, mark: WriteMark) -> [u8; SLOT_BYTES] {
     slots::encode(MAGIC, |slot| {
         slot[16..32].copy_from_slice(&store_id.to_le_bytes());
         slot[32..40].copy_from_slice(&mark.number.to_le_bytes());
@@ -81,9 +81,9 @@ pub fn encode_slot(store_id: u128, mark: Mark) -> [u8; SLOT_BYTES] {
     })
 }
 
-fn decode_slot(slot: &[u8; SLOT_BYTES]) -> (u128, Mark) {
+fn decode_slot(slot: &[u8; SLOT_BYTES]) -> (u128, WriteMark) {
     let store_id = u128::from_le_bytes(slot[16..32].try_into().expect("sixteen bytes"));
-    let mark = Mark {
+    let mark = WriteMark {
         number: slots::number(slot, 32),
         digest: slots::number(slot, 40),
     };
@@ -94,7 +94,7 @@ impl Witness {
     /// Creates and fsyncs the file for a new store.
     pub fn create(dir: &Path, store_id: u128) -> std::io::Result<()> {
         let file = File::create(dir.join(WITNESS_FILE))?;
-        let slot = encode_slot(store_id, Mark::default());
+        let slot = encode_slot(store_id, WriteMark::default());
         file.write_all_at(&slot, 0)?;
         file.write_all_at(&slot, slots::STRIDE)?;
         file.sync_all()?;
@@ -102,7 +102,7 @@ impl Witness {
     }
 
     /// Opens the file and reads its content.
-    pub fn open(dir: &Path, store_id: u128) -> Result<(Witness, Testimony), WitnessFault> {
+    pub fn open(dir: &Path, store_id: u128) -> Result<(Witness, WitnessContents), WitnessFault> {
         let file = match OpenOptions::new().read(true).write(true).open(dir.join(WITNESS_FILE)) {
             Ok(file) => file,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Err(WitnessFault::Missing),
@@ -126,7 +126,7 @@ impl Witness {
             store_id,
             next_slot: if newest_is_first { 1 } else { 0 },
         };
-        Ok((witness, Testimony { mark, one_slot_bad }))
+        Ok((witness, WitnessContents { mark, one_slot_bad }))
     }
 
     /// The id of the store that the witness belongs to.
@@ -142,7 +142,7 @@ impl Witness {
     }
 
     /// Records an fsynced write. The witness itself is not fsynced.
-    pub fn note(&mut self, mark: Mark) -> std::io::Result<()> {
+    pub fn record(&mut self, mark: WriteMark) -> std::io::Result<()> {
         let slot = encode_slot(self.store_id, mark);
         self.file.write_all_at(&slot, self.next_slot * slots::STRIDE)?;
         self.next_slot = 1 - self.next_slot;
@@ -150,10 +150,10 @@ impl Witness {
     }
 
     /// Writes the mark to both slots and fsyncs each. Used only at open and close.
-    pub fn settle(&mut self, mark: Mark) -> std::io::Result<()> {
-        self.note(mark)?;
+    pub fn persist(&mut self, mark: WriteMark) -> std::io::Result<()> {
+        self.record(mark)?;
         self.file.sync_data()?;
-        self.note(mark)?;
+        self.record(mark)?;
         self.file.sync_data()
     }
 }

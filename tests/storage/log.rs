@@ -250,7 +250,7 @@ fn a_group_that_was_cleared_starts_over() {
         wait(|d| log.save_vote(g(5), Bytes::from_static(b"vote"), d)).unwrap();
         wait(|d| log.purge(g(5), i(20), Bytes::from_static(b"id"), d)).unwrap();
         log.save_committed(g(5), Bytes::from_static(b"hint"));
-        wait(|d| log.set_aside(g(5), d)).unwrap();
+        wait(|d| log.quarantine(g(5), d)).unwrap();
         assert_eq!(owner(&store), Some(ReplicaId::new(7)));
     }
     {

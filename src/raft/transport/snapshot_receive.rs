@@ -27,7 +27,7 @@ use crate::raft::Groups;
 use crate::raft::codec::{log_id_from_pb, stored_membership_from_pb, vote_from_pb, vote_to_pb};
 use crate::raft::snapshot::GroupSnapshot;
 use crate::storage::{
-    Compared, Digest, ExportPosition, Finish, Floors, Piece, StageError, StagedGroup, Staging, Stretch,
+    Comparison, Digest, ExportPosition, Finish, Floors, Piece, StageError, StagedGroup, Staging, ExportRange,
 };
 use crate::wire::internal as pb;
 use pb::snapshot_frame::Kind;
@@ -222,7 +222,7 @@ impl ServerInner {
         responder: &Responder,
         running: &Transfer,
     ) -> Result<StagedGroup, String> {
-        let compare = staging.has_something();
+        let compare = staging.has_local_data();
         respond(responder, Kind::Ready(pb::SnapshotReady { compare })).await?;
         let mut wanted = vec![Stretch::everything()];
         if compare {
@@ -249,7 +249,7 @@ impl ServerInner {
                 let checking = blocking(move || staging.finish());
                 match with_keepalive(responder, checking).await? {
                     Finish::Complete(staged) => return Ok(staged),
-                    Finish::Again(back, damaged) => {
+                    Finish::Resend(back, damaged) => {
                         staging = back;
                         again = damaged;
                     }
@@ -266,13 +266,13 @@ impl ServerInner {
     async fn receive_round(
         &self,
         mut staging: Staging,
-        wanted: Vec<Stretch>,
+        wanted: Vec<ExportRange>,
         stall: Duration,
         inbound: &mut Frames,
         responder: &Responder,
         running: &Transfer,
         number: &mut u64,
-    ) -> Result<(Staging, Vec<Stretch>), String> {
+    ) -> Result<(Staging, Vec<ExportRange>), String> {
         let writer = BlockingWorker::spawn(
             CHUNKS_WAITING,
             move |mut waiting: mpsc::Receiver<Option<(u32, Bytes)>>| {
@@ -351,7 +351,7 @@ async fn compare_pieces(
     stall: Duration,
     inbound: &mut Frames,
     responder: &Responder,
-) -> Result<(Staging, Compared), String> {
+) -> Result<(Staging, Comparison), String> {
     let comparer = BlockingWorker::spawn(PIECES_WAITING, move |mut waiting: mpsc::Receiver<Option<Piece>>| {
         let compared = staging.compare(|| {
             waiting
@@ -399,7 +399,7 @@ async fn compare_pieces(
 }
 
 /// Requests key ranges from the sender.
-async fn request_ranges(responder: &Responder, stretches: &[Stretch], wanted_bytes: u64, reused_bytes: u64) -> Result<(), String> {
+async fn request_ranges(responder: &Responder, stretches: &[ExportRange], wanted_bytes: u64, reused_bytes: u64) -> Result<(), String> {
     let mut parts = stretches.chunks(RANGES_PER_FRAME).peekable();
     loop {
         let part = parts.next().unwrap_or_default();

@@ -20,7 +20,7 @@ use crate::model::ReplicaId;
 use crate::raft::codec::{log_id_to_pb, stored_membership_to_pb, vote_from_pb, vote_to_pb};
 use crate::raft::snapshot::{Content, ExportItem, GroupSnapshot, PinnedView};
 use crate::raft::types::{LeaderId, LogId, Vote};
-use crate::storage::{ExportPosition, Stretch};
+use crate::storage::{ExportPosition, ExportRange};
 use crate::wire::internal as pb;
 use pb::peer_client::PeerClient;
 use pb::snapshot_frame::Kind;
@@ -224,7 +224,7 @@ impl PeerConnection {
         Ok(sender.push(Kind::Pieces(message)).await?)
     }
 
-    async fn receive_wanted_ranges(&self, stall: Duration, inbound: &mut Frames, running: &Transfer) -> Result<Vec<Stretch>, SendError> {
+    async fn receive_wanted_ranges(&self, stall: Duration, inbound: &mut Frames, running: &Transfer) -> Result<Vec<ExportRange>, SendError> {
         let Kind::Wanted(first) = next_response(stall, inbound).await? else {
             return Err("unexpected response".to_string().into());
         };
@@ -239,7 +239,7 @@ impl PeerConnection {
         &self,
         peers: &Peers,
         pin: &PinnedView,
-        wanted: Vec<Stretch>,
+        wanted: Vec<ExportRange>,
         sender: &Sender,
         running: &Transfer,
         number: &mut u64,
@@ -294,20 +294,20 @@ async fn receive_ranges(
     stall: Duration,
     inbound: &mut Frames,
     first: pb::SnapshotWanted,
-) -> Result<(Vec<Stretch>, u64, u64), String> {
+) -> Result<(Vec<ExportRange>, u64, u64), String> {
     let mut all = Vec::new();
     let mut part = first;
     loop {
         for stretch in &part.stretches {
             let to = stretch.to.as_ref().map(ExportPosition::decode);
             match (ExportPosition::decode(&stretch.from), to) {
-                (Some(from), None) => all.push(Stretch { from, to: None }),
-                (Some(from), Some(Some(to))) => all.push(Stretch { from, to: Some(to) }),
+                (Some(from), None) => all.push(ExportRange { from, to: None }),
+                (Some(from), Some(Some(to))) => all.push(ExportRange { from, to: Some(to) }),
                 _ => return Err("the receiver requested an invalid key range".into()),
             }
         }
         if part.last {
-            return Ok((crate::storage::united(all), part.wanted_bytes, part.reused_bytes));
+            return Ok((crate::storage::merge_ranges(all), part.wanted_bytes, part.reused_bytes));
         }
         let Kind::Wanted(next) = next_response(stall, inbound).await? else {
             return Err("unexpected response".into());

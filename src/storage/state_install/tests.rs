@@ -104,10 +104,10 @@ pub(in crate::storage) fn crash_in_install(
     let state = store.state();
     let base = state.applied(GROUP).unwrap().map(|(index, _)| index);
     let manifest = Manifest::of(&staged, sealed, applied, b"new marker", base);
-    if manifest.keeps() {
+    if manifest.keeps_data() {
         state.flush().unwrap();
     }
-    let dir = staged.place.dir.clone();
+    let dir = staged.incoming.dir.clone();
     if steps > 0 {
         identity::write_atomically(&dir, INSTALL_FILE, &manifest.to_text()).unwrap();
     }
@@ -137,7 +137,7 @@ pub(in crate::storage) fn crash_in_install(
 pub(in crate::storage) const INSTALL_STEPS: usize = 5;
 
 #[test]
-fn an_installed_group_is_the_same_as_its_source_and_nothing_else_changes() {
+fn install_matches_source_and_preserves_other_groups() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
     fill(&from, &[1, 2, 3], 40);
@@ -169,7 +169,7 @@ fn an_installed_group_is_the_same_as_its_source_and_nothing_else_changes() {
 
 /// Not every file system has hard links.
 #[test]
-fn what_cannot_be_linked_is_copied() {
+fn install_copies_files_if_linking_fails() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
     fill(&from, &[1, 2, 3], 40);
@@ -177,7 +177,7 @@ fn what_cannot_be_linked_is_copied() {
     assert!(staged.files.len() > 1);
     for file in &staged.files {
         // A directory that blocks the link.
-        std::fs::create_dir(staged.place.dir.join(format!("{}.link", file.name))).unwrap();
+        std::fs::create_dir(staged.incoming.dir.join(format!("{}.link", file.name))).unwrap();
     }
     let (state, none) = (to.state(), BTreeSet::new());
     state
@@ -191,7 +191,7 @@ fn what_cannot_be_linked_is_copied() {
 /// replica may be lagging, and no other node is guaranteed to have the shard. It must therefore survive a crash at any
 /// step of the installation.
 #[test]
-fn a_sealed_shard_that_is_not_received_stays() {
+fn install_keeps_sealed_shard_missing_from_snapshot() {
     for steps in 0..=INSTALL_STEPS {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
@@ -224,7 +224,7 @@ fn a_sealed_shard_that_is_not_received_stays() {
 }
 
 #[test]
-fn what_was_received_and_not_installed_changes_nothing_and_goes_in_time() {
+fn uninstalled_snapshot_is_invisible_and_expires() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
     fill(&from, &[1, 2], 40);
@@ -247,7 +247,7 @@ fn what_was_received_and_not_installed_changes_nothing_and_goes_in_time() {
 }
 
 #[test]
-fn a_switch_that_was_begun_is_finished_at_the_next_start() {
+fn interrupted_install_completes_at_next_start() {
     for steps in 0..=INSTALL_STEPS {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
@@ -267,22 +267,22 @@ fn a_switch_that_was_begun_is_finished_at_the_next_start() {
 
 /// Interrupts an installation after `steps` steps. Returns the directories, the expected contents and the staging
 /// directory.
-fn cut_short(steps: usize) -> ([tempfile::TempDir; 2], Vec<Bytes>, PathBuf) {
+fn interrupted_install(steps: usize) -> ([tempfile::TempDir; 2], Vec<Bytes>, PathBuf) {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
     fill(&from, &[1, 2], 40);
     fill(&to, &[2, 4], 20);
     let staged = stage_all(&to, &from);
-    let received = staged.place.dir.clone();
+    let received = staged.incoming.dir.clone();
     crash_in_install(to, staged, &BTreeSet::new(), LogIndex::new(90), steps);
     (dirs, chunks(&from), received)
 }
 
 /// If RocksDB cannot fsync its manifest, it deletes the file that it was ingesting, although the manifest lists it.
 #[test]
-fn an_install_is_done_again_where_the_engine_has_removed_a_file_of_it() {
+fn install_is_repeated_if_ingested_file_is_missing() {
     for steps in [3, 4] {
-        let (dirs, source, received) = cut_short(steps);
+        let (dirs, source, received) = interrupted_install(steps);
         let inode = |path: &Path| fs::metadata(path).unwrap().ino();
         let files = |dir: &Path| -> Vec<PathBuf> {
             let all = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
@@ -303,9 +303,9 @@ fn an_install_is_done_again_where_the_engine_has_removed_a_file_of_it() {
 
 /// A flipped bit must be reported as corruption, even if it produces invalid UTF-8, so that the node can be rebuilt.
 #[test]
-fn a_damaged_install_file_is_damage() {
+fn corrupt_install_file_is_reported_as_damage() {
     for bit in [0, 7] {
-        let (dirs, _, received) = cut_short(1);
+        let (dirs, _, received) = interrupted_install(1);
         let file = received.join(INSTALL_FILE);
         let mut bytes = fs::read(&file).unwrap();
         bytes[20] ^= 1 << bit;
@@ -317,7 +317,7 @@ fn a_damaged_install_file_is_damage() {
 
 /// A sealed shard outlives its replica, so a new replica can find one before it has applied anything.
 #[test]
-fn a_first_install_beside_a_sealed_shard_is_finished() {
+fn first_install_with_sealed_shard_is_recovered() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
     fill(&from, &[1, 2], 40);
@@ -327,8 +327,8 @@ fn a_first_install_beside_a_sealed_shard_is_finished() {
 }
 
 #[test]
-fn an_install_whose_files_were_removed_is_damage() {
-    let (dirs, _, received) = cut_short(2);
+fn missing_staging_directory_is_reported_as_damage() {
+    let (dirs, _, received) = interrupted_install(2);
     fs::remove_dir_all(received).unwrap();
     let refused = try_open(dirs[1].path()).map(|_| ()).unwrap_err();
     assert!(matches!(refused, OpenError::StateDamaged { .. }), "{refused}");
@@ -336,8 +336,8 @@ fn an_install_whose_files_were_removed_is_damage() {
 
 /// An I/O error such as a full disk must not be reported as corruption, which would make the node abandon its data.
 #[test]
-fn an_install_that_cannot_be_finished_now_is_finished_later() {
-    let (dirs, source, received) = cut_short(2);
+fn install_is_retried_after_io_error() {
+    let (dirs, source, received) = interrupted_install(2);
     let in_the_way = received.join("INSTALL.tmp");
     fs::create_dir(&in_the_way).unwrap();
     for _ in 0..2 {
@@ -347,14 +347,14 @@ fn an_install_that_cannot_be_finished_now_is_finished_later() {
     fs::remove_dir(in_the_way).unwrap();
     assert_eq!(chunks(&open(dirs[1].path())), source);
     // A missing snapshot file is permanent, so it does count as corruption.
-    let (dirs, _, received) = cut_short(2);
+    let (dirs, _, received) = interrupted_install(2);
     fs::remove_file(received.join("000000.sst")).unwrap();
     let refused = try_open(dirs[1].path()).map(|_| ()).unwrap_err();
     assert!(matches!(refused, OpenError::StateDamaged { .. }), "{refused}");
 }
 
 #[test]
-fn a_switch_does_not_go_on_over_a_state_that_lost_what_was_to_stay() {
+fn install_fails_if_kept_state_was_lost() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
     fill(&from, &[1], 40);
@@ -366,7 +366,7 @@ fn a_switch_does_not_go_on_over_a_state_that_lost_what_was_to_stay() {
     }];
     let mut manifest = manifest(&staged);
     manifest.base = Some(LogIndex::new(70));
-    identity::write_atomically(&staged.place.dir, INSTALL_FILE, &manifest.to_text()).unwrap();
+    identity::write_atomically(&staged.incoming.dir, INSTALL_FILE, &manifest.to_text()).unwrap();
     drop((staged, to));
     let mut options = StoreOptions::new(dirs[1].path());
     options.min_free_bytes = 0;
@@ -375,7 +375,7 @@ fn a_switch_does_not_go_on_over_a_state_that_lost_what_was_to_stay() {
 }
 
 #[test]
-fn damage_and_what_does_not_belong_are_refused() {
+fn corrupt_or_foreign_records_are_rejected() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
     fill(&from, &[1], 40);
@@ -408,7 +408,7 @@ fn damage_and_what_does_not_belong_are_refused() {
 }
 
 #[test]
-fn the_install_file_survives_the_round_trip() {
+fn install_file_round_trips() {
     let manifest = Manifest {
         group: GROUP,
         applied: LogIndex::new(9),

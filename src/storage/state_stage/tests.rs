@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::super::state_compare::Compared;
+use super::super::state_compare::Comparison;
 use super::super::state_install::tests::{GROUP, INSTALL_STEPS, chunks, crash_in_install, fill, open, shards_of};
 use super::super::state_pieces::{Family, Piece};
 use super::super::store::Store;
@@ -57,7 +57,7 @@ impl History {
         }
     }
 
-    fn go_on(&mut self, rng: &mut StdRng, count: usize, bytes_max: usize) {
+    fn extend(&mut self, rng: &mut StdRng, count: usize, bytes_max: usize) {
         for _ in 0..count {
             let some = self
                 .shards
@@ -163,7 +163,7 @@ fn pieces(store: &Store) -> Vec<Piece> {
     all
 }
 
-fn wanted_chunks(store: &Store, wanted: &[Stretch]) -> Vec<(u32, Bytes)> {
+fn wanted_chunks(store: &Store, wanted: &[ExportRange]) -> Vec<(u32, Bytes)> {
     let mut all = Vec::new();
     let sink = |data: Bytes| {
         all.push((crc32fast::hash(&data), data));
@@ -180,7 +180,7 @@ fn wanted_chunks(store: &Store, wanted: &[Stretch]) -> Vec<(u32, Bytes)> {
     all
 }
 
-fn compare(staging: &mut Staging, from: &Store) -> Compared {
+fn compare(staging: &mut Staging, from: &Store) -> Comparison {
     let mut all = pieces(from).into_iter();
     staging.compare(|| Ok(all.next())).unwrap()
 }
@@ -189,7 +189,7 @@ fn begin(to: &Store, from: &Store) -> Staging {
     Staging::open(to.state(), GROUP, shards_of(from)).unwrap()
 }
 
-fn receive(staging: &mut Staging, from: &Store, wanted: &[Stretch]) -> Received {
+fn receive(staging: &mut Staging, from: &Store, wanted: &[ExportRange]) -> Received {
     let mut all = wanted_chunks(from, wanted).into_iter();
     staging.receive(wanted, || Ok(all.next())).unwrap()
 }
@@ -197,7 +197,7 @@ fn receive(staging: &mut Staging, from: &Store, wanted: &[Stretch]) -> Received 
 fn complete(staging: Staging) -> StagedGroup {
     match staging.finish().unwrap() {
         Finish::Complete(staged) => staged,
-        Finish::Again(_, again) => panic!("damaged: {again:?}"),
+        Finish::Resend(_, again) => panic!("damaged: {again:?}"),
     }
 }
 
@@ -216,7 +216,7 @@ fn total(store: &Store) -> u64 {
 fn pair(dirs: &[tempfile::TempDir; 2], seed: u64, behind: usize) -> (History, Arc<Store>, Arc<Store>) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut history = History::new();
-    history.go_on(&mut rng, 400, 100_000);
+    history.extend(&mut rng, 400, 100_000);
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
     history.apply(&from, 0, history.ops.len());
     history.apply(&to, 0, history.ops.len() - behind);
@@ -228,7 +228,7 @@ fn dirs() -> [tempfile::TempDir; 2] {
 }
 
 #[test]
-fn a_replica_that_is_a_little_behind_gets_little() {
+fn snapshot_is_incremental() {
     let dirs = dirs();
     let (history, from, to) = pair(&dirs, 11, 5);
     let mut staging = begin(&to, &from);
@@ -246,7 +246,7 @@ fn a_replica_that_is_a_little_behind_gets_little() {
 }
 
 #[test]
-fn the_same_state_costs_nothing() {
+fn identical_state_transfers_nothing() {
     let dirs = dirs();
     let (history, from, to) = pair(&dirs, 12, 0);
     let mut staging = begin(&to, &from);
@@ -258,7 +258,7 @@ fn the_same_state_costs_nothing() {
 }
 
 #[test]
-fn what_differs_below_the_tail_is_corrected() {
+fn diverged_data_is_corrected() {
     let dirs = dirs();
     let (history, from, to) = pair(&dirs, 13, 10);
     // Introduce differences that replication cannot produce: changed and extra batches, holes and a producer.
@@ -295,7 +295,7 @@ fn what_differs_below_the_tail_is_corrected() {
 
 /// Kept data is described by key ranges, which can cover a shard that the sender has removed.
 #[test]
-fn a_removed_shard_goes_while_its_neighbours_stay() {
+fn removed_shard_is_dropped_between_kept_shards() {
     let dirs = dirs();
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
     for store in [&from, &to] {
@@ -316,14 +316,14 @@ fn a_removed_shard_goes_while_its_neighbours_stay() {
 }
 
 #[test]
-fn a_transfer_goes_on_where_it_broke_off() {
+fn interrupted_transfer_resumes() {
     let dirs = dirs();
     let (mut history, from, to) = pair(&dirs, 14, 399);
-    let all = wanted_chunks(&from, &[Stretch::everything()]);
+    let all = wanted_chunks(&from, &[ExportRange::everything()]);
     let mut staging = begin(&to, &from);
     let half = all.len() / 2;
     let mut some = all[..half].iter().cloned();
-    let ended = staging.receive(&[Stretch::everything()], || {
+    let ended = staging.receive(&[ExportRange::everything()], || {
         some.next().map(Some).ok_or("it broke off".into())
     });
     assert!(matches!(ended, Err(StageError::Ended(_))), "{ended:?}");
@@ -333,7 +333,7 @@ fn a_transfer_goes_on_where_it_broke_off() {
     // The receiver restarts while the sender applies more entries.
     let mut rng = StdRng::seed_from_u64(15);
     let before = history.ops.len();
-    history.go_on(&mut rng, 3, 60_000);
+    history.extend(&mut rng, 3, 60_000);
     history.apply(&from, before, history.ops.len());
     let to = open(dirs[1].path());
     let mut staging = begin(&to, &from);
@@ -345,12 +345,12 @@ fn a_transfer_goes_on_where_it_broke_off() {
 }
 
 #[test]
-fn only_what_was_damaged_on_the_way_comes_again() {
+fn only_corrupt_pieces_are_resent() {
     let dirs = dirs();
     let (history, from, to) = pair(&dirs, 16, 400);
     let mut staging = begin(&to, &from);
     assert!(!staging.has_something());
-    let everything = [Stretch::everything()];
+    let everything = [ExportRange::everything()];
     let mut all = wanted_chunks(&from, &everything);
     let count = all.len();
     assert!(count > 12);
@@ -374,19 +374,19 @@ fn only_what_was_damaged_on_the_way_comes_again() {
 }
 
 #[test]
-fn a_file_that_was_damaged_in_incoming_comes_again() {
+fn corrupt_staged_file_is_resent() {
     for restarted in [false, true] {
         let dirs = dirs();
         let (history, from, mut to) = pair(&dirs, 17, 400);
         let mut staging = begin(&to, &from);
-        receive(&mut staging, &from, &[Stretch::everything()]);
+        receive(&mut staging, &from, &[ExportRange::everything()]);
         let file = staging
             .files
             .iter()
             .find(|f| f.family == Family::Index)
             .unwrap()
             .clone();
-        let path = staging.place.dir.join(&file.name);
+        let path = staging.incoming.dir.join(&file.name);
         let mut bytes = fs::read(&path).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
@@ -400,7 +400,7 @@ fn a_file_that_was_damaged_in_incoming_comes_again() {
         } else {
             match staging.finish().unwrap() {
                 Finish::Complete(_) => panic!("the damage was not found"),
-                Finish::Again(back, again) => {
+                Finish::Resend(back, again) => {
                     staging = back;
                     again
                 }
@@ -415,7 +415,7 @@ fn a_file_that_was_damaged_in_incoming_comes_again() {
 }
 
 #[test]
-fn a_group_is_received_once_at_a_time() {
+fn concurrent_staging_of_a_group_is_rejected() {
     let dirs = dirs();
     let (_, from, to) = pair(&dirs, 18, 400);
     let first = begin(&to, &from);
@@ -428,7 +428,7 @@ fn a_group_is_received_once_at_a_time() {
 /// Randomly combines interrupted transfers, a sender that keeps applying entries, restarts (including during
 /// installation), entries applied between comparison and installation, and space reclamation.
 #[test]
-fn whatever_comes_between_the_result_is_the_senders_state() {
+fn random_interruptions_converge_to_sender_state() {
     let seeds = match std::env::var("SNAPSHOT_SEED") {
         Ok(seed) => vec![seed.parse().unwrap()],
         Err(_) => (0..8).map(|_| rand::random::<u32>().into()).collect::<Vec<u64>>(),
@@ -449,7 +449,7 @@ fn whatever_comes_between_the_result_is_the_senders_state() {
             }
             let mut staging = begin(&to, &from);
             let mut wanted = vec![Stretch::everything()];
-            if staging.has_something() {
+            if staging.has_local_data() {
                 wanted = compare(&mut staging, &from).wanted;
             }
             let mut left = if rng.random_bool(0.5) {
@@ -472,7 +472,7 @@ fn whatever_comes_between_the_result_is_the_senders_state() {
                     history.apply(&to, index, applied);
                 }
                 let before = history.ops.len();
-                history.go_on(&mut rng, 5, 60_000);
+                history.extend(&mut rng, 5, 60_000);
                 history.apply(&from, before, history.ops.len());
                 continue;
             }
@@ -500,7 +500,7 @@ fn whatever_comes_between_the_result_is_the_senders_state() {
         assert!(chunks(&to) == chunks(&from), "seed {seed}");
         // Both replicas must stay identical as they apply further entries.
         let before = history.ops.len();
-        history.go_on(&mut rng, 50, 60_000);
+        history.extend(&mut rng, 50, 60_000);
         for store in [&from, &to] {
             history.apply(store, before, history.ops.len());
             store.state().flush().unwrap();
