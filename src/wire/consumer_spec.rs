@@ -14,7 +14,7 @@ const ACK_WAIT_MIN_US: u64 = 100_000;
 /// Minimum inactivity timeout. Active clients contact the server every few seconds.
 const INACTIVE_MIN_US: u64 = 10_000_000;
 
-fn check_least(field: &str, value: u64, least: u64) -> Result<(), SpecError> {
+fn check_min(field: &str, value: u64, least: u64) -> Result<(), SpecError> {
     match value < least {
         true => Err(SpecError::new(
             field,
@@ -73,18 +73,18 @@ pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
         return Err(SpecError::new("start", why.to_owned()));
     }
     if let Some(wait) = spec.ack_wait_us {
-        check_least("ack_wait_us", wait, ACK_WAIT_MIN_US)?;
+        check_min("ack_wait_us", wait, ACK_WAIT_MIN_US)?;
     }
     if spec.backoff_us.len() > BACKOFF_MAX {
         let why = format!("there are {}; at most {BACKOFF_MAX} are allowed", spec.backoff_us.len());
         return Err(SpecError::new("backoff_us", why));
     }
     for wait in &spec.backoff_us {
-        check_least("backoff_us", *wait, ACK_WAIT_MIN_US)?;
+        check_min("backoff_us", *wait, ACK_WAIT_MIN_US)?;
     }
     check_range("max_ack_pending", u64::from(spec.max_ack_pending), 0, ACK_PENDING_MAX)?;
     if let Some(inactive) = spec.inactive_us {
-        check_least("inactive_us", inactive, INACTIVE_MIN_US)?;
+        check_min("inactive_us", inactive, INACTIVE_MIN_US)?;
     }
     check_metadata(&spec.metadata)?;
     let ack = match AckPolicy::try_from(spec.ack) {
@@ -185,8 +185,8 @@ fn differing(
     among: impl Fn(&str) -> bool,
 ) -> (Vec<&'static str>, String) {
     let both = fields(current).into_iter().zip(fields(requested));
-    let differing = both.filter(|((name, there), (_, asked))| among(name) && there != asked);
-    let text = |((name, there), (_, asked)): ((&'static str, String), (&str, String))| {
+    let differing = both.filter(|((name, current), (_, requested))| among(name) && current != requested);
+    let text = |((name, current), (_, requested)): ((&'static str, String), (&str, String))| {
         let text = format!("{name} ({} there, {} asked)", shortened(&there), shortened(&asked));
         (name, text)
     };
@@ -200,8 +200,8 @@ fn differing(
 /// A pause is ignored unless the request sets one, because a client that creates a consumer need not know that an
 /// operator has paused it.
 pub fn difference(current: &ConsumerSpec, requested: &ConsumerSpec) -> Option<String> {
-    let is_asked = |name: &str| name != "paused_until_us" || requested.paused_until_us.is_some();
-    let (names, text) = differing(current, requested, is_asked);
+    let is_compared = |name: &str| name != "paused_until_us" || requested.paused_until_us.is_some();
+    let (names, text) = differing(current, requested, is_compared);
     let fixed: Vec<&str> = names.iter().copied().filter(|name| FIXED.contains(name)).collect();
     match (names.is_empty(), fixed.is_empty()) {
         (true, _) => None,
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_breaks_a_rule_is_named() {
+    fn validation_error_names_the_field() {
         let field = |spec: ConsumerSpec| normalise(&spec).expect_err("the spec is invalid").field;
         assert_eq!(field(ConsumerSpec::default()), "name");
         let name = "x".repeat(65);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_differ_are_named_with_both_values() {
+    fn differences_include_both_values() {
         let current = normalise(&spec()).expect("valid");
         // The defaults, set explicitly.
         let same = ConsumerSpec {

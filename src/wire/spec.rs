@@ -22,7 +22,7 @@ use crate::model::partition;
 use crate::model::transform::Transform;
 
 pub use ids::{for_level, ids_max, keeping_ids_max};
-pub use lasting::{changes_rules, lasting_fault, transform_text};
+pub use lasting::{changes_rules, permanent_setting_error, transform_text};
 pub use mainstem_client::wire::newer_settings;
 
 /// The namespace used when a request specifies none.
@@ -206,7 +206,7 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
         allow_rollup: spec.allow_rollup,
         allow_schedules: spec.allow_schedules,
     };
-    lasting::check_together(&spec)?;
+    lasting::check_combinations(&spec)?;
     Ok(spec)
 }
 

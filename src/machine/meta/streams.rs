@@ -148,7 +148,7 @@ impl MetaMachine {
             return Ok(MetaOutcome::StreamUpdated(stream));
         }
         // A mirror accepts any change that its origin made.
-        if let Some(fault) = spec::lasting_fault(old, new).filter(|_| accepts_publishes(stream.copy.as_ref())) {
+        if let Some(fault) = spec::permanent_setting_error(old, new).filter(|_| accepts_publishes(stream.copy.as_ref())) {
             let why = fault.to_string();
             return Err(MetaRejection::BadSpec { why });
         }

@@ -7,7 +7,7 @@ use crate::wire::v1::partitioning::By;
 use crate::wire::v1::{DiscardPolicy, RetentionPolicy, StreamSpec, SubjectTransform};
 
 /// Checks the settings that require or exclude each other.
-pub(super) fn check_together(spec: &StreamSpec) -> Result<(), SpecError> {
+pub(super) fn check_combinations(spec: &StreamSpec) -> Result<(), SpecError> {
     let discard = spec.limits.unwrap_or_default().discard();
     if spec.discard_new_per_subject && (spec.max_per_subject == 0 || discard != DiscardPolicy::New) {
         return Err(SpecError::new(
@@ -48,7 +48,7 @@ pub(super) fn check_together(spec: &StreamSpec) -> Result<(), SpecError> {
             "cannot be combined with delete_marker_ttl_us: a delete marker would replace a total",
         ),
     ];
-    if let Some((_, why)) = conflicts.into_iter().find(|(is_there, _)| spec.counters && *is_there) {
+    if let Some((_, why)) = conflicts.into_iter().find(|(applies, _)| spec.counters && *applies) {
         return Err(SpecError::new("counters", why));
     }
     if spec.sealed && !spec.sources.is_empty() {
@@ -63,7 +63,7 @@ fn check_transform(spec: &StreamSpec) -> Result<(), SpecError> {
     let Some(transform) = &spec.transform else {
         return Ok(());
     };
-    let refused = |why: String| Err(SpecError::new("transform", why));
+    let reject = |why: String| Err(SpecError::new("transform", why));
     let parse = |text: &str| Filter::parse(text).map_err(|error| SpecError::new("transform", error));
     let filter = match transform.filter.as_str() {
         "" => parse(">")?,
@@ -72,12 +72,12 @@ fn check_transform(spec: &StreamSpec) -> Result<(), SpecError> {
     let subjects = spec.subjects.iter().map(|subject| parse(subject));
     let subjects = subjects.collect::<Result<Vec<_>, _>>()?;
     if !subjects.iter().any(|subject| subject.overlaps(&filter)) {
-        return refused(format!("no subject of the stream matches {:?}", filter.as_str()));
+        return reject(format!("no subject of the stream matches {:?}", filter.as_str()));
     }
-    let made = parse(&transform.subject)?;
-    match subjects.iter().any(|subject| subject.covers(&made)) {
+    let output = parse(&transform.subject)?;
+    match subjects.iter().any(|subject| subject.covers(&output)) {
         true => Ok(()),
-        false => refused(format!(
+        false => reject(format!(
             "{:?} is not a subject of the stream: add it to the stream's subjects, or choose one of them",
             transform.subject
         )),
@@ -86,7 +86,7 @@ fn check_transform(spec: &StreamSpec) -> Result<(), SpecError> {
 
 /// Returns an error if the update from `old` to `new` reverts a permanent setting, or changes the limits of a sealed
 /// stream. Both specs must be normalised.
-pub fn lasting_fault(old: &StreamSpec, new: &StreamSpec) -> Option<SpecError> {
+pub fn permanent_setting_error(old: &StreamSpec, new: &StreamSpec) -> Option<SpecError> {
     let once_set = [
         (
             old.sealed && !new.sealed,
@@ -104,10 +104,10 @@ pub fn lasting_fault(old: &StreamSpec, new: &StreamSpec) -> Option<SpecError> {
             "messages are deleted only by the stream's limits, or together with the stream",
         ),
     ];
-    if let Some((_, field, instead)) = once_set.into_iter().find(|(is_taken_back, _, _)| *is_taken_back) {
+    if let Some((_, field, instead)) = once_set.into_iter().find(|(is_reverted, _, _)| *is_reverted) {
         return Some(SpecError::new(field, format!("it cannot be unset: {instead}")));
     }
-    let of_messages = [
+    let retention_fields = [
         ("limits", old.limits != new.limits),
         (
             "duplicate_window_us",
@@ -119,7 +119,7 @@ pub fn lasting_fault(old: &StreamSpec, new: &StreamSpec) -> Option<SpecError> {
             old.discard_new_per_subject != new.discard_new_per_subject,
         ),
     ];
-    let (field, _) = of_messages
+    let (field, _) = retention_fields
         .into_iter()
         .find(|(_, is_changed)| old.sealed && *is_changed)?;
     let why = "the stream is sealed, so this setting has no effect; description, subjects, metadata, replicas and \
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_exclude_each_other_are_refused() {
+    fn conflicting_settings_are_rejected() {
         let key = Partitioning {
             by: Some(By::Key(ByKey {})),
         };
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_protects_messages_is_not_taken_back() {
+    fn protective_settings_cannot_be_unset() {
         let plain = normalise(&spec(|_| ())).expect("valid");
         let all = ["sealed", "deny_delete", "deny_purge"];
         for path in all {
@@ -262,7 +262,7 @@ mod tests {
 
     /// Clients that predate `discard_new_per_subject` name only the fields that they know.
     #[test]
-    fn another_discard_policy_ends_the_one_by_subject() {
+    fn changing_discard_policy_clears_discard_per_subject() {
         let current = normalise(&spec(discarding)).expect("valid");
         let old = spec(|_| ());
         for (wanted, paths, stays) in [

@@ -31,7 +31,7 @@ pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
     ];
     match conflicts
         .into_iter()
-        .find(|(is_there, _)| spec.allow_rollup && *is_there)
+        .find(|(applies, _)| spec.allow_rollup && *applies)
     {
         Some((_, why)) => Err(SpecError::new("allow_rollup", why)),
         None => Ok(()),
@@ -40,12 +40,12 @@ pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{apply_mask, lasting_fault, newer_settings, normalise, shard_config};
+    use super::super::{apply_mask, permanent_setting_error, newer_settings, normalise, shard_config};
     use crate::wire::v1::partitioning::By;
     use crate::wire::v1::{ByKey, DiscardPolicy, Limits, StreamSource, StreamSpec};
 
     #[test]
-    fn nothing_may_be_replaced_that_is_to_stay() {
+    fn rollup_conflicts_with_protective_settings() {
         let allowed = StreamSpec {
             name: "s".into(),
             allow_rollup: true,

@@ -38,7 +38,7 @@ fn defaults_are_as_documented() {
 }
 
 #[test]
-fn refusals_name_the_field() {
+fn validation_errors_name_the_field() {
     let cases: Vec<(&str, StreamSpec)> = vec![
         ("name", spec(|s| s.name = String::new())),
         ("name", spec(|s| s.name = "a.b".into())),
@@ -187,7 +187,7 @@ fn every_difference_is_named() {
 }
 
 #[test]
-fn placements() {
+fn placements_are_normalised_and_compared() {
     let zones = |zones: &[&str]| {
         spec(|s| s.placement.get_or_insert_default().zones = zones.iter().map(|z| z.to_string()).collect())
     };
@@ -204,7 +204,7 @@ fn placements() {
 }
 
 #[test]
-fn masks() {
+fn update_mask_selects_fields() {
     let current = normalise(&spec(|s| s.limits.get_or_insert_default().max_bytes = Some(5))).expect("valid");
     let wanted = spec(|s| {
         s.description = "new".into();

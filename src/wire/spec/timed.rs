@@ -29,28 +29,28 @@ pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
         return Ok(());
     };
     check_range(FIELD, ttl_us, MARKER_TTL_MIN_US, u64::MAX)?;
-    let refused = |why: &str| Err(SpecError::new(FIELD, why));
+    let reject = |why: &str| Err(SpecError::new(FIELD, why));
     if !spec.allow_ttl {
-        return refused(
+        return reject(
             "delete markers have a TTL, which the stream does not allow: also set allow_ttl, or disable delete \
              markers",
         );
     }
     if by_key {
-        return refused(
+        return reject(
             "not supported on a stream partitioned by key: a subject's messages are spread over several shards, so \
              no shard knows which is the last",
         );
     }
     let retention = spec.retention();
     if !matches!(retention, RetentionPolicy::Unspecified | RetentionPolicy::Limits) {
-        return refused(
+        return reject(
             "not supported with work queue or interest retention: consumers would mistake delete markers for messages",
         );
     }
     let limits = spec.limits.unwrap_or_default();
     if limits.max_message_bytes.is_some_and(|max| max < MARKER_BYTES) {
-        return refused("a delete marker can be up to 512 bytes: raise limits.max_message_bytes");
+        return reject("a delete marker can be up to 512 bytes: raise limits.max_message_bytes");
     }
     Ok(())
 }
