@@ -46,7 +46,7 @@ async fn transfer(client: Client, ended: Arc<AtomicBool>) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_money_is_lost_or_made() {
+async fn atomic_transfers_preserve_the_total_balance() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     let spec = StreamSpec {

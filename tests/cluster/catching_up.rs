@@ -59,7 +59,7 @@ async fn read_all(client: &Client, follow: bool, count: u64) {
 }
 
 /// Starts a cluster that retains no log and sends snapshots slowly, and creates a stream with ten messages.
-async fn forgetful() -> (Cluster, Client) {
+async fn cluster_without_log_retention() -> (Cluster, Client) {
     let mut options = Options::plain();
     for (name, value) in [
         ("MAINSTEM_STORAGE_FLUSH_INTERVAL", "100ms"),
@@ -78,9 +78,9 @@ async fn forgetful() -> (Cluster, Client) {
 
 /// Waits until the other nodes have purged their logs, so that the offline node needs a snapshot. The metric is up to a
 /// second old.
-async fn purged(cluster: &Cluster, away: usize) {
+async fn wait_for_log_purge(cluster: &Cluster, offline: usize) {
     tokio::time::sleep(Duration::from_secs(2)).await;
-    for other in (0..3).filter(|other| *other != away) {
+    for other in (0..3).filter(|other| *other != offline) {
         let few = async || cluster[other].metric("mainstem_raft_log_entries").await < 5.0;
         until("the log is purged", few).await;
     }
@@ -88,12 +88,12 @@ async fn purged(cluster: &Cluster, away: usize) {
 
 /// Reads are slower but do not fail, and they return every acknowledged message.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_serves_reads_while_its_replica_gets_a_snapshot() {
-    let (mut cluster, all) = forgetful().await;
+async fn node_serves_reads_while_receiving_a_snapshot() {
+    let (mut cluster, all) = cluster_without_log_retention().await;
     let away = cluster.wait().leader("s").await;
     cluster.kill(away).await;
     publish(&all, 10..MESSAGES).await;
-    purged(&cluster, away).await;
+    wait_for_log_purge(&cluster, away).await;
     cluster[away].restart().await;
     let here = strict(cluster[away].client_addr());
     let is_sent = async || {
@@ -142,8 +142,8 @@ async fn a_node_serves_reads_while_its_replica_gets_a_snapshot() {
 
 /// A local read on a lagging replica reports the size of the missing data.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_local_read_tells_how_much_is_missing() {
-    let (mut cluster, all) = forgetful().await;
+async fn local_read_reports_missing_bytes() {
+    let (mut cluster, all) = cluster_without_log_retention().await;
     let away = (cluster.wait().leader("s").await + 1) % 3;
     let here = strict(cluster[away].client_addr()).with_consistency(Consistency::Local);
     let by = By::Sequence(proto::GetBySequence { shard: 0, sequence: 1 });
@@ -152,7 +152,7 @@ async fn a_local_read_tells_how_much_is_missing() {
     cluster[away].term();
     cluster[away].wait_exit().await;
     publish(&all, 10..MESSAGES).await;
-    purged(&cluster, away).await;
+    wait_for_log_purge(&cluster, away).await;
     cluster[away].restart().await;
     let here = strict(cluster[away].client_addr()).with_consistency(Consistency::Local);
     let expected = (MESSAGES - 10) * SIZE as u64;
@@ -173,7 +173,7 @@ async fn a_local_read_tells_how_much_is_missing() {
 
 /// The replica keeps responding, so no timeout fires.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_is_too_slow_does_not_keep_the_log_from_being_purged() {
+async fn slow_replica_does_not_block_log_purge() {
     let options = Options::plain()
         .flag("--storage-flush-interval", "100ms")
         .flag("--raft-log-keep", "0");

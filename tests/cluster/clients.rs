@@ -56,14 +56,14 @@ async fn leader(cluster: &Cluster, stream: &str, not: &[usize]) -> usize {
 }
 
 /// Publishes messages one at a time in the background. Every publish must be acknowledged.
-struct Loop {
+struct PublishLoop {
     stop: Arc<AtomicBool>,
     acked: Arc<AtomicU64>,
     slowest_ms: Arc<AtomicU64>,
     task: tokio::task::JoinHandle<Publisher>,
 }
 
-impl Loop {
+impl PublishLoop {
     fn start(publisher: Publisher, stream: &'static str) -> Self {
         let (stop, acked, slowest_ms) = <(Arc<AtomicBool>, Arc<AtomicU64>, Arc<AtomicU64>)>::default();
         let shared = (stop.clone(), acked.clone(), slowest_ms.clone());
@@ -106,7 +106,7 @@ impl Loop {
 }
 
 /// Transfers leadership of the stream's only shard. The planner may move it again, so callers must look up the leader.
-async fn hand_over(cluster: &Cluster, stream: &str) {
+async fn transfer_leadership(cluster: &Cluster, stream: &str) {
     let client = client(&cluster.addresses());
     until("leadership is transferred", async || {
         client.step_down(shard(stream), "").await.is_ok()
@@ -136,7 +136,7 @@ async fn sessions(node: &Node) -> f64 {
 }
 
 /// Waits until every replica of the stream responds to its leader.
-async fn all_there(client: &Client, stream: &str) {
+async fn wait_for_all_replicas(client: &Client, stream: &str) {
     until("all replicas respond", async || {
         let report = client.cluster_report(Some(stream), Vec::new()).await;
         report.is_ok_and(|r| r.groups[0].quorum_have == 3)
@@ -145,7 +145,7 @@ async fn all_there(client: &Client, stream: &str) {
 }
 
 /// Waits until every node knows all client addresses, and has therefore announced them to its sessions.
-async fn all_known(cluster: &Cluster) {
+async fn wait_for_addresses(cluster: &Cluster) {
     let all = cluster.addresses();
     until("every node knows all addresses", async || {
         for node in &cluster.nodes {
@@ -160,7 +160,7 @@ async fn all_known(cluster: &Cluster) {
 }
 
 /// Asserts that the stream holds exactly the acknowledged messages, in order.
-async fn holds_exactly(client: &Client, stream: &str, count: u64) {
+async fn assert_holds_exactly(client: &Client, stream: &str, count: u64) {
     let mut reader = client
         .reader(stream)
         .from(Start::Beginning)
@@ -182,18 +182,18 @@ async fn holds_exactly(client: &Client, stream: &str, count: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publisher_goes_to_the_leader_and_survives_any_node() {
+async fn publisher_follows_the_leader_and_survives_node_failures() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     // The client starts with a single address.
     let client = client(&[cluster[0].client_addr()]);
     create(&client, "s", 3).await;
-    let publishing = Loop::start(client.publisher("s").open().await.unwrap(), "s");
+    let publishing = PublishLoop::start(client.publisher("s").open().await.unwrap(), "s");
     publishing.more(10).await;
     session_follows(&cluster, "s").await;
 
     // The session follows a leadership transfer.
     for _ in 0..2 {
-        hand_over(&cluster, "s").await;
+        transfer_leadership(&cluster, "s").await;
         publishing.more(10).await;
         session_follows(&cluster, "s").await;
     }
@@ -213,24 +213,24 @@ async fn a_publisher_goes_to_the_leader_and_survives_any_node() {
     // It restarts at a new address. Then restart the other nodes in turn.
     cluster[at].restart().await;
     for other in (0..3).filter(|i| *i != at) {
-        all_there(&client, "s").await;
-        all_known(&cluster).await;
+        wait_for_all_replicas(&client, "s").await;
+        wait_for_addresses(&cluster).await;
         // Eventually all addresses differ from the original ones, so the client depends on updates from its session.
         cluster[other].kill9().await;
         publishing.more(100).await;
         cluster[other].restart().await;
     }
-    all_there(&client, "s").await;
+    wait_for_all_replicas(&client, "s").await;
     let acked = publishing.end().await;
     println!("{acked} messages");
-    holds_exactly(&client, "s", acked).await;
+    assert_holds_exactly(&client, "s", acked).await;
     // New calls also find a node.
     create(&client, "later", 1).await;
 }
 
 /// Unary publishes are redirected to the leader, and are retried when a message id makes that safe.
 #[tokio::test(flavor = "multi_thread")]
-async fn single_calls_follow_the_leader_and_survive_it() {
+async fn unary_publishes_follow_the_leader_and_survive_its_failure() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let client = client(&[cluster[0].client_addr()]);
     create(&client, "s", 3).await;
@@ -247,7 +247,7 @@ async fn single_calls_follow_the_leader_and_survive_it() {
         let name = "api_requests_total{method=\"PublishService/Publish\",code=\"OK\"}";
         node.metric(name).await
     };
-    hand_over(&cluster, "s").await;
+    transfer_leadership(&cluster, "s").await;
     let mut n = 0;
     let mut at = 0;
     until("the leader's node receives the calls", async || {
@@ -266,7 +266,7 @@ async fn single_calls_follow_the_leader_and_survive_it() {
         n += 1;
     }
     println!("slowest single publish when the leader's node was killed: {slowest:?}");
-    holds_exactly(&client, "s", n).await;
+    assert_holds_exactly(&client, "s", n).await;
     cluster[at].restart().await;
 }
 
@@ -320,7 +320,7 @@ fn run(server: &str, line: &str) -> (Option<i32>, String, String) {
 
 /// Without a quorum, linearizable reads fail. Local reads succeed and report how stale they may be.
 #[tokio::test(flavor = "multi_thread")]
-async fn local_reads_need_nobody_and_tell_their_age() {
+async fn local_reads_work_without_quorum_and_report_staleness() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let all = client(&cluster.addresses());
     create(&all, "s", 3).await;
@@ -425,7 +425,7 @@ async fn local_reads_need_nobody_and_tell_their_age() {
 
 /// A paused leader that was replaced still considers itself the leader when it resumes. It must not serve stale reads.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_slept_shows_nothing_old() {
+async fn resumed_leader_serves_no_stale_reads() {
     let cluster = Cluster::start(3, Options::plain()).await;
     let all = client(&cluster.addresses());
     create(&all, "s", 3).await;
@@ -505,7 +505,7 @@ async fn a_leader_that_slept_shows_nothing_old() {
 
 /// A reader on a paused and replaced leader must not receive `CaughtUp` while it is missing messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_has_caught_up_with_a_leader_that_slept() {
+async fn resumed_leader_does_not_report_caught_up_early() {
     let cluster = Cluster::start(3, Options::plain()).await;
     let all = client(&cluster.addresses());
     create(&all, "s", 3).await;

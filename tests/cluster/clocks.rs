@@ -56,7 +56,7 @@ async fn lead(cluster: &mut Cluster, at: usize, streams: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_clock_that_leads_ends_nothing_early() {
+async fn leader_with_wrong_clock_expires_nothing_early() {
     let mut cluster = Cluster::start(3, Options::faulty()).await;
     let api = cluster[0].api().await;
     create(&api, "s", HOUR_US as u64).await;

@@ -14,14 +14,14 @@ use crate::harness::net::own_address;
 use crate::harness::{Node, Options, cli, until};
 
 /// Returns the number of messages that the consumer has not acknowledged.
-async fn left(client: &Client) -> u64 {
+async fn unacknowledged(client: &Client) -> u64 {
     let consumer = client.get_consumer("jobs", "billing").await.unwrap();
     let left = consumer.shards.iter().map(|shard| shard.tail - shard.ack_floor.max(1));
     left.sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_begins_again_where_it_began() {
+async fn reset_returns_to_the_original_start_position() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -45,7 +45,7 @@ async fn a_consumer_begins_again_where_it_began() {
 
 /// Simulates a retry after a lost response.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repeated_reset_skips_nothing() {
+async fn retried_reset_skips_no_messages() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -75,7 +75,7 @@ async fn a_repeated_reset_skips_nothing() {
 
 /// A message that is nakked concurrently with a reset must not block its key permanently.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_keyed_consumer_goes_on_after_a_reset() {
+async fn keyed_consumer_continues_after_reset() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -112,7 +112,7 @@ async fn a_keyed_consumer_goes_on_after_a_reset() {
 /// A cumulative ack covers everything that this client received, including before a reconnect. It does not cover other
 /// clients' messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_ack_of_all_is_for_what_the_client_has_taken() {
+async fn cumulative_ack_covers_only_this_clients_messages() {
     let mut node = Node::start(Options::plain()).await;
     node.set_client_listen(&own_address());
     node.kill9().await;
@@ -150,7 +150,7 @@ async fn an_ack_of_all_is_for_what_the_client_has_taken() {
 
 /// Uses raw gRPC, because the client libraries list the earlier messages explicitly.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_ack_for_several_messages_over_plain_grpc_is_for_what_its_session_has_sent() {
+async fn raw_cumulative_ack_covers_only_its_session() {
     use mainstem::wire::v1::{
         self, AckKind, consume_session_request::Frame as Out, consume_session_response::Frame as In,
     };
@@ -212,7 +212,7 @@ async fn an_ack_for_several_messages_over_plain_grpc_is_for_what_its_session_has
 
 /// A consumer cannot be used while its stream is removed, so that time must not count as inactivity.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_comes_back_with_its_consumers() {
+async fn restored_stream_keeps_its_consumers() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     let kept = StreamSpec {
@@ -238,7 +238,7 @@ async fn a_stream_comes_back_with_its_consumers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_that_was_in_hand_during_a_reset_comes_again() {
+async fn message_held_during_reset_is_redelivered() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -256,7 +256,7 @@ async fn a_message_that_was_in_hand_during_a_reset_comes_again() {
 
 /// A client without credit is not notified of the reset before it sends the ack.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_ack_that_a_reset_has_overtaken_is_not_confirmed() {
+async fn ack_after_reset_is_not_confirmed() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -293,7 +293,7 @@ async fn large_dead_letters_are_listed_in_pages() {
 
 /// The client's prefetch buffer is full, so it requests no messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_hangs_hears_that_it_has_lost_an_exclusive_consumer() {
+async fn stalled_client_learns_it_lost_an_exclusive_consumer() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -313,7 +313,7 @@ async fn a_client_that_hangs_hears_that_it_has_lost_an_exclusive_consumer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rate_of_a_few_bytes_delivers_something() {
+async fn tiny_rate_limit_still_delivers() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -326,7 +326,7 @@ async fn a_rate_of_a_few_bytes_delivers_something() {
 
 /// Each such ack would make every replica scan all of the consumer's pending messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn acks_that_name_everything_again_and_again_are_refused() {
+async fn many_overlapping_range_acks_are_rejected() {
     use mainstem::client::proto::{Ack, AckKind, ConsumeRequest};
     let node = Node::start(Options::plain()).await;
     client_of(vec![node.client_addr()])

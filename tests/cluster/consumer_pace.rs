@@ -19,7 +19,7 @@ async fn take(consumer: &mut Consumer, count: usize) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rate_limit_is_for_all_clients_together() {
+async fn rate_limit_is_shared_by_all_clients() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -61,7 +61,7 @@ async fn a_rate_limit_is_for_all_clients_together() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_are_replayed_at_their_pace() {
+async fn original_replay_preserves_message_timing() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();

@@ -32,7 +32,7 @@ async fn settle() {
 const QUIET: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_waits_while_a_higher_priority_takes_messages() {
+async fn lower_priority_client_waits_for_higher_priority() {
     let cluster = Cluster::start(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     client.create_stream(stream(1, 3)).await.unwrap();
@@ -58,7 +58,7 @@ async fn a_client_waits_while_a_higher_priority_takes_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_helps_out_while_there_is_much_to_do() {
+async fn overflow_client_receives_only_during_backlog() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -85,7 +85,7 @@ async fn a_client_helps_out_while_there_is_much_to_do() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_exclusive_consumer_can_be_taken_away() {
+async fn exclusive_consumer_can_be_released() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(2, 1)).await.unwrap();

@@ -42,7 +42,7 @@ async fn spread(cluster: &mut Cluster, stream: StreamSpec) -> (Client, usize, us
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_leaves_a_node_that_is_cut_off() {
+async fn client_leaves_a_partitioned_follower() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let (client, leader) = on_every_node(&mut cluster).await;
     let near = (leader + 1) % 3;
@@ -66,7 +66,7 @@ async fn a_client_leaves_a_node_that_is_cut_off() {
 
 /// A partitioned leader that clients can still reach must not keep reporting that there are no messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_leaves_a_leader_that_is_cut_off() {
+async fn client_leaves_a_partitioned_leader() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let (client, leader) = on_every_node(&mut cluster).await;
     let mut addresses = cluster.addresses();
@@ -95,7 +95,7 @@ async fn a_client_leaves_a_leader_that_is_cut_off() {
 
 /// A pending request of a closed client must not receive messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_leaves_takes_nothing_with_it() {
+async fn closed_client_claims_no_messages() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let (client, leader) = on_every_node(&mut cluster).await;
     let far = client_of(vec![cluster.nodes[(leader + 1) % 3].client_addr()]);
@@ -112,10 +112,10 @@ async fn a_client_that_leaves_takes_nothing_with_it() {
 
 /// A shard that missed a consumer update must apply it as soon as it is reachable, without waiting for another update.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_that_was_away_hears_of_a_change_when_it_is_back() {
+async fn offline_shard_applies_missed_consumer_update() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
-    let (client, first, away) = spread(&mut cluster, stream(6, 1)).await;
-    cluster.pause(away);
+    let (client, first, offline) = spread(&mut cluster, stream(6, 1)).await;
+    cluster.pause(offline);
     let others = client_of(vec![cluster.nodes[first].client_addr()]);
     let paused = ConsumerSpec {
         paused_until_us: Some(u64::MAX / 2),
@@ -124,7 +124,7 @@ async fn a_shard_that_was_away_hears_of_a_change_when_it_is_back() {
     let paths = vec!["paused_until_us".to_owned()];
     let missed = others.update_consumer("jobs", paused, paths).await.unwrap_err();
     assert_eq!(missed.reason, "NOT_SETTLED");
-    cluster.resume(away);
+    cluster.resume(offline);
     until("all shards are paused", async || {
         publish(&client, 0..70).await;
         let wait = Duration::from_millis(200);
@@ -135,19 +135,19 @@ async fn a_shard_that_was_away_hears_of_a_change_when_it_is_back() {
 }
 
 /// Removes a consumer while a node that leads some of the shards is paused.
-async fn removed_while_one_is_away() -> (Cluster, Client) {
+async fn remove_consumer_while_node_is_paused() -> (Cluster, Client) {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let interest = StreamSpec {
         retention: RetentionPolicy::Interest.into(),
         ..stream(6, 1)
     };
-    let (client, first, away) = spread(&mut cluster, interest).await;
+    let (client, first, offline) = spread(&mut cluster, interest).await;
     publish(&client, 0..70).await;
-    cluster.pause(away);
+    cluster.pause(offline);
     let others = client_of(vec![cluster.nodes[first].client_addr()]);
     others.delete_consumer("jobs", "c").await.unwrap();
     assert!(others.list_consumers("jobs").await.unwrap().is_empty());
-    cluster.resume(away);
+    cluster.resume(offline);
     (cluster, client)
 }
 
@@ -157,8 +157,8 @@ async fn kept(client: &Client) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_takes_the_name_of_a_removed_one_gets_everything() {
-    let (_cluster, client) = removed_while_one_is_away().await;
+async fn recreated_consumer_receives_all_messages() {
+    let (_cluster, client) = remove_consumer_while_node_is_paused().await;
     until("it is created in all shards", async || {
         client.create_consumer("jobs", spec("c")).await.is_ok()
     })
@@ -176,8 +176,8 @@ async fn a_consumer_that_takes_the_name_of_a_removed_one_gets_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_asks_whether_its_consumers_are_still_there() {
-    let (_cluster, client) = removed_while_one_is_away().await;
+async fn offline_shard_drops_removed_consumer() {
+    let (_cluster, client) = remove_consumer_while_node_is_paused().await;
     until("no messages are retained for the removed consumer", async || {
         kept(&client).await == 0
     })
@@ -186,7 +186,7 @@ async fn a_shard_asks_whether_its_consumers_are_still_there() {
 
 /// Without acks, delivered messages are complete, so the client must keep its buffer when its session ends.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_exclusive_client_without_acks_keeps_what_it_has_when_its_session_ends() {
+async fn no_ack_client_keeps_buffer_across_sessions() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let (client, _) = on_every_node(&mut cluster).await;
     let once = ConsumerSpec {
@@ -217,7 +217,7 @@ async fn an_exclusive_client_without_acks_keeps_what_it_has_when_its_session_end
 
 /// The application acks in time, but the ack cannot be sent until after the ack wait has expired.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_that_is_acknowledged_during_an_outage_does_not_come_again() {
+async fn message_acked_during_outage_is_not_redelivered() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     client.create_stream(stream(1, 3)).await.unwrap();
@@ -243,9 +243,9 @@ async fn a_message_that_is_acknowledged_during_an_outage_does_not_come_again() {
 
 /// The first shard records the holder. An error would make the client retry and release the next holder too.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_is_released_although_a_shard_is_away() {
+async fn release_succeeds_while_a_shard_is_offline() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
-    let (_, first, away) = spread(&mut cluster, stream(6, 1)).await;
+    let (_, first, offline) = spread(&mut cluster, stream(6, 1)).await;
     let client = client_of(vec![cluster.nodes[first].client_addr()]);
     let exclusive = ConsumerSpec {
         sharing: ConsumerSharing::Exclusive.into(),
@@ -255,6 +255,6 @@ async fn a_consumer_is_released_although_a_shard_is_away() {
     publish(&client, 0..7).await;
     let mut consumer = client.consumer("jobs", "one").open().await.unwrap();
     consumer.next().await.unwrap().unwrap().ack_confirmed().await.unwrap();
-    cluster.kill(away).await;
+    cluster.kill(offline).await;
     assert!(client.release_consumer("jobs", "one").await.unwrap().is_some());
 }

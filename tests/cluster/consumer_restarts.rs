@@ -52,14 +52,14 @@ async fn work(client: Client, seen: Arc<Mutex<Seen>>, token: CancellationToken) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_confirmed_ack_holds_while_nodes_die() {
+async fn confirmed_acks_survive_node_crashes() {
     consume_through_restarts(Options::plain(), async |node| node.kill9().await).await;
 }
 
 /// The first release has no consumers, so set `MAINSTEM_FORMER` to a later binary to test a real upgrade. Otherwise
 /// this is a rolling restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_are_upgraded_one_by_one_while_consumers_run() {
+async fn consumers_survive_rolling_upgrade() {
     let options = Options {
         program: std::env::var_os("MAINSTEM_FORMER").map(Into::into),
         ..Options::plain()

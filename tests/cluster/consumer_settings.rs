@@ -33,7 +33,7 @@ fn sequences(node: &Node, line: &str) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_begins_where_it_is_asked_to() {
+async fn consumer_starts_at_the_requested_position() {
     let (node, client) = with_ten().await;
     let last = client.get_by_sequence("jobs", 0, 10).await.unwrap();
     let after = std::time::UNIX_EPOCH + Duration::from_micros(last.append_time_us + 1);
@@ -59,7 +59,7 @@ async fn a_consumer_begins_where_it_is_asked_to() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_of_headers_gets_no_payloads() {
+async fn headers_only_consumer_receives_no_payloads() {
     let (_node, client) = with_ten().await;
     let headers = ConsumerSpec {
         headers_only: true,
@@ -88,7 +88,7 @@ async fn a_consumer_of_headers_gets_no_payloads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_in_progress_stays_with_its_client() {
+async fn in_progress_ack_prevents_redelivery() {
     let (_node, client) = with_ten().await;
     let one = ConsumerSpec {
         filters: vec!["jobs.5".into()],
@@ -108,7 +108,7 @@ async fn a_message_in_progress_stays_with_its_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_are_got_by_subject_and_several_at_once() {
+async fn get_by_subject_and_in_batches() {
     let (node, client) = with_ten().await;
     let by = |sequence| By::Sequence(GetBySequence { shard: 0, sequence });
     let found = client.get_many("jobs", vec![by(3), by(99), by(1)]).await.unwrap();

@@ -70,7 +70,7 @@ async fn next(consumer: &mut Consumer) -> (u64, u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_that_fail_become_dead_letters() {
+async fn failed_messages_become_dead_letters() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(2, 1)).await.unwrap();
@@ -134,7 +134,7 @@ async fn messages_that_fail_become_dead_letters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_work_queue_keeps_what_is_not_done() {
+async fn work_queue_retains_unacknowledged_messages() {
     let mut node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     let queue = StreamSpec {
@@ -165,7 +165,7 @@ async fn a_work_queue_keeps_what_is_not_done() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_exclusive_consumer_goes_to_the_next_client() {
+async fn exclusive_consumer_fails_over_to_the_next_client() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(3, 1)).await.unwrap();
@@ -197,7 +197,7 @@ async fn an_exclusive_consumer_goes_to_the_next_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_nobody_uses_goes_if_it_was_to() {
+async fn inactive_ephemeral_consumer_is_deleted() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(2, 1)).await.unwrap();
@@ -269,7 +269,7 @@ async fn all_dead_letters_are_listed_and_replayed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_waits_for_a_slow_client_is_not_counted_as_delivered() {
+async fn prefetched_messages_do_not_count_as_attempts() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -313,7 +313,7 @@ async fn what_waits_for_a_slow_client_is_not_counted_as_delivered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_keeps_its_message_for_as_long_as_it_runs() {
+async fn exec_extends_the_ack_wait_while_it_runs() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -378,7 +378,7 @@ async fn work_by_key(client: Client, handled: Arc<Mutex<Handled>>, token: Cancel
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_messages_of_a_key_are_handled_in_order() {
+async fn keyed_consumer_preserves_order_per_key() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     client.create_stream(stream(2, 3)).await.unwrap();
@@ -418,7 +418,7 @@ async fn the_messages_of_a_key_are_handled_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_begins_with_the_last_message_of_each_subject() {
+async fn consumer_starts_with_last_message_per_subject() {
     let cluster = Cluster::start(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     client.create_stream(stream(3, 1)).await.unwrap();
@@ -454,7 +454,7 @@ async fn a_consumer_begins_with_the_last_message_of_each_subject() {
 
 /// The clients ack as fast as possible, so several log entries are in flight at a time.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_ack_of_busy_clients_counts() {
+async fn no_ack_is_lost_under_load() {
     const MESSAGES: u64 = 40_000;
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
@@ -487,7 +487,7 @@ async fn every_ack_of_busy_clients_counts() {
 /// A client must learn of a shorter ack wait. Otherwise it would process buffered messages that the server has already
 /// redelivered.
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_hear_of_new_settings() {
+async fn clients_are_notified_of_new_settings() {
     let node = Node::start(Options::plain()).await;
     let client = Client::connect(&node.client_addr()).await.unwrap();
     let spec_of = |ack_wait_us| ConsumerSpec {

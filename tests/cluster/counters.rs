@@ -26,7 +26,7 @@ async fn count(client: Client, ended: Arc<AtomicBool>) -> (Vec<i64>, i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_is_counted_once() {
+async fn increments_are_counted_exactly_once() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     let spec = StreamSpec {

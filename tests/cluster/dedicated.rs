@@ -12,7 +12,7 @@ async fn holds_groups(node: &Node, count: f64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dedicated_groups_end_with_their_stream_on_a_node_without_peers() {
+async fn standalone_node_stops_dedicated_groups_with_their_stream() {
     let mut node = Node::start(Options::plain()).await;
     node.says("stream create kept --dedicated");
     node.says("pub kept hello");
@@ -32,7 +32,7 @@ async fn dedicated_groups_end_with_their_stream_on_a_node_without_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_with_too_many_dedicated_groups_is_refused() {
+async fn too_many_dedicated_groups_are_rejected() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     until("the cluster version that has the limit is active", async || {

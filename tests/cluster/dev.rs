@@ -124,7 +124,7 @@ impl Dev {
 
     /// Runs a line in a shell that has `mainstem` on its path. Shortens commands that are slow or never end.
     #[track_caller]
-    fn types(&self, line: &str, place: &Path) -> String {
+    fn run_in_shell(&self, line: &str, place: &Path) -> String {
         let line = line
             .replace("--follow", "--follow --count 0")
             .replace("cluster events", "cluster events --count 1")
@@ -190,7 +190,7 @@ fn signal(pid: u32, signal: i32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_nodes_form_a_cluster_survive_one_and_come_back() {
+async fn three_nodes_survive_a_crash_and_a_restart() {
     let place = tempfile::tempdir().unwrap();
     let dev = Dev::start(3, place.path());
     assert_eq!(dev.nodes.len(), 3);
@@ -260,7 +260,7 @@ async fn three_nodes_form_a_cluster_survive_one_and_come_back() {
 
 /// Every command of the printed tour succeeds.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_tour_can_be_typed() {
+async fn printed_tour_works_on_three_nodes() {
     let place = tempfile::tempdir().unwrap();
     let dev = Dev::start(3, place.path());
     let mut tour = dev.tour.clone();
@@ -295,7 +295,7 @@ async fn the_tour_can_be_typed() {
 }
 
 #[test]
-fn the_tours_can_be_typed_on_one_node() {
+fn printed_tour_works_on_one_node() {
     let place = tempfile::tempdir().unwrap();
     let dev = Dev::start(1, &place.path().join("data"));
     dev.tours(place.path());
@@ -304,7 +304,7 @@ fn the_tours_can_be_typed_on_one_node() {
 
 /// Starting a cluster in a single node's directory, or the reverse, would look like total data loss.
 #[test]
-fn the_data_of_a_node_is_not_taken_for_a_cluster() {
+fn cluster_rejects_a_single_node_directory() {
     let place = tempfile::tempdir().unwrap();
     Dev::start(1, place.path()).stop();
     let out = Command::new(env!("CARGO_BIN_EXE_mainstem"))
@@ -322,7 +322,7 @@ fn the_data_of_a_node_is_not_taken_for_a_cluster() {
 
 /// A node that is restarted with the printed command still exits with the others.
 #[test]
-fn a_node_that_was_started_again_by_hand_ends_too() {
+fn manually_restarted_node_exits_with_dev() {
     let place = tempfile::tempdir().unwrap();
     let dev = Dev::start(3, place.path());
     signal(dev.nodes["n3"].1, libc::SIGKILL);
@@ -350,7 +350,7 @@ fn a_node_that_was_started_again_by_hand_ends_too() {
 }
 
 #[test]
-fn a_number_of_nodes_that_makes_no_sense_is_refused() {
+fn invalid_node_count_is_rejected() {
     for nodes in ["0", "8", "some"] {
         let out = Command::new(env!("CARGO_BIN_EXE_mainstem"))
             .args(["dev", "--nodes", nodes])
@@ -362,13 +362,13 @@ fn a_number_of_nodes_that_makes_no_sense_is_refused() {
 
 /// Every command of the tour that `dev --regions` prints succeeds.
 #[test]
-fn the_guide_to_regions_works_as_it_is_printed() {
+fn printed_tour_works_with_regions() {
     let place = tempfile::tempdir().unwrap();
     let dev = Dev::start_with(1, &["--regions", "eu,us"], &place.path().join("data"));
     assert!(!dev.tour.is_empty());
     for line in dev.tour.iter().map(|line| format!("mainstem {line}")) {
         let typed = format!("{}timeout 120 sh -c \"$(cat <<'END'\n{line}\nEND\n)\"", dev.exports);
-        println!("$ {line}\n{}", dev.types(&typed, place.path()));
+        println!("$ {line}\n{}", dev.run_in_shell(&typed, place.path()));
     }
     dev.stop();
 }

@@ -41,7 +41,7 @@ async fn shard(client: &Client, name: &str) -> ConsumerShard {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_costs_no_entry_for_consumers_that_it_does_not_match() {
+async fn non_matching_messages_cost_no_log_entries() {
     const CONSUMERS: u64 = 30;
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
@@ -130,7 +130,7 @@ async fn the_backlog_counts_only_undelivered_matching_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn min_behind_goes_by_the_matching_messages() {
+async fn min_behind_counts_only_matching_messages() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -175,7 +175,7 @@ async fn messages_deleted_before_delivery_are_reported_as_skipped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_nak_of_the_last_attempt_makes_a_dead_letter_at_once() {
+async fn nak_of_last_attempt_creates_dead_letter_immediately() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();

@@ -103,7 +103,7 @@ pub fn spec(name: &str) -> StreamSpec {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_uses_the_streams_of_a_linked_cluster_through_its_own() {
+async fn client_reaches_remote_streams_through_its_own_cluster() {
     let (mut eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     link(&eu, &us, "read,publish,admin").await;
     let (here, there) = (eu.client(), us.client());
@@ -165,7 +165,7 @@ async fn a_client_uses_the_streams_of_a_linked_cluster_through_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_cluster_decides_what_others_may_do_there() {
+async fn each_cluster_controls_remote_rights() {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     // Add the link on one side only.
     let said = eu.says(&format!("gateway add us --url {} --allow read", us.gateway));
@@ -212,7 +212,7 @@ async fn each_cluster_decides_what_others_may_do_there() {
 
 /// Losing a remote cluster does not affect local streams.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_is_gone_costs_the_others_nothing() {
+async fn remote_outage_does_not_affect_local_streams() {
     let (eu, mut us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     link(&eu, &us, "read,publish,admin").await;
     let here = eu.client();
@@ -239,7 +239,7 @@ async fn a_cluster_that_is_gone_costs_the_others_nothing() {
 
 /// A cluster's identity comes from its certificate.
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_name_the_clusters() {
+async fn certificates_identify_clusters() {
     let place = tempfile::tempdir().unwrap();
     let dir = place.path().join("certs");
     let made = cli(

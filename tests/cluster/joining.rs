@@ -32,7 +32,7 @@ async fn create(node: &Node, name: &str, replicas: u32) -> v1::Stream {
     }
 }
 
-async fn refused(node: &Node, spec: v1::StreamSpec) -> Failure {
+async fn rejected_create(node: &Node, spec: v1::StreamSpec) -> Failure {
     node.api()
         .await
         .create(spec)
@@ -115,7 +115,7 @@ async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_reported() {
     let begun = Instant::now();
     create(&cluster[1], "after", 1).await;
     println!("admin calls work again after {:?}", begun.elapsed());
-    let failure = refused(&cluster[2], spec("too-many", 3, 1)).await;
+    let failure = rejected_create(&cluster[2], spec("too-many", 3, 1)).await;
     assert_eq!(failure.reason, "NOT_ENOUGH_NODES", "{failure:?}");
     assert!(
         failure.message.contains("the cluster has 3, of which 2 are live"),
@@ -124,11 +124,11 @@ async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_reported() {
     cluster[1].kill9().await;
     // An isolated leader needs a moment to detect the lost quorum. Until then, its proposals have an unknown outcome.
     until("the quorum is known to be lost", async || {
-        refused(&cluster[2], spec("alone", 1, 1)).await.reason == "NO_QUORUM"
+        rejected_create(&cluster[2], spec("alone", 1, 1)).await.reason == "NO_QUORUM"
     })
     .await;
     let begun = Instant::now();
-    let failure = refused(&cluster[2], spec("still-alone", 1, 1)).await;
+    let failure = rejected_create(&cluster[2], spec("still-alone", 1, 1)).await;
     let took = begun.elapsed();
     println!("rejected after {took:?}: {}", failure.message);
     assert_eq!(
@@ -143,7 +143,7 @@ async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_joins_while_the_one_it_asks_restarts() {
+async fn node_joins_while_its_contact_restarts() {
     let mut cluster = Cluster::found(Options::plain()).await;
     create(&cluster[0], "one", 1).await;
     let mut joiner = cluster.joiner(0);
@@ -169,7 +169,7 @@ async fn a_node_joins_while_the_one_it_asks_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_belong_is_refused_with_the_reason() {
+async fn misconfigured_nodes_are_rejected_with_a_reason() {
     let first = Node::new("tokens", Options::plain());
     let (right, wrong) = (
         write(&first, "right", "the cluster's own token\n"),
@@ -222,7 +222,7 @@ async fn who_does_not_belong_is_refused_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_machine_from_one_image_does_not_take_the_place_of_the_first() {
+async fn cloned_disk_does_not_replace_the_original_node() {
     let mut cluster = Cluster::found(Options::plain()).await;
     let mut first = cluster.joiner(0);
     drop(Store::open(StoreOptions::new(first.data()), None).unwrap());
@@ -260,7 +260,7 @@ const WAITS: &str = "no cluster has been founded yet";
 const FOUNDS: &str = "bootstrapping a new cluster";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_that_names_others_waits_until_each_has_said_that_there_is_no_cluster() {
+async fn founder_waits_for_every_join_address() {
     let mut cluster = Cluster::planned(3, &[0], Options::plain());
     let [first, second, third] = [0, 1, 2].map(|at| cluster[at].peer_addr());
     cluster[0].launch();
@@ -290,7 +290,7 @@ async fn a_founder_that_names_others_waits_until_each_has_said_that_there_is_no_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_whose_disk_was_emptied_comes_back_into_its_cluster() {
+async fn wiped_founder_rejoins_its_cluster() {
     let mut cluster = Cluster::planned(3, &[0], Options::plain());
     cluster.start_all().await;
     cluster.voters_are(3).await;
@@ -326,7 +326,7 @@ async fn a_founder_whose_disk_was_emptied_comes_back_into_its_cluster() {
 
 /// A node that was added later has the same configuration, which lists only the original nodes. They never contact it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_no_other_names_founds_nothing() {
+async fn unlisted_node_never_founds_a_cluster() {
     let mut cluster = Cluster::planned(3, &[2], Options::plain());
     let named = [0, 1].map(|at| cluster[at].peer_addr()).join(",");
     for node in &mut cluster.nodes {
@@ -351,7 +351,7 @@ async fn a_node_that_no_other_names_founds_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_several_that_may_found_a_cluster_one_does() {
+async fn exactly_one_bootstrap_node_founds_the_cluster() {
     for n in [2, 3, 2, 3] {
         let all: Vec<usize> = (0..n).collect();
         let mut cluster = Cluster::planned(n, &all, Options::plain());
@@ -366,7 +366,7 @@ async fn of_several_that_may_found_a_cluster_one_does() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_for_clients_is_distinguished_from_one_for_peers() {
+async fn joining_a_client_address_gives_a_hint() {
     let cluster = Cluster::found(Options::plain()).await;
     let mut node = Node::new("misled", Options::plain().flag("--join", &cluster[0].client_addr()));
     node.set_peer_listen("127.0.0.1:0");
@@ -379,7 +379,7 @@ async fn an_address_for_clients_is_distinguished_from_one_for_peers() {
 
 /// All stored addresses are stale, and the catalog cannot be updated without a quorum.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_have_all_moved_find_each_other_by_join() {
+async fn readdressed_nodes_reconnect_through_join_addresses() {
     let mut cluster = Cluster::planned(3, &[0], Options::plain());
     cluster.start_all().await;
     cluster.voters_are(3).await;

@@ -32,7 +32,7 @@ async fn write(client: Client, writer: u64) -> BTreeMap<String, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_value_holds_while_nodes_die() {
+async fn last_value_survives_node_crashes() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     let settings = BucketSettings {
@@ -75,7 +75,7 @@ async fn the_last_value_holds_while_nodes_die() {
 
 /// Values are overwritten before the watcher reads them.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_follows_a_key_that_never_rests() {
+async fn watcher_follows_a_constantly_updated_key() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_bucket("hot", BucketSettings::default()).await.unwrap();
@@ -96,7 +96,7 @@ async fn a_watcher_follows_a_key_that_never_rests() {
 
 /// A node without a replica may see a value's deletion before the value that replaced it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_never_rests_is_listed_everywhere() {
+async fn constantly_updated_key_is_listed_on_every_node() {
     let cluster = Cluster::networked(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     client.create_bucket("hot", BucketSettings::default()).await.unwrap();
@@ -126,7 +126,7 @@ async fn a_key_that_never_rests_is_listed_everywhere() {
 
 /// Two of the nodes have no replica of the bucket.
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshots_wildcards_and_expired_markers_are_the_same_at_every_node() {
+async fn all_nodes_agree_on_wildcards_and_expired_markers() {
     let cluster = Cluster::start(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     let settings = BucketSettings::new().history(3).marker_ttl(Duration::from_secs(1));
@@ -173,8 +173,8 @@ async fn snapshots_wildcards_and_expired_markers_are_the_same_at_every_node() {
 
 /// The mirror never receives the marker.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_on_a_mirror_drops_a_key_that_was_deleted_while_the_link_was_down() {
-    let (eu, us) = crate::mirrors::two().await;
+async fn mirror_watch_sees_key_deleted_during_link_outage() {
+    let (eu, us) = crate::mirrors::two_regions().await;
     let settings = BucketSettings::new().marker_ttl(Duration::from_secs(1));
     eu.client().create_bucket("b", settings).await.unwrap();
     let bucket = eu.client().bucket("b");
@@ -182,7 +182,7 @@ async fn a_watch_on_a_mirror_drops_a_key_that_was_deleted_while_the_link_was_dow
         bucket.put(key, "v").await.unwrap();
     }
     us.says("mirror create KV_b --from eu");
-    us.has("KV_b", 2).await;
+    us.wait_for_messages("KV_b", 2).await;
     let mut watch = us.client().bucket("b").watch(">", false).await.unwrap();
     for key in ["kept", "deleted"] {
         assert_eq!(watch.next().await.unwrap().unwrap().key, key);
@@ -200,7 +200,7 @@ async fn a_watch_on_a_mirror_drops_a_key_that_was_deleted_while_the_link_was_dow
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bucket_from_the_command_line() {
+async fn buckets_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
     let says = |line: &str| node.says(line);
     // The value limit is too small for delete markers. That is an error only if `marker_ttl` is set.
@@ -258,7 +258,7 @@ async fn a_bucket_from_the_command_line() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_goes_to_the_next_when_its_holder_dies() {
+async fn lock_passes_on_when_its_holder_dies() {
     let cluster = Cluster::start(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     let node = &cluster[0];

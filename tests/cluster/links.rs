@@ -13,7 +13,7 @@ use crate::harness::{cli, until};
 
 /// Waits until the caller's link is rejected with the text `here`, and the callee lists the rejection with the text
 /// `there`.
-async fn both_say((caller, remote): (&Region, &str), here: &str, (callee, there): (&Region, &str)) {
+async fn wait_for_rejection((caller, remote): (&Region, &str), here: &str, (callee, there): (&Region, &str)) {
     until("both sides report the reason", async || {
         let ((state, reason), report) = (caller.link(remote), callee.says("gateway report --format json"));
         println!("{state}: {reason}\n{report}");
@@ -26,7 +26,7 @@ async fn both_say((caller, remote): (&Region, &str), here: &str, (callee, there)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_configuration_adds_a_link_once() {
+async fn configured_link_is_added_only_once() {
     let us = Region::start("us", &[("--gateway-remotes", "eu allow=read".into())]).await;
     let remotes = format!("eu nowhere:7414; us {}", us.gateway);
     let mut eu = Region::start("eu", &[("--gateway-remotes", remotes)]).await;
@@ -48,12 +48,12 @@ async fn the_configuration_adds_a_link_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_name_and_a_rebuilt_region_are_explained_on_both_sides() {
+async fn both_sides_explain_wrong_name_and_rebuilt_region() {
     let (eu, (mut us, proxy)) = (Region::start("eu", &[]).await, Region::behind_proxy("us").await);
     link(&eu, &us, "read").await;
     eu.says(&format!("gateway add america --url {}", us.gateway));
     let twice = "link it only under its own name";
-    both_say((&eu, "america"), twice, (&us, twice)).await;
+    wait_for_rejection((&eu, "america"), twice, (&us, twice)).await;
     eu.says("gateway rm america");
 
     us.node.kill9().await;
@@ -61,7 +61,7 @@ async fn a_wrong_name_and_a_rebuilt_region_are_explained_on_both_sides() {
     us.node.set_data(empty.path());
     us.node.restart().await;
     let renew = "mainstem gateway add us --renew";
-    both_say((&eu, "us"), renew, (&us, renew)).await;
+    wait_for_rejection((&eu, "us"), renew, (&us, renew)).await;
     // The retry delay starts at one second and doubles.
     let connections = || proxy.connections.load(Ordering::Relaxed);
     let before = connections();
@@ -88,7 +88,7 @@ fn sign(dir: &Path, until_year: i32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_expired_certificate_is_named_on_both_sides_and_renewed_without_a_restart() {
+async fn expired_certificate_is_reported_and_renewed_without_restart() {
     let place = tempfile::tempdir().unwrap();
     let dir = place.path();
     let made = cli("", dir, "certs --clusters eu,us --out .")
@@ -112,8 +112,8 @@ async fn an_expired_certificate_is_named_on_both_sides_and_renewed_without_a_res
     eu.says(&format!("gateway add us --url {} --allow read", us.gateway));
     us.says(&format!("gateway add eu --url {} --allow read", eu.gateway));
     let (own, others) = ("rejected this node's certificate: it has expired", "expired on 2021");
-    both_say((&eu, "us"), own, (&us, others)).await;
-    both_say((&us, "eu"), others, (&eu, own)).await;
+    wait_for_rejection((&eu, "us"), own, (&us, others)).await;
+    wait_for_rejection((&us, "eu"), others, (&eu, own)).await;
     let has_alarm = async || {
         eu.client()
             .server_info()
@@ -135,7 +135,7 @@ async fn an_expired_certificate_is_named_on_both_sides_and_renewed_without_a_res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_says_how_far_it_is_behind_and_what_a_forced_promotion_gives_up() {
+async fn mirror_reports_its_lag_and_forced_promotion_loss() {
     let ((eu, line), us) = (Region::behind_proxy("eu").await, Region::start("us", &[]).await);
     link(&eu, &us, "read,mirror,take-over").await;
     eu.client().create_stream(spec("orders")).await.unwrap();
@@ -163,7 +163,7 @@ async fn a_mirror_says_how_far_it_is_behind_and_what_a_forced_promotion_gives_up
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_that_starts_again_takes_nothing_that_it_would_have_to_set_aside() {
+async fn restarted_region_rejects_publishes_after_failover() {
     let ((mut eu, _line), (us, line)) = (Region::behind_proxy("eu").await, Region::behind_proxy("us").await);
     link(&eu, &us, "read,publish,mirror,take-over").await;
     eu.client().create_stream(spec("orders")).await.unwrap();
@@ -193,7 +193,7 @@ async fn a_region_that_starts_again_takes_nothing_that_it_would_have_to_set_asid
 
 /// In-flight entries with the previous settings are rejected and stored again.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_whose_settings_change_while_it_catches_up_misses_nothing() {
+async fn settings_change_during_catch_up_loses_no_messages() {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     link(&eu, &us, "mirror").await;
     eu.client().create_stream(spec("orders")).await.unwrap();

@@ -15,7 +15,7 @@ use crate::harness::{Cluster, Node, Options, TIMEOUT, cli, until};
 
 const STREAMS: usize = 8;
 /// Delay between messages of one stream.
-const PACE: Duration = Duration::from_millis(5);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
 
 fn client(addresses: Vec<String>) -> Client {
     Client::new(ClientConfig::new(addresses)).unwrap()
@@ -31,7 +31,7 @@ async fn run(server: &str, line: &str) -> (Option<i32>, String, String) {
 }
 
 /// Runs a CLI command that must succeed, and returns stdout followed by stderr.
-async fn well(server: &str, line: &str) -> String {
+async fn run_ok(server: &str, line: &str) -> String {
     let (code, out, said) = run(server, line).await;
     assert_eq!(code, Some(0), "{line}: {said}");
     println!("$ mainstem {line}\n{out}{said}");
@@ -60,14 +60,14 @@ fn led_by(groups: &[GroupReport], node: u64) -> usize {
 }
 
 /// Publishes messages one at a time in the background. Every publish must be acknowledged.
-struct Loop {
+struct PublishLoop {
     stop: CancellationToken,
     acked: Arc<AtomicU64>,
     /// For each leader change, the time between the old leader's last ack and the new leader's first.
     task: JoinHandle<Vec<Duration>>,
 }
 
-impl Loop {
+impl PublishLoop {
     async fn start(client: &Client, stream: &str) -> Self {
         let publisher = client.publisher(stream).open().await.unwrap();
         let (stop, acked) = (CancellationToken::new(), Arc::<AtomicU64>::default());
@@ -87,7 +87,7 @@ impl Loop {
                 }
                 last = Some((ack.term, now));
                 count.fetch_add(1, Ordering::Relaxed);
-                tokio::time::sleep(PACE).await;
+                tokio::time::sleep(PUBLISH_INTERVAL).await;
             }
             publisher.close().await.unwrap();
             changes
@@ -114,7 +114,7 @@ impl Loop {
 /// Draining leadership only delays publishes briefly. The node keeps its replicas, can be restarted, and leads again
 /// after it is undrained.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
+async fn node_in_maintenance_can_be_restarted() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let here = client(cluster.addresses());
     let streams: Vec<String> = (0..STREAMS).map(|n| format!("s{n}")).collect();
@@ -129,13 +129,13 @@ async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
 
     let mut loops = Vec::new();
     for stream in &streams {
-        loops.push(Loop::start(&here, stream).await);
+        loops.push(PublishLoop::start(&here, stream).await);
     }
     for publishing in &loops {
         publishing.more(5).await;
     }
     let server = cluster.addresses().join(",");
-    let said = well(&server, &format!("node drain n{node} --leaders-only")).await;
+    let said = run_ok(&server, &format!("node drain n{node} --leaders-only")).await;
     assert!(said.contains("the node is safe to restart"), "{said}");
     let mut took = Vec::new();
     for publishing in loops {
@@ -158,10 +158,10 @@ async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
     })
     .await;
     assert_eq!(led_by(&groups(&here).await, node), 0);
-    let page = well(&server, "cluster nodes").await;
+    let page = run_ok(&server, "cluster nodes").await;
     assert!(page.contains("maintenance"), "{page}");
     // Streams can still be created, but a second node cannot enter maintenance.
-    well(&server, "stream create meanwhile --replicas 3").await;
+    run_ok(&server, "stream create meanwhile --replicas 3").await;
     let other = node % 3 + 1;
     let (code, _, said) = run(&server, &format!("node drain n{other} --leaders-only")).await;
     assert!(code != Some(0) && said.contains("is also in maintenance"), "{said}");
@@ -171,7 +171,7 @@ async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
     assert!(cluster[at].wait_exit().await.success());
     cluster[at].restart().await;
     let server = cluster.addresses().join(",");
-    well(&server, "cluster health --exit-when-healthy --nodes 3 --within 60s").await;
+    run_ok(&server, "cluster health --exit-when-healthy --nodes 3 --within 60s").await;
     let here = client(cluster.addresses());
     let nodes = here.nodes(false).await.unwrap();
     assert_eq!(
@@ -179,17 +179,17 @@ async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
         NodeState::Maintenance,
         "maintenance survives a restart: {nodes:?}"
     );
-    well(&server, &format!("node undrain n{node}")).await;
+    run_ok(&server, &format!("node undrain n{node}")).await;
     until("it leads again", async || led_by(&groups(&here).await, node) > 0).await;
 }
 
 /// Replicas of an offline node in maintenance are never rebuilt elsewhere. They are once the node is undrained.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_in_maintenance_is_not_rebuilt_elsewhere() {
+async fn replicas_in_maintenance_are_not_rebuilt() {
     let mut cluster = Cluster::start(4, Options::plain()).await;
     let here = client(cluster.addresses());
     create(&here, "s").await;
-    well(&cluster.addresses().join(","), "cluster set replace-after=4s").await;
+    run_ok(&cluster.addresses().join(","), "cluster set replace-after=4s").await;
     cluster.wait().settled().await;
     let before = groups(&here).await.remove(0);
     let ids = |group: &GroupReport| -> BTreeSet<u64> { group.replicas.iter().map(|r| r.replica_id).collect() };
@@ -201,7 +201,7 @@ async fn what_is_in_maintenance_is_not_rebuilt_elsewhere() {
         .find(|n| n.meta_role == "voter" && holds(&before, n.node_id));
     let node = found.unwrap().node_id;
     let at = node as usize - 1;
-    well(
+    run_ok(
         &cluster.addresses().join(","),
         &format!("node drain n{node} --leaders-only"),
     )
@@ -232,7 +232,7 @@ async fn what_is_in_maintenance_is_not_rebuilt_elsewhere() {
         "{out}"
     );
 
-    well(&server, &format!("node undrain n{node}")).await;
+    run_ok(&server, &format!("node undrain n{node}")).await;
     until("its replica is rebuilt on the fourth node", async || {
         let now = groups(&here).await.remove(0);
         now.change.is_none() && now.voters == 3 && !holds(&now, node)
@@ -242,7 +242,7 @@ async fn what_is_in_maintenance_is_not_rebuilt_elsewhere() {
 
 /// With three nodes and three replicas, a drain has no node to move a replica to.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_that_lacks_a_node_says_so_and_is_done_when_there_is_one() {
+async fn blocked_drain_completes_after_a_node_joins() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let here = client(cluster.addresses());
     create(&here, "s").await;
@@ -272,7 +272,7 @@ async fn settings_are_shown_changed_and_announced() {
         events.next().await.unwrap().unwrap().kind,
         Some(Kind::Watching(_))
     ));
-    let page = well(&server, "cluster settings").await;
+    let page = run_ok(&server, "cluster settings").await;
     for words in ["replace-after", "5m", "moves-per-node", "meta-voters", "default"] {
         assert!(page.contains(words), "{words}: {page}");
     }
@@ -297,7 +297,7 @@ async fn settings_are_shown_changed_and_announced() {
     let cluster = here.cluster().await.unwrap();
     assert_eq!(cluster.settings, cluster.default_settings, "nothing was changed");
 
-    well(&server, "cluster set replace-after=10m moves-per-node=4").await;
+    run_ok(&server, "cluster set replace-after=10m moves-per-node=4").await;
     let wanted = ClusterSettings {
         meta_voters_max: 5,
         replace_after_us: 600_000_000,
@@ -324,25 +324,25 @@ async fn settings_are_shown_changed_and_announced() {
 
 /// The second-to-last voter must be demoted before it is removed. Afterwards there would be no quorum to demote it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_may_shrink_to_one_node() {
+async fn cluster_can_shrink_to_one_node() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     cluster.voters_are(3).await;
     let server = cluster[0].client_addr();
-    well(&server, "stream create before").await;
+    run_ok(&server, "stream create before").await;
     for name in ["node-3", "node-2"] {
-        well(&server, &format!("node drain {name} --within 60s")).await;
-        well(&server, &format!("node remove {name} --yes")).await;
+        run_ok(&server, &format!("node drain {name} --within 60s")).await;
+        run_ok(&server, &format!("node remove {name} --yes")).await;
     }
-    well(&server, "stream create after").await;
-    well(&server, "cluster health --exit-when-healthy --nodes 1 --within 60s").await;
+    run_ok(&server, "stream create after").await;
+    run_ok(&server, "cluster health --exit-when-healthy --nodes 1 --within 60s").await;
     for stream in ["before", "after"] {
-        well(&server, &format!("pub {stream} x")).await;
+        run_ok(&server, &format!("pub {stream} x")).await;
     }
 }
 
 /// The other nodes ignore a removed node that keeps running, and elect new leaders for its groups.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_removed_while_it_runs_leads_nothing_more() {
+async fn removed_running_node_loses_leadership() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let here = client(cluster.addresses());
     for n in 0..3 {

@@ -5,15 +5,15 @@ use mainstem::client::Message;
 
 use crate::gateways::spec;
 use crate::harness::until;
-use crate::mirrors::{publish, two};
+use crate::mirrors::{publish, two_regions};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_consumer_begins_where_a_mirror_has_not_got_yet() {
-    let (eu, us) = two().await;
+async fn consumer_cannot_start_beyond_the_mirror_tail() {
+    let (eu, us) = two_regions().await;
     eu.client().create_stream(spec("orders")).await.unwrap();
     publish(&eu.client(), "orders", (0..5).map(|n| n.to_string())).await;
     us.says("mirror create orders --from eu");
-    us.has("orders", 5).await;
+    us.wait_for_messages("orders", 5).await;
     let said = us.says("consumer create orders late --from 7 --timeout 2s");
     assert!(said.contains("has not reached that position"), "{said}");
     us.says("consumer create orders next --from 6");
@@ -21,8 +21,8 @@ async fn no_consumer_begins_where_a_mirror_has_not_got_yet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_that_cannot_have_its_origins_subjects_gets_its_limits() {
-    let (eu, us) = two().await;
+async fn mirror_with_conflicting_subjects_still_follows_limits() {
+    let (eu, us) = two_regions().await;
     eu.says("stream create orders --max-messages 5");
     us.says("stream create returns");
     us.says("mirror create orders --from eu");
@@ -35,8 +35,8 @@ async fn a_mirror_that_cannot_have_its_origins_subjects_gets_its_limits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_detached_stream_is_not_mirrored() {
-    let (eu, us) = two().await;
+async fn detached_stream_cannot_be_mirrored() {
+    let (eu, us) = two_regions().await;
     eu.says("stream create orders");
     us.says("mirror create orders --from eu");
     us.says("mirror detach orders --yes");
@@ -46,8 +46,8 @@ async fn a_detached_stream_is_not_mirrored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_hears_of_deletions_in_the_batch_that_holds_the_floor() {
-    let (eu, us) = two().await;
+async fn mirror_receives_deletions_in_the_floor_batch() {
+    let (eu, us) = two_regions().await;
     eu.says("stream create stock --subjects stock.* --max-per-subject 1");
     let put = async |keys: &[&str]| {
         let messages = keys.iter().map(|key| Message::new(format!("stock.{key}"), "x"));
@@ -55,7 +55,7 @@ async fn a_mirror_hears_of_deletions_in_the_batch_that_holds_the_floor() {
     };
     put(&["a", "b", "c"]).await;
     us.says("mirror create stock --from eu");
-    us.has("stock", 3).await;
+    us.wait_for_messages("stock", 3).await;
     for key in ["a", "c"] {
         put(&[key]).await;
         until("the copies are equal", async || {

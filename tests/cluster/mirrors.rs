@@ -17,7 +17,7 @@ use crate::harness::until;
 pub(super) const ALL: &str = "read,publish,admin,mirror,take-over";
 
 /// Starts two linked regions that grant each other all rights.
-pub(super) async fn two() -> (Region, Region) {
+pub(super) async fn two_regions() -> (Region, Region) {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     link(&eu, &us, ALL).await;
     (eu, us)
@@ -30,7 +30,7 @@ impl Region {
     }
 
     /// Waits until the stream holds exactly `messages` messages.
-    pub(super) async fn has(&self, stream: &str, messages: u64) {
+    pub(super) async fn wait_for_messages(&self, stream: &str, messages: u64) {
         until("the stream has the expected message count", async || {
             let stream = self.client().get_stream(stream).await.unwrap();
             stream.shards.iter().map(|shard| shard.messages).sum::<u64>() == messages
@@ -75,13 +75,13 @@ fn sharded(name: &str) -> StreamSpec {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_is_what_its_origin_is() {
-    let (eu, us) = two().await;
+async fn mirror_matches_its_origin() {
+    let (eu, us) = two_regions().await;
     eu.client().create_stream(sharded("orders")).await.unwrap();
     publish(&eu.client(), "orders", (0..500).map(|n| format!("m{n}"))).await;
     let said = us.says("mirror create orders --from eu");
     assert!(said.contains("orders follows eu"), "{said}");
-    us.has("orders", 500).await;
+    us.wait_for_messages("orders", 500).await;
     assert_eq!(us.read("orders").await, eu.read("orders").await);
 
     // Deletions are mirrored.
@@ -89,7 +89,7 @@ async fn a_mirror_is_what_its_origin_is() {
     let left = eu.client().get_stream("orders").await.unwrap();
     let left = left.shards.iter().map(|shard| shard.messages).sum::<u64>();
     assert!(left < 500);
-    us.has("orders", left).await;
+    us.wait_for_messages("orders", left).await;
     assert_eq!(us.read("orders").await, eu.read("orders").await);
     eu.says("stream edit orders --max-messages 20");
     until("the mirror has the new limit", async || {
@@ -141,8 +141,8 @@ async fn publish_on(client: Client, upto: Arc<AtomicU64>, until: Duration) -> us
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_is_handed_over_under_load_and_nothing_is_lost() {
-    let (eu, us) = two().await;
+async fn planned_failover_under_load_loses_nothing() {
+    let (eu, us) = two_regions().await;
     eu.client().create_stream(spec("orders")).await.unwrap();
     us.says("mirror create orders --from eu");
     let acknowledged = Arc::new(AtomicU64::new(0));
@@ -153,9 +153,9 @@ async fn a_stream_is_handed_over_under_load_and_nothing_is_lost() {
     .await;
     let said = us.says("mirror promote orders");
     assert!(said.contains("written here, epoch 2"), "{said}");
-    let at_once = acknowledged.load(Ordering::Relaxed);
+    let at_promotion = acknowledged.load(Ordering::Relaxed);
     until("publishing continues in the new region", async || {
-        acknowledged.load(Ordering::Relaxed) > at_once + 50
+        acknowledged.load(Ordering::Relaxed) > at_promotion + 50
     })
     .await;
     let said = eu.says("mirror failback orders --yes");
@@ -163,8 +163,8 @@ async fn a_stream_is_handed_over_under_load_and_nothing_is_lost() {
     let late = publishing.await.unwrap();
     assert!(late < 2, "both failovers delayed a publish for too long");
     let all = acknowledged.load(Ordering::Relaxed);
-    eu.has("orders", all).await;
-    us.has("orders", all).await;
+    eu.wait_for_messages("orders", all).await;
+    us.wait_for_messages("orders", all).await;
     let payloads: Vec<_> = eu
         .read("orders")
         .await
@@ -178,12 +178,12 @@ async fn a_stream_is_handed_over_under_load_and_nothing_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_only_a_lost_region_had_is_kept_aside() {
-    let (mut eu, us) = two().await;
+async fn unreplicated_messages_are_quarantined_on_rejoin() {
+    let (mut eu, us) = two_regions().await;
     eu.client().create_stream(sharded("orders")).await.unwrap();
     publish(&eu.client(), "orders", (0..100).map(|n| format!("old {n}"))).await;
     us.says("mirror create orders --from eu");
-    us.has("orders", 100).await;
+    us.wait_for_messages("orders", 100).await;
     // The link breaks, eu accepts more messages, and then it crashes.
     us.says("gateway pause eu");
     publish(&eu.client(), "orders", (0..19).map(|n| format!("only eu {n}"))).await;
@@ -216,7 +216,7 @@ async fn what_only_a_lost_region_had_is_kept_aside() {
         said.contains("19 messages that existed only in this cluster are kept in orders-aside-1"),
         "{said}"
     );
-    eu.has("orders", 150).await;
+    eu.wait_for_messages("orders", 150).await;
     assert_eq!(eu.read("orders").await, us.read("orders").await);
     let kept: BTreeSet<_> = eu
         .read("orders-aside-1")
@@ -232,17 +232,17 @@ async fn what_only_a_lost_region_had_is_kept_aside() {
     us.says("gateway pause eu");
     us.says("gateway resume eu");
     publish(&us.client(), "orders", ["more".to_owned()].into_iter()).await;
-    eu.has("orders", 151).await;
+    eu.wait_for_messages("orders", 151).await;
     let said = eu.says("mirror failback orders --yes");
     assert!(said.contains("written here, epoch 4"), "{said}");
     publish(&us.client(), "orders", ["again".to_owned()].into_iter()).await;
-    us.has("orders", 152).await;
+    us.wait_for_messages("orders", 152).await;
     assert_eq!(eu.read("orders").await, us.read("orders").await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_third_region_follows_the_one_that_goes_on() {
-    let (mut eu, us) = two().await;
+async fn third_region_follows_the_new_writer() {
+    let (mut eu, us) = two_regions().await;
     let ap = Region::start("ap", &[]).await;
     link_named((&eu, "eu"), (&ap, "ap"), ALL).await;
     link_named((&us, "us"), (&ap, "ap"), "mirror").await;
@@ -250,7 +250,7 @@ async fn a_third_region_follows_the_one_that_goes_on() {
     us.says("mirror create orders --from eu");
     ap.says("mirror create orders --from eu");
     publish(&eu.client(), "orders", (0..10).map(|n| n.to_string())).await;
-    ap.has("orders", 10).await;
+    ap.wait_for_messages("orders", 10).await;
     let said = us.says("mirror promote orders");
     assert!(said.contains("written here"), "{said}");
     until("ap learns the new epoch", async || ap.mirror("orders")["epoch"] == 2).await;
@@ -270,17 +270,17 @@ async fn a_third_region_follows_the_one_that_goes_on() {
     until("ap switches to us", async || ap.mirror("orders")["cluster"] == "us").await;
     eu.node.kill9().await;
     publish(&us.client(), "orders", ["without eu".to_owned()].into_iter()).await;
-    ap.has("orders", 11).await;
+    ap.wait_for_messages("orders", 11).await;
 }
 
 /// The reader's cursor from eu is ahead of the mirror. It is waiting in us when us is promoted without those messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_waits_is_told_when_a_region_goes_on_without_what_it_has_read() {
-    let (mut eu, us) = two().await;
+async fn waiting_reader_fails_after_forced_promotion() {
+    let (mut eu, us) = two_regions().await;
     eu.client().create_stream(spec("orders")).await.unwrap();
     us.says("mirror create orders --from eu");
     publish(&eu.client(), "orders", (0..50).map(|n| format!("old {n}"))).await;
-    us.has("orders", 50).await;
+    us.wait_for_messages("orders", 50).await;
     us.says("gateway pause eu");
     publish(&eu.client(), "orders", (0..10).map(|n| format!("only eu {n}"))).await;
     let client = eu.client();
@@ -314,8 +314,8 @@ async fn a_reader_that_waits_is_told_when_a_region_goes_on_without_what_it_has_r
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_consumers_need_outlives_a_promotion() {
-    let (eu, us) = two().await;
+async fn promotion_requires_matching_consumers() {
+    let (eu, us) = two_regions().await;
     let kept = StreamSpec {
         retention: RetentionPolicy::Interest.into(),
         ..spec("orders")
@@ -324,22 +324,22 @@ async fn what_consumers_need_outlives_a_promotion() {
     eu.says("consumer create orders billing");
     publish(&eu.client(), "orders", (0..20).map(|n| n.to_string())).await;
     us.says("mirror create orders --from eu");
-    us.has("orders", 20).await;
+    us.wait_for_messages("orders", 20).await;
     let said = us.says("mirror promote orders");
     assert!(said.contains("create them first"), "{said}");
     us.says("consumer create orders billing");
     let said = us.says("mirror promote orders");
     assert!(said.contains("written here"), "{said}");
     publish(&us.client(), "orders", ["more".to_owned()].into_iter()).await;
-    eu.has("orders", 21).await;
+    eu.wait_for_messages("orders", 21).await;
     assert_eq!(us.read("orders").await, eu.read("orders").await);
 }
 
 /// A publish without a response may be retried in another region, so message ids must be mirrored. Purged ids must be
 /// forgotten in both regions.
 #[tokio::test(flavor = "multi_thread")]
-async fn message_ids_outlive_a_promotion() {
-    let (eu, us) = two().await;
+async fn message_ids_survive_a_promotion() {
+    let (eu, us) = two_regions().await;
     let newest = StreamSpec {
         max_per_subject: 1,
         ..spec("prices")
@@ -352,10 +352,10 @@ async fn message_ids_outlive_a_promotion() {
     put(&eu, "tea", "old").await;
     put(&eu, "rice", "gone").await;
     us.says("mirror create prices --from eu");
-    us.has("prices", 2).await;
+    us.wait_for_messages("prices", 2).await;
     put(&eu, "tea", "new").await;
     eu.says("stream purge prices --filter prices.rice --yes");
-    us.has("prices", 1).await;
+    us.wait_for_messages("prices", 1).await;
     let said = us.says("mirror promote prices");
     assert!(said.contains("written here"), "{said}");
     put(&us, "tea", "old").await;
@@ -370,8 +370,8 @@ async fn message_ids_outlive_a_promotion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_replaces_the_same_ones_in_a_mirror() {
-    let (eu, us) = two().await;
+async fn rollups_replace_the_same_messages_in_a_mirror() {
+    let (eu, us) = two_regions().await;
     let allowing = StreamSpec {
         allow_rollup: true,
         ..spec("stock")
@@ -387,23 +387,23 @@ async fn a_message_replaces_the_same_ones_in_a_mirror() {
         put(&eu, "rice", None).await;
     }
     us.says("mirror create stock --from eu");
-    us.has("stock", 40).await;
+    us.wait_for_messages("stock", 40).await;
     put(&eu, "tea", Some(Rollup::Subject)).await;
-    us.has("stock", 21).await;
+    us.wait_for_messages("stock", 21).await;
     assert_eq!(us.read("stock").await, eu.read("stock").await);
     let said = us.says("mirror promote stock");
     assert!(said.contains("written here"), "{said}");
     put(&us, "rice", Some(Rollup::Subject)).await;
-    eu.has("stock", 2).await;
+    eu.wait_for_messages("stock", 2).await;
     put(&us, "all", Some(Rollup::All)).await;
-    eu.has("stock", 1).await;
+    eu.wait_for_messages("stock", 1).await;
     assert_eq!(eu.read("stock").await, [(0, 43, "all".to_owned())]);
 }
 
 /// The newer value is quarantined on rejoin, so the value that it replaced must be restored.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_that_rejoins_has_the_values_that_it_alone_had_replaced() {
-    let (eu, us) = two().await;
+async fn rejoin_restores_values_replaced_only_locally() {
+    let (eu, us) = two_regions().await;
     // One replacement leaves a gap, and the other raises the floor.
     let replaced = [("hole", "tea"), ("floor", "rice")];
     for (stream, _) in replaced {
@@ -413,7 +413,7 @@ async fn a_region_that_rejoins_has_the_values_that_it_alone_had_replaced() {
         eu.says(&format!("pub {stream} common --subject {stream}.rice"));
         eu.says(&format!("pub {stream} common --subject {stream}.tea"));
         us.says(&format!("mirror create {stream} --from eu"));
-        us.has(stream, 2).await;
+        us.wait_for_messages(stream, 2).await;
     }
     us.says("gateway pause eu");
     for (stream, key) in replaced {
@@ -427,7 +427,7 @@ async fn a_region_that_rejoins_has_the_values_that_it_alone_had_replaced() {
         })
         .await;
         eu.says(&format!("mirror rejoin {stream} --yes"));
-        eu.has(stream, 2).await;
+        eu.wait_for_messages(stream, 2).await;
         assert_eq!(eu.read(stream).await, us.read(stream).await);
     }
 }
@@ -435,8 +435,8 @@ async fn a_region_that_rejoins_has_the_values_that_it_alone_had_replaced() {
 /// A lagging mirror must not delete a message before it has the one that replaces it. If it were promoted in between,
 /// it would have neither.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_keeps_a_message_until_it_has_the_one_that_replaces_it() {
-    let (eu, us) = two().await;
+async fn mirror_keeps_message_until_its_replacement_arrives() {
+    let (eu, us) = two_regions().await;
     let allowing = StreamSpec {
         allow_rollup: true,
         ..spec("stock")
@@ -451,7 +451,7 @@ async fn a_mirror_keeps_a_message_until_it_has_the_one_that_replaces_it() {
     put("rice", b"20".to_vec(), None).await;
     put("salt", b"30".to_vec(), None).await;
     us.says("mirror create stock --from eu");
-    us.has("stock", 3).await;
+    us.wait_for_messages("stock", 3).await;
     us.says("gateway pause eu");
     for _ in 0..60 {
         put("photo", vec![0; 300_000], None).await;
@@ -471,19 +471,19 @@ async fn a_mirror_keeps_a_message_until_it_has_the_one_that_replaces_it() {
             *is_new = last.payload.ends_with(b"1");
         }
     }
-    us.has("stock", 63).await;
+    us.wait_for_messages("stock", 63).await;
     assert_eq!(us.read("stock").await, eu.read("stock").await);
 }
 
 /// The writer's cluster controls which clusters may take over its streams.
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_takes_a_stream_over_without_the_right_to() {
+async fn promotion_requires_the_take_over_right() {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     link(&eu, &us, "mirror").await;
     eu.client().create_stream(spec("orders")).await.unwrap();
     us.says("mirror create orders --from eu");
     publish(&eu.client(), "orders", ["one".to_owned()].into_iter()).await;
-    us.has("orders", 1).await;
+    us.wait_for_messages("orders", 1).await;
     let said = us.says("mirror promote orders");
     assert!(said.contains("does not allow \"us\" to take over"), "{said}");
     // Detaching needs no permission.
@@ -500,7 +500,7 @@ async fn nobody_takes_a_stream_over_without_the_right_to() {
 /// Mirrors a stream and fails over in both directions across links with 40 to 150 ms of delay, packet loss, stalls and
 /// disconnects.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bad_line_between_regions_loses_and_doubles_nothing() {
+async fn unreliable_link_loses_and_duplicates_nothing() {
     let (eu, to_eu) = Region::behind_proxy("eu").await;
     let (us, to_us) = Region::behind_proxy("us").await;
     link(&eu, &us, ALL).await;
@@ -513,7 +513,7 @@ async fn a_bad_line_between_regions_loses_and_doubles_nothing() {
         loss,
         ..Link::default()
     };
-    let lines: [Link; 8] = [
+    let conditions: [Link; 8] = [
         slow(40, 0.01),
         Flow::Held.into(),
         slow(150, 0.0),
@@ -523,7 +523,7 @@ async fn a_bad_line_between_regions_loses_and_doubles_nothing() {
         slow(40, 0.05),
         Flow::Broken.into(),
     ];
-    for (turn, line) in lines.into_iter().enumerate() {
+    for (turn, line) in conditions.into_iter().enumerate() {
         // Sometimes degrade only one direction.
         to_eu.set(line);
         to_us.set(if turn % 3 == 0 { Link::default() } else { line });
@@ -539,8 +539,8 @@ async fn a_bad_line_between_regions_loses_and_doubles_nothing() {
     let said = eu.says("mirror failback orders --yes");
     assert!(said.contains("written here"), "{said}");
     let all = acknowledged.load(Ordering::Relaxed);
-    eu.has("orders", all).await;
-    us.has("orders", all).await;
+    eu.wait_for_messages("orders", all).await;
+    us.wait_for_messages("orders", all).await;
     let read = eu.read("orders").await;
     let payloads: Vec<_> = read.iter().map(|(_, _, payload)| payload.clone()).collect();
     assert_eq!(

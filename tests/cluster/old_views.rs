@@ -15,7 +15,7 @@ struct Nodes {
     cluster: Cluster,
     /// Indexes of the catalog leader and of the node that is partitioned from it.
     meta: usize,
-    late: usize,
+    stale: usize,
     /// Clients of the catalog leader and of the stale node.
     first: Api,
     behind: Api,
@@ -43,7 +43,7 @@ fn assert_not_done<T: std::fmt::Debug>(answer: Result<T, Failure>) {
 }
 
 /// Retries a call for as long as it fails with `did_not_happen`.
-async fn in_the_end<T>(mut call: impl AsyncFnMut() -> Result<T, Failure>) -> T {
+async fn retry_until_ok<T>(mut call: impl AsyncFnMut() -> Result<T, Failure>) -> T {
     let mut done = None;
     until("the call succeeds", async || match call().await {
         Ok(answer) => {
@@ -71,7 +71,7 @@ impl Nodes {
                 dedicated: true,
                 ..v1::StreamSpec::default()
             };
-            in_the_end(async || api.create(spec.clone()).await).await;
+            retry_until_ok(async || api.create(spec.clone()).await).await;
         }
         until("the cluster version supports closed shards", async || {
             api.info().await.is_ok_and(|info| info.cluster_version >= 2)
@@ -114,7 +114,7 @@ impl Nodes {
         Self {
             cluster,
             meta,
-            late,
+            stale: late,
             first,
             behind,
             streams,
@@ -122,11 +122,11 @@ impl Nodes {
     }
 
     fn cut(&self) {
-        self.cluster.partition(&[&[self.meta], &[self.late]], Flow::Held);
+        self.cluster.partition(&[&[self.meta], &[self.stale]], Flow::Held);
     }
 
     /// Removes and recreates a stream through the catalog leader, and returns the new id.
-    async fn make_again(&self, name: &str) -> String {
+    async fn recreate(&self, name: &str) -> String {
         let before = self.behind.stream(name).await.unwrap().stream_id;
         let remove = v1::DeleteStreamRequest {
             name: name.into(),
@@ -149,7 +149,7 @@ impl Nodes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_stream_does_not_stand_in_for_the_new_one() {
+async fn removed_stream_does_not_serve_its_replacements_requests() {
     let nodes = Nodes::start().await;
     let (s, t) = (nodes.streams[0].as_str(), nodes.streams[1].as_str());
     for stream in [s, t] {
@@ -157,8 +157,8 @@ async fn a_removed_stream_does_not_stand_in_for_the_new_one() {
     }
     let mut session = nodes.behind.session_on(t).await.unwrap();
     nodes.cut();
-    let new = nodes.make_again(s).await;
-    nodes.make_again(t).await;
+    let new = nodes.recreate(s).await;
+    nodes.recreate(t).await;
     assert_not_done(nodes.behind.publish(s, vec![message(s, "early")]).await);
     assert_not_done(nodes.behind.get(s, 0, 1).await);
     assert_not_done(nodes.behind.read_all(s).await);
@@ -167,7 +167,7 @@ async fn a_removed_stream_does_not_stand_in_for_the_new_one() {
         stream: s.into(),
         ..v1::FetchRequest::default()
     };
-    let cursor = in_the_end(async || Ok(nodes.first.reader().fetch(page.clone()).await?)).await;
+    let cursor = retry_until_ok(async || Ok(nodes.first.reader().fetch(page.clone()).await?)).await;
     let local = v1::FetchRequest {
         start: Some(v1::StartPosition {
             at: Some(v1::start_position::At::Cursor(cursor.into_inner().cursor)),
@@ -180,7 +180,7 @@ async fn a_removed_stream_does_not_stand_in_for_the_new_one() {
     assert_not_done(session.ask(1, batch.clone()).await);
 
     nodes.cluster.reconnect();
-    let ack = in_the_end(async || nodes.behind.publish(s, vec![message(s, "new")]).await).await;
+    let ack = retry_until_ok(async || nodes.behind.publish(s, vec![message(s, "new")]).await).await;
     assert_eq!(ack.stream_id, new);
     assert_eq!(texts(nodes.first.read_all(s).await.unwrap()), ["new"]);
     assert_eq!(texts(nodes.behind.read_all(s).await.unwrap()), ["new"]);
@@ -199,7 +199,7 @@ async fn a_removed_stream_does_not_stand_in_for_the_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_subject_goes_to_the_stream_that_takes_it() {
+async fn subject_is_routed_to_its_current_owner() {
     let nodes = Nodes::start().await;
     let (a, b) = (nodes.streams[0].as_str(), nodes.streams[1].as_str());
     let edit = async |name: &str, subjects: &[&str]| {
@@ -217,7 +217,7 @@ async fn a_subject_goes_to_the_stream_that_takes_it() {
         nodes.first.streams().update_stream(edit).await.unwrap();
     };
     edit(a, &["x", "y"]).await;
-    in_the_end(async || nodes.behind.publish("", vec![message("y", "1")]).await).await;
+    retry_until_ok(async || nodes.behind.publish("", vec![message("y", "1")]).await).await;
     nodes.cut();
     edit(a, &["x"]).await;
     edit(b, &["y", "z"]).await;
@@ -230,8 +230,8 @@ async fn a_subject_goes_to_the_stream_that_takes_it() {
     assert_not_done(nodes.behind.publish("", vec![message("y", "2")]).await);
     // Publishes succeed again once the stale node has caught up.
     nodes.cluster.reconnect();
-    in_the_end(async || nodes.behind.publish("", vec![message("y", "3")]).await).await;
-    in_the_end(async || nodes.behind.publish("", vec![message("x", "4")]).await).await;
+    retry_until_ok(async || nodes.behind.publish("", vec![message("y", "3")]).await).await;
+    retry_until_ok(async || nodes.behind.publish("", vec![message("x", "4")]).await).await;
     assert_eq!(texts(nodes.first.read_all(a).await.unwrap()), ["1", "4"]);
     assert_eq!(texts(nodes.first.read_all(b).await.unwrap()), ["3"]);
 }
@@ -239,7 +239,7 @@ async fn a_subject_goes_to_the_stream_that_takes_it() {
 /// A leader that has missed the update still deletes messages that the new limit retains, so the update must not report
 /// success.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_looser_limit_is_in_effect_when_that_is_answered() {
+async fn raised_limit_is_enforced_before_the_update_succeeds() {
     let nodes = Nodes::start().await;
     let name = nodes.streams[0].as_str();
     let edit = async |max_messages: Option<u64>| {
@@ -260,9 +260,9 @@ async fn a_looser_limit_is_in_effect_when_that_is_answered() {
         nodes.first.streams().update_stream(edit).await.map(drop)
     };
     edit(Some(3)).await.unwrap();
-    let leader = (0..3).find(|at| ![nodes.meta, nodes.late].contains(at)).unwrap();
+    let leader = (0..3).find(|at| ![nodes.meta, nodes.stale].contains(at)).unwrap();
     let publish =
-        async |text: &str| in_the_end(async || nodes.behind.publish(name, vec![message(name, text)]).await).await;
+        async |text: &str| retry_until_ok(async || nodes.behind.publish(name, vec![message(name, text)]).await).await;
     for n in 0..4 {
         publish(&n.to_string()).await;
     }

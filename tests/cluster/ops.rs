@@ -69,7 +69,7 @@ fn spec(name: &str, replicas: u32) -> StreamSpec {
 
 /// A paused replica's lag is reported in entries, bytes and time. The health check fails until it recovers.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_lags_is_reported_in_entries_bytes_and_time() {
+async fn lag_is_reported_in_entries_bytes_and_time() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let all = client(&cluster.addresses());
     create(&all, spec("s", 3)).await;
@@ -169,7 +169,7 @@ async fn what_lags_is_reported_in_entries_bytes_and_time() {
 
 /// A replica that counts as current can still lag slightly.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_little_lag_is_reported_too() {
+async fn small_lag_is_reported() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     create(&client(&cluster.addresses()), spec("s", 3)).await;
     cluster.wait().settled().await;
@@ -201,7 +201,7 @@ async fn a_little_lag_is_reported_too() {
 
 /// Traffic between nodes is reported in metrics.
 #[tokio::test(flavor = "multi_thread")]
-async fn peers_are_counted() {
+async fn peer_traffic_is_reported_in_metrics() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let all = client(&cluster.addresses());
     create(&all, spec("s", 3)).await;
@@ -299,7 +299,7 @@ fn free_port() -> u16 {
 
 /// A node can join through any of several addresses, and is contacted at its advertised address.
 #[tokio::test(flavor = "multi_thread")]
-async fn addresses_to_join_and_to_be_found_at() {
+async fn join_lists_and_advertised_addresses() {
     let first = free_port();
     let advertised = format!("localhost:{first}");
     let options = Options::plain()
@@ -396,7 +396,7 @@ impl Authority {
 
 /// Nodes use mutual TLS and accept only certificates from their authority.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_show_each_other_certificates() {
+async fn peers_authenticate_with_certificates() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
     let place = tempfile::tempdir().unwrap();
     let node = |name: &str, more: &[&str], tls: Vec<String>| {
@@ -466,7 +466,7 @@ async fn nodes_show_each_other_certificates() {
 
 /// The cluster reports which nodes prevent the next cluster version.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_knows_more_waits_for_the_others() {
+async fn newer_node_waits_for_the_others_to_upgrade() {
     let cluster = Cluster::found(Options::plain()).await;
     let here = client(&cluster.addresses());
     let before = here.cluster().await.unwrap();

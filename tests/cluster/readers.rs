@@ -54,7 +54,7 @@ async fn hosts(client: &Client) -> Vec<u64> {
 
 /// The same session continues, without a reconnect.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_is_caught_up_again_after_its_replica_has_moved() {
+async fn tailing_reader_survives_a_replica_move() {
     let cluster = Cluster::start(3, Options::plain()).await;
     let all = client(cluster[0].client_addr());
     create(&all, 1).await;
@@ -108,7 +108,7 @@ async fn a_follower_is_caught_up_again_after_its_replica_has_moved() {
 /// A partitioned node can only report stale tails, so linearizable readers are redirected. Local readers accept stale
 /// data and stay.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_at_a_node_that_is_cut_off_is_sent_to_another_one() {
+async fn reader_on_partitioned_node_is_redirected() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let all = client(cluster[0].client_addr());
     create(&all, 3).await;
@@ -175,7 +175,7 @@ async fn a_follower_at_a_node_that_is_cut_off_is_sent_to_another_one() {
 
 /// A busy session sends no heartbeats, which would otherwise detect the unreachable leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_one_shard_keeps_busy_is_sent_away_when_another_is_out_of_reach() {
+async fn busy_reader_is_redirected_when_a_shard_is_unreachable() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let all = client(cluster[0].client_addr());
     let spec = StreamSpec {
@@ -223,7 +223,7 @@ async fn a_follower_that_one_shard_keeps_busy_is_sent_away_when_another_is_out_o
 
 /// A read on a partitioned leader waits, just like a read on any other node.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_at_the_leader_waits_for_its_quorum_or_for_the_next_leader() {
+async fn read_on_isolated_leader_waits_for_a_new_leader() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let all = client(cluster[0].client_addr());
     create(&all, 3).await;
@@ -245,7 +245,7 @@ async fn a_read_at_the_leader_waits_for_its_quorum_or_for_the_next_leader() {
 
 /// A removed node redirects its readers immediately, so they do not wait for a timeout.
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_leave_a_node_that_is_removed() {
+async fn readers_leave_a_removed_node() {
     let cluster = Cluster::start(3, Options::plain()).await;
     let all = client(cluster[0].client_addr());
     create(&all, 1).await;

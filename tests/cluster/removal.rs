@@ -29,7 +29,7 @@ fn spec(name: &str, replicas: u32) -> StreamSpec {
 /// Each removal alone leaves a majority of the catalog's five voters. All three together do not, unless the membership
 /// changes in between.
 #[tokio::test(flavor = "multi_thread")]
-async fn three_of_five_nodes_removed_at_once_leave_a_catalog() {
+async fn concurrent_node_removals_keep_the_catalog_quorum() {
     let mut cluster = Cluster::start(5, Options::faulty().run("sync-delay-us 50000")).await;
     cluster.wait().settled().await;
     let server = cluster[0].client_addr();
@@ -51,7 +51,7 @@ async fn three_of_five_nodes_removed_at_once_leave_a_catalog() {
 
 /// When a stream shrinks just after a node has crashed, it must keep the two live replicas.
 #[tokio::test(flavor = "multi_thread")]
-async fn streams_that_shrink_while_a_node_dies_go_on() {
+async fn streams_shrinking_during_a_crash_stay_available() {
     const STREAMS: usize = 9;
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
@@ -99,7 +99,7 @@ async fn streams_that_shrink_while_a_node_dies_go_on() {
 /// Two of three disks are lost. A rescue rebuilds the catalog from the third, and is rejected if a majority could still
 /// be restored.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_catalog_without_a_majority_is_rescued_from_one_node() {
+async fn catalog_is_rescued_from_one_node() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
     super::ops::create(&client, spec("before", 3)).await;
@@ -157,7 +157,7 @@ async fn a_catalog_without_a_majority_is_rescued_from_one_node() {
 
 /// The node still responds to pings, but the removal would leave only one of three catalog replicas working.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_voter_whose_disk_hangs_does_not_count_for_a_removal() {
+async fn voter_with_hung_disk_blocks_a_removal() {
     let mut cluster = Cluster::start(3, Options::faulty()).await;
     cluster.wait().settled().await;
     let server = cluster[0].client_addr();

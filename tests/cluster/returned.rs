@@ -79,7 +79,7 @@ impl Session {
         }
     }
 
-    async fn says(&mut self, kind: v1::AckKind, messages: &[(u64, u32)]) {
+    async fn send_acks(&mut self, kind: v1::AckKind, messages: &[(u64, u32)]) {
         let ack = |&(sequence, attempt): &(u64, u32)| v1::Ack {
             sequence,
             kind: kind.into(),
@@ -128,7 +128,7 @@ async fn publish(client: &Client, bytes: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_comes_before_a_message_that_was_returned() {
+async fn nakked_message_is_redelivered_before_later_ones() {
     let (node, client) = start().await;
     publish(&client, 1).await;
     let mut session = Session::open(&node, 100).await;
@@ -138,7 +138,7 @@ async fn nothing_comes_before_a_message_that_was_returned() {
     }
     // Let the leader scan the new messages while their key is still assigned.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    session.says(v1::AckKind::Done, &[(1, 1)]).await;
+    session.send_acks(v1::AckKind::Done, &[(1, 1)]).await;
     let first = loop {
         match session.next().await {
             Out::Batch(batch) => break sequence_of(&batch),
@@ -147,7 +147,7 @@ async fn nothing_comes_before_a_message_that_was_returned() {
         }
     };
     assert_eq!(first, (2, 1));
-    session.says(v1::AckKind::Return, &[first]).await;
+    session.send_acks(v1::AckKind::Return, &[first]).await;
     // Later messages are blocked by flow control while the shard processes the nak.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut after = Vec::new();
@@ -160,7 +160,7 @@ async fn nothing_comes_before_a_message_that_was_returned() {
         }
     }
     assert!(after.len() < 5, "all messages were delivered before the nak: {after:?}");
-    session.says(v1::AckKind::Unused, &after).await;
+    session.send_acks(v1::AckKind::Unused, &after).await;
     let again = loop {
         match session.next().await {
             Out::Batch(batch) => break sequence_of(&batch),
@@ -172,17 +172,17 @@ async fn nothing_comes_before_a_message_that_was_returned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_returns_a_message_twice_takes_it_from_nobody() {
+async fn duplicate_nak_does_not_affect_another_client() {
     let (node, client) = start().await;
     publish(&client, 1).await;
     // The first session has credit for only one message.
     let mut first = Session::open(&node, 1).await;
     assert_eq!(first.message().await, (1, 1));
     let mut second = Session::open(&node, 10).await;
-    first.says(v1::AckKind::Return, &[(1, 1)]).await;
+    first.send_acks(v1::AckKind::Return, &[(1, 1)]).await;
     assert_eq!(second.message().await, (1, 2));
     let mut third = Session::open(&node, 10).await;
-    first.says(v1::AckKind::Return, &[(1, 1)]).await;
+    first.send_acks(v1::AckKind::Return, &[(1, 1)]).await;
     let stolen = tokio::time::timeout(Duration::from_secs(2), third.message()).await;
     assert!(stolen.is_err(), "two clients hold the message: {stolen:?}");
 }

@@ -8,11 +8,11 @@ use mainstem::client::proto::StreamSpec;
 use mainstem::client::{Client, ClientConfig, Message, Rollup, Start};
 
 use crate::harness::{Cluster, Node, Options, until};
-use crate::timed::replica;
+use crate::timed::read_replica;
 
 const ACCOUNTS: usize = 4;
 /// Every Nth message of an account is a rollup.
-const EVERY: u64 = 7;
+const ROLLUP_EVERY: u64 = 7;
 
 fn client_of(address: String) -> Client {
     Client::new(ClientConfig::new(vec![address])).unwrap()
@@ -23,7 +23,7 @@ async fn count(client: Client, account: usize, upto: u64) {
     let publisher = client.publisher("accounts").open().await.unwrap();
     for n in 1..=upto {
         let message = Message::new(format!("accounts.{account}"), n.to_string());
-        let message = match n % EVERY {
+        let message = match n % ROLLUP_EVERY {
             0 => message.with_rollup(Rollup::Subject),
             _ => message,
         };
@@ -56,7 +56,7 @@ async fn check(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_find_a_sum_or_its_parts_while_nodes_die() {
+async fn readers_see_a_rollup_or_its_parts_during_crashes() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let clients: Vec<Client> = cluster.addresses().into_iter().map(client_of).collect();
     let spec = StreamSpec {
@@ -67,7 +67,7 @@ async fn readers_find_a_sum_or_its_parts_while_nodes_die() {
         ..StreamSpec::default()
     };
     clients[0].create_stream(spec).await.unwrap();
-    let upto = 40 * EVERY + 3;
+    let upto = 40 * ROLLUP_EVERY + 3;
     let everyone = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
     let writers: Vec<_> = (0..ACCOUNTS)
         .map(|account| tokio::spawn(count(everyone.clone(), account, upto)))
@@ -92,7 +92,7 @@ async fn readers_find_a_sum_or_its_parts_while_nodes_die() {
     is_over.store(true, Ordering::Relaxed);
     assert!(reader.await.unwrap() > 0);
     cluster.wait().healthy().await;
-    let expected = replica(&cluster.addresses()[0], "accounts").await;
+    let expected = read_replica(&cluster.addresses()[0], "accounts").await;
     assert_eq!(
         expected.len(),
         ACCOUNTS * 4,
@@ -100,7 +100,7 @@ async fn readers_find_a_sum_or_its_parts_while_nodes_die() {
     );
     for address in &cluster.addresses()[1..] {
         until("the replicas are identical", async || {
-            replica(address, "accounts").await == expected
+            read_replica(address, "accounts").await == expected
         })
         .await;
     }
@@ -115,7 +115,7 @@ async fn readers_find_a_sum_or_its_parts_while_nodes_die() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn roll_ups_from_the_command_line() {
+async fn rollups_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
     let says = |line: &str| node.says(line);
     says("stream create s");
@@ -159,7 +159,7 @@ async fn roll_ups_from_the_command_line() {
 /// One batch may replace only a limited number of messages. The publisher splits a batch whose rollups exceed that
 /// limit together.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publisher_divides_what_would_replace_too_much() {
+async fn publisher_splits_batches_with_large_rollups() {
     const MANY: usize = 5_000;
     let node = Node::start(Options::plain()).await;
     let client = client_of(node.client_addr());

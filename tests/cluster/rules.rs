@@ -30,7 +30,7 @@ async fn messages(client: &Client) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_changes_in_a_sealed_stream() {
+async fn sealed_stream_never_changes() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let clients: Vec<Client> = cluster.addresses().into_iter().map(client_of).collect();
     let spec = StreamSpec {
@@ -99,7 +99,7 @@ async fn nothing_changes_in_a_sealed_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_subject_does_not_keep_others_out() {
+async fn full_subject_does_not_block_other_subjects() {
     // Use one node, because a batch that is in flight during a leader change is not split.
     let node = Node::start(Options::plain()).await;
     let client = client_of(node.client_addr());

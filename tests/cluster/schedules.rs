@@ -8,7 +8,7 @@ use mainstem::client::{Client, ClientConfig, Message, Start};
 
 use crate::gateways::{Region, spec};
 use crate::harness::{Cluster, Node, Options, until};
-use crate::mirrors::two;
+use crate::mirrors::two_regions;
 
 fn client_of(addresses: Vec<String>) -> Client {
     Client::new(ClientConfig::new(addresses)).unwrap()
@@ -28,7 +28,7 @@ async fn stored(client: &Client, stream: &str) -> BTreeMap<(String, bool), Vec<S
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_is_delivered_once_while_leaders_die() {
+async fn scheduled_messages_are_delivered_once_across_crashes() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     let spec = StreamSpec {
@@ -75,7 +75,7 @@ async fn each_is_delivered_once_while_leaders_die() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_get_a_job_when_its_time_has_come() {
+async fn consumers_receive_scheduled_messages_when_due() {
     let cluster = Cluster::networked(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     let spec = StreamSpec {
@@ -133,8 +133,8 @@ async fn workers_get_a_job_when_its_time_has_come() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_region_delivers_what_is_left() {
-    let (eu, us) = two().await;
+async fn promoted_region_delivers_pending_schedules() {
+    let (eu, us) = two_regions().await;
     eu.client().create_stream(spec("jobs")).await.unwrap();
     us.says("mirror create jobs --from eu");
     // The mirror receives the messages before it receives the new setting.
@@ -167,8 +167,8 @@ async fn another_region_delivers_what_is_left() {
 /// A rejoining region copies the common prefix from its quarantined stream. Scheduled messages in that prefix must stay
 /// scheduled.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_that_was_away_delivers_what_is_left() {
-    let (eu, us) = two().await;
+async fn rejoined_region_delivers_pending_schedules() {
+    let (eu, us) = two_regions().await;
     eu.client().create_stream(spec("jobs")).await.unwrap();
     eu.says("stream edit jobs --allow-schedules");
     us.says("mirror create jobs --from eu");
@@ -260,7 +260,7 @@ async fn schedules_from_the_command_line() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_comes_in_time_although_the_catalog_has_no_quorum() {
+async fn schedules_fire_without_a_catalog_quorum() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let alone = StreamSpec {
         replicas: 1,

@@ -64,7 +64,7 @@ async fn orders_of(region: &Region, subject: fn(&str) -> Option<String>) -> Sour
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_gathers_each_message_once() {
+async fn each_source_message_is_copied_once() {
     let (mut eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     link(&eu, &us, "mirror").await;
     for region in [&eu, &us] {
@@ -115,7 +115,7 @@ async fn a_stream_gathers_each_message_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn streams_that_gather_each_other_do_not_go_round() {
+async fn mutual_sources_do_not_loop() {
     let eu = Region::start("eu", &[]).await;
     eu.client().create_stream(spec("a")).await.unwrap();
     let b = StreamSpec {
@@ -136,7 +136,7 @@ async fn streams_that_gather_each_other_do_not_go_round() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gathering_goes_on_in_the_cluster_that_writes_the_stream() {
+async fn sourcing_continues_after_a_failover() {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     link(&eu, &us, "mirror,take-over,read").await;
     eu.client().create_stream(spec("orders")).await.unwrap();
@@ -169,7 +169,7 @@ async fn gathering_goes_on_in_the_cluster_that_writes_the_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_source_removes_before_it_is_read_is_logged_and_not_waited_for() {
+async fn messages_deleted_at_the_source_are_logged_and_skipped() {
     let (mut eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     link(&eu, &us, "mirror").await;
     us.client().create_stream(spec("orders")).await.unwrap();

@@ -11,10 +11,10 @@ use crate::harness::{self, Cluster, Options};
 
 /// Lower bound for a timeout-driven election in these clusters. A follower waits for the lease (800 ms) and the minimum
 /// election timeout (400 ms), and the last heartbeat is at most 150 ms old when the leader is killed.
-const BY_TIME: Duration = Duration::from_millis(1_000);
+const TIMEOUT_ELECTION_MIN: Duration = Duration::from_millis(1_000);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_leader_is_replaced_before_its_lease_ends() {
+async fn killed_leader_is_replaced_before_its_lease_expires() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let mut client = Client::connect(&cluster.addresses().join(",")).await.unwrap();
     let spec = StreamSpec {
@@ -65,7 +65,7 @@ async fn a_killed_leader_is_replaced_before_its_lease_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_isolated_leader_does_not_confirm_a_transfer_to_itself() {
+async fn isolated_leader_does_not_confirm_self_transfer() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     cluster.wait().settled().await;
     let meta = cluster[0].api().await.report().await.unwrap().meta.unwrap();

@@ -13,7 +13,7 @@ fn client_of(addresses: Vec<String>) -> Client {
 }
 
 /// Returns the shard, sequence and subject of every message in one node's replicas.
-pub async fn replica(address: &str, stream: &str) -> Vec<(u32, u64, String)> {
+pub async fn read_replica(address: &str, stream: &str) -> Vec<(u32, u64, String)> {
     let client = client_of(vec![address.to_owned()]).with_consistency(Consistency::Local);
     let reader = client.reader(stream).from(Start::Beginning).stop_at_tail();
     let mut reader = reader.open().await.unwrap();
@@ -26,7 +26,7 @@ pub async fn replica(address: &str, stream: &str) -> Vec<(u32, u64, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_expire_everywhere_while_nodes_die() {
+async fn keys_expire_on_all_replicas_across_crashes() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     let settings = BucketSettings {
@@ -58,11 +58,11 @@ async fn keys_expire_everywhere_while_nodes_die() {
     })
     .await;
     cluster.wait().healthy().await;
-    let expected = replica(&cluster.addresses()[0], "KV_state").await;
+    let expected = read_replica(&cluster.addresses()[0], "KV_state").await;
     assert_eq!(expected.len(), 30, "11 values and 19 markers");
     for address in &cluster.addresses()[1..] {
         until("the replicas are identical", async || {
-            replica(address, "KV_state").await == expected
+            read_replica(address, "KV_state").await == expected
         })
         .await;
     }
@@ -81,7 +81,7 @@ async fn keys_expire_everywhere_while_nodes_die() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_time_to_live_from_the_command_line() {
+async fn ttl_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
     let says = |line: &str| node.says(line);
     says("stream create news");

@@ -22,7 +22,7 @@ fn spec(shards: u32) -> StreamSpec {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_new_subject_decides_the_shard() {
+async fn transformed_subject_determines_the_shard() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
     let refused = client.create_stream(spec(4)).await.unwrap_err();

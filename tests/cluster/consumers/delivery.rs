@@ -18,7 +18,7 @@ pub(super) async fn node_with_stream() -> (Node, Client) {
 }
 
 /// Returns a consumer spec whose ack wait never expires during a test.
-pub(super) fn patient(name: &str) -> ConsumerSpec {
+pub(super) fn long_ack_wait(name: &str) -> ConsumerSpec {
     ConsumerSpec {
         ack_wait_us: Some(600_000_000),
         ..spec(name)
@@ -28,7 +28,7 @@ pub(super) fn patient(name: &str) -> ConsumerSpec {
 fn keyed(name: &str) -> ConsumerSpec {
     ConsumerSpec {
         sharing: ConsumerSharing::Keyed.into(),
-        ..patient(name)
+        ..long_ack_wait(name)
     }
 }
 
@@ -47,9 +47,9 @@ async fn retries_do_not_starve_new_messages() {
     publish(&client, 0..3).await;
     let filtered = ConsumerSpec {
         filters: vec!["jobs.*".into()],
-        ..patient("filtered")
+        ..long_ack_wait("filtered")
     };
-    for spec in [patient("plain"), filtered, keyed("keyed")] {
+    for spec in [long_ack_wait("plain"), filtered, keyed("keyed")] {
         let name = spec.name.clone();
         client.create_consumer("jobs", spec).await.unwrap();
         let mut consumer = client.consumer("jobs", &name).prefetch(1).open().await.unwrap();
@@ -64,12 +64,12 @@ async fn retries_do_not_starve_new_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_nak_without_a_delay_follows_the_backoff() {
+async fn nak_without_delay_uses_the_backoff() {
     let (_node, client) = node_with_stream().await;
     let steps = [Duration::from_secs(300), Duration::from_secs(600)];
     let backoff = ConsumerSpec {
         backoff_us: steps.iter().map(|step| step.as_micros() as u64).collect(),
-        ..patient("c")
+        ..long_ack_wait("c")
     };
     client.create_consumer("jobs", backoff).await.unwrap();
     publish(&client, 0..1).await;
@@ -94,7 +94,7 @@ async fn a_nak_without_a_delay_follows_the_backoff() {
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_workers_share_a_burst() {
     let (_node, client) = node_with_stream().await;
-    client.create_consumer("jobs", patient("c")).await.unwrap();
+    client.create_consumer("jobs", long_ack_wait("c")).await.unwrap();
     let mut workers = Vec::new();
     for _ in 0..4 {
         workers.push(client.consumer("jobs", "c").open().await.unwrap());
@@ -114,7 +114,7 @@ async fn idle_workers_share_a_burst() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failing_key_does_not_stop_the_other_keys() {
+async fn failing_key_does_not_block_other_keys() {
     const BLOCKED: u64 = 75_000;
     let (_node, client) = node_with_stream().await;
     client.create_consumer("jobs", keyed("c")).await.unwrap();
@@ -142,7 +142,7 @@ async fn a_failing_key_does_not_stop_the_other_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tasks_that_share_a_keyed_consumer_do_not_share_a_key() {
+async fn tasks_sharing_a_keyed_consumer_get_distinct_keys() {
     let (_node, client) = node_with_stream().await;
     let mut all = messages("jobs.a", 0..3);
     all.extend(messages("jobs.b", 3..4));

@@ -10,12 +10,12 @@ use mainstem::client::proto::consumer_service_client::ConsumerServiceClient;
 use mainstem::client::proto::{self, Ack, AckKind, AckPolicy, ConsumerSharing, ConsumerSpec};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::delivery::{node_with_stream, patient, take};
+use super::delivery::{node_with_stream, long_ack_wait, take};
 use super::{client_of, number, publish, says, stream};
 use crate::harness::{Cluster, Options, until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_start_beyond_the_end_is_rejected() {
+async fn start_beyond_the_tail_is_rejected() {
     let (node, client) = node_with_stream().await;
     publish(&client, 0..3).await;
     for (start, why) in [("6", "beyond the end"), ("2099-01-01", "in the future")] {
@@ -32,7 +32,7 @@ async fn a_start_beyond_the_end_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_in_use_is_not_inactive() {
+async fn consumer_in_use_is_not_inactive() {
     let (node, client) = node_with_stream().await;
     publish(&client, 0..1).await;
     let names = ["working", "delayed", "paused", "abandoned"];
@@ -40,7 +40,7 @@ async fn a_consumer_in_use_is_not_inactive() {
         let ephemeral = ConsumerSpec {
             inactive_us: Some(10_000_000),
             ack_wait_us: Some(if name == "abandoned" { 100_000 } else { 600_000_000 }),
-            ..patient(name)
+            ..long_ack_wait(name)
         };
         client.create_consumer("jobs", ephemeral).await.unwrap();
     }
@@ -75,7 +75,7 @@ async fn pause_reset_and_deletion_stop_prefetched_messages() {
     ] {
         let spec = ConsumerSpec {
             sharing: sharing.into(),
-            ..patient("c")
+            ..long_ack_wait("c")
         };
         client.create_consumer("jobs", spec).await.unwrap();
         let shard = async || client.get_consumer("jobs", "c").await.unwrap().shards.remove(0);
@@ -106,7 +106,7 @@ async fn pause_reset_and_deletion_stop_prefetched_messages() {
 #[tokio::test(flavor = "multi_thread")]
 async fn acks_are_accepted_after_go_away() {
     let (mut node, client) = node_with_stream().await;
-    client.create_consumer("jobs", patient("c")).await.unwrap();
+    client.create_consumer("jobs", long_ack_wait("c")).await.unwrap();
     publish(&client, 0..1).await;
     let (requests, receiver) = tokio::sync::mpsc::channel(4);
     let send = async |frame| {
@@ -161,23 +161,23 @@ async fn acks_are_accepted_after_go_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unavailable_shard_neither_delays_other_confirmations_nor_loses_cumulative_acks() {
+async fn unavailable_shard_blocks_only_its_own_acks() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let admin = client_of(cluster.addresses());
     admin.create_stream(stream(3, 1)).await.unwrap();
     let cumulative = ConsumerSpec {
         ack: AckPolicy::All.into(),
-        ..patient("c")
+        ..long_ack_wait("c")
     };
     admin.create_consumer("jobs", cumulative).await.unwrap();
     let messages = (0..60).map(|n| mainstem::client::Message::new(format!("jobs.{n}"), "x"));
     admin.publish("jobs", messages.collect::<Vec<_>>(), None).await.unwrap();
     let shards = admin.get_stream("jobs").await.unwrap().shards;
-    let away = shards
+    let offline = shards
         .iter()
         .position(|shard| shard.leader_node != shards[0].leader_node)
         .unwrap();
-    let victim = shards[away].leader_node.unwrap() as usize - 1;
+    let victim = shards[offline].leader_node.unwrap() as usize - 1;
     let mut addresses = cluster.addresses();
     addresses.remove(victim);
     let mut consumer = client_of(addresses).consumer("jobs", "c").open().await.unwrap();
@@ -188,7 +188,7 @@ async fn an_unavailable_shard_neither_delays_other_confirmations_nor_loses_cumul
     }
     cluster.kill(victim).await;
 
-    let mut stuck = Box::pin(by_shard[away].remove(0).ack_confirmed());
+    let mut stuck = Box::pin(by_shard[offline].remove(0).ack_confirmed());
     assert!((&mut stuck).now_or_never().is_none());
     tokio::select! {
         biased;
@@ -199,6 +199,6 @@ async fn an_unavailable_shard_neither_delays_other_confirmations_nor_loses_cumul
 
     cluster.nodes[victim].restart().await;
     cluster.wait().healthy().await;
-    by_shard[away].pop().unwrap().ack_confirmed().await.unwrap();
+    by_shard[offline].pop().unwrap().ack_confirmed().await.unwrap();
     assert_eq!(admin.get_consumer("jobs", "c").await.unwrap().shards[away].pending, 0);
 }

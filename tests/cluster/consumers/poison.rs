@@ -63,7 +63,7 @@ async fn crashing_worker(address: String, name: String) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_poison_message_becomes_a_dead_letter_alone() {
+async fn only_the_poison_message_becomes_a_dead_letter() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(2, 1)).await.unwrap();
@@ -102,7 +102,7 @@ async fn a_poison_message_becomes_a_dead_letter_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_poison_message_does_not_take_its_fetched_batch_with_it() {
+async fn poison_message_does_not_dead_letter_its_batch() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
@@ -131,7 +131,7 @@ async fn a_poison_message_does_not_take_its_fetched_batch_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_node_causes_no_dead_letters() {
+async fn node_crash_causes_no_dead_letters() {
     let mut node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();

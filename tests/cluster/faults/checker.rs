@@ -9,7 +9,7 @@ use crate::harness::history::{Expect, same};
 const STREAM: &str = "s";
 
 /// Returns a history of three acknowledged two-record batches from one producer, and the matching stored messages.
-fn three() -> (History, Vec<Read>) {
+fn three_batches() -> (History, Vec<Read>) {
     let history = History::default();
     let line = history.producer();
     let mut stored = Vec::new();
@@ -49,7 +49,7 @@ fn renumber(stored: &mut [Read]) {
 }
 
 #[track_caller]
-fn finds(history: &History, stored: &[Read], what: &str) {
+fn assert_detects(history: &History, stored: &[Read], what: &str) {
     match history.check(STREAM, stored) {
         Ok(tally) => panic!("the checker found no defect: {tally:?}"),
         Err(wrong) => assert!(
@@ -60,56 +60,56 @@ fn finds(history: &History, stored: &[Read], what: &str) {
 }
 
 #[test]
-fn a_right_history_passes() {
-    let (history, stored) = three();
+fn correct_history_passes() {
+    let (history, stored) = three_batches();
     let tally = history.check(STREAM, &stored).unwrap();
     assert_eq!((tally.messages, tally.acked_batches), (6, 3));
 }
 
 #[test]
-fn a_lost_batch_is_found() {
-    let (history, mut stored) = three();
+fn detects_lost_batch() {
+    let (history, mut stored) = three_batches();
     stored.truncate(4);
-    finds(&history, &stored, "acknowledged at 5, now nothing");
+    assert_detects(&history, &stored, "acknowledged at 5, now nothing");
 }
 
 #[test]
-fn a_lost_batch_whose_place_was_taken_is_found() {
-    let (history, mut stored) = three();
+fn detects_lost_batch_with_reused_sequences() {
+    let (history, mut stored) = three_batches();
     stored.drain(2..4);
     renumber(&mut stored);
-    finds(&history, &stored, "acknowledged at 3, now nothing");
+    assert_detects(&history, &stored, "acknowledged at 3, now nothing");
 }
 
 #[test]
-fn half_a_batch_is_found() {
-    let (history, mut stored) = three();
+fn detects_partial_batch() {
+    let (history, mut stored) = three_batches();
     stored.truncate(5);
-    finds(&history, &stored, "acknowledged at 5, now 1 records at 5..=5");
+    assert_detects(&history, &stored, "acknowledged at 5, now 1 records at 5..=5");
 }
 
 #[test]
-fn a_doubled_batch_is_found() {
-    let (history, mut stored) = three();
+fn detects_duplicated_batch() {
+    let (history, mut stored) = three_batches();
     let again = stored[..2].to_vec();
     stored.extend(again);
     renumber(&mut stored);
-    finds(&history, &stored, "acknowledged at 1, now 4 records");
+    assert_detects(&history, &stored, "acknowledged at 1, now 4 records");
 }
 
 #[test]
-fn a_doubled_batch_of_unknown_outcome_is_found() {
-    let (history, mut stored) = three();
+fn detects_duplicated_batch_with_unknown_outcome() {
+    let (history, mut stored) = three_batches();
     let (number, records) = send(&history, 0, 1);
     history.gave_up(number);
     store(&mut stored, &records);
     store(&mut stored, &records);
-    finds(&history, &stored, "unknown outcome, found in part or twice");
+    assert_detects(&history, &stored, "unknown outcome, found in part or twice");
 }
 
 #[test]
-fn reordered_batches_are_found() {
-    let (history, mut stored) = three();
+fn detects_reordered_batches() {
+    let (history, mut stored) = three_batches();
     let line = history.producer();
     let (one, first) = send(&history, line, 1);
     let (two, second) = send(&history, line, 1);
@@ -117,84 +117,84 @@ fn reordered_batches_are_found() {
     history.gave_up(two);
     store(&mut stored, &second);
     store(&mut stored, &first);
-    finds(&history, &stored, "sent earlier, is at 8");
+    assert_detects(&history, &stored, "sent earlier, is at 8");
 }
 
 #[test]
-fn a_gap_is_found() {
-    let (history, mut stored) = three();
+fn detects_sequence_gap() {
+    let (history, mut stored) = three_batches();
     stored.remove(2);
-    finds(&history, &stored, "sequence 4: expected 3");
+    assert_detects(&history, &stored, "sequence 4: expected 3");
 }
 
 #[test]
-fn changed_content_is_found() {
-    let (history, mut stored) = three();
+fn detects_changed_payload() {
+    let (history, mut stored) = three_batches();
     stored[3].record.payload.push(0);
-    finds(&history, &stored, "was changed");
+    assert_detects(&history, &stored, "was changed");
 }
 
 #[test]
-fn a_message_from_nowhere_is_found() {
-    let (history, mut stored) = three();
+fn detects_unknown_message() {
+    let (history, mut stored) = three_batches();
     store(
         &mut stored,
         &[Record::new("s.a", "from nowhere, and long enough to have a mark")],
     );
-    finds(&history, &stored, "not one of ours");
+    assert_detects(&history, &stored, "not one of ours");
 }
 
 #[test]
-fn a_refused_batch_that_is_there_is_found() {
-    let (history, mut stored) = three();
+fn detects_stored_batch_that_was_rejected() {
+    let (history, mut stored) = three_batches();
     let (number, records) = send(&history, 0, 1);
     history.refused(number);
     store(&mut stored, &records);
-    finds(&history, &stored, "Refused before, now 1 records at 7..=7");
+    assert_detects(&history, &stored, "Refused before, now 1 records at 7..=7");
 }
 
 #[test]
-fn two_answers_for_one_batch_are_found() {
-    let (history, stored) = three();
+fn detects_conflicting_acks() {
+    let (history, stored) = three_batches();
     history.acked(1, 0, 3, 4);
-    finds(&history, &stored, "was at 1, and is now acknowledged at 3");
+    assert_detects(&history, &stored, "was at 1, and is now acknowledged at 3");
 }
 
 /// The first check resolves an unknown outcome, and later checks must agree with it.
 #[test]
-fn an_unknown_outcome_that_changes_is_found() {
-    let (history, mut stored) = three();
+fn detects_changed_resolution_of_unknown_outcome() {
+    let (history, mut stored) = three_batches();
     let (number, records) = send(&history, 0, 1);
     history.gave_up(number);
     let tally = history.check(STREAM, &stored).unwrap();
     assert_eq!(tally.unknown_absent, 1);
     store(&mut stored, &records);
-    finds(&history, &stored, "Absent before, now 1 records");
+    assert_detects(&history, &stored, "Absent before, now 1 records");
 }
 
 #[test]
-fn what_a_reader_saw_and_is_gone_is_found() {
-    let (history, mut stored) = three();
+fn detects_loss_of_a_message_that_was_read() {
+    let (history, mut stored) = three_batches();
     let (number, records) = send(&history, 0, 1);
     history.gave_up(number);
     store(&mut stored, &records);
     history.saw(STREAM, &stored);
     stored.pop();
-    finds(&history, &stored, "a reader saw it, and it is gone");
+    assert_detects(&history, &stored, "a reader saw it, and it is gone");
 }
 
 #[test]
-fn what_a_reader_saw_otherwise_is_found() {
-    let (history, stored) = three();
+fn detects_read_that_differs_from_storage() {
+    let (history, stored) = three_batches();
     let mut other = stored[1].clone();
     other.record.payload.push(1);
     history.saw(STREAM, &[other]);
-    finds(&history, &stored, "a reader saw something else there");
+    assert_detects(&history, &stored, "a reader saw something else there");
 }
 
 #[test]
-fn a_replica_that_differs_is_found() {
-    let (_, stored) = three();
+fn detects_diverged_replica() {
+    let (_, stored) = three_batches();
     same(STREAM, ("node 0", &stored), ("node 1", &stored)).unwrap();
     let mut other = stored.clone();
     other[2].record.payload[0] ^= 1;
@@ -209,22 +209,22 @@ fn a_replica_that_differs_is_found() {
 }
 
 #[test]
-fn a_stale_read_is_found() {
-    let (history, mut stored) = three();
+fn detects_stale_read() {
+    let (history, mut stored) = three_batches();
     let before = history.tail(STREAM, 0);
     assert_eq!(before, 7);
     history.read_to("node 1", STREAM, 0, before, 7);
     history.check(STREAM, &stored).unwrap();
     // The read misses a message that was acknowledged before it started.
     history.read_to("node 1", STREAM, 0, before, 6);
-    finds(&history, &stored, "came to tail 6, after 7 was known: stale");
+    assert_detects(&history, &stored, "came to tail 6, after 7 was known: stale");
     // The read misses an unacknowledged message that an earlier read has returned.
     let (number, records) = send(&history, 0, 1);
     history.gave_up(number);
     store(&mut stored, &records);
     history.read_to("node 1", STREAM, 0, 7, 8);
     history.read_to("node 2", STREAM, 0, history.tail(STREAM, 0), 7);
-    finds(
+    assert_detects(
         &history,
         &stored,
         "a read at node 2 came to tail 7, after 8 was known: stale",
@@ -232,15 +232,15 @@ fn a_stale_read_is_found() {
 }
 
 #[test]
-fn a_read_with_a_hole_is_found() {
-    let (history, stored) = three();
+fn detects_read_with_a_gap() {
+    let (history, stored) = three_batches();
     history.read_whole("node 1", STREAM, 0, (2, 7), &stored[1..]);
     history.read_whole("node 1", STREAM, 0, (7, 7), &[]);
     history.check(STREAM, &stored).unwrap();
     let mut given = stored.clone();
     given.remove(3);
     history.read_whole("node 1", STREAM, 0, (1, 7), &given);
-    finds(
+    assert_detects(
         &history,
         &stored,
         "a read at node 1 from 1 to tail 7 has given [1, 2, 3, 5, 6]",
@@ -248,7 +248,7 @@ fn a_read_with_a_hole_is_found() {
 }
 
 #[test]
-fn an_expectation_that_did_not_hold_is_found() {
+fn detects_violated_publish_condition() {
     for (expect, holds) in [
         (Expect::Last(6), true),
         (Expect::Last(5), false),
@@ -274,7 +274,7 @@ fn an_expectation_that_did_not_hold_is_found() {
             true,
         ),
     ] {
-        let (history, mut stored) = three();
+        let (history, mut stored) = three_batches();
         let (number, records) = send(&history, 0, 1);
         history.expects(number, expect);
         store(&mut stored, &records);
@@ -282,28 +282,28 @@ fn an_expectation_that_did_not_hold_is_found() {
         if holds {
             assert_eq!(history.check(STREAM, &stored).unwrap().expectations, 1);
         } else {
-            finds(&history, &stored, "though it expected");
+            assert_detects(&history, &stored, "though it expected");
         }
     }
 }
 
 #[test]
-fn an_expectation_that_was_refused_wrongly_is_found() {
-    let (history, stored) = three();
+fn detects_wrongly_failed_publish_condition() {
+    let (history, stored) = three_batches();
     let (number, _) = send(&history, 0, 1);
     history.expects(number, Expect::Last(6));
     history.expectation_failed(number, 6, 7);
-    finds(&history, &stored, "what it expected was found, and refused");
+    assert_detects(&history, &stored, "what it expected was found, and refused");
     let of_subject = Expect::OfSubject {
         subject: "s.a".into(),
         last: 6,
     };
     for expect in [Expect::Last(6), of_subject] {
-        let (history, stored) = three();
+        let (history, stored) = three_batches();
         let (number, _) = send(&history, 0, 1);
         history.expects(number, expect);
         history.expectation_failed(number, 4, 7);
-        finds(
+        assert_detects(
             &history,
             &stored,
             "refused because of sequence 4, when 6 was acknowledged",
@@ -314,7 +314,7 @@ fn an_expectation_that_was_refused_wrongly_is_found() {
 // ---- Mirrors, sources and promotions
 
 #[track_caller]
-fn tells<T: std::fmt::Debug>(checked: Result<T, Vec<String>>, what: &str) {
+fn assert_reports<T: std::fmt::Debug>(checked: Result<T, Vec<String>>, what: &str) {
     let wrong = checked.expect_err("the checker found no defect");
     assert!(
         wrong.iter().any(|w| w.contains(what)),
@@ -324,7 +324,7 @@ fn tells<T: std::fmt::Debug>(checked: Result<T, Vec<String>>, what: &str) {
 
 #[test]
 fn every_prefix_of_an_origin_passes_as_its_mirror() {
-    let (_, mut origin) = three();
+    let (_, mut origin) = three_batches();
     for n in 0..=origin.len() {
         assert_eq!(is_prefix(&origin[..n], &origin), Ok(()));
     }
@@ -334,8 +334,8 @@ fn every_prefix_of_an_origin_passes_as_its_mirror() {
 }
 
 #[test]
-fn a_mirror_that_differs_in_anything_is_found() {
-    let (_, origin) = three();
+fn detects_any_difference_in_a_mirror() {
+    let (_, origin) = three_batches();
     let changes: [fn(&mut Read); 8] = [
         |m| m.sequence += 1,
         |m| m.append_time_us += 1,
@@ -349,23 +349,23 @@ fn a_mirror_that_differs_in_anything_is_found() {
     for change in changes {
         let mut mirror = origin[..3].to_vec();
         change(&mut mirror[2]);
-        tells(is_prefix(&mirror, &origin), "where the origin has sequence 3");
+        assert_reports(is_prefix(&mirror, &origin), "where the origin has sequence 3");
     }
 }
 
 #[test]
-fn a_mirror_with_a_gap_or_with_more_than_its_origin_is_found() {
-    let (_, origin) = three();
-    tells(is_prefix(&origin[1..], &origin), "where the origin has sequence 1");
+fn detects_mirror_with_gap_or_extra_messages() {
+    let (_, origin) = three_batches();
+    assert_reports(is_prefix(&origin[1..], &origin), "where the origin has sequence 1");
     let gap = [&origin[..2], &origin[3..]].concat();
-    tells(is_prefix(&gap, &origin), "where the origin has sequence 3");
-    tells(is_prefix(&origin, &origin[..5]), "sequence 6, which the origin lacks");
-    tells(is_prefix(&origin, &[]), "sequence 1, which the origin lacks");
+    assert_reports(is_prefix(&gap, &origin), "where the origin has sequence 3");
+    assert_reports(is_prefix(&origin, &origin[..5]), "sequence 6, which the origin lacks");
+    assert_reports(is_prefix(&origin, &[]), "sequence 1, which the origin lacks");
 }
 
 #[test]
-fn a_mirror_that_was_wrong_only_for_a_while_is_found() {
-    let (_, origin) = three();
+fn detects_temporarily_wrong_mirror() {
+    let (_, origin) = three_batches();
     let check = |reads: &[&[Read]]| {
         let mut history = MirrorHistory::default();
         reads.iter().for_each(|read| history.saw(read.to_vec()));
@@ -374,14 +374,14 @@ fn a_mirror_that_was_wrong_only_for_a_while_is_found() {
     assert_eq!(check(&[&[], &origin[..2], &origin[..2], &origin]), Ok(4));
     let mut changed = origin[..2].to_vec();
     changed[1].append_time_us += 1;
-    tells(check(&[&changed, &origin]), "read 2 lacks or changes");
-    tells(check(&[&origin[..4], &origin[..2], &origin]), "read 2 lacks or changes");
-    tells(check(&[&changed]), "where the origin has sequence 2");
+    assert_reports(check(&[&changed, &origin]), "read 2 lacks or changes");
+    assert_reports(check(&[&origin[..4], &origin[..2], &origin]), "read 2 lacks or changes");
+    assert_reports(check(&[&changed]), "where the origin has sequence 2");
 
     let mut ahead = MirrorHistory::default();
     ahead.saw(origin[..4].to_vec());
     ahead.saw_origin(&origin[..3]);
-    tells(ahead.check(&origin), "which the origin lacks");
+    assert_reports(ahead.check(&origin), "which the origin lacks");
 }
 
 /// Returns two sources with identical messages, whose subject `s.a` is copied as `all.a`, and the matching stored
@@ -408,21 +408,21 @@ fn two_sources() -> ([Source; 2], Vec<Read>) {
 }
 
 #[test]
-fn a_source_message_that_is_not_gathered_exactly_once_is_found() {
+fn detects_missing_or_duplicated_source_message() {
     let (sources, stored) = two_sources();
     assert_eq!(gathered_once(&sources, &stored), Ok(4));
     let missing = "source one shard 0 sequence 3 was not gathered";
-    tells(gathered_once(&sources, &stored[..3]), missing);
+    assert_reports(gathered_once(&sources, &stored[..3]), missing);
     let twice = [&stored[..], &stored[..1]].concat();
-    tells(gathered_once(&sources, &twice), "gathered once too often");
+    assert_reports(gathered_once(&sources, &twice), "gathered once too often");
     // The total count is correct, but one message is duplicated and one is missing.
     let instead = [&stored[..3], &stored[2..3]].concat();
-    tells(gathered_once(&sources, &instead), missing);
-    tells(gathered_once(&sources, &instead), "gathered once too often");
+    assert_reports(gathered_once(&sources, &instead), missing);
+    assert_reports(gathered_once(&sources, &instead), "gathered once too often");
 }
 
 #[test]
-fn a_gathered_message_that_no_source_has_is_found() {
+fn detects_message_from_no_source() {
     let changes: [fn(&mut Record); 4] = [
         |record| record.payload.push(0),
         |record| record.subject = "s.a".into(),
@@ -433,14 +433,14 @@ fn a_gathered_message_that_no_source_has_is_found() {
     for change in changes {
         let (sources, mut stored) = two_sources();
         change(&mut stored[0].record);
-        tells(gathered_once(&sources, &stored), "sequence 1 is from no source");
+        assert_reports(gathered_once(&sources, &stored), "sequence 1 is from no source");
     }
 }
 
 /// Simulates a mirror that was promoted with four of six messages and then accepted three more. Returns the history,
 /// the stream's messages and the quarantined messages.
 fn promoted() -> (History, Vec<Read>, Vec<Read>) {
-    let (history, aside) = three();
+    let (history, aside) = three_batches();
     let mut stored = aside[..4].to_vec();
     let (number, records) = send(&history, 0, 3);
     store(&mut stored, &records);
@@ -449,7 +449,7 @@ fn promoted() -> (History, Vec<Read>, Vec<Read>) {
 }
 
 #[test]
-fn a_promotion_that_keeps_everything_passes() {
+fn lossless_promotion_passes() {
     let (history, stored, aside) = promoted();
     let kept = Kept {
         in_stream: 7,
@@ -460,25 +460,25 @@ fn a_promotion_that_keeps_everything_passes() {
 }
 
 #[test]
-fn what_a_promotion_has_lost_is_found() {
+fn detects_messages_lost_in_a_promotion() {
     let (history, stored, aside) = promoted();
     let check = |stored: &[Read], aside: &[Read]| kept_after_promotion(&history, STREAM, stored, aside);
-    tells(check(&stored, &[]), "batch 3, acknowledged at 5, is neither");
-    tells(check(&stored, &aside[..5]), "batch 3, acknowledged at 5, is neither");
-    tells(check(&aside, &aside), "batch 4, acknowledged at 5, is neither");
+    assert_reports(check(&stored, &[]), "batch 3, acknowledged at 5, is neither");
+    assert_reports(check(&stored, &aside[..5]), "batch 3, acknowledged at 5, is neither");
+    assert_reports(check(&aside, &aside), "batch 4, acknowledged at 5, is neither");
     let mut changed = aside.clone();
     changed[5].record.payload[20] ^= 1;
-    tells(check(&stored, &changed), "batch 3, acknowledged at 5, is neither");
+    assert_reports(check(&stored, &changed), "batch 3, acknowledged at 5, is neither");
     // Two histories were merged.
     let mut merged = [&stored[..], &aside[4..]].concat();
     renumber(&mut merged);
-    tells(check(&merged, &[]), "batch 3, acknowledged at 5, is neither");
+    assert_reports(check(&merged, &[]), "batch 3, acknowledged at 5, is neither");
     // Quarantined messages do not excuse a gap in the stream.
-    tells(check(&stored[2..], &aside), "sequence 3: expected 1");
+    assert_reports(check(&stored[2..], &aside), "sequence 3: expected 1");
 }
 
 #[test]
-fn what_a_promotion_has_added_is_found() {
+fn detects_messages_added_in_a_promotion() {
     let (history, stored, aside) = promoted();
     let (number, refused) = send(&history, 0, 1);
     history.refused(number);
@@ -489,6 +489,6 @@ fn what_a_promotion_has_added_is_found() {
     ] {
         let mut stored = stored.clone();
         store(&mut stored, &[record]);
-        tells(kept_after_promotion(&history, STREAM, &stored, &aside), what);
+        assert_reports(kept_after_promotion(&history, STREAM, &stored, &aside), what);
     }
 }

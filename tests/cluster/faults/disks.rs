@@ -7,13 +7,13 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::random::{name_of, streams};
-use super::replace::{Victims, get_well, replace};
+use super::replace::{Victims, wait_for_recovery, replace};
 use super::verify;
 use crate::harness::damage::{Part, flip_bit, flip_blob_bit};
 use crate::harness::{Cluster, Crowd, History, Options, copy_dir, seed, until};
 
 /// A three-node cluster under publish load.
-struct Busy {
+struct LoadedCluster {
     seed: u64,
     rng: StdRng,
     cluster: Cluster,
@@ -22,7 +22,7 @@ struct Busy {
     crowd: Crowd,
 }
 
-impl Busy {
+impl LoadedCluster {
     async fn start(seed: u64) -> Self {
         let cluster = Cluster::networked(3, Options::plain()).await;
         let streams = streams(&cluster, false).await;
@@ -40,12 +40,12 @@ impl Busy {
     }
 
     /// Waits until `batches` more batches are acknowledged.
-    async fn goes_on(&self, batches: u64) {
+    async fn wait_for_progress(&self, batches: u64) {
         self.history.wait_acked(self.history.acked_batches() + batches).await;
     }
 
     /// Flips bits in a stopped node's blob files, which are read only by readers and not at startup.
-    fn damage_what_is_read(&mut self, victim: usize) {
+    fn corrupt_blobs(&mut self, victim: usize) {
         let data = self.cluster[victim].data().to_path_buf();
         for _ in 0..8 {
             println!("{:?}", flip_blob_bit(&data, &mut self.rng));
@@ -70,10 +70,10 @@ impl Busy {
 
 /// Starts node 1 on a disk that `prepare` has made unusable, and expects it to be rejected with `words` in its log.
 /// Then replaces the node and checks that no acknowledged message was lost.
-async fn refused(seed: u64, prepare: impl AsyncFnOnce(&mut Busy), words: &[&str]) {
+async fn assert_rejected_then_replace(seed: u64, prepare: impl AsyncFnOnce(&mut LoadedCluster), words: &[&str]) {
     const VICTIM: usize = 1;
-    let mut busy = Busy::start(seed).await;
-    busy.goes_on(100).await;
+    let mut busy = LoadedCluster::start(seed).await;
+    busy.wait_for_progress(100).await;
     prepare(&mut busy).await;
     // Repeated restarts must not make the disk appear newer.
     for _ in 0..3 {
@@ -86,28 +86,28 @@ async fn refused(seed: u64, prepare: impl AsyncFnOnce(&mut Busy), words: &[&str]
         }
     }
     // The cluster stays available without the node.
-    busy.goes_on(200).await;
+    busy.wait_for_progress(200).await;
     replace(&mut busy.cluster, VICTIM).await;
-    let well = get_well(&mut busy.cluster, &Victims::default()).await;
+    let well = wait_for_recovery(&mut busy.cluster, &Victims::default()).await;
     well.unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong}"));
     busy.verified().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_emptied_disk_is_not_let_in_as_the_old_node() {
+async fn wiped_disk_cannot_rejoin_as_the_old_node() {
     let seed = seed("wiped_disk_cannot_rejoin_as_the_old_node");
-    let prepare = async |busy: &mut Busy| {
+    let prepare = async |busy: &mut LoadedCluster| {
         busy.cluster.kill(1).await;
         busy.cluster.wipe(1);
-        busy.goes_on(100).await;
+        busy.wait_for_progress(100).await;
     };
-    refused(seed, prepare, &["is already named \"node-2\""]).await;
+    assert_rejected_then_replace(seed, prepare, &["is already named \"node-2\""]).await;
 }
 
 /// Restores a copy of the disk that was taken `starts` restarts earlier.
-async fn an_older_disk(starts: usize) {
+async fn restore_older_disk(starts: usize) {
     let seed = seed("restore_older_disk");
-    let prepare = async |busy: &mut Busy| {
+    let prepare = async |busy: &mut LoadedCluster| {
         busy.cluster.kill(1).await;
         let (data, older) = (
             busy.cluster[1].data().to_path_buf(),
@@ -117,33 +117,33 @@ async fn an_older_disk(starts: usize) {
         for _ in 0..starts {
             busy.cluster[1].restart().await;
             busy.cluster.wait().healthy().await;
-            busy.goes_on(200).await;
+            busy.wait_for_progress(200).await;
             busy.cluster.kill(1).await;
         }
         std::fs::remove_dir_all(&data).unwrap();
         std::fs::rename(&older, &data).unwrap();
     };
-    refused(seed, prepare, &["an older copy of"]).await;
+    assert_rejected_then_replace(seed, prepare, &["an older copy of"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_from_before_the_last_start_is_not_let_in() {
-    an_older_disk(1).await;
+async fn disk_from_previous_start_is_rejected() {
+    restore_older_disk(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_from_two_starts_ago_is_not_let_in() {
-    an_older_disk(2).await;
+async fn disk_from_two_starts_ago_is_rejected() {
+    restore_older_disk(2).await;
 }
 
 /// A node with a corrupt log or state quarantines its data and is rebuilt from the other nodes automatically.
-async fn rebuilt(part: Part) {
+async fn assert_rebuilt(part: Part) {
     const VICTIM: usize = 1;
     let seed = seed("assert_rebuilt");
-    let mut busy = Busy::start(seed).await;
-    busy.goes_on(300).await;
+    let mut busy = LoadedCluster::start(seed).await;
+    busy.wait_for_progress(300).await;
     busy.cluster.kill(VICTIM).await;
-    busy.goes_on(100).await;
+    busy.wait_for_progress(100).await;
     let words = "the damaged data was quarantined";
     // Retry, because startup does not read every bit.
     for attempt in 0.. {
@@ -159,7 +159,7 @@ async fn rebuilt(part: Part) {
         busy.cluster.kill(VICTIM).await;
     }
     busy.cluster.wait().healthy().await;
-    busy.goes_on(100).await;
+    busy.wait_for_progress(100).await;
     let mut cluster = busy.verified().await;
     let info = cluster[0].api().await.stream("own").await.unwrap();
     assert_eq!(info.spec.unwrap().replicas, 3);
@@ -170,22 +170,22 @@ async fn rebuilt(part: Part) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_a_damaged_log_is_rebuilt() {
-    rebuilt(Part::Log).await;
+async fn node_with_corrupt_log_is_rebuilt() {
+    assert_rebuilt(Part::Log).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_damaged_state_is_rebuilt() {
-    rebuilt(Part::State).await;
+async fn node_with_corrupt_state_is_rebuilt() {
+    assert_rebuilt(Part::State).await;
 }
 
 /// A rebuild needs space for both the quarantined data and the new copy. Without it, the node must not ask the cluster
 /// to remove its identity.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_node_without_space_is_not_given_up() {
+async fn corrupt_node_without_space_keeps_its_identity() {
     const VICTIM: usize = 1;
-    let mut busy = Busy::start(seed("corrupt_node_without_space_keeps_its_identity")).await;
-    busy.goes_on(100).await;
+    let mut busy = LoadedCluster::start(seed("corrupt_node_without_space_keeps_its_identity")).await;
+    busy.wait_for_progress(100).await;
     busy.cluster.kill(VICTIM).await;
     let node = &mut busy.cluster[VICTIM];
     std::fs::remove_file(node.data().join("witness")).unwrap();
@@ -204,7 +204,7 @@ async fn a_damaged_node_without_space_is_not_given_up() {
 
 /// A restart cannot help, and without the hints file the node cannot identify itself.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_list_of_peers_ends_the_node_as_damage_does() {
+async fn corrupt_hints_file_exits_with_the_corruption_code() {
     let mut cluster = crate::harness::Cluster::start(3, crate::harness::Options::plain()).await;
     cluster.wait().settled().await;
     cluster.kill(1).await;
@@ -217,18 +217,18 @@ async fn a_damaged_list_of_peers_ends_the_node_as_damage_does() {
 /// Readers find corruption that startup does not. Another node serves them, and the corrupt node is rebuilt
 /// automatically.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_readers_find_damage_is_rebuilt() {
+async fn corruption_found_by_readers_triggers_a_rebuild() {
     const VICTIM: usize = 1;
     let seed = seed("corruption_found_by_readers_triggers_a_rebuild");
-    let mut busy = Busy::start(seed).await;
-    busy.goes_on(300).await;
+    let mut busy = LoadedCluster::start(seed).await;
+    busy.wait_for_progress(300).await;
     let found = ["damaged data found"];
     for attempt in 0.. {
         assert!(attempt < 20, "SEED={seed}: no reader detected the corruption");
         // Shut down cleanly, so that all data is flushed to files.
         busy.cluster[VICTIM].term();
         busy.cluster[VICTIM].wait_exit().await;
-        busy.damage_what_is_read(VICTIM);
+        busy.corrupt_blobs(VICTIM);
         busy.cluster[VICTIM].restart().await;
         busy.read_all_at(VICTIM).await;
         if busy.cluster[VICTIM].has_logged(&found) {
@@ -241,7 +241,7 @@ async fn a_node_whose_readers_find_damage_is_rebuilt() {
     })
     .await;
     busy.cluster.wait().healthy().await;
-    busy.goes_on(100).await;
+    busy.wait_for_progress(100).await;
     let mut cluster = busy.verified().await;
     for node in &mut cluster.nodes {
         node.term();
@@ -254,52 +254,52 @@ async fn a_node_whose_readers_find_damage_is_rebuilt() {
 /// A corrupt node keeps running while a quorum depends on it, even across a restart. It is rebuilt once the quorum no
 /// longer does.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_node_goes_on_while_it_is_needed() {
+async fn corrupt_node_keeps_running_while_needed_for_quorum() {
     const VICTIM: usize = 1;
-    const AWAY: usize = 2;
+    const OFFLINE: usize = 2;
     let seed = seed("corrupt_node_keeps_running_while_needed_for_quorum");
-    let mut busy = Busy::start(seed).await;
+    let mut busy = LoadedCluster::start(seed).await;
     for attempt in 0.. {
         assert!(attempt < 20, "SEED={seed}: no reader detected the corruption");
-        busy.goes_on(300).await;
-        for i in [VICTIM, AWAY] {
+        busy.wait_for_progress(300).await;
+        for i in [VICTIM, OFFLINE] {
             busy.cluster[i].term();
             busy.cluster[i].wait_exit().await;
         }
-        busy.damage_what_is_read(VICTIM);
+        busy.corrupt_blobs(VICTIM);
         busy.cluster[VICTIM].restart().await;
         busy.read_all_at(VICTIM).await;
         if busy.cluster[VICTIM].has_logged(&["damaged data found"]) {
             break;
         }
-        busy.cluster[AWAY].restart().await;
+        busy.cluster[OFFLINE].restart().await;
     }
     let refused = ["previous identity cannot be removed yet"];
     until("the cluster rejects the rebuild", async || {
         busy.cluster[VICTIM].has_logged(&refused)
     })
     .await;
-    busy.goes_on(200).await;
+    busy.wait_for_progress(200).await;
     busy.cluster.kill(VICTIM).await;
     busy.cluster[VICTIM].restart().await;
     assert!(busy.cluster[VICTIM].has_logged(&["starting with damaged data"]));
-    busy.goes_on(200).await;
+    busy.wait_for_progress(200).await;
     let aside = ["the damaged data was quarantined"];
     assert!(!busy.cluster[VICTIM].has_logged(&aside));
-    busy.cluster[AWAY].restart().await;
+    busy.cluster[OFFLINE].restart().await;
     until("it is rebuilt", async || busy.cluster[VICTIM].has_logged(&aside)).await;
     busy.cluster.wait().healthy().await;
-    busy.goes_on(100).await;
+    busy.wait_for_progress(100).await;
     busy.verified().await;
 }
 
 /// Data that exists only on the corrupt disk is never discarded automatically.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_copy_is_not_given_up() {
+async fn only_copy_is_never_discarded() {
     let seed = seed("only_copy_is_never_discarded");
     let mut rng = StdRng::seed_from_u64(seed);
     for _ in 0..5 {
-        if is_mended_from_a_copy(&mut rng).await {
+        if restore_from_backup(&mut rng).await {
             return;
         }
     }
@@ -308,7 +308,7 @@ async fn the_only_copy_is_not_given_up() {
 
 /// Returns false if the node started despite the corruption. Its peers have then recorded that start and would reject
 /// the backup.
-async fn is_mended_from_a_copy(rng: &mut StdRng) -> bool {
+async fn restore_from_backup(rng: &mut StdRng) -> bool {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     streams(&cluster, true).await;
     let victim = cluster.wait().leader("single").await;

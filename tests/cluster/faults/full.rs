@@ -9,7 +9,7 @@ use crate::ops::create_replicated;
 
 /// Publishers see no errors from one full disk out of three, whichever node they use.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_full_disk_stops_nobody() {
+async fn one_full_disk_causes_no_publish_errors() {
     let options = Options::faulty().flag("--storage-min-free", "64MiB");
     let mut cluster = Cluster::start(3, options).await;
     let all = Client::new(ClientConfig::new(cluster.addresses())).unwrap();

@@ -14,15 +14,15 @@ use crate::harness::batch::{Codec, Record, encode};
 use crate::harness::net::Flow;
 use crate::harness::{Cluster, Crowd, Failure, History, Options, TIMEOUT, seed, until};
 
-const PROMISED: Duration = Duration::from_secs(2);
+const MEDIAN_RESPONSE_LIMIT: Duration = Duration::from_secs(2);
 /// Upper bound for any single response.
 ///
 /// A node responds within 2.1 s: a 1.7 s timeout plus two progress checks 200 ms apart. The rest is slack for a loaded
 /// machine. It stays below the 5 s election timeout, which a bug would fall back on.
-const WORST: Duration = Duration::from_millis(3_500);
+const MAX_RESPONSE_LIMIT: Duration = Duration::from_millis(3_500);
 
 /// Asserts that the response times are within the limits.
-fn in_time(what: &str, mut times: Vec<Duration>) {
+fn assert_in_time(what: &str, mut times: Vec<Duration>) {
     times.sort();
     let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
     println!(
@@ -59,7 +59,7 @@ async fn acknowledged(api: &Api, text: &str) -> v1::MessageAck {
 /// Every publish fails in time with an error that gives the voter counts. Those reported as `did_not_happen` are not
 /// stored.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_a_publish_is_refused_in_time() {
+async fn publish_without_quorum_fails_promptly() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     streams(&cluster, true).await;
     cluster.wait().settled().await;
@@ -101,7 +101,7 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
         times.push(took);
         failures.push((text, failure));
     }
-    in_time("publishes", times);
+    assert_in_time("publishes", times);
     assert!(
         failures.last().is_some_and(|(_, f)| f.retry == "did_not_happen"),
         "the node eventually detects the lost quorum"
@@ -129,7 +129,7 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
 /// Every batch of a session fails in time too. A batch with an unknown outcome must be resent before later batches are
 /// accepted.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_a_session_gets_its_errors_in_time() {
+async fn session_without_quorum_gets_errors_promptly() {
     const FIRST: u64 = 2;
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     streams(&cluster, true).await;
@@ -185,7 +185,7 @@ async fn without_a_quorum_a_session_gets_its_errors_in_time() {
             sent.len()
         );
     }
-    in_time("batches", failures.values().map(|(took, _)| *took).collect());
+    assert_in_time("batches", failures.values().map(|(took, _)| *took).collect());
     let mut unknown = Vec::new();
     for (number, (_, failure)) in &failures {
         match failure.retry.as_str() {
@@ -231,7 +231,7 @@ async fn without_a_quorum_a_session_gets_its_errors_in_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_replicas_than_live_nodes_are_refused_with_the_numbers() {
+async fn more_replicas_than_live_nodes_is_rejected() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     cluster.kill(2).await;
     let api = cluster[0].api().await;
@@ -272,7 +272,7 @@ async fn more_replicas_than_live_nodes_are_refused_with_the_numbers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_power_failure_of_all_nodes_at_once_loses_nothing() {
+async fn power_failure_of_all_nodes_loses_nothing() {
     let seed = seed("power_failure_of_all_nodes_loses_nothing");
     let mut cluster = Cluster::networked(3, Options::powered()).await;
     let streams = streams(&cluster, true).await;
@@ -298,7 +298,7 @@ async fn a_power_failure_of_all_nodes_at_once_loses_nothing() {
 
 /// How a leader is cut off so that it is replaced without noticing.
 #[derive(Clone, Copy, Debug)]
-enum Absence {
+enum LeaderFault {
     Paused,
     /// Its packets are held and delivered later.
     Held,
@@ -307,7 +307,7 @@ enum Absence {
 
 /// Cuts off the leader and lets its successor acknowledge a publish. Requests on existing connections to the old leader
 /// must then return current data or fail.
-async fn an_old_leader(absence: Absence) {
+async fn assert_old_leader_is_not_stale(fault: LeaderFault) {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     streams(&cluster, true).await;
     cluster.wait().settled().await;
@@ -315,10 +315,10 @@ async fn an_old_leader(absence: Absence) {
     let other = (leader + 1) % 3;
     let (old, new) = (cluster[leader].api().await, cluster[other].api().await);
     let first = acknowledged(&old, "by the old leader").await;
-    match absence {
-        Absence::Paused => cluster.pause(leader),
-        Absence::Held => cluster.isolate(leader, Flow::Held),
-        Absence::Broken => cluster.isolate(leader, Flow::Broken),
+    match fault {
+        LeaderFault::Paused => cluster.pause(leader),
+        LeaderFault::Held => cluster.isolate(leader, Flow::Held),
+        LeaderFault::Broken => cluster.isolate(leader, Flow::Broken),
     }
     // Only the new leader can acknowledge this.
     let second = acknowledged(&new, "by the new leader").await;
@@ -402,24 +402,24 @@ async fn an_old_leader(absence: Absence) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_leader_that_wakes_up_is_not_stale() {
-    an_old_leader(Absence::Paused).await;
+async fn resumed_leader_is_not_stale() {
+    assert_old_leader_is_not_stale(LeaderFault::Paused).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_isolated_leader_is_not_stale() {
-    an_old_leader(Absence::Held).await;
+async fn isolated_leader_is_not_stale() {
+    assert_old_leader_is_not_stale(LeaderFault::Held).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_connections_broke_is_not_stale() {
-    an_old_leader(Absence::Broken).await;
+async fn disconnected_leader_is_not_stale() {
+    assert_old_leader_is_not_stale(LeaderFault::Broken).await;
 }
 
 /// A leader replicates entries before its own fsync, and its followers can form the quorum. After a power failure on
 /// all nodes, the leader alone may have lost acknowledged entries. It must not resume leading from its shorter log.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_lost_what_its_followers_have_does_not_write_over_it() {
+async fn leader_with_lost_entries_does_not_overwrite_them() {
     let seed = seed("leader_with_lost_entries_does_not_overwrite_them");
     let mut cluster = Cluster::networked(3, Options::powered()).await;
     streams(&cluster, true).await;

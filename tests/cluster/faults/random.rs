@@ -13,7 +13,7 @@ use mainstem::wire::v1;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::replace::{Victims, get_well, replace};
+use super::replace::{Victims, wait_for_recovery, replace};
 use super::schedule::{Schedule, Step};
 use super::verify;
 use super::workers::Workers;
@@ -95,7 +95,7 @@ async fn step_down(cluster: &mut Cluster, stream: &str) -> String {
 }
 
 /// Executes one step and describes its result.
-async fn take(
+async fn execute(
     cluster: &mut Cluster,
     step: &Step,
     streams: &[v1::Stream],
@@ -130,7 +130,7 @@ async fn take(
             cluster.partition(&groups, *how);
         }
         Step::Cut(from, to) => cluster.cut(*from, *to),
-        Step::Worsen(from, to, delay, loss) => {
+        Step::Degrade(from, to, delay, loss) => {
             let link = Link {
                 delay: *delay,
                 loss: *loss,
@@ -172,7 +172,7 @@ async fn stopped(cluster: &mut Cluster, i: usize) -> std::path::PathBuf {
 }
 
 /// Ends all faults, and returns the nodes that must be replaced.
-async fn mend(cluster: &mut Cluster, victims: &Victims, seed: u64) -> Vec<usize> {
+async fn heal_faults(cluster: &mut Cluster, victims: &Victims, seed: u64) -> Vec<usize> {
     cluster.reconnect();
     for i in 0..cluster.nodes.len() {
         let node = &mut cluster[i];
@@ -185,7 +185,7 @@ async fn mend(cluster: &mut Cluster, victims: &Victims, seed: u64) -> Vec<usize>
     }
     let mut lost = Vec::new();
     for i in 0..cluster.nodes.len() {
-        if victims.need_help(i) && cluster.asks_in_vain(i).await {
+        if victims.needs_replacement(i) && cluster.asks_in_vain(i).await {
             lost.push(i);
             continue;
         }
@@ -197,7 +197,7 @@ async fn mend(cluster: &mut Cluster, victims: &Victims, seed: u64) -> Vec<usize>
             }
             Err(status) if victims.may_end(i, status) => {
                 println!("node {i} does not start, {status}: {}", node.last_words());
-                match victims.need_help(i) {
+                match victims.needs_replacement(i) {
                     true => lost.push(i),
                     // Restart it as a supervisor would. The caller waits for recovery.
                     false => node.launch(),
@@ -229,7 +229,7 @@ pub async fn run(seed: u64) {
     for (step, pause) in &schedule.steps {
         let at = begun.elapsed();
         let acked = history.acked_batches();
-        let outcome = take(&mut cluster, step, &streams, &mut victims, &mut rng).await;
+        let outcome = execute(&mut cluster, step, &streams, &mut victims, &mut rng).await;
         println!(
             "SEED={seed} {:6.2} s, {acked} acked: {step:?} {outcome}",
             at.as_secs_f64()
@@ -252,10 +252,10 @@ pub async fn run(seed: u64) {
         "SEED={seed} {:6.2} s, {acked} acked: ending all faults",
         begun.elapsed().as_secs_f64()
     );
-    for i in mend(&mut cluster, &victims, seed).await {
+    for i in heal_faults(&mut cluster, &victims, seed).await {
         replace(&mut cluster, i).await;
     }
-    let well = get_well(&mut cluster, &victims).await;
+    let well = wait_for_recovery(&mut cluster, &victims).await;
     well.unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong}"));
     // Publishing must resume.
     history.wait_acked(history.acked_batches() + 100).await;
@@ -274,7 +274,7 @@ pub async fn run(seed: u64) {
     if !schedule.victims.is_empty() {
         // Wait for the repair of any corruption that these reads have just found.
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let well = get_well(&mut cluster, &victims).await;
+        let well = wait_for_recovery(&mut cluster, &victims).await;
         well.unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong}"));
     }
     for node in cluster.nodes.iter_mut().filter(|node| node.was_launched()) {

@@ -11,10 +11,10 @@ use crate::harness::damage::Damage;
 use crate::harness::{Api, Cluster, TIMEOUT, until};
 
 /// Exit code for corrupt data that a restart cannot repair.
-const BEYOND_HELP: i32 = 6;
+const EXIT_CORRUPT: i32 = 6;
 /// Maximum time for a cluster to recover. A corrupt node's rebuild is rejected while any group is at risk, and is
 /// retried after up to 30 s. The node then restarts and copies all its data.
-const HEAL_MAX: Duration = Duration::from_secs(240);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The nodes whose disks are damaged.
 ///
@@ -23,20 +23,20 @@ const HEAL_MAX: Duration = Duration::from_secs(240);
 #[derive(Default)]
 pub struct Victims {
     all: Vec<usize>,
-    nameless: BTreeSet<usize>,
+    lost_identity: BTreeSet<usize>,
 }
 
 impl Victims {
     pub fn new(all: &[usize]) -> Self {
         Self {
             all: all.to_vec(),
-            nameless: BTreeSet::new(),
+            lost_identity: BTreeSet::new(),
         }
     }
 
     /// Records that a node's disk was wiped.
     pub fn wiped(&mut self, i: usize) {
-        self.nameless.insert(i);
+        self.lost_identity.insert(i);
     }
 
     /// Records damage to a node's file, and returns its description.
@@ -48,19 +48,19 @@ impl Victims {
         // A node that is being rebuilt is in no cluster until it has rejoined. After more damage it has no peer to
         // contact.
         if tells_who || data.join("RENEWAL").exists() {
-            self.nameless.insert(i);
+            self.lost_identity.insert(i);
         }
         what
     }
 
     /// Returns true if an operator must replace the node.
-    pub fn need_help(&self, i: usize) -> bool {
-        self.nameless.contains(&i)
+    pub fn needs_replacement(&self, i: usize) -> bool {
+        self.lost_identity.contains(&i)
     }
 
     /// Returns true if the node is allowed to exit on its own with this status.
     pub fn may_end(&self, i: usize, status: ExitStatus) -> bool {
-        self.all.contains(&i) && (self.need_help(i) || status.code() != Some(BEYOND_HELP))
+        self.all.contains(&i) && (self.needs_replacement(i) || status.code() != Some(EXIT_CORRUPT))
     }
 }
 
@@ -108,7 +108,7 @@ pub async fn replace(cluster: &mut Cluster, i: usize) {
 
 /// Waits until the cluster is healthy. Restarts victims that exit, as a supervisor would, and replaces only those that
 /// cannot recover automatically. On timeout, returns the remaining problems.
-pub async fn get_well(cluster: &mut Cluster, victims: &Victims) -> Result<(), String> {
+pub async fn wait_for_recovery(cluster: &mut Cluster, victims: &Victims) -> Result<(), String> {
     let begun = Instant::now();
     loop {
         let wrong = cluster.wrong().await;
@@ -126,7 +126,7 @@ pub async fn get_well(cluster: &mut Cluster, victims: &Victims) -> Result<(), St
                     ));
                 }
             }
-            match (ended, victims.need_help(i) && !cluster[i].is_retired()) {
+            match (ended, victims.needs_replacement(i) && !cluster[i].is_retired()) {
                 (Some(_), true) => replace(cluster, i).await,
                 (Some(_), false) => cluster[i].launch(),
                 (None, true) if begun.elapsed() > TIMEOUT / 3 => {
@@ -136,7 +136,7 @@ pub async fn get_well(cluster: &mut Cluster, victims: &Victims) -> Result<(), St
                 (None, _) => {}
             }
         }
-        if begun.elapsed() > HEAL_MAX {
+        if begun.elapsed() > RECOVERY_TIMEOUT {
             let logs: String = victims.all.iter().map(|i| cluster[*i].log()).collect();
             return Err(format!("still unhealthy after {:.0?}:\n{wrong}{logs}", begun.elapsed()));
         }

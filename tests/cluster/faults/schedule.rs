@@ -23,7 +23,7 @@ pub enum Step {
     /// Drops traffic from the first node to the second.
     Cut(usize, usize),
     /// Adds delay and packet loss from the first node to the second.
-    Worsen(usize, usize, Duration, f64),
+    Degrade(usize, usize, Duration, f64),
     Reconnect,
     SlowDisk(usize, Duration),
     ClockJump(usize, i64),
@@ -68,7 +68,7 @@ impl World {
             Step::Start(i) => self.down[*i] = false,
             Step::Pause(i) => self.paused[*i] = true,
             Step::Resume(i) => self.paused[*i] = false,
-            Step::Isolate(..) | Step::Partition(..) | Step::Cut(..) | Step::Worsen(..) => self.cut = true,
+            Step::Isolate(..) | Step::Partition(..) | Step::Cut(..) | Step::Degrade(..) => self.cut = true,
             Step::Reconnect => self.cut = false,
             Step::SlowDisk(i, by) => self.slow[*i] = !by.is_zero(),
             Step::ClockJump(i, by) => self.off[*i] = *by != 0,
@@ -174,7 +174,7 @@ fn next(rng: &mut StdRng, world: &World) -> Step {
             82..86 => {
                 let (from, to) = two(rng, nodes);
                 let delay = Duration::from_millis(rng.random_range(1..120));
-                Some(Step::Worsen(from, to, delay, rng.random_range(0.0..0.2)))
+                Some(Step::Degrade(from, to, delay, rng.random_range(0.0..0.2)))
             }
             86..90 => running.choose(rng).map(|i| {
                 let by = if world.slow[*i] { 0 } else { rng.random_range(2..120) };

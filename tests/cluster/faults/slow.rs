@@ -9,7 +9,7 @@ use crate::ops::create_replicated;
 
 /// Followers keep responding during an fsync, so the leader keeps its leadership and serves reads.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_disk_is_slow_and_nothing_else() {
+async fn slow_disks_cause_only_latency() {
     let mut cluster = Cluster::start(3, Options::faulty()).await;
     let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
     create_replicated(&client).await;
@@ -48,7 +48,7 @@ async fn a_slow_disk_is_slow_and_nothing_else() {
 
 /// The followers' disks form a quorum, so the leader would otherwise keep its leadership without ever responding.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_hangs_costs_its_node_the_lead() {
+async fn hung_disk_triggers_a_leadership_transfer() {
     let mut cluster = Cluster::start(3, Options::faulty()).await;
     let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
     create_replicated(&client).await;
@@ -86,7 +86,7 @@ async fn a_disk_that_hangs_costs_its_node_the_lead() {
 
 /// The log keeps syncing, but apply stalls once the state's write buffers are full.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hanging_disk_of_the_state_alone_costs_its_node_the_lead() {
+async fn hung_state_disk_triggers_a_leadership_transfer() {
     let options = Options::faulty().flag("--storage-state-write-buffer", "4MiB");
     let mut cluster = Cluster::start(3, options).await;
     let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();

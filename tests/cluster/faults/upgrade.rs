@@ -100,7 +100,7 @@ fn use_consumer_and_bucket(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a released binary: make test-upgrade"]
-async fn a_cluster_is_upgraded_node_by_node() {
+async fn cluster_is_upgraded_node_by_node() {
     let released = released();
     let seed = seed("cluster_is_upgraded_node_by_node");
     let options = Options {
@@ -183,7 +183,7 @@ fn old_client(region: &Region, line: &str) -> Result<String, String> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a released binary: make test-upgrade"]
-async fn regions_are_upgraded_in_either_order_and_released_clients_go_on() {
+async fn regions_upgrade_in_either_order_with_released_clients() {
     let names = ["eu", "us"];
     for order in [[0, 1], [1, 0]] {
         let mut regions = Vec::new();

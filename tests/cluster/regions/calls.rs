@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstem::wire::v1::{self, LinkState};
 
 use super::{
-    ORDERS, catches_up, create, create_mirror, links_are, publish_bulk, read, two_with_line, until_it_says, wait_for,
+    ORDERS, catches_up, create, create_mirror, links_are, publish_bulk, read, two_regions_with_wan, wait_for_output, wait_for,
 };
 use crate::gateways::{Region, link_named, spec};
 use crate::harness::batch::Record;
@@ -33,21 +33,21 @@ fn with_metadata<T>(message: T, metadata: &[(&'static str, &str)]) -> tonic::Req
 }
 
 /// Returns the name of the cluster that serves a request with this metadata.
-async fn who_answers(address: &str, metadata: &[(&'static str, &str)]) -> Result<String, Failure> {
+async fn serving_cluster(address: &str, metadata: &[(&'static str, &str)]) -> Result<String, Failure> {
     let mut server = Api::connect(address).await.unwrap().server();
     let request = with_metadata(v1::GetServerInfoRequest {}, metadata);
     Ok(server.get_server_info(request).await?.into_inner().cluster)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_ambiguous_name_lists_its_candidates() {
+async fn ambiguous_stream_name_lists_the_clusters() {
     let (eu, us, ap) = three().await;
     link_named((&eu, "eu"), (&us, "us"), "read,publish").await;
     link_named((&eu, "eu"), (&ap, "ap"), "read,publish").await;
     create(&us.node, spec(ORDERS)).await;
     create(&ap.node, spec(ORDERS)).await;
     let candidates = "these clusters have a stream of that name: ap, us";
-    until_it_says(&eu.node, "stream info orders", candidates).await;
+    wait_for_output(&eu.node, "stream info orders", candidates).await;
     for line in ["pub orders lost", "sub orders --from last-1"] {
         let said = eu.says(line);
         assert!(said.contains(candidates) && said.contains("--cluster"), "{said}");
@@ -58,7 +58,7 @@ async fn an_ambiguous_name_lists_its_candidates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_link_allows_nothing_unless_it_is_told_to() {
+async fn link_grants_no_rights_by_default() {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     create(&us.node, spec(ORDERS)).await;
     us.says("pub orders secret");
@@ -76,12 +76,12 @@ async fn a_link_allows_nothing_unless_it_is_told_to() {
         assert!(said.contains("does not allow \"eu\" to read"), "{line}: {said}");
     }
     us.says("gateway add eu --allow read");
-    until_it_says(&eu.node, "sub orders --from last-1 --cluster us", "secret").await;
+    wait_for_output(&eu.node, "sub orders --from last-1 --cluster us", "secret").await;
 }
 
 /// eu is linked to us, and us to ap.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_is_forwarded_only_once() {
+async fn request_is_forwarded_only_once() {
     const CLUSTER: &str = "mainstem-cluster";
     let (eu, us, ap) = three().await;
     link_named((&eu, "eu"), (&us, "us"), ALL).await;
@@ -90,7 +90,7 @@ async fn a_call_is_forwarded_only_once() {
     create_mirror(&us.node, ORDERS, "ap").await;
     let at_eu = eu.node.client_addr();
 
-    let unknown = who_answers(&at_eu, &[(CLUSTER, "ap")]).await.unwrap_err();
+    let unknown = serving_cluster(&at_eu, &[(CLUSTER, "ap")]).await.unwrap_err();
     assert_eq!(unknown.reason, "CLUSTER_NOT_FOUND", "{unknown:?}");
     let route = [(CLUSTER, "us"), (CLUSTER, "ap")];
     assert_eq!(who_answers(&at_eu, &route).await.unwrap(), "us");
@@ -112,7 +112,7 @@ async fn a_call_is_forwarded_only_once() {
     assert_eq!(eu.node.metric(FORWARDED).await, 2.0);
     assert_eq!(us.node.metric(FORWARDED).await, 0.0);
 
-    let for_its_own_client = who_answers(&us.node.client_addr(), &[(CLUSTER, "ap")]).await;
+    let for_its_own_client = serving_cluster(&us.node.client_addr(), &[(CLUSTER, "ap")]).await;
     assert_eq!(for_its_own_client.unwrap(), "ap");
 }
 
@@ -127,27 +127,27 @@ async fn metric_is(node: &Node, name: &str, is_wanted: impl Fn(f64) -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_metrics_follow_links_mirrors_and_sources() {
+async fn metrics_track_links_mirrors_and_sources() {
     const OPEN: &str = "mainstem_gateway_open_links";
     const WANTED: &str = "mainstem_gateway_wanted_links";
     const BEHIND: &str = "mainstem_gateway_mirror_behind_seconds{stream=\"orders\"}";
     const MISSING: &str = "mainstem_gateway_source_missing_messages{stream=\"all\"}";
-    let (eu, us, line) = two_with_line().await;
+    let (eu, us, wan) = two_regions_with_wan().await;
     let (eu, us) = (&eu.node, &us.node);
     metric_is(us, OPEN, |links| links == 1.0).await;
     metric_is(us, WANTED, |links| links == 1.0).await;
     assert_eq!(us.metric(FORWARDED).await, 0.0);
-    until_it_says(us, "stream create orders --cluster eu", ORDERS).await;
+    wait_for_output(us, "stream create orders --cluster eu", ORDERS).await;
     metric_is(us, FORWARDED, |calls| calls >= 1.0).await;
 
     create_mirror(us, ORDERS, "eu").await;
     metric_is(us, BEHIND, |seconds| seconds == 0.0).await;
-    line.set(Flow::Broken);
+    wan.set(Flow::Broken);
     eu.says("pub orders hello");
     metric_is(us, OPEN, |links| links == 0.0).await;
     metric_is(us, WANTED, |links| links == 1.0).await;
     metric_is(us, BEHIND, |seconds| seconds > 1.0 && seconds.is_finite()).await;
-    line.set(Flow::Open);
+    wan.set(Flow::Open);
     metric_is(us, OPEN, |links| links == 1.0).await;
     catches_up(us, eu, ORDERS).await;
     metric_is(us, BEHIND, |seconds| seconds == 0.0).await;
@@ -159,10 +159,10 @@ async fn the_metrics_follow_links_mirrors_and_sources() {
         delay: Duration::from_millis(500),
         ..Link::default()
     };
-    line.set_each(slow, Link::default());
+    wan.set_each(slow, Link::default());
     us.says("stream create all --source eu:large");
     metric_is(us, MISSING, |messages| messages > 0.0).await;
-    line.set(Flow::Open);
+    wan.set(Flow::Open);
     metric_is(us, MISSING, |messages| messages == 0.0).await;
 
     us.says("gateway pause eu");

@@ -7,8 +7,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    Line, Mirrored, ORDERS, create, create_mirror, eventually, follows, grows, has_role, links_are, publish_bulk,
-    status, two_shards, two_with_line, wait_for,
+    Wan, Mirrored, ORDERS, create, create_mirror, eventually, follows, grows, has_role, links_are, publish_bulk,
+    status, two_shards, two_regions_with_wan, wait_for,
 };
 use crate::gateways::spec;
 use crate::harness::net::{Flow, Link};
@@ -53,11 +53,11 @@ async fn promote(node: &Node) {
     .await;
 }
 
-async fn outlives_a_long_cut(test: &str, from_eu: Flow, from_us: Flow) {
-    let (eu, us, line) = two_with_line().await;
+async fn assert_survives_long_cut(test: &str, from_eu: Flow, from_us: Flow) {
+    let (eu, us, wan) = two_regions_with_wan().await;
     let (eu, us) = (&eu.node, &us.node);
     let load = mirrored(eu, us, seed(test)).await;
-    line.set_each(from_eu.into(), from_us.into());
+    wan.set_each(from_eu.into(), from_us.into());
     tokio::time::sleep(LONG_CUT).await;
     // Both sides detect a one-way cut, because either requests or responses are lost.
     links_are(eu, LinkState::Down).await;
@@ -77,7 +77,7 @@ async fn outlives_a_long_cut(test: &str, from_eu: Flow, from_us: Flow) {
     grows(eu, ORDERS).await;
     assert_eq!(status(us, ORDERS).await.role(), MirrorRole::Mirror);
 
-    line.set(Flow::Open);
+    wan.set(Flow::Open);
     links_are(eu, LinkState::Up).await;
     links_are(us, LinkState::Up).await;
     follows(us, eu, ORDERS).await;
@@ -85,20 +85,20 @@ async fn outlives_a_long_cut(test: &str, from_eu: Flow, from_us: Flow) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_goes_on_after_it_has_not_heard_its_origin_for_long() {
-    outlives_a_long_cut("cut from the origin", Flow::Held, Flow::Open).await;
+async fn mirror_recovers_after_long_cut_from_its_origin() {
+    assert_survives_long_cut("cut from the origin", Flow::Held, Flow::Open).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_goes_on_after_its_origin_has_not_heard_it_for_long() {
-    outlives_a_long_cut("cut from the mirror", Flow::Open, Flow::Held).await;
+async fn mirror_recovers_after_long_cut_to_its_origin() {
+    assert_survives_long_cut("cut from the mirror", Flow::Open, Flow::Held).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_planned_promotion_over_a_slow_line_loses_nothing() {
-    let (eu, us, line) = two_with_line().await;
+async fn planned_promotion_over_slow_link_loses_nothing() {
+    let (eu, us, wan) = two_regions_with_wan().await;
     let (eu, us) = (&eu.node, &us.node);
-    line.set(delayed(150));
+    wan.set(delayed(150));
     let load = mirrored(eu, us, seed("slow promotion")).await;
     for (next, former, epoch) in [(us, eu, 2), (eu, us, 3)] {
         promote(next).await;
@@ -111,30 +111,30 @@ async fn a_planned_promotion_over_a_slow_line_loses_nothing() {
 
 /// Repeatedly breaks or stalls the link. The uptime starts shorter than a failover and grows, so that a failover
 /// eventually completes on any machine.
-async fn flap(line: &Line, rng: &mut StdRng) {
+async fn flap(wan: &Wan, rng: &mut StdRng) {
     let mut open = Duration::from_millis(rng.random_range(50..300));
     loop {
-        line.set(delayed(40));
+        wan.set(delayed(40));
         tokio::time::sleep(open).await;
         let cut = if rng.random_bool(0.7) { Flow::Broken } else { Flow::Held };
         println!("{cut:?} after {open:?}");
-        line.set(cut);
+        wan.set(cut);
         tokio::time::sleep(Duration::from_millis(rng.random_range(50..400))).await;
         open = open.mul_f64(1.5);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_planned_promotion_over_a_flapping_line_loses_nothing() {
+async fn planned_promotion_over_flapping_link_loses_nothing() {
     let seed = seed("flapping promotion");
     let mut rng = StdRng::seed_from_u64(seed);
-    let (eu, us, line) = two_with_line().await;
+    let (eu, us, wan) = two_regions_with_wan().await;
     let (eu, us) = (&eu.node, &us.node);
     let load = mirrored(eu, us, seed).await;
     for (next, former) in [(us, eu), (eu, us)] {
         tokio::select! {
-            () = flap(&line, &mut rng) => unreachable!("it never ends"),
-            () = promote(next) => line.set(Flow::Open),
+            () = flap(&wan, &mut rng) => unreachable!("it never ends"),
+            () = promote(next) => wan.set(Flow::Open),
         }
         has_role(former, ORDERS, MirrorRole::Mirror).await;
         follows(former, next, ORDERS).await;
@@ -145,29 +145,29 @@ async fn a_planned_promotion_over_a_flapping_line_loses_nothing() {
 /// Each feed sends a 2 MiB frame, which takes longer than the silence timeout even with the whole link.
 #[tokio::test(flavor = "multi_thread")]
 async fn mirrors_and_sources_catch_up_over_a_narrow_link() {
-    let (eu, us, line) = two_with_line().await;
+    let (eu, us, wan) = two_regions_with_wan().await;
     create(&eu.node, spec(ORDERS)).await;
     create_mirror(&us.node, ORDERS, "eu").await;
     us.says("stream create all --source eu:orders");
     us.says("gateway pause eu");
     publish_bulk(&eu.node, ORDERS, 2).await;
-    line.set(Link {
+    wan.set(Link {
         bytes_per_second: Some(160 << 10),
         ..Link::default()
     });
     us.says("gateway resume eu");
-    us.has(ORDERS, 8).await;
-    us.has("all", 8).await;
+    us.wait_for_messages(ORDERS, 8).await;
+    us.wait_for_messages("all", 8).await;
 }
 
 /// No window update reaches the origin, so the reader receives only the data that fits in the initial window.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forwarded_read_has_several_mebibytes_in_flight() {
-    let (eu, us, line) = two_with_line().await;
+async fn forwarded_read_has_several_mebibytes_in_flight() {
+    let (eu, us, wan) = two_regions_with_wan().await;
     create(&eu.node, spec(ORDERS)).await;
     let client = us.client().of_cluster("eu").unwrap();
     let mut reader = client.reader(ORDERS).open().await.unwrap();
-    line.set_each(Flow::Open.into(), Flow::Held.into());
+    wan.set_each(Flow::Open.into(), Flow::Held.into());
     let receive = async {
         for _ in 0..12 {
             reader.next().await.unwrap().unwrap();

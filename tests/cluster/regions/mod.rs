@@ -44,26 +44,26 @@ async fn eventually<T, E: Debug>(what: &str, mut attempt: impl AsyncFnMut() -> R
 }
 
 /// Polls a value until it satisfies `is_wanted`. Panics with the last value on timeout.
-async fn wait_for<T: Debug>(what: &str, mut look: impl AsyncFnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
+async fn wait_for<T: Debug>(what: &str, mut poll: impl AsyncFnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
     eventually(what, async || {
-        let seen = look().await;
+        let seen = poll().await;
         if is_wanted(&seen) { Ok(seen) } else { Err(seen) }
     })
     .await
 }
 
 /// Repeats a CLI command until its output contains `words`.
-async fn until_it_says(node: &Node, line: &str, words: &str) -> String {
+async fn wait_for_output(node: &Node, line: &str, words: &str) -> String {
     wait_for(line, async || node.says(line), |said| said.contains(words)).await
 }
 
 /// The network between eu and us. Each region reaches the other through a proxy.
-struct Line {
+struct Wan {
     to_eu: Proxy,
     to_us: Proxy,
 }
 
-impl Line {
+impl Wan {
     fn set(&self, link: impl Into<Link>) {
         let link = link.into();
         self.set_each(link, link);
@@ -77,11 +77,11 @@ impl Line {
 }
 
 /// Starts eu and us behind proxies, with all rights in each other.
-async fn two_with_line() -> (Region, Region, Line) {
+async fn two_regions_with_wan() -> (Region, Region, Wan) {
     let (eu, to_eu) = Region::behind_proxy("eu").await;
     let (us, to_us) = Region::behind_proxy("us").await;
     link(&eu, &us, ALL).await;
-    (eu, us, Line { to_eu, to_us })
+    (eu, us, Wan { to_eu, to_us })
 }
 
 async fn create(node: &Node, spec: v1::StreamSpec) -> v1::Stream {
@@ -92,7 +92,7 @@ async fn create(node: &Node, spec: v1::StreamSpec) -> v1::Stream {
 }
 
 async fn create_mirror(node: &Node, stream: &str, from: &str) {
-    until_it_says(node, &format!("mirror create {stream} --from {from}"), " follows ").await;
+    wait_for_output(node, &format!("mirror create {stream} --from {from}"), " follows ").await;
 }
 
 async fn describe(node: &Node, stream: &str) -> v1::Stream {
@@ -186,7 +186,7 @@ async fn follows(mirror: &Node, origin: &Node, stream: &str) {
 }
 
 /// Waits until a mirror equals an origin that receives no more publishes, and returns their messages.
-async fn ends_equal(mirror: &Node, origin: &Node, stream: &str) -> Vec<Read> {
+async fn wait_until_equal(mirror: &Node, origin: &Node, stream: &str) -> Vec<Read> {
     eventually("the mirror has caught up", async || {
         let (copied, stored) = (read(mirror, stream).await, read(origin, stream).await);
         is_prefix(&copied, &stored).unwrap();
@@ -248,7 +248,7 @@ impl Mirrored {
     /// held anything else.
     async fn check(self, mirror: &Node, origin: &Node) {
         self.writers.stop().await;
-        let stored = ends_equal(mirror, origin, ORDERS).await;
+        let stored = wait_until_equal(mirror, origin, ORDERS).await;
         let reads = self.watcher.stop().await.check(&stored).unwrap();
         let tally = self.history.check(ORDERS, &stored).unwrap();
         println!("{reads} reads of the mirror, {tally:?}");

@@ -4,7 +4,7 @@ use mainstem::client::{Client, ClientConfig};
 use mainstem::wire::v1;
 
 use super::{
-    Mirrored, ORDERS, create, create_mirror, describe, ends_equal, follows, links, two_shards, until_it_says, wait_for,
+    Mirrored, ORDERS, create, create_mirror, describe, wait_until_equal, follows, links, two_shards, wait_for_output, wait_for,
 };
 use crate::harness::net::own_address;
 use crate::harness::{Cluster, Node, Options, cli, seed};
@@ -27,7 +27,7 @@ async fn region(name: &str, nodes: usize) -> (Cluster, String) {
 }
 
 /// Waits until every node of `cluster` has a link and knows all nodes of `other`.
-async fn is_linked(cluster: &Cluster, other: &Cluster) {
+async fn wait_until_linked(cluster: &Cluster, other: &Cluster) {
     let is_up =
         |link: &v1::GatewayLink| link.state() == v1::LinkState::Up && link.remote_nodes as usize == other.nodes.len();
     let all_are = |links: &Vec<v1::GatewayLink>| links.len() == cluster.nodes.len() && links.iter().all(is_up);
@@ -39,10 +39,10 @@ async fn mirrored(test: &str, nodes_of_us: usize) -> (Cluster, Cluster, Mirrored
     let ((eu, eu_address), (us, us_address)) = tokio::join!(region("eu", 3), region("us", nodes_of_us));
     for (here, name, address) in [(&eu, "us", us_address), (&us, "eu", eu_address)] {
         let line = format!("gateway add {name} --url {address} --allow {ALL}");
-        until_it_says(&here[0], &line, "rights here").await;
+        wait_for_output(&here[0], &line, "rights here").await;
     }
-    is_linked(&eu, &us).await;
-    is_linked(&us, &eu).await;
+    wait_until_linked(&eu, &us).await;
+    wait_until_linked(&us, &eu).await;
     let spec = v1::StreamSpec {
         replicas: 3,
         ..two_shards(ORDERS)
@@ -71,7 +71,7 @@ fn another(cluster: &Cluster, than: usize) -> &Node {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_outlives_the_node_that_was_named_and_the_leaders_on_both_sides() {
+async fn mirror_survives_failures_of_seed_node_and_leaders() {
     let (mut eu, mut us, load) = mirrored("killed nodes", 3).await;
 
     eu.kill(0).await;
@@ -84,7 +84,7 @@ async fn a_mirror_outlives_the_node_that_was_named_and_the_leaders_on_both_sides
     follows(another(&us, of_mirror), &eu[0], ORDERS).await;
     us[of_mirror].restart().await;
     us.wait().healthy().await;
-    is_linked(&us, &eu).await;
+    wait_until_linked(&us, &eu).await;
 
     let of_origin = leader(&eu).await;
     eu.kill(of_origin).await;
@@ -94,29 +94,29 @@ async fn a_mirror_outlives_the_node_that_was_named_and_the_leaders_on_both_sides
 
 /// Learned addresses must be persisted, because the configured node may be offline after a restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_starts_again_finds_a_region_without_the_node_that_was_named() {
+async fn restarted_node_reconnects_without_the_seed_node() {
     let (mut eu, mut us, load) = mirrored("named node gone", 1).await;
     eu.kill(0).await;
     follows(&us[0], &eu[1], ORDERS).await;
     us.kill(0).await;
     us[0].restart().await;
-    is_linked(&us, &eu).await;
+    wait_until_linked(&us, &eu).await;
     follows(&us[0], &eu[1], ORDERS).await;
     load.check(&us[0], &eu[1]).await;
 }
 
 /// A rescue may have rolled back a detach, so the mirror must not change until an operator confirms it.
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_rescue_a_mirror_goes_on_when_it_is_confirmed() {
+async fn mirror_resumes_after_rescue_once_confirmed() {
     let ((eu, eu_address), (mut us, us_address)) = tokio::join!(region("eu", 1), region("us", 3));
     for (here, name, address) in [(&eu, "us", us_address), (&us, "eu", eu_address)] {
         let line = format!("gateway add {name} --url {address} --allow {ALL}");
-        until_it_says(&here[0], &line, "rights here").await;
+        wait_for_output(&here[0], &line, "rights here").await;
     }
     eu[0].says("stream create orders");
     eu[0].says("pub orders first");
     create_mirror(&us[0], ORDERS, "eu").await;
-    ends_equal(&us[0], &eu[0], ORDERS).await;
+    wait_until_equal(&us[0], &eu[0], ORDERS).await;
     us.wait().settled().await;
     let client = Client::new(ClientConfig::new(us.addresses())).unwrap();
     let holder = describe(&us[0], ORDERS).await.shards[0].leader_node;
@@ -143,9 +143,9 @@ async fn after_a_rescue_a_mirror_goes_on_when_it_is_confirmed() {
     us[left].ready().await;
 
     eu[0].says("pub orders second");
-    until_it_says(&us[left], "mirror status orders", "stream edit orders --replicas 1").await;
+    wait_for_output(&us[left], "mirror status orders", "stream edit orders --replicas 1").await;
     assert_eq!(describe(&us[left], ORDERS).await.shards[0].messages, 1);
     us[left].says("stream edit orders --replicas 1");
-    ends_equal(&us[left], &eu[0], ORDERS).await;
+    wait_until_equal(&us[left], &eu[0], ORDERS).await;
     assert_eq!(describe(&us[left], ORDERS).await.shards[0].messages, 2);
 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use mainstem::wire::v1::{LinkState, MirrorRole};
 
 use super::{
-    Line, ORDERS, catches_up, create, create_mirror, ends_equal, follows, grows, has_role, links_are, publish_bulk,
-    read, rejoin, two_shards, two_with_line, until_it_says,
+    Wan, ORDERS, catches_up, create, create_mirror, wait_until_equal, follows, grows, has_role, links_are, publish_bulk,
+    read, rejoin, two_shards, two_regions_with_wan, wait_for_output,
 };
 use crate::gateways::{Region, link, spec};
 use crate::harness::batch::Record;
@@ -19,7 +19,7 @@ use crate::harness::{History, Node, cli, seed};
 use crate::mirrors::ALL;
 
 /// A call that waits for another cluster takes at least 5 seconds, so a faster one did not wait.
-const NOT_WAITED: Duration = Duration::from_secs(4);
+const LOCAL_CALL_LIMIT: Duration = Duration::from_secs(4);
 
 /// Runs commands that need no other cluster, and returns the duration of the slowest.
 fn local_calls(node: &Node, new_stream: &str) -> Duration {
@@ -39,29 +39,29 @@ fn local_calls(node: &Node, new_stream: &str) -> Duration {
 ///
 /// Also checks that local calls in us do not wait for eu while the link still appears to be up. That check is retried,
 /// because a loaded machine can slow any single call.
-async fn lose(eu: &Node, us: &Node, line: &Line) {
+async fn lose(eu: &Node, us: &Node, wan: &Wan) {
     let mut slowest = Vec::new();
     for attempt in 0..3 {
         links_are(us, LinkState::Up).await;
         follows(us, eu, ORDERS).await;
-        line.set(Flow::Held);
+        wan.set(Flow::Held);
         grows(eu, ORDERS).await;
         eu.pause();
         let took = local_calls(us, &format!("new-{attempt}"));
-        if took < NOT_WAITED {
+        if took < LOCAL_CALL_LIMIT {
             return;
         }
         slowest.push(took);
         eu.resume();
-        line.set(Flow::Open);
+        wan.set(Flow::Open);
     }
     panic!("local calls wait for the paused region: {slowest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_region_holds_nobody_up_and_is_fenced_when_it_goes_on() {
+async fn paused_region_blocks_nothing_and_is_fenced_on_resume() {
     let seed = seed("paused region");
-    let (eu, us, line) = two_with_line().await;
+    let (eu, us, wan) = two_regions_with_wan().await;
     let (eu, us) = (&eu.node, &us.node);
     let stream = create(eu, two_shards(ORDERS)).await;
     create(us, spec("local")).await;
@@ -71,18 +71,18 @@ async fn a_paused_region_holds_nobody_up_and_is_fenced_when_it_goes_on() {
     let in_eu = Writers::start(&history, &[eu.client_addr()], &stream, seed);
     let watcher = Watcher::start(ORDERS, &[us.client_addr()], &[eu.client_addr()]);
 
-    lose(eu, us, &line).await;
+    lose(eu, us, &wan).await;
     links_are(us, LinkState::Down).await;
     local_calls(us, "later");
     let mirrored = watcher.stop().await;
-    until_it_says(us, "mirror promote orders --force --yes", "written here").await;
+    wait_for_output(us, "mirror promote orders --force --yes", "written here").await;
     let in_us = Writers::start(&history, &[us.client_addr()], &stream, seed + 1);
     grows(us, ORDERS).await;
 
     // Both regions accept publishes until the link is restored.
     eu.resume();
     grows(eu, ORDERS).await;
-    line.set(Flow::Open);
+    wan.set(Flow::Open);
     assert_eq!(has_role(eu, ORDERS, MirrorRole::Fenced).await.cluster, "us");
     let late = vec![message_of(&Record::new(ORDERS, "too late"))];
     let refused = eu.api().await.publish(ORDERS, late).await.unwrap_err();
@@ -93,7 +93,7 @@ async fn a_paused_region_holds_nobody_up_and_is_fenced_when_it_goes_on() {
     let watcher = Watcher::start(ORDERS, &[eu.client_addr()], &[us.client_addr()]);
     follows(eu, us, ORDERS).await;
     in_us.stop().await;
-    let stored = ends_equal(eu, us, ORDERS).await;
+    let stored = wait_until_equal(eu, us, ORDERS).await;
     let aside = read(eu, &rejoined.aside).await;
     watcher.stop().await.check(&stored).unwrap();
     mirrored.check(&stored).unwrap();
@@ -110,12 +110,12 @@ async fn a_paused_region_holds_nobody_up_and_is_fenced_when_it_goes_on() {
     }
     let only_eu = aside.iter().filter(|m| !stored.contains(m)).count();
     assert_eq!(rejoined.aside_messages, only_eu as u64);
-    ends_equal(eu, us, "local").await;
+    wait_until_equal(eu, us, "local").await;
 }
 
 /// The origin must not buffer messages in memory for a stalled mirror.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_mirror_does_not_fill_the_memory_of_its_origin() {
+async fn paused_mirror_does_not_grow_origin_memory() {
     const MEBIBYTES: usize = 192;
     // Use small buffers and caches, so that they fill during the warm-up.
     let small = [

@@ -8,23 +8,23 @@ use tonic::Streaming;
 use tonic::transport::Endpoint;
 
 use super::{
-    ORDERS, catches_up, create, create_mirror, describe, ends_equal, eventually, has_role, links, publish,
-    publish_bulk, read, rejoin, status, until_it_says, wait_for,
+    ORDERS, catches_up, create, create_mirror, describe, wait_until_equal, eventually, has_role, links, publish,
+    publish_bulk, read, rejoin, status, wait_for_output, wait_for,
 };
 use crate::gateways::{Region, link_named, spec};
 use crate::harness::api::Event;
 use crate::harness::copies::{Kept, kept_after_promotion};
 use crate::harness::net::Flow;
 use crate::harness::{History, Node};
-use crate::mirrors::{ALL, two};
+use crate::mirrors::{ALL, two_regions};
 
 async fn force(node: &Node) {
-    until_it_says(node, "mirror promote orders --force --yes", "written here").await;
+    wait_for_output(node, "mirror promote orders --force --yes", "written here").await;
 }
 
 /// Both copies have the same epoch number and tail. Only the epoch tokens distinguish their histories.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_regions_that_were_forced_at_once_keep_their_histories_apart() {
+async fn concurrent_forced_promotions_keep_separate_histories() {
     let (mut eu, _to_eu) = Region::behind_proxy("eu").await;
     let (us, to_us) = Region::behind_proxy("us").await;
     let (ap, to_ap) = Region::behind_proxy("ap").await;
@@ -61,7 +61,7 @@ async fn two_regions_that_were_forced_at_once_keep_their_histories_apart() {
     let rejoined = rejoin(loser, ORDERS).await;
     assert_eq!((rejoined.aside_messages, rejoined.aside_from.get(&0)), (12, Some(&31)));
     publish(&history, winner, ORDERS, 5).await.unwrap();
-    let stored = ends_equal(loser, winner, ORDERS).await;
+    let stored = wait_until_equal(loser, winner, ORDERS).await;
     let aside = read(loser, &rejoined.aside).await;
     let kept = Kept {
         in_stream: 47,
@@ -83,8 +83,8 @@ async fn two_regions_that_were_forced_at_once_keep_their_histories_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_that_resumes_takes_the_floor_of_its_origin_and_not_its_own_position() {
-    let (eu, mut us) = two().await;
+async fn resumed_mirror_adopts_the_origins_floor() {
+    let (eu, mut us) = two_regions().await;
     let eu = &eu.node;
     let history = History::default();
     create(eu, spec(ORDERS)).await;
@@ -128,17 +128,17 @@ async fn expiry_passes(node: &Node, stream: &str, max_age: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_expires_in_a_copy_that_is_fenced_or_set_aside() {
+async fn nothing_expires_in_fenced_or_quarantined_copies() {
     // Long enough for eu to detect the promotion on a loaded machine.
     const MAX_AGE: Duration = Duration::from_secs(12);
-    let (eu, us) = two().await;
+    let (eu, us) = two_regions().await;
     let (eu, us) = (&eu.node, &us.node);
     let history = History::default();
     create(eu, expiring(ORDERS, MAX_AGE)).await;
     create_mirror(us, ORDERS, "eu").await;
     publish(&history, eu, ORDERS, 10).await.unwrap();
     catches_up(us, eu, ORDERS).await;
-    until_it_says(us, "gateway pause eu", "paused").await;
+    wait_for_output(us, "gateway pause eu", "paused").await;
     force(us).await;
     publish(&history, eu, ORDERS, 19).await.unwrap();
     let unmirrored = async |stream: &str| {
@@ -204,9 +204,9 @@ async fn stalled_reader(node: &Node) -> Streaming<v1::ReadSessionResponse> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_that_take_nothing_through_the_link_do_not_freeze_mirrors() {
+async fn stalled_forwarded_readers_do_not_block_mirrors() {
     const READERS: u32 = 32;
-    let (eu, us) = two().await;
+    let (eu, us) = two_regions().await;
     let (eu, us) = (&eu.node, &us.node);
     create(eu, spec("large")).await;
     publish_bulk(eu, "large", 16).await;
@@ -232,7 +232,7 @@ async fn readers_that_take_nothing_through_the_link_do_not_freeze_mirrors() {
     }
     create_mirror(us, "large", "eu").await;
     catches_up(us, eu, "large").await;
-    history.check(ORDERS, &ends_equal(us, eu, ORDERS).await).unwrap();
+    history.check(ORDERS, &wait_until_equal(us, eu, ORDERS).await).unwrap();
     let link = links(us).await.remove(0);
     assert_eq!(link.open_calls, READERS, "the readers stayed stalled: {link:?}");
     drop(readers);

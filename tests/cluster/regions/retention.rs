@@ -1,20 +1,20 @@
 //! Promotions of streams whose consumers decide which messages are retained.
 
-use super::until_it_says;
+use super::wait_for_output;
 use crate::gateways::Region;
-use crate::mirrors::{publish, two};
+use crate::mirrors::{publish, two_regions};
 
 const PROMOTE: &str = "mirror promote events";
 
 async fn mirror_five_events(eu: &Region, us: &Region) {
     publish(&eu.client(), "events", (0..5).map(|n| n.to_string())).await;
     us.says("mirror create events --from eu");
-    us.has("events", 5).await;
+    us.wait_for_messages("events", 5).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn promotion_of_an_interest_stream_needs_every_consumer_of_the_origin() {
-    let (eu, us) = two().await;
+async fn interest_stream_promotion_requires_all_consumers() {
+    let (eu, us) = two_regions().await;
     eu.says("stream create events --retention interest");
     eu.says("consumer create events billing");
     eu.says("consumer create events shipping --filter events.*");
@@ -44,8 +44,8 @@ async fn promotion_of_an_interest_stream_needs_every_consumer_of_the_origin() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_may_start_after_messages_that_the_origin_has_acknowledged() {
-    let (eu, us) = two().await;
+async fn consumer_may_start_after_acknowledged_messages() {
+    let (eu, us) = two_regions().await;
     eu.says("stream create events --retention interest");
     eu.says("consumer create events billing");
     eu.says("consumer create events shipping");
@@ -53,12 +53,12 @@ async fn a_consumer_may_start_after_messages_that_the_origin_has_acknowledged() 
     eu.says("consume events shipping --ack");
     us.says("consumer create events billing");
     us.says("consumer create events shipping --from new");
-    until_it_says(&us.node, PROMOTE, "written here").await;
+    wait_for_output(&us.node, PROMOTE, "written here").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn promotion_of_a_work_queue_needs_every_consumer_unless_forced() {
-    let (eu, us) = two().await;
+async fn work_queue_promotion_requires_consumers_unless_forced() {
+    let (eu, us) = two_regions().await;
     eu.says("stream create events --retention work-queue");
     eu.says("consumer create events worker");
     mirror_five_events(&eu, &us).await;
@@ -74,8 +74,8 @@ async fn promotion_of_a_work_queue_needs_every_consumer_unless_forced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn promotion_of_a_limits_stream_needs_no_consumers() {
-    let (eu, us) = two().await;
+async fn limits_stream_promotion_requires_no_consumers() {
+    let (eu, us) = two_regions().await;
     eu.says("stream create events");
     eu.says("consumer create events billing");
     mirror_five_events(&eu, &us).await;

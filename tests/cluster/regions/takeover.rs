@@ -5,28 +5,28 @@ use std::time::Duration;
 use mainstem::client::proto::Consistency;
 use mainstem::wire::v1::{self, MirrorRole};
 
-use super::{ORDERS, create_mirror, has_role, until_it_says};
+use super::{ORDERS, create_mirror, has_role, wait_for_output};
 use crate::gateways::{Region, link_named};
 use crate::harness::{Failure, TIMEOUT};
-use crate::mirrors::two;
+use crate::mirrors::two_regions;
 
 /// Starts eu with a stream `orders` that holds the message "old", and us with a mirror of it.
 async fn mirrored_orders() -> (Region, Region) {
-    let (eu, us) = two().await;
+    let (eu, us) = two_regions().await;
     eu.says("stream create orders");
     eu.says("pub orders old");
     create_mirror(&us.node, ORDERS, "eu").await;
-    us.has(ORDERS, 1).await;
+    us.wait_for_messages(ORDERS, 1).await;
     (eu, us)
 }
 
 async fn take_over(eu: &Region, us: &Region) {
-    until_it_says(&us.node, "mirror promote orders --force --yes", "written here").await;
+    wait_for_output(&us.node, "mirror promote orders --force --yes", "written here").await;
     has_role(&eu.node, ORDERS, MirrorRole::Fenced).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_in_a_region_that_was_taken_over_go_to_the_writer() {
+async fn reads_in_a_fenced_region_go_to_the_writer() {
     let (eu, us) = mirrored_orders().await;
     let mut follower = eu.client().reader(ORDERS).open().await.unwrap();
     assert_eq!(follower.next().await.unwrap().unwrap().payload, "old");
@@ -62,7 +62,7 @@ async fn reads_in_a_region_that_was_taken_over_go_to_the_writer() {
         "{said}"
     );
     eu.says("mirror rejoin orders --yes");
-    eu.has(ORDERS, 2).await;
+    eu.wait_for_messages(ORDERS, 2).await;
     assert_eq!(api.read_all(ORDERS).await.unwrap().len(), 2, "served locally again");
     until_healthy(&eu).await;
 }
@@ -73,7 +73,7 @@ async fn until_healthy(region: &Region) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn consumers_in_a_region_that_was_taken_over_are_refused() {
+async fn consumers_in_a_fenced_region_are_rejected() {
     let (eu, us) = mirrored_orders().await;
     eu.says("consumer create orders worker");
     let client = eu.client();
@@ -94,14 +94,14 @@ async fn consumers_in_a_region_that_was_taken_over_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_that_is_cut_off_is_unhealthy_and_still_serves_reads() {
+async fn disconnected_mirror_is_unhealthy_but_serves_reads() {
     let (mut eu, us) = mirrored_orders().await;
     us.says("stream create all --source eu:orders");
-    us.has("all", 1).await;
+    us.wait_for_messages("all", 1).await;
     until_healthy(&us).await;
     eu.node.kill9().await;
-    until_it_says(&us.node, "cluster health", "mirror orders cannot follow cluster eu").await;
-    until_it_says(&us.node, "cluster health", "stream all cannot read its source").await;
+    wait_for_output(&us.node, "cluster health", "mirror orders cannot follow cluster eu").await;
+    wait_for_output(&us.node, "cluster health", "stream all cannot read its source").await;
     let said = us.says("cluster health --ignore-mirrors");
     assert!(said.starts_with("healthy"), "{said}");
     assert_eq!(us.read(ORDERS).await.len(), 1);
@@ -112,12 +112,12 @@ async fn a_mirror_that_is_cut_off_is_unhealthy_and_still_serves_reads() {
 
 /// ap has no link to the new writer, so it keeps following eu.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_of_a_copy_that_was_taken_over_is_unhealthy() {
+async fn mirror_of_a_fenced_copy_is_unhealthy() {
     let (eu, us) = mirrored_orders().await;
     let ap = Region::start("ap", &[]).await;
     link_named((&eu, "eu"), (&ap, "ap"), "mirror").await;
     create_mirror(&ap.node, ORDERS, "eu").await;
-    ap.has(ORDERS, 1).await;
+    ap.wait_for_messages(ORDERS, 1).await;
     take_over(&eu, &us).await;
-    until_it_says(&ap.node, "cluster health", "the origin's copy is out of date").await;
+    wait_for_output(&ap.node, "cluster health", "the origin's copy is out of date").await;
 }

@@ -15,7 +15,7 @@ use crate::harness::api::{Event, Read};
 use crate::harness::{Api, Cluster, Node, TIMEOUT, until};
 
 /// Delay between two publishes.
-const PACE: Duration = Duration::from_millis(4);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(4);
 
 pub fn client(cluster: &Cluster) -> Client {
     Client::new(ClientConfig::new(cluster.addresses())).unwrap()
@@ -33,7 +33,7 @@ pub struct Seen {
 }
 
 /// One continuous publisher, and one tailing reader that must keep a single session.
-pub struct Flow {
+pub struct Workload {
     pub stream: String,
     stop: CancellationToken,
     seen: Arc<Mutex<Seen>>,
@@ -70,7 +70,7 @@ pub async fn publish(client: Client, stream: String, stop: CancellationToken, se
             Err(e) => seen.lock().failures.push(format!("message {n} was rejected: {e}")),
         }
         n += 1;
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(PUBLISH_INTERVAL).await;
     }
     drop(tx);
     publisher.close().await.unwrap();
@@ -121,7 +121,7 @@ async fn read(
     }
 }
 
-impl Flow {
+impl Workload {
     /// `reader` is the index of the node that serves the read session.
     pub fn start(cluster: &Cluster, stream: &str, reader: usize) -> Self {
         Self::start_with(client(cluster), cluster, stream, reader)
@@ -155,7 +155,7 @@ impl Flow {
     }
 
     /// Waits until `more` further messages are acknowledged.
-    pub async fn goes_on(&self, more: usize) {
+    pub async fn wait_for_progress(&self, more: usize) {
         let before = self.acked();
         until("publishing continues", async || {
             let seen = self.seen.lock();

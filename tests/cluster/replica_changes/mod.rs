@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flow::{Flow, Seen, client, publish};
+use flow::{Workload, Seen, client, publish};
 use mainstem::client::proto::{GetReportResponse, NodeState, ReplicaState, StreamSpec};
 use mainstem::client::{Client, Target};
 use mainstem::wire::v1;
@@ -33,7 +33,7 @@ async fn run(node: &Node, line: &str) -> Output {
 }
 
 /// Runs a CLI command that must succeed, and returns its stderr.
-async fn well(node: &Node, line: &str) -> String {
+async fn run_ok(node: &Node, line: &str) -> String {
     let begun = Instant::now();
     let out = run(node, line).await;
     let said = String::from_utf8(out.stderr).unwrap();
@@ -68,8 +68,8 @@ fn has_replicas(report: &GetReportResponse, replicas: u32) -> bool {
     })
 }
 
-async fn edited(cluster: &Cluster, client: &Client, flow: &Flow, replicas: u32) {
-    let said = well(
+async fn set_replicas(cluster: &Cluster, client: &Client, flow: &Workload, replicas: u32) {
+    let said = run_ok(
         &cluster[0],
         &format!("stream edit {} --replicas {replicas} --within 120s", flow.stream),
     )
@@ -81,7 +81,7 @@ async fn edited(cluster: &Cluster, client: &Client, flow: &Flow, replicas: u32) 
         has_replicas(&report, replicas)
     })
     .await;
-    flow.goes_on(50).await;
+    flow.wait_for_progress(50).await;
     println!(
         "  {} with {replicas} replicas; longest publish so far {:?}",
         flow.stream,
@@ -91,7 +91,7 @@ async fn edited(cluster: &Cluster, client: &Client, flow: &Flow, replicas: u32) 
 
 /// Scales a pooled stream and a dedicated stream from one replica to three, five and back to one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_streams_replicas_are_changed_while_it_is_published_to() {
+async fn replica_count_changes_under_load() {
     let cluster = Cluster::start(5, Options::plain()).await;
     let client = client(&cluster);
     create(&client, "pooled", 2, 1, false).await;
@@ -104,17 +104,17 @@ async fn a_streams_replicas_are_changed_while_it_is_published_to() {
         "{said}"
     );
     let flows = [
-        Flow::start(&cluster, "pooled", 0),
-        Flow::start(&cluster, "own", 1),
-        Flow::start(&cluster, "beside", 2),
+        Workload::start(&cluster, "pooled", 0),
+        Workload::start(&cluster, "own", 1),
+        Workload::start(&cluster, "beside", 2),
     ];
     for flow in &flows {
-        flow.goes_on(50).await;
+        flow.wait_for_progress(50).await;
     }
     for replicas in [3, 5, 1] {
         tokio::join!(
-            edited(&cluster, &client, &flows[0], replicas),
-            edited(&cluster, &client, &flows[1], replicas),
+            set_replicas(&cluster, &client, &flows[0], replicas),
+            set_replicas(&cluster, &client, &flows[1], replicas),
         );
     }
     // The pooled stream has moved to its own groups, and its neighbour has not moved.
@@ -139,7 +139,7 @@ async fn a_streams_replicas_are_changed_while_it_is_published_to() {
 /// A shard can leave its group only if every replica confirms the seal. If one stops responding, the move is aborted
 /// and retried when the node returns. Publishes are not blocked during that time.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_does_not_move_while_a_node_is_away() {
+async fn shard_does_not_move_while_a_node_is_offline() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let client = client(&cluster);
     create(&client, "pooled", 1, 3, false).await;
@@ -155,8 +155,8 @@ async fn a_shard_does_not_move_while_a_node_is_away() {
     .await;
     let led_by = leader.unwrap();
     // Publish through the leader. A client of the paused node would take longer to detect the pause.
-    let flow = Flow::start_at(&cluster, "pooled", led_by as usize - 1);
-    flow.goes_on(50).await;
+    let flow = Workload::start_at(&cluster, "pooled", led_by as usize - 1);
+    flow.wait_for_progress(50).await;
     let silent = (0..3).rev().find(|i| *i as u64 + 1 != led_by).unwrap();
     let asked = (0..3).find(|i| *i != silent).unwrap();
     cluster.pause(silent);
@@ -177,24 +177,24 @@ async fn a_shard_does_not_move_while_a_node_is_away() {
             .any(|why| why.contains("only while all its replicas are available"))
     })
     .await;
-    flow.goes_on(50).await;
+    flow.wait_for_progress(50).await;
     let longest = flow.longest();
     assert!(longest < Duration::from_secs(3), "a publish took {longest:?}");
     cluster.resume(silent);
-    let said = well(&cluster[asked], "stream edit pooled --replicas 1 --within 120s").await;
+    let said = run_ok(&cluster[asked], "stream edit pooled --replicas 1 --within 120s").await;
     assert!(said.contains("replicas are in place"), "{said}");
-    flow.goes_on(50).await;
+    flow.wait_for_progress(50).await;
     flow.end(&cluster[asked]).await;
 }
 
 /// After a replica moves away, its node can receive a new replica of the same group, with a new id.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_goes_to_another_node_and_back() {
+async fn replica_moves_to_another_node_and_back() {
     let cluster = Cluster::start(3, Options::plain()).await;
     let client = client(&cluster);
     create(&client, "there", 1, 1, true).await;
-    let flow = Flow::start(&cluster, "there", 0);
-    flow.goes_on(50).await;
+    let flow = Workload::start(&cluster, "there", 0);
+    flow.wait_for_progress(50).await;
     let place = async || {
         let report = client.cluster_report(Some("there"), Vec::new()).await.unwrap();
         let group = report.groups[0].clone();
@@ -233,7 +233,7 @@ async fn a_shard_goes_to_another_node_and_back() {
             alone && name == to
         })
         .await;
-        flow.goes_on(20).await;
+        flow.wait_for_progress(20).await;
         println!(
             "{at} → {to} in {:?}, longest publish {:?}",
             begun.elapsed(),
@@ -265,29 +265,29 @@ async fn a_shard_goes_to_another_node_and_back() {
 
 /// After a node is drained and removed, a new node can take its name and receives a new id.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_drained_and_removed() {
+async fn node_is_drained_and_removed() {
     let mut cluster = Cluster::start(4, Options::plain()).await;
     let client = client(&cluster);
     create(&client, "pooled", 2, 3, false).await;
     create(&client, "own", 1, 3, true).await;
     create(&client, "single", 1, 1, true).await;
     let flows = [
-        Flow::start(&cluster, "pooled", 0),
-        Flow::start(&cluster, "own", 0),
-        Flow::start(&cluster, "single", 0),
+        Workload::start(&cluster, "pooled", 0),
+        Workload::start(&cluster, "own", 0),
+        Workload::start(&cluster, "single", 0),
     ];
     for flow in &flows {
-        flow.goes_on(50).await;
+        flow.wait_for_progress(50).await;
     }
     let said = String::from_utf8(run(&cluster[0], "node remove node-4 --yes").await.stderr).unwrap();
     assert!(
         said.contains("still holds"),
         "the error gives the replica count: {said}"
     );
-    let said = well(&cluster[0], "node drain node-4 --within 120s").await;
+    let said = run_ok(&cluster[0], "node drain node-4 --within 120s").await;
     assert!(said.contains("the node is empty"), "{said}");
     for flow in &flows {
-        flow.goes_on(50).await;
+        flow.wait_for_progress(50).await;
         println!("{}: longest publish {:?}", flow.stream, flow.longest());
     }
     let drained = client
@@ -299,7 +299,7 @@ async fn a_node_is_drained_and_removed() {
         .unwrap();
     assert_eq!((drained.replicas, drained.leaders), (0, 0), "{drained:?}");
     // The drained node can be removed, because three nodes remain.
-    well(&cluster[0], "node remove node-4 --yes").await;
+    run_ok(&cluster[0], "node remove node-4 --yes").await;
     cluster[3].term();
     cluster[3].wait_exit().await;
     let mut again = cluster.joiner(0);
@@ -325,21 +325,21 @@ async fn a_node_is_drained_and_removed() {
         .unwrap();
     assert_eq!(removed.state(), NodeState::Removed);
     for flow in flows {
-        flow.goes_on(20).await;
+        flow.wait_for_progress(20).await;
         flow.end(&cluster[1]).await;
     }
 }
 
 /// The replicas of a node that is offline for longer than `replace_after` are rebuilt on other nodes.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_lost_node_held_is_rebuilt() {
+async fn replicas_of_a_lost_node_are_rebuilt() {
     let mut cluster = Cluster::start(4, Options::plain().flag("--replace-after", "4s")).await;
     let client = client(&cluster);
     create(&client, "pooled", 2, 3, false).await;
     create(&client, "own", 1, 3, true).await;
-    let flows = [Flow::start(&cluster, "pooled", 0), Flow::start(&cluster, "own", 0)];
+    let flows = [Workload::start(&cluster, "pooled", 0), Workload::start(&cluster, "own", 0)];
     for flow in &flows {
-        flow.goes_on(50).await;
+        flow.wait_for_progress(50).await;
     }
     let report = client.cluster_report(None, Vec::new()).await.unwrap();
     let held = report.groups.iter().filter(|g| g.voters == 3).flat_map(|g| &g.replicas);
@@ -375,7 +375,7 @@ async fn what_a_lost_node_held_is_rebuilt() {
         begun.elapsed()
     );
     for flow in &flows {
-        flow.goes_on(50).await;
+        flow.wait_for_progress(50).await;
         println!("{}: longest publish {:?}", flow.stream, flow.longest());
     }
     // The node returns with replicas that were removed in the meantime.
@@ -391,7 +391,7 @@ async fn what_a_lost_node_held_is_rebuilt() {
 
 /// A rolling restart delays publishes only briefly.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rolling_restart_is_hardly_noticed() {
+async fn rolling_restart_barely_delays_publishes() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let client = client(&cluster);
     create(&client, "pooled", 3, 3, false).await;
@@ -464,7 +464,7 @@ async fn a_rolling_restart_is_hardly_noticed() {
 
 /// A node exits when its disk fails. Until then it returns retryable errors, so that clients move to other nodes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_disk_fails_sends_its_clients_to_the_others() {
+async fn failing_disk_returns_only_retryable_errors() {
     const VICTIM: usize = 1;
     let mut cluster = Cluster::start(3, Options::faulty()).await;
     create(&client(&cluster), "s", 1, 3, true).await;
