@@ -39,7 +39,7 @@ pub fn on(flag: &AtomicBool) -> bool {
 }
 
 /// Returns whether calls must be tracked under the global lock.
-pub fn slow() -> bool {
+pub fn is_tracking() -> bool {
     on(&POWER) || on(&SPACE_LIMITED)
 }
 

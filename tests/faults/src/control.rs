@@ -16,7 +16,7 @@ pub fn run(line: &str) -> Result<String, String> {
         ["power-fail", rest @ ..] => {
             needs_power()?;
             let seed = arg(rest.first(), 0)?;
-            power::fail(world::hold(), seed, config::STEPS.load(Relaxed))
+            power::fail(world::lock(), seed, config::STEPS.load(Relaxed))
         }
         ["power-fail-after", steps, rest @ ..] => {
             needs_power()?;
@@ -72,7 +72,7 @@ pub fn run(line: &str) -> Result<String, String> {
         }
         ["audit"] => {
             needs_power()?;
-            let wrong = world::hold().audit(false);
+            let wrong = world::lock().audit(false);
             if wrong.is_empty() {
                 ok()
             } else {
@@ -80,7 +80,7 @@ pub fn run(line: &str) -> Result<String, String> {
             }
         }
         ["stats"] => {
-            let world = world::hold();
+            let world = world::lock();
             Ok(format!(
                 "steps={} writes={} written_bytes={} syncs={} dir_syncs={} unsynced_bytes={} pending_names={} space_left={}",
                 config::STEPS.load(Relaxed),
@@ -147,11 +147,11 @@ pub fn listen(path: &str) -> std::io::Result<()> {
 fn serve(stream: UnixStream) -> std::io::Result<()> {
     let mut out = stream.try_clone()?;
     for line in BufReader::new(stream).lines() {
-        let answer = match run(&line?) {
+        let response = match run(&line?) {
             Ok(text) => format!("ok {text}\n"),
             Err(text) => format!("error {text}\n"),
         };
-        out.write_all(answer.as_bytes())?;
+        out.write_all(response.as_bytes())?;
     }
     Ok(())
 }

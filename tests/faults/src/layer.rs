@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn appended_bytes_may_go_and_synced_ones_stay() {
+    fn only_unsynced_appends_can_be_lost() {
         let (mut lost, mut kept, mut between) = (0, 0, 0);
         for seed in 0..2_000 {
             let mut rng = Rng::new(seed);
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn overwritten_blocks_are_old_or_new_and_a_lost_file_is_the_synced_one() {
+    fn overwritten_blocks_are_old_or_new() {
         let mut lost_whole = 0;
         for seed in 0..2_000 {
             let mut rng = Rng::new(seed);
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_is_not_made_good_by_the_next_one() {
+    fn later_fsync_does_not_repair_failed_one() {
         for seed in 0..500 {
             let mut rng = Rng::new(seed);
             let mut m = Model::default();
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failed_sync_has_left_is_lost_with_the_power_unless_it_is_written_again() {
+    fn failed_fsync_data_is_lost_unless_rewritten() {
         for (again, seed) in [false, true]
             .into_iter()
             .flat_map(|again| (0..200).map(move |seed| (again, seed)))

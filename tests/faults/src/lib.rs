@@ -83,7 +83,7 @@ extern "C" fn start() {
         if let Err(e) = std::fs::create_dir_all(&side) {
             fatal(format!("cannot create {}: {e}", side.display()));
         }
-        let mut world = world::hold();
+        let mut world = world::lock();
         // Delete the files that an earlier run kept, except for its records of failed fsyncs.
         let old = std::fs::read_dir(&side).into_iter().flatten().flatten();
         for old in old.filter(|old| !old.file_name().to_string_lossy().starts_with(world::FAILED)) {

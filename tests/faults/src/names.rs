@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::rng::Rng;
 
 #[derive(Debug)]
-pub enum What {
+pub enum DirChange {
     /// A file or link was created.
     Made,
     MadeDir,
@@ -28,7 +28,7 @@ pub enum What {
 struct Op {
     id: u64,
     name: OsString,
-    what: What,
+    what: DirChange,
 }
 
 /// One step in reverting a directory change.
@@ -38,7 +38,7 @@ pub enum Undo {
     Unlink(PathBuf),
     MakeDir(PathBuf),
     /// Reverts the creation of a directory by moving it elsewhere.
-    SetAside(PathBuf),
+    MoveAway(PathBuf),
 }
 
 #[derive(Default)]
@@ -48,7 +48,7 @@ pub struct Names {
 }
 
 impl Names {
-    pub fn record(&mut self, path: &Path, what: What) {
+    pub fn record(&mut self, path: &Path, what: DirChange) {
         let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
             return;
         };
@@ -95,8 +95,8 @@ impl Names {
                         return true;
                     }
                     match &mut op.what {
-                        What::Renamed { replaced: kept, .. } | What::Removed { kept } => gone.extend(kept.take()),
-                        What::Made | What::MadeDir | What::RemovedDir => {}
+                        DirChange::Renamed { replaced: kept, .. } | DirChange::Removed { kept } => gone.extend(kept.take()),
+                        DirChange::Made | DirChange::MadeDir | DirChange::RemovedDir => {}
                     }
                     false
                 });
@@ -128,14 +128,14 @@ impl Names {
             for op in ops.iter().rev().take(lost) {
                 let path = dir.join(&op.name);
                 match &op.what {
-                    What::Made => undo.push(Undo::Unlink(path)),
-                    What::MadeDir => undo.push(Undo::SetAside(path)),
-                    What::Renamed { from, replaced } => {
+                    DirChange::Made => undo.push(Undo::Unlink(path)),
+                    DirChange::MadeDir => undo.push(Undo::MoveAway(path)),
+                    DirChange::Renamed { from, replaced } => {
                         undo.push(Undo::Rename(path.clone(), from.clone()));
                         undo.extend(replaced.clone().map(|kept| Undo::Rename(kept, path)));
                     }
-                    What::Removed { kept } => undo.extend(kept.clone().map(|kept| Undo::Rename(kept, path))),
-                    What::RemovedDir => undo.push(Undo::MakeDir(path)),
+                    DirChange::Removed { kept } => undo.extend(kept.clone().map(|kept| Undo::Rename(kept, path))),
+                    DirChange::RemovedDir => undo.push(Undo::MakeDir(path)),
                 }
             }
         }
@@ -148,16 +148,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_synced_directory_keeps_its_names_and_another_may_lose_its_last_ones() {
+    fn only_unsynced_changes_are_reverted() {
         let mut n = Names::default();
-        n.record(Path::new("/d/a"), What::Made);
-        n.record(Path::new("/e/x"), What::Made);
+        n.record(Path::new("/d/a"), DirChange::Made);
+        n.record(Path::new("/e/x"), DirChange::Made);
         let ticket = n.begin_sync();
-        n.record(Path::new("/d/b"), What::Made);
+        n.record(Path::new("/d/b"), DirChange::Made);
         n.end_sync(Some(Path::new("/d")), ticket);
         n.record(
             Path::new("/d/CURRENT"),
-            What::Renamed {
+            DirChange::Renamed {
                 from: "/d/tmp".into(),
                 replaced: Some("/side/1".into()),
             },
@@ -185,14 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_pending_moves_with_its_directory() {
+    fn pending_changes_follow_renamed_directory() {
         let mut n = Names::default();
-        n.record(Path::new("/d/tmp"), What::MadeDir);
-        n.record(Path::new("/d/tmp/f"), What::Made);
+        n.record(Path::new("/d/tmp"), DirChange::MadeDir);
+        n.record(Path::new("/d/tmp/f"), DirChange::Made);
         n.moved_dir(Path::new("/d/tmp"), Path::new("/d/final"));
         n.record(
             Path::new("/d/final"),
-            What::Renamed {
+            DirChange::Renamed {
                 from: "/d/tmp".into(),
                 replaced: None,
             },

@@ -12,7 +12,7 @@ use libc::{c_char, c_int};
 static WATCHED: OnceLock<(PathBuf, PathBuf)> = OnceLock::new();
 
 pub fn watch(dir: &str) {
-    let named = tidy(Path::new(dir));
+    let named = normalize(Path::new(dir));
     let real = match (std::fs::canonicalize(&named), named.parent(), named.file_name()) {
         (Ok(real), _, _) => real,
         (Err(_), Some(parent), Some(name)) => std::fs::canonicalize(parent)
@@ -28,7 +28,7 @@ pub fn watched() -> Option<&'static Path> {
 }
 
 /// Makes a path absolute and removes `.`, `..` and repeated slashes.
-fn tidy(path: &Path) -> PathBuf {
+fn normalize(path: &Path) -> PathBuf {
     let mut out = if path.is_absolute() {
         PathBuf::new()
     } else {
@@ -64,12 +64,12 @@ pub unsafe fn below(dir: c_int, path: *const c_char) -> Option<PathBuf> {
             let parent = real.parent()?;
             return (path == parent.as_os_str().as_bytes()).then(|| parent.to_path_buf());
         }
-        tidy(Path::new(OsStr::from_bytes(path)))
+        normalize(Path::new(OsStr::from_bytes(path)))
     } else if dir == libc::AT_FDCWD {
-        tidy(Path::new(OsStr::from_bytes(path)))
+        normalize(Path::new(OsStr::from_bytes(path)))
     } else {
         let base = of_fd(dir)?;
-        tidy(&base.join(OsStr::from_bytes(path)))
+        normalize(&base.join(OsStr::from_bytes(path)))
     };
     if let Ok(rest) = path.strip_prefix(named) {
         return Some(if rest.as_os_str().is_empty() {

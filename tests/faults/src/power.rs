@@ -14,7 +14,7 @@ use libc::{c_int, c_long};
 use crate::layer::Fix;
 use crate::names::Undo;
 use crate::rng::Rng;
-use crate::world::{Held, stat_fd};
+use crate::world::{WorldGuard, stat_fd};
 use crate::{paths, real};
 
 enum Step {
@@ -25,7 +25,7 @@ enum Step {
     MakeDir(CString),
 }
 
-pub fn fail(world: Held, seed: u64, step: u64) -> ! {
+pub fn fail(world: WorldGuard, seed: u64, step: u64) -> ! {
     let mut rng = Rng::new(seed);
     let mut steps = Vec::new();
     let mut report = format!("faults: power failure, seed {seed}, step {step}\n");
@@ -61,7 +61,7 @@ pub fn fail(world: Held, seed: u64, step: u64) -> ! {
             Undo::Rename(from, to) => Step::Rename(paths::c(from), paths::c(to)),
             Undo::Unlink(path) => Step::Unlink(paths::c(path)),
             Undo::MakeDir(path) => Step::MakeDir(paths::c(path)),
-            Undo::SetAside(path) => Step::Rename(
+            Undo::MoveAway(path) => Step::Rename(
                 paths::c(path),
                 paths::c(&world.side.join(format!("never-was-{seed}-{i}"))),
             ),
@@ -99,7 +99,7 @@ pub fn fail(world: Held, seed: u64, step: u64) -> ! {
 
 static STOPPED: AtomicU32 = AtomicU32::new(0);
 
-extern "C" fn stand_still(_: c_int) {
+extern "C" fn freeze_thread(_: c_int) {
     STOPPED.fetch_add(1, Ordering::SeqCst);
     loop {
         // SAFETY: takes no arguments.
@@ -116,7 +116,7 @@ fn stop_others() {
     // SAFETY: plain system calls on our own buffers; the directory entries are read within the length returned.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
-        action.sa_sigaction = stand_still as *const () as usize;
+        action.sa_sigaction = freeze_thread as *const () as usize;
         libc::sigfillset(&mut action.sa_mask);
         libc::sigaction(signal, &action, std::ptr::null_mut());
         let (pid, me) = (libc::getpid(), libc::gettid());

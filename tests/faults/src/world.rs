@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use libc::{c_int, stat};
 
 use crate::layer::Journal;
-use crate::names::{Names, What};
+use crate::names::{Names, DirChange};
 use crate::{config, paths, power, real};
 
 /// Device and inode.
@@ -40,8 +40,8 @@ impl Tracked {
 }
 
 impl Tracked {
-    fn open_shadow(&mut self, way: &Path) {
-        let way = paths::c(way);
+    fn open_shadow(&mut self, source: &Path) {
+        let way = paths::c(source);
         // SAFETY: the path is a C string.
         self.shadow = unsafe { real::openat(libc::AT_FDCWD, way.as_ptr(), libc::O_RDWR | libc::O_CLOEXEC, 0) };
         if self.shadow < 0 {
@@ -75,28 +75,28 @@ pub struct World {
 static WORLD: Mutex<Option<World>> = Mutex::new(None);
 
 /// Guard for the global lock. No interposed function may be called while it is held.
-pub struct Held(MutexGuard<'static, Option<World>>);
+pub struct WorldGuard(MutexGuard<'static, Option<World>>);
 
-pub fn hold() -> Held {
+pub fn lock() -> WorldGuard {
     let mut guard = WORLD.lock().unwrap_or_else(PoisonError::into_inner);
     guard.get_or_insert_with(World::default);
-    Held(guard)
+    WorldGuard(guard)
 }
 
-impl std::ops::Deref for Held {
+impl std::ops::Deref for WorldGuard {
     type Target = World;
     fn deref(&self) -> &World {
         self.0.as_ref().unwrap_or_else(|| std::process::abort())
     }
 }
 
-impl std::ops::DerefMut for Held {
+impl std::ops::DerefMut for WorldGuard {
     fn deref_mut(&mut self) -> &mut World {
         self.0.as_mut().unwrap_or_else(|| std::process::abort())
     }
 }
 
-impl Held {
+impl WorldGuard {
     /// Counts a step. Does not return if the power fails at this step.
     pub fn step(self) {
         let step = config::STEPS.fetch_add(1, Ordering::Relaxed) + 1;
@@ -252,12 +252,12 @@ impl World {
         self.touch_file(key, path, s.st_size as u64, 0, s.st_size as u64);
     }
 
-    fn touch_file(&mut self, key: Key, way: &Path, size: u64, from: u64, to: u64) {
+    fn touch_file(&mut self, key: Key, source: &Path, size: u64, from: u64, to: u64) {
         let Some(t) = self.files.get_mut(&key) else {
             return;
         };
         if t.shadow < 0 {
-            t.open_shadow(way);
+            t.open_shadow(source);
         }
         let shadow = t.shadow;
         t.journal.touch(size, from, to, |at, out| {
@@ -357,7 +357,7 @@ impl World {
         }
         self.names.record(
             to,
-            What::Renamed {
+            DirChange::Renamed {
                 from: from.to_path_buf(),
                 replaced,
             },

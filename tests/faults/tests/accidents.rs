@@ -51,9 +51,9 @@ fn start(role: &str, dir: &Path, settings: &[(&str, &str)]) -> Child {
 fn command(dir: &Path, line: &str) -> String {
     let mut s = UnixStream::connect(dir.join("socket")).unwrap();
     writeln!(s, "{line}").unwrap();
-    let mut answer = String::new();
-    BufReader::new(s).read_line(&mut answer).unwrap();
-    answer
+    let mut response = String::new();
+    BufReader::new(s).read_line(&mut response).unwrap();
+    response
 }
 
 fn fill(file: u64, at: u64) -> u8 {
@@ -78,7 +78,7 @@ fn victim() {
     }
 }
 
-fn say(line: &str) {
+fn report(line: &str) {
     std::io::stdout()
         .lock()
         .write_all(format!("@{line}\n").as_bytes())
@@ -114,12 +114,12 @@ fn writer(dir: &Path) {
                     if record == 0 {
                         File::open(&logs).unwrap().sync_all().unwrap();
                     }
-                    say(&format!("log {file} {at}"));
+                    report(&format!("log {file} {at}"));
                 }
             }
             if file >= 2 {
                 fs::remove_file(logs.join(format!("log-{}", file - 2))).unwrap();
-                say(&format!("gone {}", file - 2));
+                report(&format!("gone {}", file - 2));
             }
         }
     });
@@ -132,7 +132,7 @@ fn writer(dir: &Path) {
                 File::open(cell.parent().unwrap()).unwrap().sync_all().unwrap();
             }
             if n >= 3 {
-                say(&format!("cell {n}"));
+                report(&format!("cell {n}"));
             }
         }
     });
@@ -144,20 +144,20 @@ fn writer(dir: &Path) {
         drop(f);
         fs::rename(&tmp, current.join("CURRENT")).unwrap();
         File::open(&current).unwrap().sync_all().unwrap();
-        say(&format!("current {n}"));
+        report(&format!("current {n}"));
     }
 }
 
 #[derive(Default)]
-struct Said {
+struct Acknowledged {
     logs: BTreeMap<u64, u64>,
     gone: Vec<u64>,
     cell: u64,
     current: u64,
 }
 
-fn said(out: &str) -> Said {
-    let mut s = Said::default();
+fn parse_acknowledged(out: &str) -> Acknowledged {
+    let mut s = Acknowledged::default();
     for line in out.split('\n').filter_map(|l| l.split_once('@')).map(|(_, l)| l) {
         let words: Vec<&str> = line.split(' ').collect();
         let n = |i: usize| words.get(i).and_then(|w| w.parse::<u64>().ok());
@@ -176,10 +176,10 @@ fn said(out: &str) -> Said {
 }
 
 /// Compares the disk with the acknowledged writes. Returns the violations, and whether any unsynced data was lost.
-fn verdict(dir: &Path, said: &Said) -> (Vec<String>, bool) {
+fn verdict(dir: &Path, acknowledged: &Acknowledged) -> (Vec<String>, bool) {
     let mut wrong = Vec::new();
     let mut lost = false;
-    for (&file, &safe) in &said.logs {
+    for (&file, &safe) in &acknowledged.logs {
         let now = fs::read(dir.join(format!("data/log-{file}"))).unwrap_or_default();
         if (now.len() as u64) < safe {
             wrong.push(format!("log {file}: {} of {safe} bytes", now.len()));
@@ -198,24 +198,24 @@ fn verdict(dir: &Path, said: &Said) -> (Vec<String>, bool) {
             .and_then(|c| c.get(..8))
             .map(|c| u64::from_le_bytes(c.try_into().unwrap()))
     };
-    for n in said.cell.saturating_sub(2).max(1)..=said.cell {
+    for n in acknowledged.cell.saturating_sub(2).max(1)..=acknowledged.cell {
         match at(n) {
             Some(v) if v == n || v == n + 3 => {}
             v => wrong.push(format!("cell {n}: {v:?}")),
         }
     }
     let current = fs::read_to_string(dir.join("data/CURRENT")).unwrap_or_default();
-    if said.current > 0 {
+    if acknowledged.current > 0 {
         match current.parse::<u64>() {
-            Ok(v) if current.len() == 100 && (v == said.current || v == said.current + 1) => lost |= v == said.current,
+            Ok(v) if current.len() == 100 && (v == acknowledged.current || v == acknowledged.current + 1) => lost |= v == acknowledged.current,
             _ => wrong.push(format!("CURRENT: {current:?} after {}", said.current)),
         }
     }
-    lost |= said.gone.iter().any(|g| dir.join(format!("data/log-{g}")).exists());
+    lost |= acknowledged.gone.iter().any(|g| dir.join(format!("data/log-{g}")).exists());
     (wrong, lost)
 }
 
-fn round(seed: u64, steps: u64, more: &str) -> (Said, Vec<String>, bool, String) {
+fn round(seed: u64, steps: u64, more: &str) -> (Acknowledged, Vec<String>, bool, String) {
     let tmp = tempfile::tempdir().unwrap();
     let run = format!("power-fail-after {steps} {seed}{more}");
     let child = start("writer", tmp.path(), &[("POWER", "1"), ("RUN", &run)]);
@@ -223,13 +223,13 @@ fn round(seed: u64, steps: u64, more: &str) -> (Said, Vec<String>, bool, String)
     let err = String::from_utf8_lossy(&out.stderr).into_owned();
     assert_eq!(out.status.signal(), Some(9), "{}", err);
     assert!(err.contains("faults: power failure"), "{err}");
-    let said = said(&String::from_utf8_lossy(&out.stdout));
+    let said = parse_acknowledged(&String::from_utf8_lossy(&out.stdout));
     let (wrong, lost) = verdict(tmp.path(), &said);
     (said, wrong, lost, err)
 }
 
 #[test]
-fn a_power_failure_loses_unsynced_writes_and_never_synced_ones() {
+fn power_failure_loses_only_unsynced_writes() {
     let seed: u64 = std::env::var("SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(1);
     let rounds: u64 = std::env::var("ROUNDS").ok().and_then(|s| s.parse().ok()).unwrap_or(30);
     println!("seed {seed}, {rounds} rounds");
@@ -250,7 +250,7 @@ fn a_power_failure_loses_unsynced_writes_and_never_synced_ones() {
 }
 
 #[test]
-fn a_disk_that_lies_about_syncing_is_found_out() {
+fn ignored_fsync_is_detected() {
     let found = (0..10)
         .filter(|&i| !round(i, 400, ";syncs-lie on").1.is_empty())
         .count();
@@ -258,7 +258,7 @@ fn a_disk_that_lies_about_syncing_is_found_out() {
 }
 
 #[test]
-fn the_power_fails_on_command_and_the_audit_is_clean() {
+fn control_socket_runs_audit_and_power_failure() {
     let tmp = tempfile::tempdir().unwrap();
     let child = start("writer", tmp.path(), &[("POWER", "1")]);
     while !tmp.path().join("data/log-3").exists() {
@@ -276,7 +276,7 @@ fn the_power_fails_on_command_and_the_audit_is_clean() {
     assert_eq!(command(tmp.path(), "power-fail 7"), "");
     let out = child.wait_with_output().unwrap();
     assert_eq!(out.status.signal(), Some(9));
-    let said = said(&String::from_utf8_lossy(&out.stdout));
+    let said = parse_acknowledged(&String::from_utf8_lossy(&out.stdout));
     let (wrong, _) = verdict(tmp.path(), &said);
     assert!(wrong.is_empty(), "{wrong:?}");
 }
@@ -292,7 +292,7 @@ fn filler(dir: &Path) {
             "free" => ("free", Ok(free(dir))),
             _ => ("remove", fs::remove_file(dir.join("file")).map(|()| 0)),
         };
-        say(&match r {
+        report(&match r {
             Ok(n) => format!("{what} {n}"),
             Err(e) => format!("{what} {:?}", e.raw_os_error().unwrap()),
         });
@@ -311,7 +311,7 @@ fn free(dir: &Path) -> u64 {
 }
 
 #[test]
-fn a_full_disk_and_a_failing_one() {
+fn space_limit_and_io_errors_are_injected() {
     for power in ["0", "1"] {
         let tmp = tempfile::tempdir().unwrap();
         let mut c = Command::new(std::env::current_exe().unwrap());
@@ -392,14 +392,14 @@ fn mapper(dir: &Path) {
     unsafe {
         let (prot, shared) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED);
         libc::mmap(std::ptr::null_mut(), 4096, libc::PROT_READ, shared, f.as_raw_fd(), 0);
-        say("mapped for reading");
+        report("mapped for reading");
         libc::mmap(std::ptr::null_mut(), 4096, prot, shared, f.as_raw_fd(), 0);
     }
-    say("mapped for writing");
+    report("mapped for writing");
 }
 
 #[test]
-fn nothing_is_written_through_a_mapping() {
+fn shared_writable_mapping_aborts() {
     let tmp = tempfile::tempdir().unwrap();
     let out = start("mapper", tmp.path(), &[]).wait_with_output().unwrap();
     let text = String::from_utf8_lossy(&out.stdout);
@@ -416,7 +416,7 @@ fn clock() {
     let held = pair.0.lock().unwrap();
     drop(pair.1.wait_timeout(held, Duration::from_millis(20)).unwrap());
     let waited = start.elapsed().as_millis();
-    say(&format!("{wall} {waited}"));
+    report(&format!("{wall} {waited}"));
 }
 
 #[test]
