@@ -109,7 +109,7 @@ async fn atomic_transfers_preserve_the_total_balance() {
 #[tokio::test(flavor = "multi_thread")]
 async fn atomic_publishes_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
-    let says = |line: &str| node.says(line);
+    let says = |line: &str| node.cli_output(line);
     says("stream create s");
     let file = node.place().join("orders.jsonl");
     std::fs::write(

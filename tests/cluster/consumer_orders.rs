@@ -26,16 +26,16 @@ async fn reset_returns_to_the_original_start_position() {
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
     publish(&client, 0..10).await;
-    node.says("consumer create jobs billing --from new");
+    node.cli_output("consumer create jobs billing --from new");
     publish(&client, 10..15).await;
     assert_eq!(left(&client).await, 5);
-    let said = node.says("consume jobs billing --ack");
+    let said = node.cli_output("consume jobs billing --ack");
     assert!(said.contains("5 messages, acknowledged"), "{said}");
-    node.says("consumer reset jobs billing --yes");
+    node.cli_output("consumer reset jobs billing --yes");
     assert_eq!(left(&client).await, 5);
-    node.says("consumer reset jobs billing --from beginning --yes");
+    node.cli_output("consumer reset jobs billing --from beginning --yes");
     assert_eq!(left(&client).await, 15);
-    node.says("consumer reset jobs billing --yes");
+    node.cli_output("consumer reset jobs billing --yes");
     assert_eq!(
         left(&client).await,
         5,
@@ -49,7 +49,7 @@ async fn retried_reset_skips_no_messages() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
-    node.says("consumer create jobs billing");
+    node.cli_output("consumer create jobs billing");
     let revision = client.get_consumer("jobs", "billing").await.unwrap().revision;
     let request = ResetConsumerRequest {
         stream: "jobs".into(),
@@ -64,7 +64,7 @@ async fn retried_reset_skips_no_messages() {
     publish(&client, 0..3).await;
     calls.reset_consumer(request.clone()).await.unwrap();
     assert_eq!(left(&client).await, 3);
-    node.says("consumer edit jobs billing --ack-wait 5s");
+    node.cli_output("consumer edit jobs billing --ack-wait 5s");
     let late = ResetConsumerRequest {
         revision: Some(revision + 1),
         ..request
@@ -158,7 +158,7 @@ async fn raw_cumulative_ack_covers_only_its_session() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
-    node.says("consumer create jobs billing --ack all");
+    node.cli_output("consumer create jobs billing --ack all");
     publish(&client, 0..10).await;
     let mut calls = ConsumerServiceClient::connect(format!("http://{}", node.client_addr()))
         .await
@@ -227,9 +227,9 @@ async fn restored_stream_keeps_its_consumers() {
     };
     client.create_consumer("jobs", consumer).await.unwrap();
     publish(&client, 0..3).await;
-    node.says("stream rm jobs --yes");
+    node.cli_output("stream rm jobs --yes");
     tokio::time::sleep(Duration::from_secs(16)).await;
-    node.says("stream undelete jobs");
+    node.cli_output("stream undelete jobs");
     until("the consumer is restored", async || {
         client.get_consumer("jobs", "billing").await.is_ok()
     })
@@ -242,12 +242,12 @@ async fn message_held_during_reset_is_redelivered() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
-    node.says("consumer create jobs billing --sharing exclusive");
+    node.cli_output("consumer create jobs billing --sharing exclusive");
     publish(&client, 0..2).await;
     let mut consumer = client.consumer("jobs", "billing").open().await.unwrap();
     consumer.next().await.unwrap().unwrap().ack_confirmed().await.unwrap();
     let in_hand = consumer.next().await.unwrap().unwrap();
-    node.says("consumer reset jobs billing --yes");
+    node.cli_output("consumer reset jobs billing --yes");
     assert_eq!(consumer.next().await.unwrap().unwrap().sequence, 1);
     assert!(in_hand.ack_confirmed().await.is_err());
     let again = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
@@ -260,14 +260,14 @@ async fn ack_after_reset_is_not_confirmed() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
-    node.says("consumer create jobs billing");
+    node.cli_output("consumer create jobs billing");
     publish(&client, 0..1).await;
     let mut consumer = client.consumer("jobs", "billing").prefetch(1).open().await.unwrap();
     let in_hand = consumer.next().await.unwrap().unwrap();
-    node.says("consumer reset jobs billing --yes");
+    node.cli_output("consumer reset jobs billing --yes");
     assert!(in_hand.ack_confirmed().await.is_err());
     let again = consumer.next().await.unwrap().unwrap();
-    node.says("consumer edit jobs billing --ack-wait 20s");
+    node.cli_output("consumer edit jobs billing --ack-wait 20s");
     again.ack_confirmed().await.unwrap();
     assert_eq!(left(&client).await, 0);
 }
@@ -277,7 +277,7 @@ async fn large_dead_letters_are_listed_in_pages() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
-    node.says("consumer create jobs billing");
+    node.cli_output("consumer create jobs billing");
     let mut consumer = client.consumer("jobs", "billing").open().await.unwrap();
     for _ in 0..20 {
         let large = mainstem::client::Message::new("jobs.large", vec![b'x'; 1 << 20]);
@@ -297,12 +297,12 @@ async fn stalled_client_learns_it_lost_an_exclusive_consumer() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
-    node.says("consumer create jobs billing --sharing exclusive");
+    node.cli_output("consumer create jobs billing --sharing exclusive");
     publish(&client, 0..20).await;
     let mut hanging = client.consumer("jobs", "billing").prefetch(8).open().await.unwrap();
     drop(hanging.next().await.unwrap());
     let mut next = client.consumer("jobs", "billing").open().await.unwrap();
-    node.says("consumer release jobs billing");
+    node.cli_output("consumer release jobs billing");
     for _ in 0..20 {
         next.next().await.unwrap().unwrap().ack_confirmed().await.unwrap();
     }
@@ -317,7 +317,7 @@ async fn tiny_rate_limit_still_delivers() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
-    node.says("consumer create jobs billing --rate-limit 2B");
+    node.cli_output("consumer create jobs billing --rate-limit 2B");
     publish(&client, 0..1).await;
     let mut consumer = client.consumer("jobs", "billing").open().await.unwrap();
     let first = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
@@ -333,7 +333,7 @@ async fn many_overlapping_range_acks_are_rejected() {
         .create_stream(stream(1, 1))
         .await
         .unwrap();
-    node.says("consumer create jobs billing");
+    node.cli_output("consumer create jobs billing");
     let address = format!("http://{}", node.client_addr());
     let mut calls = ConsumerServiceClient::connect(address).await.unwrap();
     let everything = Ack {

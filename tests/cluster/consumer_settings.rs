@@ -38,19 +38,19 @@ async fn consumer_starts_at_the_requested_position() {
     let last = client.get_by_sequence("jobs", 0, 10).await.unwrap();
     let after = std::time::UNIX_EPOCH + Duration::from_micros(last.append_time_us + 1);
     let after = humantime::format_rfc3339_micros(after).to_string();
-    node.says("consumer create jobs new --from new");
+    node.cli_output("consumer create jobs new --from new");
     publish(&client, 10..12).await;
     for (name, from) in [("time", after.as_str()), ("last", "last-3"), ("sequence", "9")] {
-        node.says(&format!("consumer create jobs {name} --from {from}"));
+        node.cli_output(&format!("consumer create jobs {name} --from {from}"));
     }
     for (name, first) in [("new", 11), ("time", 11), ("last", 10), ("sequence", 9)] {
         let got = sequences(&node, &format!("consume jobs {name} --ack --jsonl"));
         assert_eq!(got, (first..=12).collect::<Vec<_>>(), "{name}");
     }
-    node.says("consumer edit jobs last --max-deliver 7");
+    node.cli_output("consumer edit jobs last --max-deliver 7");
     let edited = client.get_consumer("jobs", "last").await.unwrap();
     assert_eq!(edited.spec.unwrap().max_deliver, 7);
-    let listed = node.says("consumer ls jobs");
+    let listed = node.cli_output("consumer ls jobs");
     assert!(
         ["new", "time", "last"].iter().all(|name| listed.contains(name)),
         "{listed}"

@@ -501,7 +501,7 @@ async fn clients_are_notified_of_new_settings() {
     client.create_stream(stream).await.unwrap();
     client.create_consumer("jobs", spec_of(60_000_000)).await.unwrap();
     let mut consumer = client.consumer("jobs", "billing").open().await.unwrap();
-    node.says("consumer edit jobs billing --ack-wait 1s");
+    node.cli_output("consumer edit jobs billing --ack-wait 1s");
     tokio::time::sleep(Duration::from_secs(3)).await;
     let messages = (0..10).map(|n| Message::new("jobs", n.to_string())).collect();
     client.publish("jobs", messages, None).await.unwrap();

@@ -66,7 +66,7 @@ async fn increments_are_counted_exactly_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn counters_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
-    let says = |line: &str| node.says(line);
+    let says = |line: &str| node.cli_output(line);
     says("stream create hits --counters");
     assert_eq!(says("counter get hits hits.home"), "0\n");
     assert_eq!(says("counter add hits hits.home"), "1\n");

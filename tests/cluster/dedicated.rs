@@ -14,20 +14,20 @@ async fn holds_groups(node: &Node, count: f64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn standalone_node_stops_dedicated_groups_with_their_stream() {
     let mut node = Node::start(Options::plain()).await;
-    node.says("stream create kept --dedicated");
-    node.says("pub kept hello");
-    node.says("stream rm kept --yes");
+    node.cli_output("stream create kept --dedicated");
+    node.cli_output("pub kept hello");
+    node.cli_output("stream rm kept --yes");
     // Add one for the catalog's own group.
     let before = node.api().await.report().await.unwrap().summary.unwrap().groups as f64 + 1.0;
-    node.says("stream create gone --dedicated --shards 20");
+    node.cli_output("stream create gone --dedicated --shards 20");
     holds_groups(&node, before + 20.0).await;
-    node.says("stream rm gone --now --yes");
+    node.cli_output("stream rm gone --now --yes");
     holds_groups(&node, before).await;
 
     // A stream in its grace period keeps its group and its messages.
     node.kill9().await;
     node.restart().await;
-    node.says("stream undelete kept");
+    node.cli_output("stream undelete kept");
     assert_eq!(node.api().await.read_all("kept").await.unwrap().len(), 1);
 }
 
@@ -39,6 +39,6 @@ async fn too_many_dedicated_groups_are_rejected() {
         api.info().await.is_ok_and(|info| info.cluster_version >= 3)
     })
     .await;
-    let said = node.says("stream create wide --dedicated --shards 513");
+    let said = node.cli_output("stream create wide --dedicated --shards 513");
     assert!(said.contains("LIMIT_REACHED") && said.contains("512"), "{said}");
 }

@@ -202,7 +202,7 @@ async fn mirror_watch_sees_key_deleted_during_link_outage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn buckets_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
-    let says = |line: &str| node.says(line);
+    let says = |line: &str| node.cli_output(line);
     // The value limit is too small for delete markers. That is an error only if `marker_ttl` is set.
     let client = client_of(vec![node.client_addr()]);
     let small = BucketSettings {

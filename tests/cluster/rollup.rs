@@ -117,7 +117,7 @@ async fn readers_see_a_rollup_or_its_parts_during_crashes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rollups_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
-    let says = |line: &str| node.says(line);
+    let says = |line: &str| node.cli_output(line);
     says("stream create s");
     let refused = says("pub s x --rollup subject");
     assert!(

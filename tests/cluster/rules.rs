@@ -153,7 +153,7 @@ async fn full_subject_does_not_block_other_subjects() {
 #[tokio::test(flavor = "multi_thread")]
 async fn removal_and_sealing_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
-    let says = |line: &str| node.says(line);
+    let says = |line: &str| node.cli_output(line);
     says("stream create s --max-per-subject 2 --discard new-per-subject");
     for subject in ["s.a", "s.a", "s.b"] {
         says(&format!("pub s x --subject {subject}"));

@@ -206,7 +206,7 @@ async fn rejoined_region_delivers_pending_schedules() {
 #[tokio::test(flavor = "multi_thread")]
 async fn schedules_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
-    let says = |line: &str| node.says(line);
+    let says = |line: &str| node.cli_output(line);
     says("stream create jobs");
     let refused = says("pub jobs first --delay 1s");
     assert!(

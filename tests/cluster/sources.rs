@@ -4,7 +4,7 @@ use mainstem::client::proto::{StreamSource, StreamSpec};
 use mainstem::client::{Message, Start};
 
 use crate::gateways::{Region, link, spec};
-use crate::harness::copies::{Source, gathered_once};
+use crate::harness::copies::{Source, check_sourced_once};
 use crate::harness::until;
 
 fn source(cluster: &str, stream: &str, filter: &str, subject: &str) -> StreamSource {

@@ -83,7 +83,7 @@ async fn keys_expire_on_all_replicas_across_crashes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn ttl_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
-    let says = |line: &str| node.says(line);
+    let says = |line: &str| node.cli_output(line);
     says("stream create news");
     let refused = says("pub news first --ttl 1s");
     assert!(

@@ -214,7 +214,7 @@ async fn a_failed_flush_of_the_state_loses_nothing() {
     while last < 1_000 && publish(&api, last + 1, 20_000).await.is_ok() {
         last += 1;
     }
-    if node.runs() {
+    if node.is_running() {
         node.kill9().await;
     } else {
         node.wait_exit().await;
@@ -410,7 +410,7 @@ async fn verdict(node: &mut Node, last: u64, size: usize) -> Result<Verdict, Str
     let result = api.read_all("s").await;
     // Also read through the indexes.
     let get = api.get("s", 0, last).await;
-    if node.runs() {
+    if node.is_running() {
         node.kill9().await;
     } else {
         node.wait_exit().await;

@@ -377,7 +377,7 @@ async fn limits_that_were_lowered_under_a_publisher_fail_only_what_exceeds_them(
     let client = Client::connect(&node.client_addr()).await.unwrap();
     create(&client, "s", 1).await;
     let publisher = client.publisher("s").open().await.unwrap();
-    node.says("stream edit s --max-bytes 100000 --duplicate-ids 100 --duplicate-window 1ms");
+    node.cli_output("stream edit s --max-bytes 100000 --duplicate-ids 100 --duplicate-window 1ms");
     let mut acks = Vec::new();
     for n in 0..600 {
         let message = Message::new("s.x", vec![b'x'; if n == 300 { 120_000 } else { 10 }]);

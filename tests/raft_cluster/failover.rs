@@ -138,7 +138,7 @@ async fn one_broken_link_deposes_nobody() {
         proxy.connections.load(std::sync::atomic::Ordering::Relaxed) > 0 && link(&lab).is_some_and(|link| link.up)
     })
     .await;
-    proxy.go();
+    proxy.shut_down();
     until("the follower's connection is refused", || {
         link(&lab).is_some_and(|link| link.reason.is_some_and(|reason| reason.contains("refused")))
     })

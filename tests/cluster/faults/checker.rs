@@ -3,7 +3,7 @@
 use crate::harness::History;
 use crate::harness::api::Read;
 use crate::harness::batch::Record;
-use crate::harness::copies::{Kept, MirrorHistory, Source, gathered_once, is_prefix, kept_after_promotion};
+use crate::harness::copies::{Kept, MirrorHistory, Source, check_sourced_once, is_prefix, kept_after_promotion};
 use crate::harness::history::{Expect, same};
 
 const STREAM: &str = "s";
@@ -412,13 +412,13 @@ fn detects_missing_or_duplicated_source_message() {
     let (sources, stored) = two_sources();
     assert_eq!(gathered_once(&sources, &stored), Ok(4));
     let missing = "source one shard 0 sequence 3 was not gathered";
-    assert_reports(gathered_once(&sources, &stored[..3]), missing);
+    assert_reports(check_sourced_once(&sources, &stored[..3]), missing);
     let twice = [&stored[..], &stored[..1]].concat();
-    assert_reports(gathered_once(&sources, &twice), "gathered once too often");
+    assert_reports(check_sourced_once(&sources, &twice), "gathered once too often");
     // The total count is correct, but one message is duplicated and one is missing.
     let instead = [&stored[..3], &stored[2..3]].concat();
-    assert_reports(gathered_once(&sources, &instead), missing);
-    assert_reports(gathered_once(&sources, &instead), "gathered once too often");
+    assert_reports(check_sourced_once(&sources, &instead), missing);
+    assert_reports(check_sourced_once(&sources, &instead), "gathered once too often");
 }
 
 #[test]
@@ -433,7 +433,7 @@ fn detects_message_from_no_source() {
     for change in changes {
         let (sources, mut stored) = two_sources();
         change(&mut stored[0].record);
-        assert_reports(gathered_once(&sources, &stored), "sequence 1 is from no source");
+        assert_reports(check_sourced_once(&sources, &stored), "sequence 1 is from no source");
     }
 }
 

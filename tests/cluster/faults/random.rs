@@ -185,7 +185,7 @@ async fn heal_faults(cluster: &mut Cluster, victims: &Victims, seed: u64) -> Vec
     }
     let mut lost = Vec::new();
     for i in 0..cluster.nodes.len() {
-        if victims.needs_replacement(i) && cluster.asks_in_vain(i).await {
+        if victims.needs_replacement(i) && cluster.is_join_rejected(i).await {
             lost.push(i);
             continue;
         }

@@ -111,7 +111,7 @@ pub async fn replace(cluster: &mut Cluster, i: usize) {
 pub async fn wait_for_recovery(cluster: &mut Cluster, victims: &Victims) -> Result<(), String> {
     let begun = Instant::now();
     loop {
-        let wrong = cluster.wrong().await;
+        let wrong = cluster.problems().await;
         if wrong.is_empty() {
             return Ok(());
         }

@@ -195,7 +195,7 @@ fn next(rng: &mut StdRng, world: &World) -> Step {
         // If there are victims, replace some steps with disk damage.
         let step = match world.victims.choose(rng) {
             Some(i) if rng.random_bool(0.2) => {
-                let part = *[Part::Log, Part::Log, Part::State, Part::State, Part::Beside]
+                let part = *[Part::Log, Part::Log, Part::State, Part::State, Part::TopLevel]
                     .choose(rng)
                     .expect("not empty");
                 Some(match rng.random_range(0..5) {

@@ -143,7 +143,7 @@ async fn metrics_track_links_mirrors_and_sources() {
     create_mirror(us, ORDERS, "eu").await;
     metric_is(us, BEHIND, |seconds| seconds == 0.0).await;
     wan.set(Flow::Broken);
-    eu.says("pub orders hello");
+    eu.cli_output("pub orders hello");
     metric_is(us, OPEN, |links| links == 0.0).await;
     metric_is(us, WANTED, |links| links == 1.0).await;
     metric_is(us, BEHIND, |seconds| seconds > 1.0 && seconds.is_finite()).await;
@@ -160,12 +160,12 @@ async fn metrics_track_links_mirrors_and_sources() {
         ..Link::default()
     };
     wan.set_each(slow, Link::default());
-    us.says("stream create all --source eu:large");
+    us.cli_output("stream create all --source eu:large");
     metric_is(us, MISSING, |messages| messages > 0.0).await;
     wan.set(Flow::Open);
     metric_is(us, MISSING, |messages| messages == 0.0).await;
 
-    us.says("gateway pause eu");
+    us.cli_output("gateway pause eu");
     metric_is(us, WANTED, |links| links == 0.0).await;
     metric_is(us, OPEN, |links| links == 0.0).await;
 }

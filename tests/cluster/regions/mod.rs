@@ -54,7 +54,7 @@ async fn wait_for<T: Debug>(what: &str, mut poll: impl AsyncFnMut() -> T, is_wan
 
 /// Repeats a CLI command until its output contains `words`.
 async fn wait_for_output(node: &Node, line: &str, words: &str) -> String {
-    wait_for(line, async || node.says(line), |said| said.contains(words)).await
+    wait_for(line, async || node.cli_output(line), |said| said.contains(words)).await
 }
 
 /// The network between eu and us. Each region reaches the other through a proxy.

@@ -96,7 +96,7 @@ async fn resumed_mirror_adopts_the_origins_floor() {
 
     us.node.kill9().await;
     // Move the floor into the middle of a batch.
-    let said = eu.says("stream purge orders --before 1000 --yes");
+    let said = eu.cli_output("stream purge orders --before 1000 --yes");
     assert_eq!(describe(eu, ORDERS).await.shards[0].floor, 1_000, "{said}");
     publish(&history, eu, ORDERS, 18).await.unwrap();
     us.node.restart().await;
@@ -160,7 +160,7 @@ async fn nothing_expires_in_fenced_or_quarantined_copies() {
     };
     let only_eu = unmirrored(ORDERS).await;
     assert_eq!(only_eu.len(), 19);
-    us.says("gateway resume eu");
+    us.cli_output("gateway resume eu");
     has_role(eu, ORDERS, MirrorRole::Fenced).await;
 
     expiry_passes(eu, "while-fenced", MAX_AGE).await;

@@ -135,8 +135,8 @@ impl Api {
             spec: Some(spec),
             request_id: String::new(),
         };
-        let answer = self.streams().create_stream(request).await?.into_inner();
-        Ok(answer.stream.expect("the stream"))
+        let response = self.streams().create_stream(request).await?.into_inner();
+        Ok(response.stream.expect("the stream"))
     }
 
     /// Creates a stream with `shards` shards and the subjects `NAME` and `NAME.>`.
@@ -210,12 +210,12 @@ impl Api {
         };
         session.send_frame(v1::publish_session_request::Frame::Open(open)).await;
         let requests = tokio_stream::wrappers::ReceiverStream::new(from);
-        let mut answers = self.publisher().publish_session(requests).await?.into_inner();
-        match answers.message().await?.and_then(|f| f.frame) {
+        let mut responses = self.publisher().publish_session(requests).await?.into_inner();
+        match responses.message().await?.and_then(|f| f.frame) {
             Some(v1::publish_session_response::Frame::Opened(opened)) => session.opened = opened,
             other => panic!("the first frame must be `opened`: {other:?}"),
         }
-        session.from = Some(answers);
+        session.from = Some(responses);
         Ok(session)
     }
 
@@ -355,10 +355,10 @@ impl Reader {
     pub async fn next(&mut self) -> Result<Option<Event>, Failure> {
         use v1::read_session_response::Frame as F;
         let frame = loop {
-            let Some(answer) = self.from.message().await? else {
+            let Some(response) = self.from.message().await? else {
                 return Ok(None);
             };
-            let frame = answer.frame.expect("a known frame");
+            let frame = response.frame.expect("a known frame");
             if !matches!(frame, F::Nodes(_)) {
                 break frame;
             }

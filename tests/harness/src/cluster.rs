@@ -15,19 +15,19 @@ use super::until;
 pub struct Cluster {
     pub nodes: Vec<Node>,
     options: Options,
-    net: Wires,
+    net: Topology,
 }
 
 /// How the nodes are connected.
-enum Wires {
-    Nothing,
+enum Topology {
+    Direct,
     /// Each node is behind a proxy.
     Proxies {
         net: Net,
         addresses: Vec<String>,
     },
     /// Each node runs in a network namespace that the test created.
-    Places(Vec<Place>),
+    Namespaces(Vec<Place>),
 }
 
 /// The network location of a node.
@@ -66,7 +66,7 @@ impl Cluster {
             return Self {
                 nodes: vec![node],
                 options,
-                net: Wires::Nothing,
+                net: Topology::Direct,
             };
         }
         Self::found(options).await.grown_to(n).await
@@ -74,7 +74,7 @@ impl Cluster {
 
     /// Like [`start`](Self::start), but with proxies between the nodes.
     pub async fn networked(n: usize, options: Options) -> Self {
-        let wires = Wires::Proxies {
+        let wires = Topology::Proxies {
             net: Net::default(),
             addresses: Vec::new(),
         };
@@ -84,14 +84,14 @@ impl Cluster {
     /// Starts one node in each of the given network namespaces.
     pub async fn placed(places: Vec<Place>, options: Options) -> Self {
         let n = places.len();
-        let cluster = Self::empty(options, Wires::Places(places));
+        let cluster = Self::empty(options, Topology::Namespaces(places));
         cluster.founded().await.grown_to(n).await
     }
 
     /// Configures `n` nodes without starting them. Each gets all peer addresses in `--join`, including its own. The
     /// nodes in `founders` also get `--bootstrap`.
     pub fn planned(n: usize, founders: &[usize], options: Options) -> Self {
-        let mut cluster = Self::empty(options, Wires::Nothing);
+        let mut cluster = Self::empty(options, Topology::Direct);
         for i in 0..n {
             let mut node = Node::new(&format!("node {i}"), with_peers(&cluster.options, i));
             if founders.contains(&i) {
@@ -129,10 +129,10 @@ impl Cluster {
 
     /// Starts a single-node cluster that other nodes can join.
     pub async fn found(options: Options) -> Self {
-        Self::empty(options, Wires::Nothing).founded().await
+        Self::empty(options, Topology::Direct).founded().await
     }
 
-    fn empty(options: Options, net: Wires) -> Self {
+    fn empty(options: Options, net: Topology) -> Self {
         Self {
             nodes: Vec::new(),
             options,
@@ -162,8 +162,8 @@ impl Cluster {
     /// Assigns a node's addresses according to the topology.
     async fn wire(&mut self, node: &mut Node) {
         match &mut self.net {
-            Wires::Nothing => node.set_peer_listen("127.0.0.1:0"),
-            Wires::Proxies { net, addresses } => {
+            Topology::Direct => node.set_peer_listen("127.0.0.1:0"),
+            Topology::Proxies { net, addresses } => {
                 let peer = own_address();
                 let proxy = net.add(peer.clone(), node.pid_cell()).await;
                 node.set_peer_listen(&peer);
@@ -171,7 +171,7 @@ impl Cluster {
                 node.options.flags.extend(["--advertise-peer".into(), proxy.clone()]);
                 addresses.push(proxy);
             }
-            Wires::Places(places) => {
+            Topology::Namespaces(places) => {
                 let place = &places[self.nodes.len()];
                 node.set_peer_listen(&place.peer);
                 node.set_client_listen(&place.client);
@@ -183,8 +183,8 @@ impl Cluster {
     /// Returns the address at which peers reach node `i`.
     fn peer_address(&self, i: usize) -> String {
         match &self.net {
-            Wires::Proxies { addresses, .. } => addresses[i].clone(),
-            Wires::Nothing | Wires::Places(_) => self.nodes[i].peer_addr(),
+            Topology::Proxies { addresses, .. } => addresses[i].clone(),
+            Topology::Direct | Topology::Namespaces(_) => self.nodes[i].peer_addr(),
         }
     }
 
@@ -290,23 +290,23 @@ impl Cluster {
 
     /// Waits until a started node is ready, exits, or is denied entry to the cluster. Returns `true` if it was denied
     /// because its name is still registered to its wiped predecessor.
-    pub async fn asks_in_vain(&mut self, i: usize) -> bool {
+    pub async fn is_join_rejected(&mut self, i: usize) -> bool {
         let node = &mut self.nodes[i];
-        let mut in_vain = false;
+        let mut rejected = false;
         until("the node is ready, exits, or is rejected", async || {
-            in_vain = node.has_logged(&["cannot join the cluster yet", "is already named"]);
-            in_vain || !node.runs() || node.has_logged(&["ready client="])
+            rejected = node.has_logged(&["cannot join the cluster yet", "is already named"]);
+            rejected || !node.runs() || node.has_logged(&["ready client="])
         })
         .await;
-        in_vain
+        rejected
     }
 
     // Network faults.
 
     fn net(&self) -> &Net {
         match &self.net {
-            Wires::Proxies { net, .. } => net,
-            Wires::Nothing | Wires::Places(_) => panic!("requires Cluster::networked"),
+            Topology::Proxies { net, .. } => net,
+            Topology::Direct | Topology::Namespaces(_) => panic!("requires Cluster::networked"),
         }
     }
 
@@ -351,7 +351,7 @@ impl Cluster {
     }
 
     /// Returns the problems that the running nodes report, or an empty string if there are none.
-    pub async fn wrong(&mut self) -> String {
+    pub async fn problems(&mut self) -> String {
         let mut wrong = String::new();
         for i in self.awake() {
             if let Err(what) = health(&self.nodes[i].client_addr()).await {
@@ -394,8 +394,8 @@ impl Wait<'_> {
     /// new cluster. Call this first if a test needs leaders to stay put.
     pub async fn settled(self) {
         let cluster = self.0;
-        nothing_wrong("settled", async || {
-            let wrong = cluster.wrong().await;
+        until_no_problems("settled", async || {
+            let wrong = cluster.problems().await;
             if !wrong.is_empty() {
                 return wrong;
             }
@@ -412,12 +412,12 @@ impl Wait<'_> {
     /// quorum and all of its replicas.
     pub async fn healthy(self) {
         let cluster = self.0;
-        nothing_wrong("healthy", async || cluster.wrong().await).await;
+        until_no_problems("healthy", async || cluster.problems().await).await;
     }
 }
 
 /// Polls until `wrong` returns an empty string.
-async fn nothing_wrong(what: &str, mut wrong: impl AsyncFnMut() -> String) {
+async fn until_no_problems(what: &str, mut wrong: impl AsyncFnMut() -> String) {
     let begun = tokio::time::Instant::now();
     loop {
         let wrong = wrong().await;
@@ -445,12 +445,12 @@ async fn health(address: &str) -> Result<(), String> {
     let silent: Vec<&str> = report.silent_nodes.iter().map(|n| n.name.as_str()).collect();
     let summary = report.summary.unwrap_or_default();
     // Ignore empty groups, which may have been lost when a node was removed by force.
-    let lame = |g: &&v1::GroupReport| g.leaderless || g.under_replicated || g.quorum_have < g.quorum_need;
+    let degraded = |g: &&v1::GroupReport| g.leaderless || g.under_replicated || g.quorum_have < g.quorum_need;
     let groups: Vec<u64> = report
         .groups
         .iter()
         .filter(|g| g.shards > 0)
-        .filter(lame)
+        .filter(degraded)
         .map(|g| g.group_id)
         .collect();
     let fine = problems.is_empty()

@@ -98,7 +98,7 @@ pub struct Source {
 
 impl Source {
     /// Returns the record as the destination should store it, according to `docs/develop/streams.md`.
-    fn gathered(&self, record: &Record) -> Option<Record> {
+    fn expected_copy(&self, record: &Record) -> Option<Record> {
         let (before, mut headers): (Vec<_>, Vec<_>) = record.headers.iter().cloned().partition(|(name, _)| name == VIA);
         let mut via: Vec<Vec<u8>> = before.into_iter().map(|(_, streams)| streams).collect();
         via.push(self.stream_id.clone().into_bytes());
@@ -114,12 +114,12 @@ impl Source {
 }
 
 /// Checks that a stream has each source message exactly once and nothing else. Returns the number of messages.
-pub fn gathered_once(sources: &[Source], stored: &[Read]) -> Result<usize, Vec<String>> {
+pub fn check_sourced_once(sources: &[Source], stored: &[Read]) -> Result<usize, Vec<String>> {
     // A source may contain identical messages, and each of them is expected.
     let mut due: BTreeMap<u64, VecDeque<String>> = BTreeMap::new();
     for source in sources {
         for m in &source.messages {
-            if let Some(record) = source.gathered(&m.record) {
+            if let Some(record) = source.expected_copy(&m.record) {
                 let from = format!("source {} shard {} sequence {}", source.stream_id, m.shard, m.sequence);
                 due.entry(digest(&record)).or_default().push_back(from);
             }
@@ -154,7 +154,7 @@ pub fn kept_after_promotion(
     stored: &[Read],
     aside: &[Read],
 ) -> Result<Kept, Vec<String>> {
-    let mut wrong = history.wrong();
+    let mut wrong = history.violations();
     let sent = history.sent(stream);
     let is_refused: HashMap<u64, bool> = sent
         .iter()

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::api::{Api, Event, Failure};
 use super::history::Expect;
-use super::load::{Manner, Producer, Unary};
+use super::load::{Pacing, Producer, Unary};
 use super::messages::{Shape, message_of, random_records, subjects};
 use super::{History, TIMEOUT};
 
@@ -25,7 +25,7 @@ use super::{History, TIMEOUT};
 pub const CONTENDED: &str = "contended";
 const CONTENDERS: u64 = 2;
 /// Delay before a client retries.
-const PAUSE: Duration = Duration::from_millis(60);
+const RETRY_DELAY: Duration = Duration::from_millis(60);
 
 /// Event counters, keyed by description.
 #[derive(Clone, Default)]
@@ -64,20 +64,20 @@ struct Client {
     addresses: Vec<String>,
     stop: CancellationToken,
     counts: Counts,
-    manner: Manner,
+    manner: Pacing,
 }
 
 impl Client {
     /// Waits before the next attempt. Returns `false` if the workload is stopping.
-    async fn again(&self) -> bool {
+    async fn wait_to_retry(&self) -> bool {
         tokio::select! {
             () = self.stop.cancelled() => false,
-            () = tokio::time::sleep(PAUSE) => true,
+            () = tokio::time::sleep(RETRY_DELAY) => true,
         }
     }
 
     /// Runs a session with a token that is cancelled after `length`, or when the workload stops.
-    async fn turn<S: Future>(&self, length: Duration, session: impl FnOnce(CancellationToken) -> S) -> S::Output {
+    async fn timed_session<S: Future>(&self, length: Duration, session: impl FnOnce(CancellationToken) -> S) -> S::Output {
         let turn = self.stop.child_token();
         let turn_over = async {
             tokio::time::sleep(length).await;
@@ -90,14 +90,14 @@ impl Client {
         }
     }
 
-    fn anywhere(&self, rng: &mut StdRng) -> &str {
+    fn random_address(&self, rng: &mut StdRng) -> &str {
         &self.addresses[rng.random_range(0..self.addresses.len())]
     }
 
-    fn manner(&self, rng: &mut StdRng) -> Manner {
+    fn manner(&self, rng: &mut StdRng) -> Pacing {
         // Vary the timeout, so that some clients time out before the cluster's own retries end and some after.
         let timeout = Duration::from_millis(rng.random_range(800..12_000));
-        Manner { timeout, ..self.manner }
+        Pacing { timeout, ..self.manner }
     }
 }
 
@@ -117,7 +117,7 @@ impl Crowd {
             addresses: addresses.to_vec(),
             stop: stop.clone(),
             counts: counts.clone(),
-            manner: Manner {
+            manner: Pacing {
                 window: 8,
                 pace: Duration::from_millis(5),
                 timeout: TIMEOUT,
@@ -176,14 +176,14 @@ async fn produce(client: Client, stream: v1::Stream, seed: u64, resumes: bool) {
     let mut producer = Producer::new(client.history.clone(), &stream, rng.random(), resumes, Shape::default());
     loop {
         producer.manner = client.manner(&mut rng);
-        let address = client.anywhere(&mut rng).to_string();
+        let address = client.random_address(&mut rng).to_string();
         // Limit the session length, so that resuming on another node is exercised.
         let length = Duration::from_millis(rng.random_range(300..8_000));
-        let (_, result) = client.turn(length, |turn| producer.run(&address, turn)).await;
+        let (_, result) = client.timed_session(length, |turn| producer.run(&address, turn)).await;
         if let Err(failure) = result {
             client.counts.failed(who, &failure);
         }
-        if !client.again().await {
+        if !client.wait_to_retry().await {
             return producer.give_up();
         }
     }
@@ -194,13 +194,13 @@ async fn publish_one_by_one(client: Client, stream: v1::Stream, seed: u64) {
     let mut publisher = Unary::new(client.history.clone(), &stream, rng.random(), Shape::default());
     loop {
         publisher.manner = client.manner(&mut rng);
-        let address = client.anywhere(&mut rng).to_string();
+        let address = client.random_address(&mut rng).to_string();
         let length = Duration::from_millis(rng.random_range(100..3_000));
-        let result = client.turn(length, |turn| publisher.run(&address, turn)).await;
+        let result = client.timed_session(length, |turn| publisher.run(&address, turn)).await;
         if let Err(failure) = result {
             client.counts.failed("unary publisher", &failure);
         }
-        if !client.again().await {
+        if !client.wait_to_retry().await {
             return publisher.give_up();
         }
     }
@@ -213,7 +213,7 @@ async fn contend(client: Client, stream: v1::Stream, seed: u64) {
     let subject = subjects(&stream)[0][..1].to_vec();
     let mut last = 0;
     loop {
-        let address = client.anywhere(&mut rng).to_string();
+        let address = client.random_address(&mut rng).to_string();
         let timeout = client.manner(&mut rng).timeout;
         if let Ok(Ok(api)) = tokio::time::timeout(timeout, Api::connect(&address)).await {
             for _ in 0..rng.random_range(1..20) {
@@ -225,7 +225,7 @@ async fn contend(client: Client, stream: v1::Stream, seed: u64) {
                 tokio::time::sleep(client.manner.pace).await;
             }
         }
-        if !client.again().await {
+        if !client.wait_to_retry().await {
             return;
         }
     }
@@ -267,14 +267,14 @@ async fn attempt(
         ..v1::PublishRequest::default()
     };
     let mut publisher = api.publisher();
-    let answer = match tokio::time::timeout(timeout, publisher.publish(request)).await {
+    let response = match tokio::time::timeout(timeout, publisher.publish(request)).await {
         Ok(answer) => answer.map_err(Failure::from),
         Err(_) => {
             history.gave_up(number);
             return false;
         }
     };
-    match answer {
+    match response {
         Ok(answer) => {
             let ack = &answer.get_ref().acks[0];
             history.acked(number, ack.shard, ack.sequence, ack.sequence);
@@ -310,13 +310,13 @@ async fn follow(client: Client, stream: String, shard: u32, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut next = 1;
     loop {
-        let address = client.anywhere(&mut rng).to_string();
+        let address = client.random_address(&mut rng).to_string();
         let length = Duration::from_millis(rng.random_range(200..6_000));
         let session = follow_at(&client, &address, &stream, shard, &mut next);
         if let Ok(Err(failure)) = tokio::time::timeout(length, session).await {
             client.counts.failed("follower", &failure);
         }
-        if !client.again().await {
+        if !client.wait_to_retry().await {
             return;
         }
     }
@@ -381,7 +381,7 @@ async fn read_everything(client: Client, who: String, address: String, shards: V
                 } else if before > 1 {
                     get_last(&client, &who, &api, stream, *shard, before).await?;
                 }
-                if !client.again().await {
+                if !client.wait_to_retry().await {
                     break;
                 }
             }
@@ -392,7 +392,7 @@ async fn read_everything(client: Client, who: String, address: String, shards: V
             Ok(Ok(())) => {}
             Err(_) => client.counts.add("reader: no answer"),
         }
-        if !client.again().await {
+        if !client.wait_to_retry().await {
             return;
         }
     }

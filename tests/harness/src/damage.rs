@@ -12,7 +12,7 @@ pub enum Part {
     Log,
     State,
     /// The top-level files, such as the identity, the witness and the clock.
-    Beside,
+    TopLevel,
 }
 
 /// Describes one injected corruption.
@@ -35,7 +35,7 @@ fn files_of(data: &Path, part: Part) -> Vec<PathBuf> {
     let all = match part {
         Part::Log => below("log"),
         Part::State => below("state"),
-        Part::Beside => {
+        Part::TopLevel => {
             let entries = std::fs::read_dir(data).into_iter().flatten().flatten();
             entries.map(|e| e.path()).filter(|path| path.is_file()).collect()
         }

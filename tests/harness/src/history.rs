@@ -33,10 +33,10 @@ enum State {
     /// The producer stopped retrying without a response.
     Unknown,
     /// Stored at these sequences, according to an ack or an earlier check.
-    There {
+    Stored {
         first: u64,
     },
-    Refused,
+    Rejected,
     /// A check did not find the batch after its producer had stopped retrying.
     Absent,
 }
@@ -69,7 +69,7 @@ struct Inner {
     seen: BTreeMap<(String, u32, u64), u64>,
     /// For each stream and shard, the minimum tail that any new read must reach.
     tails: BTreeMap<(String, u32), u64>,
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
 impl Inner {
@@ -186,20 +186,20 @@ impl History {
             ));
         }
         match a.state {
-            State::There { first: before } if before != first => {
+            State::Stored { first: before } if before != first => {
                 wrong.push(format!(
                     "batch {number} was at {before}, and is now acknowledged at {first}"
                 ));
             }
-            State::Refused | State::Absent => {
+            State::Rejected | State::Absent => {
                 wrong.push(format!(
                     "batch {number} was {:?}, and is now acknowledged at {first}",
                     a.state
                 ));
             }
-            State::Open | State::Unknown | State::There { .. } => {}
+            State::Open | State::Unknown | State::Stored { .. } => {}
         }
-        a.state = State::There { first };
+        a.state = State::Stored { first };
         let stream = a.stream.clone();
         h.wrong.extend(wrong);
         h.raise_tail(&stream, shard, last + 1);
@@ -212,11 +212,11 @@ impl History {
         let mut h = self.inner();
         let a = h.attempts.get_mut(&number).expect("was sent");
         match a.state {
-            State::There { first } => {
+            State::Stored { first } => {
                 let text = format!("batch {number} is at {first}, and was refused as not stored");
                 h.wrong.push(text);
             }
-            State::Open | State::Unknown | State::Refused | State::Absent => a.state = State::Refused,
+            State::Open | State::Unknown | State::Rejected | State::Absent => a.state = State::Rejected,
         }
     }
 
@@ -310,16 +310,16 @@ impl History {
             shard: a.shard,
             digests: a.digests.clone(),
             first: match a.state {
-                State::There { first } => Some(first),
-                State::Open | State::Unknown | State::Refused | State::Absent => None,
+                State::Stored { first } => Some(first),
+                State::Open | State::Unknown | State::Rejected | State::Absent => None,
             },
-            is_refused: a.state == State::Refused,
+            is_refused: a.state == State::Rejected,
         });
         sent.collect()
     }
 
     /// Returns the violations recorded so far.
-    pub fn wrong(&self) -> Vec<String> {
+    pub fn violations(&self) -> Vec<String> {
         self.inner().wrong.clone()
     }
 
@@ -410,14 +410,14 @@ impl History {
                 a.digests.len()
             );
             match (a.state, first) {
-                (State::There { first: reported }, _) => {
+                (State::Stored { first: reported }, _) => {
                     if !whole || first != Some(reported) {
                         let by = if a.found { "found before" } else { "acknowledged" };
                         wrong.push(format!("{at}: {by} at {reported}, now {}", brief(records)));
                     }
                     tally.acked_batches += 1;
                 }
-                (State::Refused | State::Absent, Some(_)) => {
+                (State::Rejected | State::Absent, Some(_)) => {
                     wrong.push(format!("{at}: {:?} before, now {}", a.state, brief(records)));
                 }
                 (State::Open | State::Unknown, Some(first)) => {
@@ -427,14 +427,14 @@ impl History {
                             brief(records)
                         ));
                     }
-                    a.state = State::There { first };
+                    a.state = State::Stored { first };
                     tally.unknown_there += 1;
                 }
                 (State::Unknown, None) => {
                     a.state = State::Absent;
                     tally.unknown_absent += 1;
                 }
-                (State::Open | State::Refused | State::Absent, None) => {}
+                (State::Open | State::Rejected | State::Absent, None) => {}
             }
             a.found |= first.is_some();
             if let (Some(first), true) = (first, a.producer > 0)
@@ -446,7 +446,7 @@ impl History {
                 ));
             }
         }
-        tally.expectations = held(stream, &h, stored, &found, &mut wrong);
+        tally.expectations = check_expectations(stream, &h, stored, &found, &mut wrong);
         if wrong.is_empty() {
             return Ok(tally);
         }
@@ -458,14 +458,14 @@ impl History {
 }
 
 /// Checks that the expectation of every stored batch held. Returns the number of batches with an expectation.
-fn held(
+fn check_expectations(
     stream: &str,
     h: &Inner,
     stored: &[Read],
     found: &BTreeMap<u64, Vec<(u32, u64)>>,
     wrong: &mut Vec<String>,
 ) -> u64 {
-    let mut looked_at = 0;
+    let mut checked = 0;
     let mut of: BTreeMap<(u32, &str), Vec<u64>> = BTreeMap::new();
     for m in stored {
         of.entry((m.shard, &m.record.subject)).or_default().push(m.sequence);
@@ -475,7 +475,7 @@ fn held(
         let (Some(expect), Some((_, first))) = (&a.expect, records.first()) else {
             continue;
         };
-        looked_at += 1;
+        checked += 1;
         let (expected, actual) = match expect {
             Expect::Last(last) => (*last, first - 1),
             Expect::OfSubject { subject, last } => {
@@ -496,7 +496,7 @@ fn held(
             ));
         }
     }
-    looked_at
+    checked
 }
 
 /// Checks that two copies of a stream are identical.

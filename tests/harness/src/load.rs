@@ -19,7 +19,7 @@ use super::{History, TIMEOUT};
 
 /// Pacing and timeout settings of a load generator.
 #[derive(Clone, Copy, Debug)]
-pub struct Manner {
+pub struct Pacing {
     /// Maximum number of unacknowledged batches.
     pub window: usize,
     /// Delay between batches.
@@ -31,7 +31,7 @@ pub struct Manner {
     pub cluster: bool,
 }
 
-impl Default for Manner {
+impl Default for Pacing {
     fn default() -> Self {
         Self {
             window: 64,
@@ -56,7 +56,7 @@ struct Sent {
     sequence: u64,
     batch: bytes::Bytes,
     /// Whether the batch was already sent in an earlier session.
-    again: bool,
+    resent: bool,
 }
 
 /// A publish session that keeps its window full.
@@ -66,12 +66,12 @@ pub struct Producer {
     subjects: Vec<Vec<String>>,
     rng: StdRng,
     shape: Shape,
-    pub manner: Manner,
+    pub manner: Pacing,
     /// Whether to reconnect with the same producer ID and resend unacknowledged batches, rather than start as a new
     /// producer.
     resumes: bool,
     id: Option<u64>,
-    line: u64,
+    history_id: u64,
     next: Vec<u64>,
     /// The last acknowledged producer sequence of each shard.
     done: Vec<u64>,
@@ -88,13 +88,13 @@ impl Producer {
         let subjects = subjects(stream);
         let shards = subjects.len();
         Self {
-            line: history.producer(),
+            history_id: history.producer(),
             history,
             stream: stream.spec.as_ref().unwrap().name.clone(),
             subjects,
             rng: StdRng::seed_from_u64(seed),
             shape,
-            manner: Manner::default(),
+            manner: Pacing::default(),
             resumes,
             id: None,
             next: vec![1; shards],
@@ -122,7 +122,7 @@ impl Producer {
             self.history.gave_up(sent.number);
         }
         self.id = None;
-        self.line = self.history.producer();
+        self.history_id = self.history.producer();
         self.next.fill(1);
         self.done.fill(0);
     }
@@ -138,7 +138,7 @@ impl Producer {
         };
         let mut session = opened?;
         if self.id.is_some() {
-            self.is_remembered(&session.opened);
+            self.check_resumed(&session.opened);
         }
         self.id = Some(session.opened.producer_id);
         let window = session.opened.window.expect("the window is advertised").batches as usize;
@@ -168,13 +168,13 @@ impl Producer {
                 let mut records = random_records(&mut self.rng, &self.subjects[shard], self.shape);
                 let number = self
                     .history
-                    .sending(&self.stream, shard as u32, self.line, &mut records);
+                    .sending(&self.stream, shard as u32, self.history_id, &mut records);
                 let batch = batch::encode(&records, random_codec(&mut self.rng));
                 let sent = Sent {
                     number,
                     sequence: self.next[shard],
                     batch,
-                    again: false,
+                    resent: false,
                 };
                 self.next[shard] += 1;
                 let frame = publish(shard, epoch, &sent);
@@ -197,8 +197,8 @@ impl Producer {
             };
             match frame {
                 None => return Ok(()),
-                Some(Frame::Ack(ack)) => self.take(ack),
-                Some(Frame::Error(e)) => return self.refused(e, &mut session).await,
+                Some(Frame::Ack(ack)) => self.handle_ack(ack),
+                Some(Frame::Error(e)) => return self.handle_rejection(e, &mut session).await,
                 Some(Frame::GoAway(_)) => *away = true,
                 Some(Frame::Window(_) | Frame::Map(_) | Frame::Opened(_) | Frame::Leaders(_) | Frame::Nodes(_)) => {}
             }
@@ -206,7 +206,7 @@ impl Producer {
     }
 
     /// Checks that a resumed session reports every sequence that was acknowledged earlier.
-    fn is_remembered(&self, opened: &v1::PublishOpened) {
+    fn check_resumed(&self, opened: &v1::PublishOpened) {
         for (shard, done) in (0..).zip(&self.done) {
             let reported = opened.last_producer_sequence.get(&shard).copied().unwrap_or(0);
             if reported < *done {
@@ -218,7 +218,7 @@ impl Producer {
         }
     }
 
-    fn take(&mut self, ack: v1::BatchAck) {
+    fn handle_ack(&mut self, ack: v1::BatchAck) {
         let Some(sent) = self.waiting[ack.shard as usize].pop_front() else {
             return self.history.violated(format!("unexpected ack: {ack:?}"));
         };
@@ -251,7 +251,7 @@ impl Producer {
     /// Handles a rejected batch by draining the responses to later batches and starting over as a new producer.
     ///
     /// In a cluster, a resuming producer instead keeps its state and resends the batch, if the error is retryable.
-    async fn refused(&mut self, first: v1::BatchError, session: &mut super::api::Session) -> Result<(), Failure> {
+    async fn handle_rejection(&mut self, first: v1::BatchError, session: &mut super::api::Session) -> Result<(), Failure> {
         let failure = Failure::from(first.clone());
         let forgotten = ["UNKNOWN_PRODUCER", "ANSWER_FORGOTTEN"].contains(&failure.reason.as_str());
         if self.resumes && self.manner.cluster && failure.retry != "cannot_work" && !forgotten {
@@ -274,7 +274,7 @@ impl Producer {
                     answer => answer.expect("every batch gets a response"),
                 };
                 match answer {
-                    Ok(Some(Frame::Ack(ack))) => self.take(ack),
+                    Ok(Some(Frame::Ack(ack))) => self.handle_ack(ack),
                     Ok(Some(Frame::Error(e))) => {
                         next = Some(e);
                         break;
@@ -306,7 +306,7 @@ pub struct Unary {
     subjects: Vec<Vec<String>>,
     rng: StdRng,
     shape: Shape,
-    pub manner: Manner,
+    pub manner: Pacing,
     waiting: Option<(u64, u32, v1::Message)>,
 }
 
@@ -318,7 +318,7 @@ impl Unary {
             subjects: subjects(stream),
             rng: StdRng::seed_from_u64(seed),
             shape,
-            manner: Manner::default(),
+            manner: Pacing::default(),
             waiting: None,
         }
     }

@@ -56,10 +56,10 @@ impl From<Flow> for Link {
 }
 
 /// The cost of a lost packet: TCP's minimum retransmission timeout.
-pub const AGAIN: Duration = Duration::from_millis(200);
-const PIECE: usize = 64 << 10;
+pub const RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
+const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of chunks in flight in one direction of a connection.
-const PIECES: usize = 64;
+const CHUNKS_MAX: usize = 64;
 
 /// The two directions of a connection. `there` is from the initiator, and `back` is towards it.
 #[derive(Clone)]
@@ -114,7 +114,7 @@ impl Proxy {
     }
 
     /// Closes all connections and refuses new ones, as if the target process had exited.
-    pub fn go(&self) {
+    pub fn shut_down(&self) {
         self.pid.store(0, Ordering::Release);
         self.set(Flow::Broken);
     }
@@ -134,7 +134,7 @@ pub fn own_address() -> String {
 }
 
 /// Interval at which a proxy checks whether its target process is running.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Starts a proxy to `target` and returns its address. While `pid` is 0, connections are refused, as they would be
 /// without a proxy.
@@ -155,10 +155,10 @@ async fn serve(
                 listener = TcpListener::bind(own).await.ok();
             }
             let Some(open) = &listener else {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             };
-            let accepted = tokio::time::timeout(LOOK, open.accept()).await;
+            let accepted = tokio::time::timeout(POLL_INTERVAL, open.accept()).await;
             let Ok(Ok((inside, from))) = accepted else {
                 continue;
             };
@@ -201,7 +201,7 @@ async fn pass(inside: TcpStream, target: String, pair: Pair) {
 
 /// Copies one direction of a connection. Each chunk is written after the link's delay, once the link is open.
 async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: watch::Receiver<Link>) {
-    let (pieces, mut due) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES);
+    let (pieces, mut due) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
     let mut gate = link.clone();
     let take = async move {
         let mut buffer = vec![0; PIECE];
@@ -215,7 +215,7 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: watch::Rece
                 tokio::time::sleep(Duration::from_secs_f64(n as f64 / f64::from(rate))).await;
             }
             let again = rand::random_bool(now.loss.clamp(0.0, 1.0));
-            let at = Instant::now() + now.delay + if again { AGAIN } else { Duration::ZERO };
+            let at = Instant::now() + now.delay + if again { RETRANSMIT_DELAY } else { Duration::ZERO };
             // TCP preserves order, so later chunks wait for a retransmitted one.
             last = last.max(at);
             if pieces.send((last, buffer[..n].to_vec())).await.is_err() {
@@ -288,7 +288,7 @@ impl Net {
     }
 
     /// Returns the index of the node that opened a connection.
-    fn who(&self, from: SocketAddr, own: SocketAddr) -> Option<usize> {
+    fn owner_of(&self, from: SocketAddr, own: SocketAddr) -> Option<usize> {
         let inode = socket_inode(from, own)?;
         let wanted = format!("socket:[{inode}]");
         let pids: Vec<u32> = {

@@ -93,7 +93,7 @@ pub struct Node {
     /// Whether the node will never be started again.
     retired: bool,
     child: Option<Child>,
-    lives: u32,
+    starts: u32,
     ports: Option<Ports>,
     /// How long the last start took until the node was ready.
     pub ready_in: Duration,
@@ -129,7 +129,7 @@ impl Node {
             paused: AtomicBool::new(false),
             retired: false,
             child: None,
-            lives: 0,
+            starts: 0,
             ports: None,
             ready_in: Duration::ZERO,
         }
@@ -163,7 +163,7 @@ impl Node {
     /// Starts the process and does not wait for it.
     pub fn launch(&mut self) {
         assert!(self.child.is_none(), "{} is already running", self.name);
-        self.lives += 1;
+        self.starts += 1;
         let _ = std::fs::remove_file(self.ports_file());
         self.ports = None;
         let log = File::create(self.log_file()).unwrap();
@@ -226,7 +226,7 @@ impl Node {
                 return Ok(());
             }
             if let Some(status) = self.child.as_mut().expect("launched").try_wait().unwrap() {
-                self.gone();
+                self.mark_exited();
                 return Err(status);
             }
             assert!(
@@ -245,7 +245,7 @@ impl Node {
         self.ready().await;
     }
 
-    fn gone(&mut self) {
+    fn mark_exited(&mut self) {
         self.child = None;
         self.pid.store(0, Ordering::Release);
     }
@@ -272,7 +272,7 @@ impl Node {
     }
 
     /// Runs a CLI command against this node and returns its standard output followed by its standard error.
-    pub fn says(&self, line: &str) -> String {
+    pub fn cli_output(&self, line: &str) -> String {
         let out = cli(&self.client_addr(), self.place(), line).output().unwrap();
         String::from_utf8([out.stdout, out.stderr].concat()).unwrap()
     }
@@ -369,7 +369,7 @@ impl Node {
         let start = Instant::now();
         loop {
             if let Some(status) = self.child.as_mut().expect("runs").try_wait().unwrap() {
-                self.gone();
+                self.mark_exited();
                 return status;
             }
             assert!(start.elapsed() < TIMEOUT, "{} did not exit\n{}", self.name, self.log());
@@ -379,7 +379,7 @@ impl Node {
 
     /// Returns the exit status if the process has exited on its own.
     pub async fn ended(&mut self) -> Option<ExitStatus> {
-        match self.was_launched() && !self.runs() {
+        match self.was_launched() && !self.is_running() {
             true => Some(self.wait_exit().await),
             false => None,
         }
@@ -400,7 +400,7 @@ impl Node {
     }
 
     /// Returns the last error in the current run's log, or the last line if there is none.
-    pub fn last_words(&self) -> String {
+    pub fn last_error(&self) -> String {
         let text = std::fs::read(self.log_file()).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let error = text.lines().rfind(|line| line.contains("ERROR"));
@@ -413,7 +413,7 @@ impl Node {
     }
 
     /// Returns whether the process is running.
-    pub fn runs(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         match &mut self.child {
             None => false,
             Some(child) => child.try_wait().unwrap().is_none(),
@@ -473,9 +473,9 @@ impl Node {
         let mut stream = tokio::net::TcpStream::connect(self.monitor_addr()).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer.split_once("\r\n\r\n").expect("a head and a body").1.to_string()
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response.split_once("\r\n\r\n").expect("a head and a body").1.to_string()
     }
 
     /// Returns the value of a series, such as `base_budget_used_bytes{budget="read"}`, or 0 if it does not exist yet.

@@ -58,11 +58,11 @@ impl Retained {
         self.take(Gone::Deleted, |_, message| message.subject == subject)
     }
 
-    fn take(&mut self, how: Gone, goes: impl Fn(u64, &Message) -> bool) -> u64 {
+    fn take(&mut self, how: Gone, matches: impl Fn(u64, &Message) -> bool) -> u64 {
         self.changes += 1;
         let mut count = 0;
         for (message, sequence) in self.messages.iter_mut().zip(1..) {
-            if message.gone.is_none() && goes(sequence, message) {
+            if message.gone.is_none() && matches(sequence, message) {
                 message.gone = Some((how, self.changes));
                 count += 1;
             }

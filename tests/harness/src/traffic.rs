@@ -10,15 +10,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::api::{Api, Read};
 use super::copies::MirrorHistory;
-use super::load::{Manner, Producer, Shape, Unary};
+use super::load::{Pacing, Producer, Shape, Unary};
 use super::{History, TIMEOUT};
 
 /// How long to wait for a node before trying the next one.
-const SILENCE: Duration = Duration::from_secs(10);
-const MANNER: Manner = Manner {
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const PACING: Pacing = Pacing {
     window: 4,
     pace: Duration::from_millis(60),
-    timeout: SILENCE,
+    timeout: RESPONSE_TIMEOUT,
     cluster: true,
 };
 const SHAPE: Shape = Shape {
@@ -26,11 +26,11 @@ const SHAPE: Shape = Shape {
     payload_max: 200,
 };
 /// Delay before a publisher tries the next address.
-const PAUSE: Duration = Duration::from_millis(100);
-const READ_EVERY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const READ_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sleeps for `after`. Returns `false` if `stop` is cancelled first.
-async fn goes_on(stop: &CancellationToken, after: Duration) -> bool {
+async fn sleep_unless_stopped(stop: &CancellationToken, after: Duration) -> bool {
     stop.run_until_cancelled(tokio::time::sleep(after)).await.is_some()
 }
 
@@ -44,23 +44,23 @@ impl Writers {
     pub fn start(history: &Arc<History>, addresses: &[String], stream: &v1::Stream, seed: u64) -> Self {
         let stop = CancellationToken::new();
         let mut producer = Producer::new(history.clone(), stream, seed, true, SHAPE);
-        producer.manner = MANNER;
+        producer.manner = PACING;
         let (all, stopped) = (addresses.to_vec(), stop.clone());
         let sessions = tokio::spawn(async move {
             for address in all.iter().cycle() {
                 let _ = producer.run(address, stopped.clone()).await;
-                if !goes_on(&stopped, PAUSE).await {
+                if !sleep_unless_stopped(&stopped, RETRY_DELAY).await {
                     return producer.give_up();
                 }
             }
         });
         let mut unary = Unary::new(history.clone(), stream, !seed, SHAPE);
-        unary.manner = MANNER;
+        unary.manner = PACING;
         let (all, stopped) = (addresses.to_vec(), stop.clone());
         let calls = tokio::spawn(async move {
             for address in all.iter().cycle() {
                 let _ = unary.run(address, stopped.clone()).await;
-                if !goes_on(&stopped, PAUSE).await {
+                if !sleep_unless_stopped(&stopped, RETRY_DELAY).await {
                     return unary.give_up();
                 }
             }
@@ -102,7 +102,7 @@ impl Watcher {
                     if let Some(read) = read_at(&origin, turn, &stream).await {
                         history.saw_origin(&read);
                     }
-                    tokio::time::sleep(READ_EVERY).await;
+                    tokio::time::sleep(READ_INTERVAL).await;
                 }
             };
             stopped.run_until_cancelled(watch).await;
@@ -121,5 +121,5 @@ impl Watcher {
 async fn read_at(addresses: &[String], turn: usize, stream: &str) -> Option<Vec<Read>> {
     let address = addresses.iter().cycle().nth(turn)?;
     let read = async { Api::connect(address).await.ok()?.read_all(stream).await.ok() };
-    tokio::time::timeout(SILENCE, read).await.ok()?
+    tokio::time::timeout(RESPONSE_TIMEOUT, read).await.ok()?
 }

@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 use crate::harness::{Node, Options, cli};
 
 fn json_of(node: &Node, line: &str) -> Value {
-    let text = node.says(&format!("{line} --format json"));
+    let text = node.cli_output(&format!("{line} --format json"));
     serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}"))
 }
 
 #[track_caller]
 fn mentions(node: &Node, line: &str, parts: &[&str]) {
-    let text = node.says(line);
+    let text = node.cli_output(line);
     assert!(parts.iter().all(|part| text.contains(part)), "{line}: {text}");
     let about_streams = ["KV_", "$KV", "subject", "mainstem stream"];
     assert!(!about_streams.iter().any(|word| text.contains(word)), "{line}: {text}");
@@ -23,7 +23,7 @@ fn mentions(node: &Node, line: &str, parts: &[&str]) {
 #[tokio::test]
 async fn errors_name_the_key_or_the_bucket() {
     let node = Node::start(Options::plain()).await;
-    node.says("kv create b");
+    node.cli_output("kv create b");
     for command in [
         "put b two\twords v",
         "get b two\twords",
@@ -32,7 +32,7 @@ async fn errors_name_the_key_or_the_bucket() {
     ] {
         mentions(&node, &format!("kv {command}"), &["invalid key", "at byte 3"]);
     }
-    node.says("kv put b a.b v");
+    node.cli_output("kv put b a.b v");
     mentions(&node, "kv get b a.*", &["invalid key \"a.*\""]);
     let commands =
         "ls x,keys x,get x k,put x k v,history x k,rm x k,rm x -y,purge x k,watch x,info x,edit x --ttl 1h,compact x";
@@ -53,9 +53,9 @@ async fn errors_name_the_key_or_the_bucket() {
 #[tokio::test]
 async fn the_commands_of_nats_work() {
     let node = Node::start(Options::plain()).await;
-    node.says("kv add b --history 5 --ttl 2h");
+    node.cli_output("kv add b --history 5 --ttl 2h");
     assert_eq!(json_of(&node, "kv info b")["max_age_us"], 7_200_000_000u64);
-    node.says("kv edit b --ttl 0 --marker-ttl 2m");
+    node.cli_output("kv edit b --ttl 0 --marker-ttl 2m");
     let info = json_of(&node, "kv info b");
     assert_eq!(
         [
@@ -80,7 +80,7 @@ async fn the_commands_of_nats_work() {
     assert_eq!(node.says("kv keys b"), "a.x\nother\n");
     assert_eq!(json_of(&node, "kv ls b a.*"), json!(["a.x"]));
     assert_eq!(json_of(&node, "kv ls"), json!(["b"]));
-    node.says("kv purge b other -f");
+    node.cli_output("kv purge b other -f");
 
     let mut watch = cli(&node.client_addr(), node.place(), "kv watch b --jsonl --caught-up");
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
@@ -100,7 +100,7 @@ async fn the_commands_of_nats_work() {
 #[tokio::test]
 async fn put_reads_the_standard_input() {
     let node = Node::start(Options::plain()).await;
-    node.says("kv create b");
+    node.cli_output("kv create b");
     let mut put = cli(&node.client_addr(), node.place(), "kv put b k -");
     let mut put = put.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     put.stdin.take().unwrap().write_all(b"piped\n").unwrap();
