@@ -13,13 +13,13 @@ fn reference() -> String {
 }
 
 #[test]
-fn the_page_is_what_the_program_says() {
+fn cli_reference_is_up_to_date() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/cli.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(page, reference()).unwrap();
     }
     let written = std::fs::read_to_string(page).unwrap_or_default();
-    for (at, (written, said)) in (1..).zip(written.lines().zip(reference().lines())) {
+    for (at, (written, generated)) in (1..).zip(written.lines().zip(reference().lines())) {
         assert_eq!(
             written, said,
             "line {at} differs; regenerate the page with `UPDATE_DOCS=1 cargo test --workspace --test house \
@@ -34,7 +34,7 @@ fn the_page_is_what_the_program_says() {
 }
 
 #[test]
-fn every_shell_gets_its_completions() {
+fn completions_are_generated_for_each_shell() {
     for shell in ["bash", "zsh", "fish"] {
         let out = Command::new(env!("CARGO_BIN_EXE_mainstem"))
             .args(["completions", shell])
@@ -47,7 +47,7 @@ fn every_shell_gets_its_completions() {
 
 /// Invalid arguments are rejected before any request is sent.
 #[test]
-fn bad_calls_exit_with_2() {
+fn invalid_arguments_exit_with_2() {
     for line in [
         "stream",
         "stream create",
@@ -86,7 +86,7 @@ fn bad_calls_exit_with_2() {
 
 /// Uses a port that has no listener.
 #[test]
-fn nobody_there_exits_with_4_and_says_what_to_do() {
+fn unreachable_server_exits_with_4_and_a_hint() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);
@@ -105,7 +105,7 @@ fn nobody_there_exits_with_4_and_says_what_to_do() {
             .env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR"))
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&out.stderr);
+        let stderr = String::from_utf8_lossy(&out.stderr);
         assert_eq!(out.status.code(), Some(4), "{line}: {said}");
         assert!(
             said.contains(&address) && said.contains("mainstem dev"),

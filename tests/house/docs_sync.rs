@@ -37,17 +37,17 @@ pub(super) fn in_sync(page: &str, expected: &str) {
 }
 
 #[test]
-fn the_reference_of_the_configuration() {
+fn config_reference_is_up_to_date() {
     in_sync("docs/reference/config.md", &table::reference());
 }
 
 #[test]
-fn the_reference_of_the_metrics() {
+fn metrics_reference_is_up_to_date() {
     in_sync("docs/reference/metrics.md", &metric_names::reference());
 }
 
 #[test]
-fn the_reference_of_the_limits() {
+fn limits_reference_is_up_to_date() {
     let mut page = String::from(
         "# Limits\n\nThe server's fixed limits, as reported by `GetServerInfo` and `mainstem info --limits`. \
          Generated from `src/client/model/limits.rs`.\n\n| name | value | description |\n|---|---|---|\n",
@@ -72,7 +72,7 @@ pub(super) fn sources(dir: &Path, into: &mut Vec<(PathBuf, String)>) {
 }
 
 #[test]
-fn every_metric_is_in_the_table_and_is_counted_somewhere() {
+fn every_metric_is_declared_and_recorded() {
     let mut files = Vec::new();
     sources(&root().join("src"), &mut files);
     let mut wrong = Vec::new();

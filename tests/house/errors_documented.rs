@@ -9,7 +9,7 @@ use super::docs_sync::{in_sync, root, sources};
 const TABLE: &str = "| reason | code | retry | what it means, what to do |\n|---|---|---|---|\n";
 
 #[test]
-fn the_table_of_errors() {
+fn error_reference_is_up_to_date() {
     const PAGE: &str = "docs/reference/errors.md";
     let page = std::fs::read_to_string(root().join(PAGE)).unwrap();
     let (text, _) = page.split_once(TABLE).expect("the page has the table's header");
@@ -26,7 +26,7 @@ fn the_table_of_errors() {
 }
 
 #[test]
-fn every_reason_is_given_by_something() {
+fn every_reason_is_used() {
     let mut files = Vec::new();
     sources(&root().join("src"), &mut files);
     let is_given = |word: &str| files.iter().any(|(_, text)| text.contains(&format!("reason::{word}")));

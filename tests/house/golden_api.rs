@@ -57,12 +57,12 @@ impl Protocol {
 
 /// Describes the properties of a field that clients depend on: name (for JSON and generated code), type, cardinality
 /// and oneof.
-fn nature(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
+fn field_signature(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let oneof = field
         .oneof_index
         .and_then(|i| message.oneof_decl.get(i as usize))
         .map(|o| o.name());
-    let often = match (field.label(), field.proto3_optional()) {
+    let cardinality = match (field.label(), field.proto3_optional()) {
         (Label::Repeated, _) => "repeated",
         (Label::Required, _) => "required",
         (Label::Optional, true) => "optional",
@@ -80,7 +80,7 @@ fn nature(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     )
 }
 
-fn form(method: &MethodDescriptorProto) -> String {
+fn method_signature(method: &MethodDescriptorProto) -> String {
     let stream = |is: bool| if is { "stream " } else { "" };
     format!(
         "({}{}) returns ({}{})",
@@ -94,10 +94,10 @@ fn form(method: &MethodDescriptorProto) -> String {
 fn breaking_fields(name: &str, old: &DescriptorProto, new: &DescriptorProto, wrong: &mut Vec<String>) {
     for field in &old.field {
         let number = field.number();
-        let before = nature(old, field);
+        let before = field_signature(old, field);
         match new.field.iter().find(|f| f.number() == number) {
             None => wrong.push(format!("{name}: field {number} ({before}) is gone")),
-            Some(now) if nature(new, now) != before => {
+            Some(now) if field_signature(new, now) != before => {
                 wrong.push(format!("{name}: field {number} was {before}, is {}", nature(new, now)));
             }
             Some(_) => {}
@@ -122,7 +122,7 @@ fn breaking_fields(name: &str, old: &DescriptorProto, new: &DescriptorProto, wro
 }
 
 /// Lists the changes from `old` to `new` that would break a client.
-fn breaking(old: &FileDescriptorSet, new: &FileDescriptorSet) -> Vec<String> {
+fn breaking_changes(old: &FileDescriptorSet, new: &FileDescriptorSet) -> Vec<String> {
     let (old, new) = (Protocol::of(old), Protocol::of(new));
     let mut wrong = Vec::new();
     for (name, message) in &old.messages {
@@ -152,10 +152,10 @@ fn breaking(old: &FileDescriptorSet, new: &FileDescriptorSet) -> Vec<String> {
             continue;
         };
         for method in &service.method {
-            let before = form(method);
+            let before = method_signature(method);
             match now.method.iter().find(|m| m.name() == method.name()) {
                 None => wrong.push(format!("{name}: rpc {} is gone", method.name())),
-                Some(m) if form(m) != before => {
+                Some(m) if method_signature(m) != before => {
                     wrong.push(format!("{name}: rpc {} was {before}, is {}", method.name(), form(m)));
                 }
                 Some(_) => {}
@@ -181,14 +181,14 @@ fn golden_file() -> PathBuf {
 }
 
 #[test]
-fn the_protocol_breaks_nobody() {
+fn protocol_is_backward_compatible() {
     let current = current();
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(golden_file(), current.encode_to_vec()).unwrap();
     }
     let golden = std::fs::read(golden_file()).unwrap();
     let golden = FileDescriptorSet::decode(golden.as_slice()).unwrap();
-    let wrong = breaking(&golden, &current);
+    let wrong = breaking_changes(&golden, &current);
     assert!(
         wrong.is_empty(),
         "these changes break older clients:\n{}\nGive a new field a new number, and leave the old field unchanged.",
@@ -221,7 +221,7 @@ type Change = (&'static str, fn(&mut FileDescriptorSet));
 
 /// Checks the compatibility check itself.
 #[test]
-fn every_kind_of_break_is_found() {
+fn every_kind_of_breaking_change_is_detected() {
     use prost_types::field_descriptor_proto::Type;
     let cases: &[Change] = &[
         ("PublishRequest: field 3 ", |s| {
@@ -302,7 +302,7 @@ fn every_kind_of_break_is_found() {
         let mut changed = golden.clone();
         change(&mut changed);
         assert_ne!(changed, golden, "{expected}: the case changes nothing");
-        let wrong = breaking(&golden, &changed);
+        let wrong = breaking_changes(&golden, &changed);
         assert!(wrong.iter().any(|w| w.contains(expected)), "{expected}: {wrong:?}");
     }
     let mut reserved = golden.clone();
