@@ -11,14 +11,14 @@ fn drain(node_id: u64, leaders_only: bool) -> Op {
 }
 
 #[test]
-fn a_node_comes_and_comes_back() {
+fn node_rejoins_and_invalid_joins_are_rejected() {
     let mut catalog = Catalog::new(3);
     let ids: Vec<u64> = (1..=3).map(|id| catalog.node(id).meta_replica_id).collect();
     assert_eq!(ids[0], 1, "the founding replica");
     let meta = catalog.machine.cluster().unwrap().meta.clone().unwrap();
     assert_eq!((meta.voters, meta.learners), (vec![ids[0]], ids[1..].to_vec()));
     // A restart.
-    let restarted = catalog.done(Op::JoinNode(pb::JoinNode {
+    let restarted = catalog.apply_ok(Op::JoinNode(pb::JoinNode {
         incarnation: 2,
         client_address: "10.0.0.9:1".into(),
         ..node(2)
@@ -41,7 +41,7 @@ fn a_node_comes_and_comes_back() {
         incarnation: 3,
         ..node(2)
     };
-    let refusal = catalog.refused(Op::JoinNode(emptied));
+    let refusal = catalog.apply_rejected(Op::JoinNode(emptied));
     assert!(matches!(refusal, MetaRefusal::OtherStore { node_id: 2, .. }));
     assert!(refusal.to_string().contains("store-2") && refusal.to_string().contains("other"));
     let copied = pb::JoinNode {
@@ -69,7 +69,7 @@ fn a_node_comes_and_comes_back() {
         MetaRefusal::BadNode { .. }
     ));
     // A registration from an old version, which omits the newer fields, keeps their stored values.
-    catalog.done(Op::RegisterNode(pb::RegisterNode {
+    catalog.apply_ok(Op::RegisterNode(pb::RegisterNode {
         node_id: 2,
         name: "node-2".into(),
         incarnation: 3,
@@ -81,7 +81,7 @@ fn a_node_comes_and_comes_back() {
 }
 
 #[test]
-fn a_node_goes_for_good() {
+fn node_removal_requires_quorum_and_is_permanent() {
     let mut catalog = Catalog::new(4);
     let (_, _, group) = catalog.stream("s", 3, true);
     let holder = catalog.group(group).replicas[0].node_id;
@@ -89,7 +89,7 @@ fn a_node_goes_for_good() {
         node_id,
         ..pb::RemoveNode::default()
     };
-    let held = catalog.refused(Op::RemoveNode(remove(holder)));
+    let held = catalog.apply_rejected(Op::RemoveNode(remove(holder)));
     assert!(matches!(held, MetaRefusal::NodeHoldsReplicas { .. }), "{held}");
     // A forced removal succeeds as long as the groups keep a quorum without the node.
     let others: Vec<u64> = catalog.group(group).replicas[1..].iter().map(|r| r.node_id).collect();
@@ -107,21 +107,21 @@ fn a_node_goes_for_good() {
         .filter(|id| *id != 0)
         .collect();
     let epoch = catalog.machine.cluster().unwrap().meta.as_ref().unwrap().epoch;
-    catalog.done(Op::SetMetaVoters(pb::SetMetaVoters {
+    catalog.apply_ok(Op::SetMetaVoters(pb::SetMetaVoters {
         base_epoch: epoch,
         voters: voters[..3].to_vec(),
     }));
-    let broken = catalog.refused(forced(&others[..1], false));
+    let broken = catalog.apply_rejected(forced(&others[..1], false));
     assert!(matches!(broken, MetaRefusal::WouldBreakQuorum { .. }), "{broken}");
     // All nodes are reachable, but too few replicas are up to date.
-    let weak = catalog.refused(Op::RemoveNode(pb::RemoveNode {
+    let weak = catalog.apply_rejected(Op::RemoveNode(pb::RemoveNode {
         node_id: holder,
         force: true,
         weak_groups: vec![group],
         ..pb::RemoveNode::default()
     }));
     assert!(matches!(weak, MetaRefusal::InFlight { .. }), "{weak}");
-    catalog.done(forced(&[], false));
+    catalog.apply_ok(forced(&[], false));
     assert_eq!(catalog.node(holder).state(), NodeState::Removed);
     assert_eq!(catalog.group(group).replicas.len(), 3, "the planner replaces it");
     let back = pb::JoinNode {
@@ -133,7 +133,7 @@ fn a_node_goes_for_good() {
         MetaRefusal::NodeRemoved { .. }
     ));
     // The node's name can be reused, but its id cannot.
-    catalog.done(Op::JoinNode(pb::JoinNode {
+    catalog.apply_ok(Op::JoinNode(pb::JoinNode {
         name: format!("node-{holder}"),
         ..node(9)
     }));
@@ -142,11 +142,11 @@ fn a_node_goes_for_good() {
         MetaRefusal::NodeRemoved { .. }
     ));
     // Removal is idempotent.
-    catalog.done(Op::RemoveNode(remove(holder)));
+    catalog.apply_ok(Op::RemoveNode(remove(holder)));
 }
 
 #[test]
-fn the_meta_group_keeps_its_quorum() {
+fn catalog_keeps_its_quorum() {
     let mut catalog = Catalog::new(3);
     let replica = |catalog: &Catalog, id: u64| catalog.node(id).meta_replica_id;
     let all: Vec<u64> = (1..=3).map(|id| replica(&catalog, id)).collect();
@@ -158,7 +158,7 @@ fn the_meta_group_keeps_its_quorum() {
     };
     let epoch = |catalog: &Catalog| catalog.machine.cluster().unwrap().meta.as_ref().unwrap().epoch;
     let now = epoch(&catalog);
-    catalog.done(set(now, &all));
+    catalog.apply_ok(set(now, &all));
     assert!(matches!(
         catalog.refused(set(now, &all[..1])),
         MetaRefusal::StaleEpoch { .. }
@@ -179,7 +179,7 @@ fn the_meta_group_keeps_its_quorum() {
             ..pb::RemoveNode::default()
         })
     };
-    let refusal = catalog.refused(remove(2, &[3]));
+    let refusal = catalog.apply_rejected(remove(2, &[3]));
     assert_eq!(
         refusal,
         MetaRefusal::WouldBreakQuorum {
@@ -189,7 +189,7 @@ fn the_meta_group_keeps_its_quorum() {
         }
     );
     // A damaged replica is replaced by a learner with a new id.
-    let renewed = catalog.done(Op::ReplaceMetaReplica(pb::ReplaceMetaReplica {
+    let renewed = catalog.apply_ok(Op::ReplaceMetaReplica(pb::ReplaceMetaReplica {
         node_id: 3,
         replica_id: all[2],
         ..pb::ReplaceMetaReplica::default()
@@ -203,31 +203,31 @@ fn the_meta_group_keeps_its_quorum() {
         (meta.voters, meta.learners),
         (all[..2].to_vec(), vec![node.meta_replica_id])
     );
-    catalog.done(remove(3, &[3]));
+    catalog.apply_ok(remove(3, &[3]));
     // With two voters, one must be demoted before its node is removed, because the other alone has no quorum.
-    let refusal = catalog.refused(remove(2, &[]));
+    let refusal = catalog.apply_rejected(remove(2, &[]));
     assert!(matches!(refusal, MetaRefusal::WouldBreakQuorum { .. }), "{refusal}");
     let now = epoch(&catalog);
-    catalog.done(set(now, &all[..1]));
-    catalog.done(remove(2, &[]));
-    let last = catalog.refused(remove(1, &[]));
+    catalog.apply_ok(set(now, &all[..1]));
+    catalog.apply_ok(remove(2, &[]));
+    let last = catalog.apply_rejected(remove(1, &[]));
     assert!(matches!(last, MetaRefusal::WouldBreakQuorum { .. }), "{last}");
 }
 
 #[test]
-fn the_cluster_version_only_rises_when_all_know_it() {
+fn cluster_version_rises_only_when_all_nodes_support_it() {
     let mut catalog = Catalog::new(2);
     let set = |version| Op::SetClusterVersion(pb::SetClusterVersion { version });
-    let refusal = catalog.refused(set(2));
+    let refusal = catalog.apply_rejected(set(2));
     assert!(refusal.to_string().contains("node-1, node-2"), "{refusal}");
     for id in [1, 2] {
-        catalog.done(Op::JoinNode(pb::JoinNode {
+        catalog.apply_ok(Op::JoinNode(pb::JoinNode {
             incarnation: 2,
             cluster_version_max: 3,
             ..node(id)
         }));
     }
-    catalog.done(set(2));
+    catalog.apply_ok(set(2));
     assert_eq!(catalog.machine.cluster_version(), 2);
     assert_eq!(catalog.refused(set(1)), MetaRefusal::VersionDown { asked: 1, now: 2 });
     assert!(matches!(catalog.refused(set(4)), MetaRefusal::VersionNotKnown { .. }));
@@ -286,7 +286,7 @@ fn the_cluster_version_only_rises_when_all_know_it() {
 }
 
 #[test]
-fn one_change_at_a_time_and_no_late_report() {
+fn replica_changes_are_serial_and_reject_stale_reports() {
     let mut catalog = Catalog::new(4);
     let (_, _, id) = catalog.stream("s", 3, true);
     let before = catalog.group(id);
@@ -311,7 +311,7 @@ fn one_change_at_a_time_and_no_late_report() {
         catalog.refused(change(&other, &[free], &[])),
         MetaRefusal::StaleEpoch { .. }
     ));
-    catalog.done(change(&before, &[free], &[old.replica_id]));
+    catalog.apply_ok(change(&before, &[free], &[old.replica_id]));
     let planned = catalog.group(id);
     let added = *planned.replicas.last().unwrap();
     assert_eq!((added.role(), planned.epoch), (ReplicaRole::Learner, before.epoch + 1));
@@ -343,7 +343,7 @@ fn one_change_at_a_time_and_no_late_report() {
         catalog.refused(caught_up(before.epoch)),
         MetaRefusal::StaleEpoch { .. }
     ));
-    catalog.done(caught_up(planned.epoch));
+    catalog.apply_ok(caught_up(planned.epoch));
     assert!(catalog.group(id).change.unwrap().ready);
     // From here on, only the leader can confirm that the change did not happen.
     let abort = |epoch, membership| {
@@ -375,7 +375,7 @@ fn one_change_at_a_time_and_no_late_report() {
         catalog.refused(committed(planned.epoch, &after, 1)),
         MetaRefusal::BadChange { .. }
     ));
-    catalog.done(committed(planned.epoch, &after, 9));
+    catalog.apply_ok(committed(planned.epoch, &after, 9));
     let done = catalog.group(id);
     assert_eq!(voters(&done), after);
     assert_eq!(
@@ -398,34 +398,34 @@ fn one_change_at_a_time_and_no_late_report() {
         })
     };
     assert!(matches!(catalog.refused(gone(after[0])), MetaRefusal::BadChange { .. }));
-    catalog.done(gone(old.replica_id));
-    catalog.done(gone(old.replica_id));
+    catalog.apply_ok(gone(old.replica_id));
+    catalog.apply_ok(gone(old.replica_id));
     // An early abort removes the learner, and its id is not reused.
-    catalog.done(change(&done, &[old.node_id], &[]));
+    catalog.apply_ok(change(&done, &[old.node_id], &[]));
     let planned = catalog.group(id);
     let second = planned.replicas.last().unwrap().replica_id;
     assert!(second > added.replica_id);
-    catalog.done(abort(planned.epoch, None));
+    catalog.apply_ok(abort(planned.epoch, None));
     let aborted = catalog.group(id);
     assert_eq!((aborted.change, aborted.removed.len()), (None, 1));
-    catalog.done(gone(second));
+    catalog.apply_ok(gone(second));
     let now = catalog.group(id);
-    catalog.done(change(&now, &[old.node_id], &[]));
+    catalog.apply_ok(change(&now, &[old.node_id], &[]));
     assert!(catalog.group(id).replicas.last().unwrap().replica_id > second);
     // A ready change can be aborted with a membership that rules it out.
     let now = catalog.group(id);
     let third = now.replicas.last().unwrap().replica_id;
-    catalog.done(Op::ReplicaCaughtUp(pb::ReplicaCaughtUp {
+    catalog.apply_ok(Op::ReplicaCaughtUp(pb::ReplicaCaughtUp {
         group_id: id,
         epoch: now.epoch,
         replica_id: third,
     }));
-    catalog.done(abort(now.epoch, membership(&after, 12)));
+    catalog.apply_ok(abort(now.epoch, membership(&after, 12)));
     assert_eq!(catalog.group(id).membership_index, 12);
 }
 
 #[test]
-fn a_shard_goes_from_group_to_group_in_steps() {
+fn shard_move_advances_in_steps() {
     let mut catalog = Catalog::new(3);
     let (stream_id, shard_id, from) = catalog.stream("s", 3, false);
     let plan = Op::PlanShardMove(pb::PlanShardMove {
@@ -433,7 +433,7 @@ fn a_shard_goes_from_group_to_group_in_steps() {
         stream_id: stream_id.clone(),
         ..pb::PlanShardMove::default()
     });
-    catalog.done(plan.clone());
+    catalog.apply_ok(plan.clone());
     assert!(matches!(catalog.refused(plan), MetaRefusal::InFlight { .. }));
     let place = |catalog: &Catalog| {
         let stream = catalog.machine.stream_by_name("default", "s").unwrap();
@@ -467,7 +467,7 @@ fn a_shard_goes_from_group_to_group_in_steps() {
             index: 4,
         })
     };
-    let early = catalog.refused(adopted(move_id));
+    let early = catalog.apply_rejected(adopted(move_id));
     assert!(early.to_string().contains("seal before adopt"), "{early}");
     let done = Op::ShardMoveDone(pb::ShardMoveDone {
         shard_id,
@@ -487,29 +487,29 @@ fn a_shard_goes_from_group_to_group_in_steps() {
             }),
         })
     };
-    catalog.done(sealed(5));
-    catalog.done(sealed(5));
+    catalog.apply_ok(sealed(5));
+    catalog.apply_ok(sealed(5));
     assert!(matches!(catalog.refused(sealed(6)), MetaRefusal::BadChange { .. }));
     assert_eq!((place(&catalog).group_id, catalog.group(from).log_floor), (from, 30));
     assert!(matches!(
         catalog.refused(adopted(move_id + 1)),
         MetaRefusal::StaleEpoch { .. }
     ));
-    catalog.done(adopted(move_id));
+    catalog.apply_ok(adopted(move_id));
     assert_eq!((place(&catalog).group_id, catalog.group(to).log_floor), (to, 4));
     assert_eq!((catalog.group(from).shards, catalog.group(to).shards), (0, 1));
     // Another leader repeats the adoption. The log floor must cover that entry too, so that no new replica replays it.
-    catalog.done(Op::ShardAdopted(pb::ShardAdopted {
+    catalog.apply_ok(Op::ShardAdopted(pb::ShardAdopted {
         shard_id,
         stream_id: stream_id.clone(),
         move_id,
         index: 9,
     }));
-    catalog.done(adopted(move_id));
+    catalog.apply_ok(adopted(move_id));
     assert_eq!(catalog.group(to).log_floor, 9);
     assert_eq!(place(&catalog).moving.unwrap().step(), MoveStep::Adopted);
     // A stream cannot be forgotten while one of its shards is moving.
-    catalog.done(Op::RemoveStream(pb::RemoveStream {
+    catalog.apply_ok(Op::RemoveStream(pb::RemoveStream {
         namespace: "default".into(),
         name: "s".into(),
         grace_us: 0,
@@ -522,14 +522,14 @@ fn a_shard_goes_from_group_to_group_in_steps() {
         ..pb::ForgetStream::default()
     });
     assert!(matches!(catalog.refused(forget.clone()), MetaRefusal::InFlight { .. }));
-    let outcome = catalog.done(done);
+    let outcome = catalog.apply_ok(done);
     assert!(matches!(outcome, MetaOutcome::ShardMoved { .. }));
-    catalog.done(forget);
+    catalog.apply_ok(forget);
     assert!(catalog.machine.group(GroupId::new(to)).is_none());
 }
 
 #[test]
-fn a_repeated_request_of_an_operator_gets_its_first_answer() {
+fn retried_node_request_gets_original_response() {
     let mut catalog = Catalog::new(2);
     let first = catalog.request("r", drain(2, false));
     catalog.apply(Op::UndrainNode(pb::UndrainNode { node_id: 2 }));
@@ -546,16 +546,16 @@ fn a_repeated_request_of_an_operator_gets_its_first_answer() {
 
 /// The drain mode can be changed. It survives a restart of the node, but not its removal.
 #[test]
-fn a_node_is_drained_of_leaders_only_until_it_is_undrained() {
+fn maintenance_lasts_until_undrain() {
     let mut catalog = Catalog::new(3);
     let now = |catalog: &Catalog| {
         let node = catalog.node(3);
         (node.state(), node.leaders_only)
     };
-    catalog.done(drain(3, true));
+    catalog.apply_ok(drain(3, true));
     assert_eq!(now(&catalog), (NodeState::Draining, true));
     let revision = catalog.machine.revision();
-    catalog.done(drain(3, true));
+    catalog.apply_ok(drain(3, true));
     assert_eq!(
         catalog.machine.revision(),
         revision,
@@ -565,15 +565,15 @@ fn a_node_is_drained_of_leaders_only_until_it_is_undrained() {
         incarnation: 2,
         ..node(3)
     };
-    catalog.done(Op::JoinNode(restart));
+    catalog.apply_ok(Op::JoinNode(restart));
     assert_eq!(now(&catalog), (NodeState::Draining, true));
-    catalog.done(drain(3, false));
+    catalog.apply_ok(drain(3, false));
     assert_eq!(now(&catalog), (NodeState::Draining, false));
-    catalog.done(drain(3, true));
-    catalog.done(Op::UndrainNode(pb::UndrainNode { node_id: 3 }));
+    catalog.apply_ok(drain(3, true));
+    catalog.apply_ok(Op::UndrainNode(pb::UndrainNode { node_id: 3 }));
     assert_eq!(now(&catalog), (NodeState::Active, false));
-    catalog.done(drain(3, true));
-    catalog.done(Op::RemoveNode(pb::RemoveNode {
+    catalog.apply_ok(drain(3, true));
+    catalog.apply_ok(Op::RemoveNode(pb::RemoveNode {
         node_id: 3,
         ..pb::RemoveNode::default()
     }));

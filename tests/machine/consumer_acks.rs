@@ -7,7 +7,7 @@ use crate::consumers::{WAIT, claim, settled, spec};
 use crate::support::replica::Replica;
 
 #[test]
-fn an_ack_of_all_settles_its_own_message_however_late() {
+fn late_cumulative_ack_settles_only_its_message() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     let all = ConsumerSpec {
         ack: AckPolicy::All.into(),

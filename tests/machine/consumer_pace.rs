@@ -28,7 +28,7 @@ fn claim(number: u64, max: u64) -> pb::Claim {
 }
 
 #[test]
-fn new_messages_are_claimed_as_far_as_the_pace_allows() {
+fn new_messages_are_claimed_up_to_the_pacing_limit() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, spec(AckPolicy::Explicit));
     replica.publish(10, MS);
@@ -50,7 +50,7 @@ fn new_messages_are_claimed_as_far_as_the_pace_allows() {
 }
 
 #[test]
-fn the_time_until_an_ack_is_reported() {
+fn ack_latency_is_reported() {
     for ack in [AckPolicy::Explicit, AckPolicy::None] {
         let mut replica = Replica::keeping(RetentionPolicy::Limits);
         replica.set(1, 1, 1, spec(ack));

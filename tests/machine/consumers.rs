@@ -80,7 +80,7 @@ impl Model {
     }
 
     /// Returns whether more messages may be delivered for the first time.
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         let was_delivered = |state: &&MessageState| {
             matches!(
                 state,
@@ -110,7 +110,7 @@ impl Model {
     /// Checks that a claim received only eligible messages, and records them.
     fn claimed(&mut self, claims: &[Claimed], session: u64, max: u64, tail: u64, now: u64) {
         let mut count = 0;
-        let had_room = self.has_room();
+        let had_room = self.has_capacity();
         for run in claims {
             for sequence in run.first.get()..run.first.get() + run.count {
                 count += 1;
@@ -133,7 +133,7 @@ impl Model {
             }
         }
         assert!(count <= max && self.next <= tail);
-        let has_room = had_room && self.has_room();
+        let has_room = had_room && self.has_capacity();
         let is_waiting = |state: &MessageState| matches!(state, MessageState::Waiting { from, attempt } if *from <= now && (*attempt > 0 || has_room));
         let is_more = self.states.values().any(is_waiting) || (self.next < tail && has_room);
         assert!(
@@ -144,7 +144,7 @@ impl Model {
 }
 
 /// Runs a random history and returns all writes. If `restarts` is true, the replica restarts after every step.
-fn play(seed: u64, retention: RetentionPolicy, restarts: bool) -> Vec<String> {
+fn run_history(seed: u64, retention: RetentionPolicy, restarts: bool) -> Vec<String> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut replica = Replica::keeping(retention);
     let mut models = Vec::new();
@@ -267,14 +267,14 @@ fn check_retained(replica: &Replica, models: &[Model], (retention, purged): (Ret
 }
 
 #[test]
-fn consumers_keep_to_the_model() {
+fn consumers_match_the_model() {
     for seed in 0..30 {
         for retention in [
             RetentionPolicy::Limits,
             RetentionPolicy::Interest,
             RetentionPolicy::WorkQueue,
         ] {
-            let is_same = play(seed, retention, false) == play(seed, retention, true);
+            let is_same = run_history(seed, retention, false) == run_history(seed, retention, true);
             assert!(
                 is_same,
                 "seed {seed}, {retention:?}: a restarting replica wrote different bytes"
@@ -298,7 +298,7 @@ fn first(claims: &[Vec<Claimed>]) -> Option<(u64, u64, u32)> {
 }
 
 #[test]
-fn a_session_that_ends_returns_everything() {
+fn ended_session_returns_its_messages() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, spec("c"));
     replica.publish(10, 1_000);
@@ -335,7 +335,7 @@ fn a_session_that_ends_returns_everything() {
 }
 
 #[test]
-fn one_session_has_an_exclusive_consumer() {
+fn exclusive_consumer_has_one_holder() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     let exclusive = ConsumerSpec {
         sharing: ConsumerSharing::Exclusive.into(),
@@ -371,7 +371,7 @@ fn one_session_has_an_exclusive_consumer() {
 }
 
 #[test]
-fn a_clock_that_was_ahead_holds_nothing_up() {
+fn fast_clock_does_not_delay_redelivery() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, spec("c"));
     replica.publish(2, 1_000);
@@ -390,7 +390,7 @@ fn a_clock_that_was_ahead_holds_nothing_up() {
 }
 
 #[test]
-fn the_first_shard_decides_which_consumers_there_are() {
+fn first_shard_rejects_conflicting_consumers() {
     let mut replica = Replica::keeping(RetentionPolicy::WorkQueue);
     let filtered = |name: &str, filter: &str| ConsumerSpec {
         filters: vec![filter.into()],
@@ -423,7 +423,7 @@ fn the_first_shard_decides_which_consumers_there_are() {
 /// Despite timeouts, lost clients and naks, the messages of a key are held by one session at a time and delivered in
 /// order.
 #[test]
-fn keys_are_with_one_session_at_a_time() {
+fn key_is_held_by_one_session_at_a_time() {
     for seed in 0..30 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut replica = Replica::keeping(RetentionPolicy::Limits);
@@ -532,7 +532,7 @@ fn keys_are_with_one_session_at_a_time() {
 }
 
 #[test]
-fn a_late_order_brings_no_consumer_back() {
+fn late_command_does_not_recreate_consumer() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, spec("c"));
     replica.apply(Op::RemoveConsumer(pb::RemoveConsumer {

@@ -56,7 +56,7 @@ fn totals(outcome: &ItemOutcome) -> &[i64] {
     }
 }
 
-fn play(seed: u64) {
+fn run_history(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut replica = Replica::new(config(rng.random_range(0..3)));
     let mut model: BTreeMap<String, i64> = BTreeMap::new();
@@ -123,12 +123,12 @@ fn play(seed: u64) {
 #[test]
 fn each_message_adds_to_its_subject_once() {
     for seed in 0..200 {
-        play(seed);
+        run_history(seed);
     }
 }
 
 #[test]
-fn a_counter_does_not_wrap_around_and_ends_with_its_messages() {
+fn counter_rejects_overflow_and_resets_on_purge() {
     let mut copy = Copy::new(config(1));
     let add = |by| item(&[("a".into(), 1, None), ("b".into(), by, None)], Codec::None);
     let outcomes = copy.publish(1, vec![add(i64::MAX), add(1), add(-1)]);
@@ -161,7 +161,7 @@ fn a_counter_does_not_wrap_around_and_ends_with_its_messages() {
 
 /// The stored batch differs from the batch that was sent, but a promoted mirror must still recognise a retry.
 #[test]
-fn a_mirror_goes_on_counting() {
+fn promoted_mirror_continues_counters() {
     let mut origin = Copy::new(config(0));
     let mut mirror = Copy::new(pb::ShardConfig {
         follows: true,

@@ -58,7 +58,7 @@ fn the_index_finds_the_same_filters_as_a_linear_search() {
 }
 
 #[test]
-fn an_unmatched_range_only_moves_a_consumer_that_stands_in_it() {
+fn unmatched_range_advances_only_a_consumer_inside_it() {
     let mut replica = Replica::keeping(RetentionPolicy::Interest);
     for (id, filter) in [(1, "s.2"), (2, "s.*")] {
         let filters = vec![filter.into()];

@@ -65,7 +65,7 @@ fn update(replica: &mut Replica, revision: u64, change: impl FnOnce(&mut pb::Sha
 
 /// Level 1 does not support deleting a single message.
 #[test]
-fn the_removal_of_one_message_removes_no_other_at_any_level() {
+fn single_delete_never_removes_other_messages() {
     for (level, left) in [(1, 5), (2, 4)] {
         let mut replica = Replica::new(pb::ShardConfig::default());
         replica.publish(5, 10);
@@ -76,7 +76,7 @@ fn the_removal_of_one_message_removes_no_other_at_any_level() {
 }
 
 #[test]
-fn a_sealed_shard_stays_as_it_is() {
+fn sealed_stream_rejects_all_changes() {
     let mut replica = Replica::new(pb::ShardConfig {
         limits: Some(Limits {
             max_age_us: Some(1_000),
@@ -99,10 +99,10 @@ fn a_sealed_shard_stays_as_it_is() {
             named.clone(),
             item(&[record("a", Some("x")), record("a", Some("y"))], None),
         ];
-        let answers = replica.publish_items(50_000, more);
+        let outcomes = replica.publish_items(50_000, more);
         let sealed = ItemOutcome::Rejected(PublishRejection::Sealed);
         assert_eq!(answers[..2], [sealed.clone(), sealed.clone()]);
-        let (ItemOutcome::Stored(before), ItemOutcome::Stored(again)) = (&first[0], &answers[2]) else {
+        let (ItemOutcome::Stored(before), ItemOutcome::Stored(again)) = (&first[0], &outcomes[2]) else {
             panic!("{answers:?}");
         };
         assert!((before.first, before.last) == (again.first, again.last) && again.whole_duplicate);
@@ -128,7 +128,7 @@ fn a_sealed_shard_stays_as_it_is() {
 }
 
 #[test]
-fn removal_is_denied_by_kind() {
+fn deny_purge_and_deny_delete_are_independent() {
     let mut replica = Replica::new(pb::ShardConfig {
         deny_purge: true,
         ..pb::ShardConfig::default()
@@ -149,7 +149,7 @@ fn removal_is_denied_by_kind() {
 }
 
 /// Checks `discard_new_per_subject` against a model, while single messages are deleted at random.
-fn play(seed: u64) {
+fn run_history(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let max = rng.random_range(1..4);
     let mut replica = Replica::new(pb::ShardConfig {
@@ -216,14 +216,14 @@ fn play(seed: u64) {
 }
 
 #[test]
-fn full_subjects_take_nothing_until_a_message_goes() {
+fn full_subject_rejects_until_a_message_is_deleted() {
     for seed in 0..200 {
-        play(seed);
+        run_history(seed);
     }
 }
 
 #[test]
-fn the_id_of_a_single_removed_message_can_be_used_again() {
+fn id_of_deleted_message_can_be_reused() {
     let mut replica = Replica::new(pb::ShardConfig {
         duplicate_window_us: 1 << 40,
         duplicate_ids_max: 100,

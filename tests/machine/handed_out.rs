@@ -45,7 +45,7 @@ fn claim(session: u64, number: u64, generation: u64) -> pb::Claim {
 
 /// The first shard was reset, and its session claims here before this shard applies the reset.
 #[test]
-fn the_session_of_an_exclusive_consumer_goes_on_after_a_reset() {
+fn exclusive_session_continues_after_reset() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, consumer(ConsumerSharing::Exclusive));
     replica.publish(3, 1_000);
@@ -114,7 +114,7 @@ fn a_reset_reaches_a_shard_with_a_later_change() {
 
 /// The session learns of the loss only from the first shard, and keeps claiming here.
 #[test]
-fn a_session_that_lost_an_exclusive_consumer_does_not_get_it_back() {
+fn ended_session_cannot_reclaim_exclusive_consumer() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, consumer(ConsumerSharing::Exclusive));
     replica.publish(3, 1_000);
@@ -136,7 +136,7 @@ fn a_session_that_lost_an_exclusive_consumer_does_not_get_it_back() {
 
 /// After a reconnect, a client resends its unconfirmed naks.
 #[test]
-fn a_message_that_is_returned_twice_stays_with_the_next_client() {
+fn repeated_nak_does_not_affect_next_holder() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, consumer(ConsumerSharing::Keyed));
     replica.publish(3, 1_000);
@@ -182,7 +182,7 @@ fn a_message_that_is_returned_twice_stays_with_the_next_client() {
 
 /// The client prefetches many messages but processes them in order.
 #[test]
-fn what_the_client_of_an_exclusive_consumer_has_not_reached_does_not_die() {
+fn unreached_exclusive_messages_are_not_dead_lettered() {
     for is_late in [false, true] {
         let mut replica = Replica::keeping(RetentionPolicy::Limits);
         let once = ConsumerSpec {
@@ -206,7 +206,7 @@ fn what_the_client_of_an_exclusive_consumer_has_not_reached_does_not_die() {
 }
 
 #[test]
-fn a_replayed_dead_letter_does_not_wait_for_the_message_that_waits_for_it() {
+fn replayed_dead_letter_does_not_deadlock_its_key() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     let one_at_a_time = ConsumerSpec {
         max_ack_pending: 1,
@@ -256,12 +256,12 @@ fn set(id: u64, reset_revision: u64, replaces: u64) -> Op {
 }
 
 #[test]
-fn a_late_order_for_a_removed_consumer_leaves_the_one_that_has_its_name() {
+fn late_command_does_not_replace_same_named_consumer() {
     let mut replica = Replica::new(pb::ShardConfig {
         shard_index: 1,
         ..pb::ShardConfig::default()
     });
-    let mut is_taken = |order| matches!(replica.apply(order), GroupOutcome::ConsumerSet(Ok(())));
+    let mut is_accepted = |command| matches!(replica.apply(order), GroupOutcome::ConsumerSet(Ok(())));
     assert!(is_taken(set(2, 0, 0)));
     assert!(
         !is_taken(set(1, 0, 0)),
@@ -273,7 +273,7 @@ fn a_late_order_for_a_removed_consumer_leaves_the_one_that_has_its_name() {
 }
 
 #[test]
-fn an_ack_from_before_a_reset_leaves_its_message_in_the_replay() {
+fn ack_from_before_reset_is_ignored() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.apply(set(1, 0, 0));
     replica.publish(3, 1_000);
@@ -283,14 +283,14 @@ fn an_ack_from_before_a_reset_leaves_its_message_in_the_replay() {
         revision,
         ..settled(SettledKind::Done, (sequence, 1))
     };
-    let said = vec![ack(1, 1), ack(3, 2), settled(SettledKind::Unused, (1, 3))];
+    let settlements = vec![ack(1, 1), ack(3, 2), settled(SettledKind::Unused, (1, 3))];
     assert_eq!(runs(&replica.consume(consume(said, claim(8, 1, 0)))), [(1, 2, 1)]);
 }
 
 /// The consumer's time stalls under a leader whose clock is slightly behind, so consecutive claims can have the same
 /// timestamp.
 #[test]
-fn a_repeated_claim_by_key_returns_nothing_of_the_claim_before() {
+fn retried_keyed_claim_excludes_previous_claim() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, consumer(ConsumerSharing::Keyed));
     replica.publish(2, 1_000);
@@ -317,25 +317,25 @@ fn a_repeated_claim_by_key_returns_nothing_of_the_claim_before() {
 }
 
 #[test]
-fn an_ack_wait_may_be_for_ever() {
+fn ack_wait_can_be_unlimited() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
-    let for_ever = ConsumerSpec {
+    let unlimited = ConsumerSpec {
         ack_wait_us: Some(u64::MAX),
         ..consumer(ConsumerSharing::Shared)
     };
-    replica.set(1, 1, 1, for_ever);
+    replica.set(1, 1, 1, unlimited);
     replica.publish(2, 1_000);
     assert_eq!(runs(&replica.consume(consume(vec![], claim(7, 1, 0)))), [(1, 2, 1)]);
-    let said = vec![
+    let settlements = vec![
         settled(SettledKind::InProgress, (1, 2)),
         settled(SettledKind::Done, (1, 2)),
     ];
-    replica.consume(consume(said, claim(7, 2, 0)));
+    replica.consume(consume(settlements, claim(7, 2, 0)));
     assert_eq!(replica.shard().consumer(1).unwrap().status().acknowledged, 2);
 }
 
 #[test]
-fn keys_count_although_the_floor_has_passed_the_first_of_them() {
+fn keys_are_tracked_after_floor_passes_their_start() {
     let mut replica = Replica::new(pb::ShardConfig {
         limits: Some(mainstem::wire::v1::Limits {
             max_messages: Some(3),
@@ -359,7 +359,7 @@ fn keys_count_although_the_floor_has_passed_the_first_of_them() {
 }
 
 #[test]
-fn what_was_given_back_unseen_comes_before_what_was_lost_behind_it() {
+fn unused_messages_precede_later_lost_ones() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, consumer(ConsumerSharing::Exclusive));
     replica.publish(6, 1_000);
@@ -368,7 +368,7 @@ fn what_was_given_back_unseen_comes_before_what_was_lost_behind_it() {
         session: 7,
         ..settled(SettledKind::Ended, (0, 0))
     };
-    let said = vec![settled(SettledKind::Unused, (1, 3)), ended];
+    let settlements = vec![settled(SettledKind::Unused, (1, 3)), ended];
     assert_eq!(
         runs(&replica.consume(consume(said, claim(8, 1, 0)))),
         [(1, 3, 1), (4, 3, 2)]
@@ -377,7 +377,7 @@ fn what_was_given_back_unseen_comes_before_what_was_lost_behind_it() {
 
 /// The response to the first attempt was lost, and a session has claimed the messages since.
 #[test]
-fn what_a_single_call_returns_twice_stays_with_a_session() {
+fn repeated_sessionless_return_does_not_affect_session() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, consumer(ConsumerSharing::Shared));
     replica.publish(3, 1_000);

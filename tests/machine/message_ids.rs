@@ -55,7 +55,7 @@ fn with_long_ids(numbers: Range<u64>) -> Vec<Record> {
 }
 
 #[test]
-fn a_full_window_takes_under_32_bytes_per_id_and_is_freed_when_it_expires() {
+fn full_window_uses_under_32_bytes_per_id() {
     const PER_ENTRY: u64 = 1_000;
     let mut replica = replica(3);
     let entry = |time: u64| with_long_ids(time * PER_ENTRY..(time + 1) * PER_ENTRY);
@@ -107,7 +107,7 @@ fn level_2_stores_the_text_of_each_id() {
 }
 
 #[test]
-fn the_window_matches_a_model_across_levels_restarts_and_purges() {
+fn window_matches_model_across_levels_restarts_and_purges() {
     for seed in 0..40 {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut replica = replica(2);

@@ -308,7 +308,7 @@ fn ready() -> Pair {
 }
 
 #[test]
-fn a_repeated_request_gets_its_first_answer() {
+fn retried_request_gets_original_response() {
     let mut pair = ready();
     let first = pair.apply("r", create(1, spec("a", &["a"])));
     // A retry proposes a different stream id.
@@ -360,7 +360,7 @@ fn a_repeated_request_gets_its_first_answer() {
 }
 
 #[test]
-fn shards_go_where_there_are_fewest() {
+fn shards_go_to_least_loaded_groups() {
     let mut pair = ready();
     let wide = StreamSpec {
         shards: 7,
@@ -399,7 +399,7 @@ fn shards_go_where_there_are_fewest() {
 }
 
 #[test]
-fn an_unknown_command_stops() {
+fn unknown_command_is_fatal() {
     let command = pb::MetaCommand {
         window_us: 0,
         time_us: 1,
@@ -411,7 +411,7 @@ fn an_unknown_command_stops() {
 
 /// Creating a stream must not compare it with every existing stream. The time limit is a loose bound, not a benchmark.
 #[test]
-fn ten_thousand_streams() {
+fn create_is_fast_among_ten_thousand_streams() {
     let mut machine = MetaMachine::new();
     let mut store = Store::new(false);
     let mut apply = |op| {
@@ -448,7 +448,7 @@ fn ten_thousand_streams() {
 const FORMER: &str = include_str!("support/former_catalog.hex");
 
 #[test]
-fn what_one_node_wrote_is_still_read() {
+fn single_node_catalog_still_loads() {
     let mut store = Store::new(false);
     for line in FORMER.lines().filter(|line| !line.starts_with('#')) {
         let mut words = line.split(' ');

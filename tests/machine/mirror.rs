@@ -171,8 +171,8 @@ impl Pair {
         for id in (0..30).map(|id| format!("id-{id}")) {
             let was_sent = places.get(&id).is_some_and(|at| self.sent.contains(at));
             let (there, here) = (
-                is_known(&mut self.origin, self.time, &id),
-                is_known(&mut self.mirror, self.time, &id),
+                is_duplicate(&mut self.origin, self.time, &id),
+                is_duplicate(&mut self.mirror, self.time, &id),
             );
             assert_eq!(here, there && was_sent, "{id}: {places:?}");
         }
@@ -184,7 +184,7 @@ impl Pair {
         self.follow(usize::MAX, false);
         self.follow(0, true);
         let (origin, mirror) = (&self.origin.machine, &self.mirror.machine);
-        let figures =
+        let summary =
             |m: &mainstem::machine::ShardMachine| (m.floor(), m.tail(), m.messages(), m.bytes(), m.first_time());
         assert_eq!(figures(origin), figures(mirror));
         assert_eq!(
@@ -198,7 +198,7 @@ impl Pair {
 }
 
 /// Publishes a message with this id and returns whether it was a duplicate.
-fn is_known(copy: &mut Copy, time: u64, id: &str) -> bool {
+fn is_duplicate(copy: &mut Copy, time: u64, id: &str) -> bool {
     let before = copy.machine.tail();
     match copy.publish(time, vec![item(&[Some(id.to_owned())], None)]).as_slice() {
         [ItemOutcome::Stored(stored)] => assert_eq!(stored.first, before),
@@ -291,7 +291,7 @@ fn producers_never_run_ahead_of_the_messages() {
 
 /// The origin has expired the producer, whose sequence has restarted.
 #[test]
-fn a_promoted_mirror_repeats_no_answer_whose_time_is_over() {
+fn promoted_mirror_does_not_replay_expired_responses() {
     let mut origin = Copy::new(config(false, None));
     let mut mirror = Copy::new(config(true, None));
     let first = || vec![item(&[None], Some((5, 1)))];
@@ -306,7 +306,7 @@ fn a_promoted_mirror_repeats_no_answer_whose_time_is_over() {
 }
 
 #[test]
-fn a_former_writer_whose_clock_was_fast_remembers_ids_as_a_mirror() {
+fn former_writer_with_fast_clock_keeps_mirrored_ids() {
     let mut former = Copy::new(config(false, None));
     former.publish(8 * 3_600_000_000, Vec::new());
     former.update(2, config(true, None));
@@ -319,7 +319,7 @@ fn a_former_writer_whose_clock_was_fast_remembers_ids_as_a_mirror() {
 
 /// A rescue has lost the record that `eu` failed the stream over to `us`.
 #[test]
-fn a_former_writer_never_writes_in_the_epoch_of_its_successor() {
+fn former_writer_never_reuses_successor_epoch() {
     let one = || vec![item(&[None], None)];
     let (mut eu, mut us) = (Copy::new(config(false, None)), Copy::new(config(true, None)));
     eu.publish(1, one());
@@ -341,7 +341,7 @@ fn a_former_writer_never_writes_in_the_epoch_of_its_successor() {
 }
 
 #[test]
-fn a_mirror_that_gets_no_batch_goes_on_as_a_restarted_one() {
+fn mirror_without_batches_matches_restarted_mirror() {
     let mut mirror = Copy::new(config(true, None));
     let emptied = |floor: u64| pb::Mirror {
         clock_us: floor * 1_000,
@@ -360,7 +360,7 @@ fn a_mirror_that_gets_no_batch_goes_on_as_a_restarted_one() {
 
 /// The origin's append times stall, but the origin keeps expiring ids.
 #[test]
-fn a_mirror_of_a_shard_whose_clock_was_fast_remembers_no_more_ids_than_any_origin() {
+fn mirror_bounds_ids_when_origin_clock_was_fast() {
     let mut origin = Copy::unchecked(pb::ShardConfig {
         duplicate_ids_max: 50_000,
         ..config(false, None)
@@ -380,7 +380,7 @@ fn a_mirror_of_a_shard_whose_clock_was_fast_remembers_no_more_ids_than_any_origi
 }
 
 #[test]
-fn only_what_fits_is_mirrored() {
+fn mirror_rejects_gaps_publishes_and_diverged_history() {
     let mut origin = Copy::new(config(false, None));
     for time in 1..=5 {
         origin.publish(time, vec![item(&[None], None)]);
@@ -432,7 +432,7 @@ fn only_what_fits_is_mirrored() {
 
 /// Consumers in the previous writer cluster may still need the messages.
 #[test]
-fn a_mirror_without_consumers_keeps_its_messages_when_it_is_promoted() {
+fn promoted_mirror_without_consumers_keeps_messages() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.publish(5, 1_000);
     for (revision, follows) in [(1, true), (2, false)] {
@@ -453,7 +453,7 @@ fn a_mirror_without_consumers_keeps_its_messages_when_it_is_promoted() {
 
 /// Returns two promoted mirrors of an origin on which `remove` deletes messages. The first mirror syncs before and
 /// after the deletion, and the second only after it.
-fn removed(config: impl Fn(bool) -> pb::ShardConfig, remove: impl Fn(&mut Copy)) -> [Copy; 2] {
+fn mirrors_after_deletion(config: impl Fn(bool) -> pb::ShardConfig, remove: impl Fn(&mut Copy)) -> [Copy; 2] {
     let mut origin = Copy::new(config(false));
     let mut mirrors = [Copy::new(config(true)), Copy::new(config(true))];
     let mut purges_sent = [PurgesSent::default(), PurgesSent::default()];
@@ -483,12 +483,12 @@ fn removed(config: impl Fn(bool) -> pb::ShardConfig, remove: impl Fn(&mut Copy))
 
 /// A producer without a response retries, possibly against the new writer cluster.
 #[test]
-fn a_job_that_is_done_is_not_stored_again_after_a_promotion() {
+fn finished_job_is_deduplicated_after_promotion() {
     let queue = |follows| pb::ShardConfig {
         retention: RetentionPolicy::WorkQueue.into(),
         ..config(follows, None)
     };
-    let mirrors = removed(queue, |origin| {
+    let mirrors = mirrors_after_deletion(queue, |origin| {
         let spec = ConsumerSpec {
             name: "workers".into(),
             ack_wait_us: Some(1_000),
@@ -537,12 +537,12 @@ fn a_job_that_is_done_is_not_stored_again_after_a_promotion() {
 }
 
 #[test]
-fn an_old_value_does_not_replace_a_newer_one_after_a_promotion() {
+fn replaced_value_is_deduplicated_after_promotion() {
     let newest = |follows| pb::ShardConfig {
         max_per_subject: 1,
         ..config(follows, None)
     };
-    let mirrors = removed(newest, |origin| {
+    let mirrors = mirrors_after_deletion(newest, |origin| {
         let newer = ["five", "six"].map(|id| Some(id.to_owned()));
         origin.publish(20, vec![item(&newer, None)]);
         assert_eq!(origin.machine.messages(), 3, "one message for each of three subjects");
@@ -556,7 +556,7 @@ fn an_old_value_does_not_replace_a_newer_one_after_a_promotion() {
 }
 
 #[test]
-fn what_was_purged_can_be_published_again_after_a_promotion() {
+fn purged_message_can_be_republished_after_promotion() {
     let purges = [
         pb::Purge::default(),
         pb::Purge {
@@ -573,7 +573,7 @@ fn what_was_purged_can_be_published_again_after_a_promotion() {
         },
     ];
     for purge in purges {
-        let mirrors = removed(
+        let mirrors = mirrors_after_deletion(
             |follows| config(follows, None),
             |origin| {
                 let purged = origin.apply(|m, v, s| m.apply_purge(v, s, FEATURE_LEVEL, &purge).unwrap());

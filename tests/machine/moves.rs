@@ -125,7 +125,7 @@ fn first_of(outcome: GroupOutcome) -> (Sequence, bool) {
 
 /// At feature level 1, a replica that was reloaded since the last purge stops the next purge at a different batch.
 #[test]
-fn a_check_finds_what_differs_and_changes_nothing() {
+fn digest_check_detects_divergence_without_writing() {
     let purge = |before| pb::GroupCommand {
         feature_level: 1,
         op: Some(Op::Purge(pb::Purge {
@@ -171,7 +171,7 @@ fn a_check_finds_what_differs_and_changes_nothing() {
 
 /// A stale leader proposes an old adoption after the shard has moved away and back.
 #[test]
-fn an_adoption_that_is_over_is_of_no_effect() {
+fn superseded_adoption_has_no_effect() {
     let store = Store::new(false);
     let mut from = GroupMachine::data(GROUP, []);
     let mut to = GroupMachine::data(TO, []);
@@ -206,7 +206,7 @@ fn an_adoption_that_is_over_is_of_no_effect() {
 }
 
 #[test]
-fn a_move_that_was_given_up_is_none() {
+fn aborted_move_reopens_shard() {
     let store = Store::new(false);
     let mut from = GroupMachine::data(GROUP, []);
     assert_eq!(apply(&mut from, &store, unseal(5)).unwrap(), GroupOutcome::NoShard);
@@ -246,7 +246,7 @@ fn a_move_that_was_given_up_is_none() {
 }
 
 #[test]
-fn nothing_of_a_sealed_shard_changes() {
+fn sealed_shard_never_changes() {
     let store = Store::new(false);
     let mut from = GroupMachine::data(GROUP, []);
     apply(&mut from, &store, create()).unwrap();
@@ -296,7 +296,7 @@ fn nothing_of_a_sealed_shard_changes() {
 }
 
 #[test]
-fn an_adoption_must_find_what_the_seal_said() {
+fn adoption_must_match_the_seal() {
     let store = Store::new(false);
     let mut from = GroupMachine::data(GROUP, []);
     let fault = |store: &Store, op: Op| match apply(&mut GroupMachine::data(TO, []), store, op) {
@@ -436,7 +436,7 @@ proptest! {
 }
 
 #[test]
-fn a_producer_goes_on_in_the_new_group() {
+fn producer_continues_in_new_group() {
     let store = Store::new(false);
     let mut from = GroupMachine::data(GROUP, []);
     let mut to = GroupMachine::data(TO, []);
@@ -458,7 +458,7 @@ fn a_producer_goes_on_in_the_new_group() {
 /// Each group counts its own terms, so a shard can move to a group whose term is lower than that of its stored
 /// responses.
 #[test]
-fn a_shard_may_come_to_a_group_of_a_lower_term() {
+fn shard_can_move_to_group_with_lower_term() {
     let store = Store::new(false);
     let at = |machine: &mut GroupMachine, term, op| {
         let term = Term::new(term);
@@ -490,7 +490,7 @@ fn a_shard_may_come_to_a_group_of_a_lower_term() {
 }
 
 #[test]
-fn a_move_that_is_given_up_leaves_the_shard_where_it_is() {
+fn aborted_move_leaves_shard_in_its_group() {
     let mut catalog = Catalog::new(3);
     let (stream_id, shard_id, from) = catalog.stream("s", 3, false);
     let plan = || {
@@ -509,13 +509,13 @@ fn a_move_that_is_given_up_leaves_the_shard_where_it_is() {
             why: "it was removed".into(),
         })
     };
-    catalog.done(plan());
+    catalog.apply_ok(plan());
     let first = moving(&catalog).unwrap();
     assert!(matches!(
         catalog.refused(abort(first.move_id + 1)),
         MetaRefusal::StaleEpoch { .. }
     ));
-    let outcome = catalog.done(abort(first.move_id));
+    let outcome = catalog.apply_ok(abort(first.move_id));
     assert!(
         matches!(outcome, MetaOutcome::ShardMoved { to, .. } if to.get() == from),
         "{outcome:?}"
@@ -547,28 +547,28 @@ fn a_move_that_is_given_up_leaves_the_shard_where_it_is() {
         })
     };
     // The first decision wins. After an abort the seal is rejected, and the move ends once the shard is unsealed.
-    catalog.done(plan());
+    catalog.apply_ok(plan());
     let second = moving(&catalog).unwrap();
     assert!(second.to_group > first.to_group && second.move_id > first.move_id);
     catalog.form(second.to_group);
-    catalog.done(give_up(second.move_id));
-    catalog.done(give_up(second.move_id));
-    let refusal = catalog.refused(sealed(second.move_id));
+    catalog.apply_ok(give_up(second.move_id));
+    catalog.apply_ok(give_up(second.move_id));
+    let refusal = catalog.apply_rejected(sealed(second.move_id));
     assert!(refusal.to_string().contains("was aborted"), "{refusal}");
     assert!(
         matches!(catalog.refused(plan()), MetaRefusal::InFlight { .. }),
         "the aborted move has not ended yet"
     );
-    catalog.done(abort(second.move_id));
+    catalog.apply_ok(abort(second.move_id));
     assert_eq!(moving(&catalog), None);
     assert_eq!(catalog.group(from).shards, 1);
     // Once the seal is reported, the move cannot be aborted.
-    catalog.done(plan());
+    catalog.apply_ok(plan());
     let third = moving(&catalog).unwrap();
     catalog.form(third.to_group);
-    catalog.done(sealed(third.move_id));
+    catalog.apply_ok(sealed(third.move_id));
     for back in [abort(third.move_id), give_up(third.move_id)] {
-        let refusal = catalog.refused(back);
+        let refusal = catalog.apply_rejected(back);
         assert!(refusal.to_string().contains("can no longer be aborted"), "{refusal}");
     }
 }

@@ -23,7 +23,7 @@ fn record(rng: &mut StdRng) -> Record {
     }
 }
 
-fn play(seed: u64) {
+fn run_history(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let max = rng.random_range(1..5);
     let max_messages = rng.random_bool(0.3).then(|| rng.random_range(5..40));
@@ -98,12 +98,12 @@ fn play(seed: u64) {
 #[test]
 fn each_subject_keeps_its_newest_messages() {
     for seed in 0..200 {
-        play(seed);
+        run_history(seed);
     }
 }
 
 #[test]
-fn one_old_message_does_not_keep_the_space_of_newer_ones() {
+fn old_message_does_not_pin_space_of_deleted_ones() {
     let mut replica = Replica::new(pb::ShardConfig {
         max_per_subject: 1,
         ..pb::ShardConfig::default()

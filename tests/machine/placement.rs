@@ -17,7 +17,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::FileFailurePersistence;
 
 use crate::support::cpu_time;
-use crate::world::story::{ZONES, live, story};
+use crate::world::story::{ZONES, run_scenario, scenario};
 use crate::world::{self, Change, World};
 
 fn cases(default: u32) -> u32 {
@@ -33,8 +33,8 @@ proptest! {
     })]
 
     #[test]
-    fn planner_converges_safely(story in story()) {
-        if let Err(what) = live(&story, None) {
+    fn planner_converges_safely(story in scenario()) {
+        if let Err(what) = run_scenario(&story, None) {
             prop_assert!(false, "seed {}: {what}", story.seed);
         }
     }
@@ -42,7 +42,7 @@ proptest! {
 
 /// Asserts that at least one scenario of a fixed set detects `bug`.
 #[track_caller]
-fn must_be_found(what: &str, bug: Change) {
+fn assert_detected(what: &str, bug: Change) {
     let config = ProptestConfig {
         failure_persistence: None,
         ..ProptestConfig::default()
@@ -50,9 +50,9 @@ fn must_be_found(what: &str, bug: Change) {
     let rng = proptest::test_runner::TestRng::deterministic_rng(proptest::test_runner::RngAlgorithm::ChaCha);
     let mut runner = proptest::test_runner::TestRunner::new_with_rng(config, rng);
     for round in 0..256 {
-        let story = story().new_tree(&mut runner).unwrap().current();
+        let story = scenario().new_tree(&mut runner).unwrap().current();
         // A panic in the simulated cluster also counts as detection.
-        let lived = std::panic::catch_unwind(|| live(&story, Some(bug)));
+        let lived = std::panic::catch_unwind(|| run_scenario(&story, Some(bug)));
         if let Ok(Ok(())) = lived {
             continue;
         }
@@ -63,8 +63,8 @@ fn must_be_found(what: &str, bug: Change) {
 }
 
 #[test]
-fn planted_removed_before_its_successor_votes() {
-    must_be_found("a replica is removed before its successor votes", |_, actions| {
+fn detects_removal_before_replacement_votes() {
+    assert_detected("a replica is removed before its successor votes", |_, actions| {
         for action in actions {
             if let Step::ChangeReplicas { add, remove, .. } = &mut action.step
                 && !remove.is_empty()
@@ -76,8 +76,8 @@ fn planted_removed_before_its_successor_votes() {
 }
 
 #[test]
-fn planted_the_leader_is_removed() {
-    must_be_found("the leader is removed", |world, actions| {
+fn detects_removal_of_leader() {
+    assert_detected("the leader is removed", |world, actions| {
         for action in actions {
             let Step::TransferLeader { group, from, .. } = &action.step else {
                 continue;
@@ -98,8 +98,8 @@ fn planted_the_leader_is_removed() {
 }
 
 #[test]
-fn planted_zones_are_not_looked_at() {
-    must_be_found("replicas go to the lowest free node", |world, actions| {
+fn detects_ignored_zones() {
+    assert_detected("replicas go to the lowest free node", |world, actions| {
         for action in actions {
             if let Step::ChangeReplicas { group, add, .. } = &mut action.step {
                 let record = world.machine.group(*group).unwrap();
@@ -117,8 +117,8 @@ fn planted_zones_are_not_looked_at() {
 }
 
 #[test]
-fn planted_leaders_go_to_and_fro() {
-    must_be_found("a leader moves at each round", |world, actions| {
+fn detects_oscillating_leaders() {
+    assert_detected("a leader moves at each round", |world, actions| {
         let Some((id, raft)) = world
             .rafts
             .iter()
@@ -141,8 +141,8 @@ fn planted_leaders_go_to_and_fro() {
 }
 
 #[test]
-fn planted_drained_nodes_are_forgotten() {
-    must_be_found("drained nodes keep their replicas", |_, actions| {
+fn detects_ignored_drain() {
+    assert_detected("drained nodes keep their replicas", |_, actions| {
         actions.retain(|action| match &action.step {
             Step::ChangeReplicas { reason, .. } => *reason != ChangeReason::Drain,
             _ => true,
@@ -166,7 +166,7 @@ fn nodes(list: impl IntoIterator<Item = NodeShape>) -> Nodes {
 }
 
 #[test]
-fn a_choice_tells_its_reasons() {
+fn choice_explains_each_node() {
     let mut all = nodes([
         node(1, "a", 4),
         node(2, "a", 0),
@@ -218,7 +218,7 @@ fn a_choice_tells_its_reasons() {
 }
 
 #[test]
-fn what_is_held_counts_for_the_spread() {
+fn existing_replicas_count_toward_zone_spread() {
     let all = nodes([node(1, "a", 0), node(2, "a", 0), node(3, "b", 5), node(4, "c", 9)]);
     let choice = place(
         &all,
@@ -238,7 +238,7 @@ fn what_is_held_counts_for_the_spread() {
 
 /// The planner runs every second, so it must scale. The time limit is a loose bound, not a benchmark.
 #[test]
-fn ten_thousand_groups() {
+fn planner_handles_ten_thousand_groups() {
     let nodes: Vec<pb::NodeRecord> = (1..=10)
         .map(|node_id| pb::NodeRecord {
             node_id,
@@ -339,7 +339,7 @@ fn three() -> World {
 }
 
 #[test]
-fn three_nodes_make_three_meta_voters_and_a_fourth_none() {
+fn fourth_node_does_not_become_catalog_voter() {
     let mut world = three();
     assert_eq!(world.meta_voters.len(), 3);
     world.join(4, "a");
@@ -368,7 +368,7 @@ fn three_nodes_make_three_meta_voters_and_a_fourth_none() {
 }
 
 #[test]
-fn a_lost_replica_waits_for_a_node_and_says_so() {
+fn lost_replica_reports_waiting_for_node() {
     let mut world = three();
     world.create(3, 1, true);
     world.settle().unwrap();
@@ -384,7 +384,7 @@ fn a_lost_replica_waits_for_a_node_and_says_so() {
     assert!(text.contains("node-1 (#1): already holds a replica"), "{text}");
     world.join(4, "a");
     world.settle().unwrap();
-    world.check_rest().unwrap();
+    world.check_converged().unwrap();
 }
 
 #[test]
@@ -403,7 +403,7 @@ fn a_pooled_stream_is_split_out_and_scaled() {
         MetaOutcome::StreamUpdated(_)
     ));
     world.settle().unwrap();
-    world.check_rest().unwrap();
+    world.check_converged().unwrap();
     let after = groups(&world, "s1");
     assert!(after.iter().all(|group| !before.contains(group)));
     for group in after {
@@ -414,7 +414,7 @@ fn a_pooled_stream_is_split_out_and_scaled() {
     assert_eq!(groups(&world, "s2"), other);
     world.update("s1", |spec| spec.replicas = 1);
     world.settle().unwrap();
-    world.check_rest().unwrap();
+    world.check_converged().unwrap();
     let refused = world.update("s1", |spec| spec.replicas = 5);
     let MetaOutcome::Rejected(MetaRejection::NotEnoughNodes {
         wanted,
@@ -429,7 +429,7 @@ fn a_pooled_stream_is_split_out_and_scaled() {
 }
 
 #[test]
-fn a_drained_node_gives_its_leaders_away_first() {
+fn drain_transfers_leaders_first() {
     let mut world = three();
     world.join(4, "a");
     for _ in 0..4 {
@@ -443,7 +443,7 @@ fn a_drained_node_gives_its_leaders_away_first() {
             .any(|action| matches!(action.step, Step::TransferLeader { .. }))
     );
     world.settle().unwrap();
-    world.check_rest().unwrap();
+    world.check_converged().unwrap();
     assert!(
         world
             .machine
@@ -482,7 +482,7 @@ fn reasons(world: &World) -> String {
 
 /// Otherwise the transfer would fill that node's disk, and then the next node's.
 #[test]
-fn a_node_without_room_is_given_no_replica() {
+fn node_without_free_space_gets_no_replica() {
     let mut world = three();
     world.create(3, 1, true);
     world.settle().unwrap();
@@ -518,7 +518,7 @@ fn a_node_without_room_is_given_no_replica() {
 
 /// This holds even with the shortest `replace_after`.
 #[test]
-fn what_is_away_is_not_rebuilt_where_it_is_away() {
+fn replica_is_not_rebuilt_on_offline_node() {
     let mut world = three();
     world.create(3, 1, true);
     world.apply(Op::UpdateSettings(pb::UpdateSettings {
@@ -539,7 +539,7 @@ fn what_is_away_is_not_rebuilt_where_it_is_away() {
 
 /// The plan distinguishes a drain that needs another node from one that is only waiting for transfers in progress.
 #[test]
-fn a_drain_says_when_no_node_can_take_what_is_left() {
+fn drain_reports_when_no_target_node_exists() {
     let mut world = three();
     world.create(3, 1, true);
     world.settle().unwrap();

@@ -26,7 +26,7 @@ fn a_lost_pool_is_rebuilt() {
         "{before:?}"
     );
     let epoch = catalog.machine.cluster().unwrap().meta.as_ref().unwrap().epoch;
-    catalog.done(Op::SetMetaVoters(pb::SetMetaVoters {
+    catalog.apply_ok(Op::SetMetaVoters(pb::SetMetaVoters {
         base_epoch: epoch,
         voters: (2..=4).map(|id| catalog.node(id).meta_replica_id).collect(),
     }));
@@ -39,9 +39,9 @@ fn a_lost_pool_is_rebuilt() {
             ..pb::RemoveNode::default()
         })
     };
-    let refusal = catalog.refused(remove(false));
+    let refusal = catalog.apply_rejected(remove(false));
     assert!(matches!(refusal, MetaRefusal::WouldBreakQuorum { .. }), "{refusal}");
-    catalog.done(remove(true));
+    catalog.apply_ok(remove(true));
     // The empty group is replaced on a live node. The other group still holds the lost shard.
     let after = pool(&catalog);
     assert_eq!(after.len(), 2);
@@ -53,7 +53,7 @@ fn a_lost_pool_is_rebuilt() {
     );
     assert!(catalog.machine.group(GroupId::new(three)).is_some(), "it has a quorum");
     // The other group is replaced once its last stream is forgotten.
-    catalog.done(Op::RemoveStream(pb::RemoveStream {
+    catalog.apply_ok(Op::RemoveStream(pb::RemoveStream {
         namespace: "default".into(),
         name: "one".into(),
         grace_us: 0,
@@ -61,7 +61,7 @@ fn a_lost_pool_is_rebuilt() {
         stream_id: String::new(),
     }));
     for dropped in [false, true] {
-        catalog.done(Op::ForgetStream(pb::ForgetStream {
+        catalog.apply_ok(Op::ForgetStream(pb::ForgetStream {
             stream_id: stream.clone(),
             dropped,
             ..pb::ForgetStream::default()
@@ -75,7 +75,7 @@ fn a_lost_pool_is_rebuilt() {
 
 /// The group's only replica is damaged, but its node keeps running.
 #[test]
-fn a_group_whose_replica_has_ended_gets_no_new_streams() {
+fn group_with_stopped_replica_gets_no_new_streams() {
     let mut catalog = Catalog::new(1);
     let (_, _, ended) = catalog.stream("one", 1, false);
     let replica = catalog.group(ended).replicas[0].replica_id;
@@ -84,7 +84,7 @@ fn a_group_whose_replica_has_ended_gets_no_new_streams() {
             name: format!("next-{n}"),
             ..StreamSpec::default()
         };
-        let created = catalog.done(Op::CreateStream(pb::CreateStream {
+        let created = catalog.apply_ok(Op::CreateStream(pb::CreateStream {
             stream_id: StreamId::new(100 + n).to_string(),
             spec: Some(normalise(&spec).unwrap()),
             ended_replicas: vec![replica],
@@ -99,15 +99,15 @@ fn a_group_whose_replica_has_ended_gets_no_new_streams() {
 
 /// The old replica may have started the joint change, after which it needs the new replica for a quorum.
 #[test]
-fn a_group_that_was_moving_to_a_lost_node_gets_no_new_streams() {
+fn group_moving_to_lost_node_gets_no_new_streams() {
     let mut catalog = Catalog::new(2);
-    catalog.raise(2);
+    catalog.upgrade(2);
     let (_, _, moving) = catalog.stream("one", 1, false);
     let before = catalog.group(moving);
     let (from, to) = (&before.replicas[0], 3 - before.replicas[0].node_id);
-    catalog.done(crate::support::catalog::change(&before, &[to], &[from.replica_id]));
+    catalog.apply_ok(crate::support::catalog::change(&before, &[to], &[from.replica_id]));
     let change = catalog.group(moving).change.unwrap();
-    catalog.done(Op::ReplicaCaughtUp(pb::ReplicaCaughtUp {
+    catalog.apply_ok(Op::ReplicaCaughtUp(pb::ReplicaCaughtUp {
         group_id: moving,
         epoch: change.epoch,
         replica_id: change.add[0],
@@ -117,7 +117,7 @@ fn a_group_that_was_moving_to_a_lost_node_gets_no_new_streams() {
             name: format!("next-{n}"),
             ..StreamSpec::default()
         };
-        let created = catalog.done(Op::CreateStream(pb::CreateStream {
+        let created = catalog.apply_ok(Op::CreateStream(pb::CreateStream {
             stream_id: StreamId::new(100 + n).to_string(),
             spec: Some(normalise(&spec).unwrap()),
             ended_replicas: change.add.clone(),
@@ -131,7 +131,7 @@ fn a_group_that_was_moving_to_a_lost_node_gets_no_new_streams() {
 }
 
 #[test]
-fn pools_are_by_replicas_and_placement() {
+fn pools_are_keyed_by_replicas_and_placement() {
     let mut catalog = Catalog::new(3);
     let (_, _, three) = catalog.stream("three", 3, false);
     let (_, _, again) = catalog.stream("again", 3, false);
@@ -158,7 +158,7 @@ fn pools_are_by_replicas_and_placement() {
             ..pb::CreateStream::default()
         })
     };
-    let refusal = catalog.refused(create(&spec, &[]));
+    let refusal = catalog.apply_rejected(create(&spec, &[]));
     assert_eq!(
         refusal.to_string(),
         "3 replicas need 3 nodes: the cluster has 3, of which 3 are live and 0 are also active and allowed by the \
@@ -172,7 +172,7 @@ fn pools_are_by_replicas_and_placement() {
         catalog.refused(create(&any, &[2])),
         MetaRefusal::NotEnoughNodes { live: 2, usable: 2, .. }
     ));
-    catalog.done(create(&any, &[]));
+    catalog.apply_ok(create(&any, &[]));
 }
 
 fn create_op(catalog: &Catalog, name: &str, shards: u32, dedicated: bool) -> Op {
@@ -206,37 +206,37 @@ fn set_replicas_op(catalog: &Catalog, name: &str, replicas: u32) -> Op {
 
 #[track_caller]
 fn assert_limit_reached(catalog: &mut Catalog, op: impl Fn(&Catalog) -> Op) {
-    let refusal = catalog.refused(op(catalog));
+    let refusal = catalog.apply_rejected(op(catalog));
     assert_eq!(refusal.reason().word, "LIMIT_REACHED", "{refusal}");
 }
 
 #[test]
-fn dedicated_groups_are_limited_per_node_from_cluster_version_3() {
+fn dedicated_groups_are_limited_from_version_3() {
     let mut catalog = Catalog::new(2);
-    catalog.raise(3);
+    catalog.upgrade(3);
     let capacity = 2 * DEDICATED_GROUPS_PER_NODE_MAX;
-    catalog.done(create_op(&catalog, "wide", capacity - 1, true));
+    catalog.apply_ok(create_op(&catalog, "wide", capacity - 1, true));
     assert_limit_reached(&mut catalog, |catalog| create_op(catalog, "two", 2, true));
-    catalog.done(create_op(&catalog, "one", 1, true));
+    catalog.apply_ok(create_op(&catalog, "one", 1, true));
     assert_limit_reached(&mut catalog, |catalog| create_op(catalog, "more", 1, true));
     assert_limit_reached(&mut catalog, |catalog| set_replicas_op(catalog, "one", 2));
-    catalog.done(create_op(&catalog, "pooled", 8, false));
+    catalog.apply_ok(create_op(&catalog, "pooled", 8, false));
     assert_limit_reached(&mut catalog, |catalog| set_replicas_op(catalog, "pooled", 2));
 
     let mut old = Catalog::new(1);
-    old.raise(2);
-    old.done(create_op(&old, "wide", DEDICATED_GROUPS_PER_NODE_MAX + 1, true));
+    old.upgrade(2);
+    old.apply_ok(create_op(&old, "wide", DEDICATED_GROUPS_PER_NODE_MAX + 1, true));
 }
 
 /// The groups do not exist yet, and the planner creates them again after an undelete.
 #[test]
-fn planned_groups_of_a_removed_stream_count_toward_the_limit() {
+fn planned_groups_of_removed_stream_count_toward_limit() {
     let mut catalog = Catalog::new(2);
-    catalog.raise(3);
-    catalog.done(create_op(&catalog, "first", DEDICATED_GROUPS_PER_NODE_MAX, false));
-    catalog.done(create_op(&catalog, "second", 1, false));
-    catalog.done(set_replicas_op(&catalog, "first", 2));
-    catalog.done(Op::RemoveStream(pb::RemoveStream {
+    catalog.upgrade(3);
+    catalog.apply_ok(create_op(&catalog, "first", DEDICATED_GROUPS_PER_NODE_MAX, false));
+    catalog.apply_ok(create_op(&catalog, "second", 1, false));
+    catalog.apply_ok(set_replicas_op(&catalog, "first", 2));
+    catalog.apply_ok(Op::RemoveStream(pb::RemoveStream {
         namespace: "default".into(),
         name: "first".into(),
         grace_us: 1_000_000,
@@ -244,7 +244,7 @@ fn planned_groups_of_a_removed_stream_count_toward_the_limit() {
     }));
     assert_limit_reached(&mut catalog, |catalog| set_replicas_op(catalog, "second", 2));
     assert_limit_reached(&mut catalog, |catalog| create_op(catalog, "third", 1, true));
-    catalog.done(Op::UndeleteStream(pb::UndeleteStream {
+    catalog.apply_ok(Op::UndeleteStream(pb::UndeleteStream {
         namespace: "default".into(),
         name: "first".into(),
         stream_id: None,

@@ -117,7 +117,7 @@ enum Step {
         newer: bool,
     },
     /// The producer loses its session and retries its unacknowledged batches.
-    Again(usize),
+    Retry(usize),
     /// A forwarded request times out. A copy stays in flight while the request is retried.
     Copy(prop::sample::Index),
     Apply(usize),
@@ -131,7 +131,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         8 => program().prop_map(Step::Send),
         3 => (program(), prop::bool::weighted(0.2)).prop_map(|(program, newer)| Step::Restart { program, newer }),
-        2 => program().prop_map(Step::Again),
+        2 => program().prop_map(Step::Retry),
         1 => any::<prop::sample::Index>().prop_map(Step::Copy),
         6 => (1..4usize).prop_map(Step::Apply),
         1 => Just(Step::Purge),
@@ -159,39 +159,39 @@ struct Sent {
     token: u64,
 }
 
-struct Program {
+struct Producer {
     epoch: u64,
     next: u64,
     waiting: Vec<Sent>,
 }
 
-struct Story {
+struct Scenario {
     shard: Shard,
-    programs: Vec<Program>,
-    under_way: VecDeque<Sent>,
+    producers: Vec<Producer>,
+    in_flight: VecDeque<Sent>,
     tokens: u64,
     /// Batches that were rejected because another batch had used their sequence.
     never: HashSet<u64>,
 }
 
-impl Story {
+impl Scenario {
     fn run(level: u32, limits: Limits, steps: &[Step]) -> Result<(), TestCaseError> {
-        let program = || Program {
+        let program = || Producer {
             epoch: 1,
             next: 1,
             waiting: vec![],
         };
         let mut story = Self {
             shard: Shard::new(level, limits),
-            programs: vec![program(), program()],
-            under_way: VecDeque::new(),
+            producers: vec![program(), program()],
+            in_flight: VecDeque::new(),
             tokens: 0,
             never: HashSet::new(),
         };
         for step in steps {
             story.step(step)?;
         }
-        while !story.under_way.is_empty() {
+        while !story.in_flight.is_empty() {
             story.apply(3)?;
         }
         let mut times: BTreeMap<String, u32> = BTreeMap::new();
@@ -212,7 +212,7 @@ impl Story {
         match step {
             Step::Send(at) => {
                 self.tokens += 1;
-                let program = &mut self.programs[*at];
+                let program = &mut self.producers[*at];
                 let sent = Sent {
                     program: *at,
                     epoch: program.epoch,
@@ -221,18 +221,18 @@ impl Story {
                 };
                 program.next += 1;
                 program.waiting.push(sent.clone());
-                self.under_way.push_back(sent);
+                self.in_flight.push_back(sent);
             }
             Step::Restart { program: at, newer } => {
-                let program = &mut self.programs[*at];
+                let program = &mut self.producers[*at];
                 program.epoch += u64::from(*newer);
                 program.waiting.clear();
                 program.next = self.shard.last(*at as u64 + 1, program.epoch) + 1;
             }
-            Step::Again(at) => self.under_way.extend(self.programs[*at].waiting.iter().cloned()),
-            Step::Copy(index) if !self.under_way.is_empty() => {
-                let copy = self.under_way[index.index(self.under_way.len())].clone();
-                self.under_way.push_back(copy);
+            Step::Retry(at) => self.in_flight.extend(self.producers[*at].waiting.iter().cloned()),
+            Step::Copy(index) if !self.in_flight.is_empty() => {
+                let copy = self.in_flight[index.index(self.in_flight.len())].clone();
+                self.in_flight.push_back(copy);
             }
             Step::Copy(_) => {}
             Step::Apply(count) => self.apply(*count)?,
@@ -243,13 +243,13 @@ impl Story {
     }
 
     fn apply(&mut self, count: usize) -> Result<(), TestCaseError> {
-        let sent: Vec<Sent> = self.under_way.drain(..count.min(self.under_way.len())).collect();
+        let sent: Vec<Sent> = self.in_flight.drain(..count.min(self.in_flight.len())).collect();
         let items = sent
             .iter()
             .map(|sent| item(sent.program as u64 + 1, sent.epoch, sent.number, batch(sent.token)));
         let outcomes = self.shard.publish(items.collect());
         for (sent, outcome) in sent.iter().zip(outcomes) {
-            let program = &mut self.programs[sent.program];
+            let program = &mut self.producers[sent.program];
             program.waiting.retain(|waiting| waiting.token != sent.token);
             match outcome {
                 ItemOutcome::Stored(stored) => {
@@ -276,13 +276,13 @@ impl Story {
 proptest! {
     #[test]
     fn ack_refers_to_the_bytes_that_were_sent(limits in limits(), steps in steps()) {
-        Story::run(2, limits, &steps)?;
+        Scenario::run(2, limits, &steps)?;
     }
 }
 
 /// Level 1 entries do not compare digests, so the scenarios must detect a wrong ack at that level.
 #[test]
-fn the_stories_find_acks_for_other_bytes() {
+fn scenarios_detect_wrong_acks_at_level_1() {
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let config = ProptestConfig {
         failure_persistence: None,
@@ -290,7 +290,7 @@ fn the_stories_find_acks_for_other_bytes() {
         ..ProptestConfig::default()
     };
     let found = TestRunner::new_with_rng(config, rng)
-        .run(&(limits(), steps()), |(limits, steps)| Story::run(1, limits, &steps));
+        .run(&(limits(), steps()), |(limits, steps)| Scenario::run(1, limits, &steps));
     match found {
         Err(TestError::Fail(why, _)) => assert!(why.message().contains("an ack for another batch"), "{why}"),
         other => panic!("{other:?}"),
@@ -308,7 +308,7 @@ fn describe(outcome: &ItemOutcome) -> String {
 /// A stored response belongs to the batch that consumed the sequence, even if that batch was rejected or has since been
 /// purged.
 #[test]
-fn a_number_is_for_one_batch() {
+fn producer_sequence_identifies_one_batch() {
     let limits = Limits {
         max_message_bytes: Some(50),
         ..Limits::default()
@@ -341,7 +341,7 @@ fn a_number_is_for_one_batch() {
 /// A batch that a node now rejects may have been stored before the stream changed. The node proposes an empty batch
 /// with the original digest.
 #[test]
-fn an_empty_batch_stands_for_what_was_sent() {
+fn empty_placeholder_is_matched_by_digest() {
     let mut shard = Shard::new(2, Limits::default());
     let void = |number, token| pb::PublishItem {
         digest: Some(batch_digest(&batch(token))),
@@ -358,7 +358,7 @@ fn an_empty_batch_stands_for_what_was_sent() {
 
 /// Batches stored before an upgrade have no digest, so a retry is matched by its sequence alone.
 #[test]
-fn what_level_1_has_stored_is_answered_as_before() {
+fn level_1_batches_are_matched_without_digest() {
     let mut shard = Shard::new(1, Limits::default());
     let ask = |shard: &mut Shard, number, token| {
         let outcome = describe(&shard.publish(vec![item(1, 1, number, batch(token))])[0]);
@@ -379,7 +379,7 @@ fn what_level_1_has_stored_is_answered_as_before() {
 
 /// A returning producer's probe for its last sequence changes nothing, at any level.
 #[test]
-fn asking_for_the_last_number_changes_nothing() {
+fn probing_last_sequence_changes_nothing() {
     for level in [1, 2] {
         let mut shard = Shard::new(level, Limits::default());
         shard.publish(vec![item(1, 2, 1, batch(1)), item(1, 2, 2, batch(2))]);
@@ -409,7 +409,7 @@ fn asking_for_the_last_number_changes_nothing() {
 
 /// A level 1 release ignores `producers_us` and expires producers by the shard's clock.
 #[test]
-fn at_level_1_producers_are_forgotten_as_the_released_program_does() {
+fn level_1_expires_producers_by_shard_clock() {
     const IDLE: u64 = 1 << 40;
     let mut shard = Shard::new(1, Limits::default());
     let record = Record {

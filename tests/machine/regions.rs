@@ -25,7 +25,7 @@ use world::World;
 const SEEDS: u64 = 2_000;
 
 /// The number of times that each event has occurred.
-type Seen = BTreeMap<&'static str, u64>;
+type EventCounts = BTreeMap<&'static str, u64>;
 
 fn number_in(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
@@ -40,7 +40,7 @@ fn seeds(part: u64) -> Range<u64> {
 }
 
 /// Runs one schedule. The error describes the violated invariant.
-fn run(seed: u64, promotions: Promotions, planted: Option<Planted>, is_traced: bool) -> Result<Seen, String> {
+fn run(seed: u64, promotions: Promotions, planted: Option<Planted>, is_traced: bool) -> Result<EventCounts, String> {
     let ran = std::panic::catch_unwind(|| {
         let mut world = World::new(seed, promotions, planted, is_traced);
         for _ in 0..world.schedule.steps {
@@ -59,7 +59,7 @@ fn run(seed: u64, promotions: Promotions, planted: Option<Planted>, is_traced: b
 fn search(promotions: Promotions, part: u64) {
     let seeds = seeds(part);
     let count = seeds.end - seeds.start;
-    let (mut seen, mut failed) = (Seen::new(), Vec::new());
+    let (mut seen, mut failed) = (EventCounts::new(), Vec::new());
     for seed in seeds {
         match run(seed, promotions, None, count == 1) {
             Ok(ran) => ran
@@ -106,26 +106,26 @@ fn search(promotions: Promotions, part: u64) {
 }
 
 #[test]
-fn by_agreement_one_cluster_writes_at_a_time_1() {
+fn planned_failover_keeps_a_single_writer_1() {
     search(Promotions::ByAgreement, 0);
 }
 
 #[test]
-fn by_agreement_one_cluster_writes_at_a_time_2() {
+fn planned_failover_keeps_a_single_writer_2() {
     search(Promotions::ByAgreement, 1);
 }
 
 #[test]
-fn whoever_is_forced_to_write_nothing_disappears_1() {
+fn forced_failover_loses_no_messages_1() {
     search(Promotions::AlsoByForce, 0);
 }
 
 #[test]
-fn whoever_is_forced_to_write_nothing_disappears_2() {
+fn forced_failover_loses_no_messages_2() {
     search(Promotions::AlsoByForce, 1);
 }
 
 #[test]
-fn whoever_is_forced_to_write_nothing_disappears_3() {
+fn forced_failover_loses_no_messages_3() {
     search(Promotions::AlsoByForce, 2);
 }

@@ -21,7 +21,7 @@ impl Voters {
         let mut catalog = Catalog::new(nodes);
         let ids: Vec<u64> = (1..=voters).map(|id| catalog.node(id).meta_replica_id).collect();
         if voters > 1 {
-            catalog.done(Op::SetMetaVoters(pb::SetMetaVoters {
+            catalog.apply_ok(Op::SetMetaVoters(pb::SetMetaVoters {
                 base_epoch: meta(&catalog).epoch,
                 voters: ids.clone(),
             }));
@@ -81,10 +81,10 @@ fn remove(node_id: u64, meta_voters: Option<pb::MetaVoters>) -> Op {
 }
 
 #[test]
-fn of_four_voters_two_do_not_go_at_once() {
+fn two_of_four_voters_cannot_leave_together() {
     let mut voters = Voters::new(4, 4);
     let first = remove(4, Some(voters.to_pb()));
-    voters.catalog.done(first);
+    voters.catalog.apply_ok(first);
     let second = remove(3, Some(voters.to_pb()));
     let broken = MetaRejection::WouldBreakQuorum {
         what: "the catalog".into(),
@@ -97,7 +97,7 @@ fn of_four_voters_two_do_not_go_at_once() {
     assert_eq!(voters.catalog.refused(joint), broken, "the former set still votes");
     voters.step();
     let after = remove(3, Some(voters.to_pb()));
-    voters.catalog.done(after);
+    voters.catalog.apply_ok(after);
     assert_eq!(voters.lost(), None);
 }
 
@@ -106,7 +106,7 @@ fn the_only_voter_stays_until_another_one_votes() {
     let mut voters = Voters::new(2, 1);
     let successor = voters.catalog.node(2).meta_replica_id;
     // As the planner does when the node is drained.
-    voters.catalog.done(Op::SetMetaVoters(pb::SetMetaVoters {
+    voters.catalog.apply_ok(Op::SetMetaVoters(pb::SetMetaVoters {
         base_epoch: meta(&voters.catalog).epoch,
         voters: vec![successor],
     }));
@@ -118,26 +118,26 @@ fn the_only_voter_stays_until_another_one_votes() {
     voters.step();
     voters.step();
     let after = remove(1, Some(voters.to_pb()));
-    voters.catalog.done(after);
+    voters.catalog.apply_ok(after);
     assert_eq!(voters.lost(), None);
 }
 
 /// A command with voters that were read before another command was applied is rejected, so that the leader reads them
 /// again.
 #[test]
-fn voters_that_were_read_too_early_do_not_count() {
+fn stale_voter_sets_are_rejected() {
     let mut voters = Voters::new(5, 5);
     let early = voters.to_pb();
-    voters.catalog.done(remove(5, Some(early.clone())));
-    let refusal = voters.catalog.refused(remove(4, Some(early)));
+    voters.catalog.apply_ok(remove(5, Some(early.clone())));
+    let refusal = voters.catalog.apply_rejected(remove(4, Some(early)));
     assert!(matches!(refusal, MetaRefusal::StaleEpoch { .. }), "{refusal}");
     // A leader of an older release reports no voters, and its command is accepted.
-    voters.catalog.done(remove(4, None));
+    voters.catalog.apply_ok(remove(4, None));
 }
 
 /// Runs random removals, replica replacements, voter changes and Raft steps. A removal may carry voters that were read
 /// earlier. Returns `Err` if the quorum is lost.
-fn live(seed: u64, tells: bool) -> Result<(), String> {
+fn run_history(seed: u64, reports_voters: bool) -> Result<(), String> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     let mut chance = move |below: u64| {
         state ^= state << 13;
@@ -153,7 +153,7 @@ fn live(seed: u64, tells: bool) -> Result<(), String> {
     for _ in 0..40 {
         let present: Vec<u64> = voters.catalog.machine.present_nodes().map(|n| n.node_id).collect();
         let one = present[chance(present.len() as u64) as usize];
-        let reported = tells.then(|| voters.to_pb());
+        let reported = reports_voters.then(|| voters.to_pb());
         let op = match chance(12) {
             0..=2 => {
                 waiting.push(remove(one, reported));
@@ -202,13 +202,13 @@ fn live(seed: u64, tells: bool) -> Result<(), String> {
 }
 
 #[test]
-fn whatever_goes_a_majority_of_the_voters_stays() {
+fn removals_always_leave_a_majority() {
     for seed in 1..=1_500 {
-        if let Err(what) = live(seed, true) {
+        if let Err(what) = run_history(seed, true) {
             panic!("{what}");
         }
     }
-    let blind = (1..=1_500).find(|seed| live(*seed, false).is_err());
+    let blind = (1..=1_500).find(|seed| run_history(*seed, false).is_err());
     assert!(
         blind.is_some(),
         "no history loses the quorum without reported voters, so the histories are too weak"
@@ -217,11 +217,11 @@ fn whatever_goes_a_majority_of_the_voters_stays() {
 
 /// A group may commit its change before it reports to the catalog, so both memberships must keep a quorum.
 #[test]
-fn a_node_stays_that_a_changed_group_may_need() {
+fn removal_checks_membership_after_pending_change() {
     let mut catalog = Catalog::new(3);
     let (_, _, id) = catalog.stream("s", 3, true);
     for id in 1..=3 {
-        catalog.done(Op::JoinNode(pb::JoinNode {
+        catalog.apply_ok(Op::JoinNode(pb::JoinNode {
             incarnation: 2,
             cluster_version_max: 2,
             ..node(id)
@@ -230,7 +230,7 @@ fn a_node_stays_that_a_changed_group_may_need() {
     let group = catalog.group(id);
     let holder = |at: usize| group.replicas[at].node_id;
     // Shrinking from three to two copies nothing, so the joint change can commit immediately.
-    catalog.done(change(&group, &[], &[group.replicas[2].replica_id]));
+    catalog.apply_ok(change(&group, &[], &[group.replicas[2].replica_id]));
     let forced = |node_id| {
         Op::RemoveNode(pb::RemoveNode {
             node_id,
@@ -241,13 +241,13 @@ fn a_node_stays_that_a_changed_group_may_need() {
     // Do not pick the catalog's only voter.
     let other = if holder(1) == 1 { holder(0) } else { holder(1) };
     let mut before = catalog.copy();
-    before.done(forced(other));
+    before.apply_ok(forced(other));
     assert_eq!(
         before.node(other).state(),
         NodeState::Removed,
         "cluster version 1 allows the removal"
     );
-    catalog.done(Op::SetClusterVersion(pb::SetClusterVersion { version: 2 }));
+    catalog.apply_ok(Op::SetClusterVersion(pb::SetClusterVersion { version: 2 }));
     assert!(matches!(
         catalog.refused(forced(other)),
         MetaRefusal::WouldBreakQuorum { live: 1, needed: 2, .. }
@@ -257,9 +257,9 @@ fn a_node_stays_that_a_changed_group_may_need() {
 /// A node with a wiped disk can join once its former identity is removed. Removed streams do not block that removal,
 /// and the rejection names the streams that do.
 #[test]
-fn only_streams_that_somebody_has_keep_a_node() {
+fn only_live_streams_block_node_removal() {
     let mut catalog = Catalog::new(2);
-    catalog.raise(2);
+    catalog.upgrade(2);
     let on: Vec<(&str, u64)> = ["first", "second", "third"]
         .into_iter()
         .map(|name| {
@@ -279,9 +279,9 @@ fn only_streams_that_somebody_has_keep_a_node() {
         ..pb::RemoveNode::default()
     });
     for name in held {
-        let refusal = catalog.refused(forced.clone());
+        let refusal = catalog.apply_rejected(forced.clone());
         assert!(refusal.to_string().contains(&format!("({name}/0)")), "{refusal}");
-        catalog.done(Op::RemoveStream(pb::RemoveStream {
+        catalog.apply_ok(Op::RemoveStream(pb::RemoveStream {
             namespace: "default".into(),
             name: name.into(),
             grace_us: 3_600_000_000,
@@ -289,16 +289,16 @@ fn only_streams_that_somebody_has_keep_a_node() {
             stream_id: String::new(),
         }));
     }
-    catalog.done(forced);
+    catalog.apply_ok(forced);
 }
 
 /// No replica is left to complete the move of the stream's shard.
 #[test]
-fn a_stream_that_was_lost_on_its_way_is_forgotten() {
+fn stream_lost_during_move_can_be_forgotten() {
     let mut catalog = Voters::new(3, 3).catalog;
-    catalog.raise(2);
+    catalog.upgrade(2);
     let (stream_id, shard_id, from) = catalog.stream("orders", 1, false);
-    catalog.done(Op::PlanShardMove(pb::PlanShardMove {
+    catalog.apply_ok(Op::PlanShardMove(pb::PlanShardMove {
         shard_id,
         stream_id: stream_id.clone(),
         ..pb::PlanShardMove::default()
@@ -318,12 +318,12 @@ fn a_stream_that_was_lost_on_its_way_is_forgotten() {
             ..pb::ForgetStream::default()
         })
     };
-    catalog.done(remove(0));
-    catalog.done(forget(false));
+    catalog.apply_ok(remove(0));
+    catalog.apply_ok(forget(false));
     assert!(matches!(catalog.refused(forget(true)), MetaRefusal::InFlight { .. }));
     let lost = catalog.group(from).replicas[0].node_id;
-    catalog.done(self::remove(lost, None));
-    let forgotten = catalog.done(forget(true));
+    catalog.apply_ok(self::remove(lost, None));
+    let forgotten = catalog.apply_ok(forget(true));
     assert!(matches!(forgotten, MetaOutcome::StreamForgotten(_)), "{forgotten:?}");
     let is_there = |group: &&pb::GroupRecord| group.replicas.iter().any(|replica| replica.node_id == lost);
     assert!(

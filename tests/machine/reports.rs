@@ -55,7 +55,7 @@ fn gathered(groups: u64, shards: u64) -> (Vec<pb::GroupRecord>, NodeReports) {
 /// This runs for every `cluster health` call and delays shards while it does. The time limit is a loose bound, not a
 /// benchmark.
 #[test]
-fn a_hundred_thousand_shards_are_looked_through_once() {
+fn reports_of_100_000_shards_are_indexed_quickly() {
     for groups in [16, 20_000] {
         let (records, gathered) = gathered(groups, 100_000);
         let begun = cpu_time();

@@ -27,18 +27,18 @@ fn undelete() -> Op {
 }
 
 #[test]
-fn nothing_that_lost_entries_gave_is_given_again() {
+fn ids_from_lost_entries_are_not_reused() {
     let mut catalog = Catalog::new(3);
-    catalog.raise(2);
+    catalog.upgrade(2);
     let (old, known_shard, known_group) = catalog.stream("old", 3, true);
-    catalog.done(remove(1));
+    catalog.apply_ok(remove(1));
     let mut lost = catalog.copy();
-    lost.done(undelete());
+    lost.apply_ok(undelete());
     let (_, shard, group) = lost.stream("forgotten", 3, true);
     let replica = lost.group(group).replicas[0].replica_id;
     let revision = |catalog: &Catalog| catalog.machine.stream_by_name("default", "old").unwrap().revision;
 
-    catalog.done(Op::Rescued(pb::Rescued::default()));
+    catalog.apply_ok(Op::Rescued(pb::Rescued::default()));
     let (_, new_shard, new_group) = catalog.stream("new", 3, true);
     let cluster = catalog.machine.cluster().unwrap().clone();
     let skipped = |shard, group| {
@@ -56,7 +56,7 @@ fn nothing_that_lost_entries_gave_is_given_again() {
         ..pb::ForgetStream::default()
     });
     assert!(matches!(catalog.refused(forget), MetaRefusal::GraceNotEnded { .. }));
-    catalog.done(undelete());
+    catalog.apply_ok(undelete());
     assert!(
         revision(&catalog) > revision(&lost),
         "the shards would ignore a lower revision"
@@ -65,29 +65,29 @@ fn nothing_that_lost_entries_gave_is_given_again() {
 
 /// The new replica may have become the only voter.
 #[test]
-fn a_change_from_before_is_not_given_up_while_its_node_may_come_back() {
+fn change_from_before_rescue_cannot_be_aborted() {
     let mut catalog = Catalog::new(2);
-    catalog.raise(2);
+    catalog.upgrade(2);
     let (_, _, id) = catalog.stream("s", 1, true);
     let group = catalog.group(id);
     let old = &group.replicas[0];
-    catalog.done(change(&group, &[3 - old.node_id], &[old.replica_id]));
+    catalog.apply_ok(change(&group, &[3 - old.node_id], &[old.replica_id]));
     let abort = Op::AbortChange(pb::AbortChange {
         group_id: id,
         epoch: catalog.group(id).change.unwrap().epoch,
         ..pb::AbortChange::default()
     });
-    catalog.copy().done(abort.clone());
-    catalog.done(Op::Rescued(pb::Rescued::default()));
+    catalog.copy().apply_ok(abort.clone());
+    catalog.apply_ok(Op::Rescued(pb::Rescued::default()));
     assert!(matches!(catalog.refused(abort), MetaRefusal::InFlight { .. }));
 }
 
 /// A partitioned leader has the entry, while the other nodes assigned the same ids to another stream.
 #[test]
-fn a_stream_that_never_became_active_is_forgotten_with_its_ids() {
+fn never_active_stream_is_forgotten_with_its_ids() {
     for dedicated in [false, true] {
         let mut catalog = Catalog::new(3);
-        catalog.raise(2);
+        catalog.upgrade(2);
         let (_, known_shard, known_group) = catalog.stream("old", 1, true);
         let (_, shard, group) = catalog.copy().stream("theirs", 3, dedicated);
         let spec = StreamSpec {
@@ -102,7 +102,7 @@ fn a_stream_that_never_became_active_is_forgotten_with_its_ids() {
             ..pb::CreateStream::default()
         });
         catalog.request("r", create.clone());
-        catalog.done(Op::Rescued(pb::Rescued::default()));
+        catalog.apply_ok(Op::Rescued(pb::Rescued::default()));
         assert!(catalog.machine.stream_by_name("default", "stale").is_none());
         assert!(catalog.machine.groups().all(|known| known.group_id != group));
         let cluster = catalog.machine.cluster().unwrap().clone();
@@ -117,12 +117,12 @@ fn a_stream_that_never_became_active_is_forgotten_with_its_ids() {
 
 /// The mirror that was to replace a quarantined stream is also forgotten. The quarantined stream remains.
 #[test]
-fn the_new_shards_of_a_rejoin_are_forgotten_too() {
+fn unconfirmed_rejoin_shards_are_forgotten() {
     let mut catalog = Catalog::new(3);
-    catalog.raise(2);
+    catalog.upgrade(2);
     let (stream_id, kept, _) = catalog.stream("old", 3, true);
     let (_, theirs, _) = catalog.copy().stream("theirs", 3, true);
-    catalog.done(Op::SetAside(pb::SetAside {
+    catalog.apply_ok(Op::SetAside(pb::SetAside {
         stream_id,
         base_revision: 1,
         aside_id: format!("{:032x}", 77),
@@ -130,7 +130,7 @@ fn the_new_shards_of_a_rejoin_are_forgotten_too() {
         copy: Some(pb::StreamCopy::default()),
         ..pb::SetAside::default()
     }));
-    catalog.done(Op::Rescued(pb::Rescued::default()));
+    catalog.apply_ok(Op::Rescued(pb::Rescued::default()));
     assert!(catalog.machine.stream_by_name("default", "old").is_none());
     let aside = catalog.machine.stream_by_name("default", "aside").unwrap();
     assert_eq!(aside.shards[0].shard_id, kept);
@@ -140,13 +140,13 @@ fn the_new_shards_of_a_rejoin_are_forgotten_too() {
 
 /// The catalog has lost the update that raised the limit. Restoring the stream does not count as an update.
 #[test]
-fn a_shard_keeps_its_later_limits_until_the_stream_is_edited() {
+fn shard_keeps_newer_limits_until_stream_is_updated() {
     let mut catalog = Catalog::new(3);
-    catalog.raise(2);
+    catalog.upgrade(2);
     catalog.stream("old", 3, true);
-    catalog.done(remove(1));
-    catalog.done(Op::Rescued(pb::Rescued::default()));
-    catalog.done(undelete());
+    catalog.apply_ok(remove(1));
+    catalog.apply_ok(Op::Rescued(pb::Rescued::default()));
+    catalog.apply_ok(undelete());
     let stream = catalog.machine.stream_by_name("default", "old").unwrap();
     let update = |revision, rescued_revision, max_messages| {
         let limits = Some(Limits {
@@ -173,7 +173,7 @@ fn a_shard_keeps_its_later_limits_until_the_stream_is_edited() {
 
     // Even an update that changes nothing in the catalog must reach the shards.
     let (revision, spec) = (stream.revision, stream.spec.clone());
-    catalog.done(Op::UpdateStream(pb::UpdateStream {
+    catalog.apply_ok(Op::UpdateStream(pb::UpdateStream {
         namespace: "default".into(),
         name: "old".into(),
         spec,
@@ -185,17 +185,17 @@ fn a_shard_keeps_its_later_limits_until_the_stream_is_edited() {
 }
 
 #[test]
-fn the_replica_that_is_rescued_stays_that_of_its_node() {
+fn rescued_replica_stays_assigned_to_its_node() {
     let mut catalog = Catalog::new(3);
-    catalog.raise(2);
+    catalog.upgrade(2);
     let (node_id, replica_id) = (2, catalog.node(2).meta_replica_id);
-    catalog.done(Op::ReplaceMetaReplica(pb::ReplaceMetaReplica {
+    catalog.apply_ok(Op::ReplaceMetaReplica(pb::ReplaceMetaReplica {
         node_id,
         replica_id,
         ..pb::ReplaceMetaReplica::default()
     }));
     let assigned = catalog.node(2).meta_replica_id;
-    catalog.done(Op::Rescued(pb::Rescued { node_id, replica_id }));
+    catalog.apply_ok(Op::Rescued(pb::Rescued { node_id, replica_id }));
     assert_eq!(catalog.node(2).meta_replica_id, replica_id);
     let meta = catalog.machine.cluster().unwrap().meta.clone().unwrap();
     assert!(meta.voters.contains(&replica_id) && !meta.learners.contains(&assigned));

@@ -82,7 +82,7 @@ impl World {
     fn new(version: u32) -> Self {
         let mut catalog = Catalog::new(3);
         if version > 1 {
-            catalog.raise(version);
+            catalog.upgrade(version);
         }
         Self {
             catalog,
@@ -94,17 +94,17 @@ impl World {
 
     fn apply(&mut self, op: Op) -> MetaOutcome {
         let outcome = self.catalog.apply(op);
-        self.look();
+        self.record_view();
         outcome
     }
 
     /// Upgrades every node to `version`.
     fn raise(&mut self, version: u32) {
-        self.catalog.raise(version);
-        self.look();
+        self.catalog.upgrade(version);
+        self.record_view();
     }
 
-    fn look(&mut self) {
+    fn record_view(&mut self) {
         let streams = self.catalog.machine.streams();
         let now: Vec<_> = streams.map(|stream| pb::StreamRecord::clone(stream)).collect();
         if self.views.last() != Some(&now) {
@@ -123,9 +123,9 @@ impl World {
     }
 
     /// Returns the lag of the last view in which `predicate` held for a stream.
-    fn behind(&self, is_so: impl Fn(&pb::StreamRecord) -> bool) -> usize {
+    fn behind(&self, predicate: impl Fn(&pb::StreamRecord) -> bool) -> usize {
         let newest = self.views.iter().rev();
-        let mut found = newest.enumerate().filter(|(_, view)| view.iter().any(&is_so));
+        let mut found = newest.enumerate().filter(|(_, view)| view.iter().any(&predicate));
         found.next().expect("the predicate held in some view").0
     }
 
@@ -260,7 +260,7 @@ fn is_active(outcome: &MetaOutcome) -> bool {
 }
 
 #[test]
-fn a_new_stream_waits_until_the_removed_one_of_its_name_is_closed() {
+fn new_stream_waits_for_removed_namesake_to_close() {
     let mut world = World::new(2);
     let old = world.create("s", &["x"]).unwrap();
     assert!(is_active(&world.activate(&old)));
@@ -295,7 +295,7 @@ fn a_new_stream_waits_until_the_removed_one_of_its_name_is_closed() {
 
 /// From cluster version 2, a stream that was later removed permanently does not hide a restorable one.
 #[test]
-fn of_streams_with_one_name_the_last_that_can_come_back_does() {
+fn undelete_picks_last_restorable_stream() {
     for version in [1, 2] {
         let mut world = World::new(version);
         let old = world.create("s", &["x"]).unwrap();
@@ -319,7 +319,7 @@ fn of_streams_with_one_name_the_last_that_can_come_back_does() {
 }
 
 #[test]
-fn a_closed_shard_stays_closed_wherever_it_goes() {
+fn closed_shard_stays_closed_after_move() {
     let mut world = World::new(2);
     let id = world.create("s", &["x"]).unwrap();
     assert!(is_active(&world.activate(&id)));
@@ -361,7 +361,7 @@ fn a_closed_shard_stays_closed_wherever_it_goes() {
 }
 
 #[test]
-fn subjects_wait_as_names_do() {
+fn subject_reuse_waits_like_name_reuse() {
     let mut world = World::new(2);
     let a = world.create("a", &["x", "y"]).unwrap();
     let b = world.create("b", &["z"]).unwrap();
@@ -402,7 +402,7 @@ fn subjects_wait_as_names_do() {
 
 /// Some nodes may not support closed shards.
 #[test]
-fn nothing_is_closed_before_every_node_knows_it() {
+fn shards_are_not_closed_at_version_1() {
     let mut world = World::new(1);
     let old = world.create("s", &["x"]).unwrap();
     assert!(is_active(&world.activate(&old)));
@@ -418,7 +418,7 @@ fn nothing_is_closed_before_every_node_knows_it() {
 
 /// Nodes with a stale view can also publish to streams that were removed before the upgrade.
 #[test]
-fn streams_that_were_removed_before_are_closed_then() {
+fn upgrade_closes_previously_removed_streams() {
     let mut world = World::new(1);
     let old = world.create("s", &["x"]).unwrap();
     assert!(is_active(&world.activate(&old)));

@@ -60,7 +60,7 @@ fn retained(replica: &Replica) -> Vec<(u64, String)> {
     replica.store.retained(replica.shard().floor())
 }
 
-fn play(seed: u64) {
+fn run_history(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let per_subject = if rng.random_bool(0.5) {
         rng.random_range(1..5)
@@ -150,12 +150,12 @@ fn play(seed: u64) {
 #[test]
 fn messages_replace_earlier_ones() {
     for seed in 0..200 {
-        play(seed);
+        run_history(seed);
     }
 }
 
 #[test]
-fn a_message_replaces_no_more_than_one_entry_may_remove() {
+fn rollup_is_limited_to_one_entry_of_work() {
     const MAX: u32 = 20;
     let mut replica = Replica::new(pb::ShardConfig {
         trim_batches_max: Some(MAX),
@@ -217,7 +217,7 @@ fn replaced_messages_leave_no_postings() {
 
 /// If a replaced rollup is retried after a lost response, it is neither stored again nor applied again.
 #[test]
-fn what_was_replaced_does_not_return() {
+fn retried_rollup_is_deduplicated() {
     let mut replica = Replica::new(pb::ShardConfig {
         duplicate_window_us: 1_000,
         duplicate_ids_max: 100,
@@ -234,7 +234,7 @@ fn what_was_replaced_does_not_return() {
 }
 
 #[test]
-fn a_shard_that_does_not_allow_it_has_it_sent_again() {
+fn disallowed_rollup_is_rejected_as_retriable() {
     let mut replica = Replica::new(pb::ShardConfig::default());
     for replaces in [Subject, All] {
         let outcome = one(&mut replica, "a", replaces);
@@ -244,7 +244,7 @@ fn a_shard_that_does_not_allow_it_has_it_sent_again() {
 }
 
 #[test]
-fn workers_get_what_was_not_replaced() {
+fn consumers_receive_only_unreplaced_messages() {
     for retention in [RetentionPolicy::WorkQueue, RetentionPolicy::Interest] {
         let mut replica = Replica::new(pb::ShardConfig {
             retention: retention.into(),

@@ -125,7 +125,7 @@ fn update(replica: &mut Replica, change: impl FnOnce(&mut pb::ShardConfig)) {
 }
 
 #[test]
-fn an_entry_delivers_so_much() {
+fn entry_delivers_at_most_8_mib() {
     let mut replica = Replica::new(allowing());
     let payload = "x".repeat(1 << 20);
     for n in 0..6 {
@@ -145,7 +145,7 @@ fn an_entry_delivers_so_much() {
 
 /// Each message has its own delivery time.
 #[test]
-fn a_batch_is_read_once_for_all_that_is_due() {
+fn batch_is_read_once_for_all_due_messages() {
     let mut replica = Replica::new(pb::ShardConfig {
         trim_batches_max: Some(3_002),
         ..allowing()
@@ -164,7 +164,7 @@ fn a_batch_is_read_once_for_all_that_is_due() {
 }
 
 #[test]
-fn a_clock_that_was_wrong_does_not_deliver_early() {
+fn slow_clock_does_not_cause_early_delivery() {
     let mut replica = Replica::new(allowing());
     let at = Some(Timing { at_us: Some(500), ..AT });
     publish(&mut replica, 50, &[sent("a", "after", after(100)), sent("a", "at", at)]);
@@ -215,7 +215,7 @@ fn intervals_are_counted_from_the_start_time_at_level_3() {
 }
 
 #[test]
-fn a_full_stream_has_room_for_what_has_waited_in_it() {
+fn full_stream_still_delivers_one_time_schedules() {
     let mut replica = Replica::new(pb::ShardConfig {
         limits: Some(Limits {
             max_messages: Some(3),
@@ -251,7 +251,7 @@ fn a_full_stream_has_room_for_what_has_waited_in_it() {
 }
 
 #[test]
-fn its_time_to_live_begins_when_it_is_delivered() {
+fn ttl_starts_at_delivery() {
     let mut replica = Replica::new(allowing());
     let wait = Timing {
         after_us: 10,
@@ -268,7 +268,7 @@ fn its_time_to_live_begins_when_it_is_delivered() {
 }
 
 #[test]
-fn it_waits_while_the_stream_does_not_allow_it() {
+fn delivery_pauses_while_schedules_are_disallowed() {
     let mut replica = Replica::new(pb::ShardConfig::default());
     let outcome = publish(&mut replica, 0, &[sent("a", "1", after(10))]);
     assert!(format!("{outcome:?}").contains("StreamChanged"), "{outcome:?}");
@@ -317,7 +317,7 @@ fn follow(mirror: &mut Replica, origin: &Replica, instructions: &[pb::PublishIte
 }
 
 #[test]
-fn a_mirror_goes_on_where_its_origin_has_stopped() {
+fn promoted_mirror_resumes_schedules() {
     let mut origin = Replica::new(allowing());
     let mut mirror = Replica::new(pb::ShardConfig {
         follows: true,
@@ -365,7 +365,7 @@ fn a_mirror_goes_on_where_its_origin_has_stopped() {
 }
 
 #[test]
-fn a_mirror_delivers_what_its_origin_has_just_not() {
+fn promoted_mirror_delivers_just_missed_message() {
     let mut origin = Replica::new(allowing());
     let mut mirror = Replica::new(pb::ShardConfig {
         follows: true,
@@ -390,7 +390,7 @@ fn a_mirror_delivers_what_its_origin_has_just_not() {
 
 /// Removing a consumer deletes the messages that were retained only for it, except scheduled messages.
 #[test]
-fn what_waits_is_for_later_consumers() {
+fn scheduled_messages_survive_consumer_removal() {
     let mut replica = Replica::new(pb::ShardConfig {
         retention: RetentionPolicy::Interest.into(),
         ..allowing()
@@ -421,7 +421,7 @@ fn what_waits_is_for_later_consumers() {
 
 /// Consumers skip scheduled messages, and acked ranges can include them.
 #[test]
-fn consumers_do_not_remove_what_waits() {
+fn consumers_do_not_delete_scheduled_messages() {
     for retention in [RetentionPolicy::WorkQueue, RetentionPolicy::Interest] {
         let mut replica = Replica::new(pb::ShardConfig {
             retention: retention.into(),

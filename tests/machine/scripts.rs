@@ -279,14 +279,14 @@ fn run_file(path: &Path) -> (String, String) {
     let text = std::fs::read_to_string(path).unwrap();
     let mut script = Script::new();
     let mut found = String::new();
-    let mut answering = false;
+    let mut in_output = false;
     for line in text.lines() {
         if let Some(command) = line.strip_prefix("> ") {
             writeln!(found, "{line}").unwrap();
             found += &script.run(command);
-            answering = true;
-        } else if line.is_empty() || !answering {
-            answering = false;
+            in_output = true;
+        } else if line.is_empty() || !in_output {
+            in_output = false;
             writeln!(found, "{line}").unwrap();
         }
     }
@@ -294,7 +294,7 @@ fn run_file(path: &Path) -> (String, String) {
 }
 
 #[test]
-fn scripts() {
+fn scripts_produce_expected_output() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/machine/scripts");
     let mut count = 0;
     for entry in std::fs::read_dir(folder).unwrap() {

@@ -233,7 +233,7 @@ struct Trio {
     restarted: Replica,
     unsteady: Replica,
     /// Random bits that decide the fate of `unsteady`, two per entry.
-    luck: u64,
+    random_bits: u64,
     /// Feature level of the entries.
     level: u32,
     time: u64,
@@ -249,7 +249,7 @@ impl Trio {
             steady: Replica::new(&config, false),
             restarted: Replica::new(&config, true),
             unsteady: Replica::new(&config, false),
-            luck,
+            random_bits: luck,
             level,
             naive: Naive::new(level, config),
             time: 1_000,
@@ -270,7 +270,7 @@ impl Trio {
             prop_assert_eq!(&outcome, &other.apply(&f));
             prop_assert_eq!(digest, other.machine.digest());
         }
-        match self.luck % 4 {
+        match self.random_bits % 4 {
             2 => self.unsteady.restart(),
             3 => {
                 self.unsteady.store = self.steady.store.snapshot();
@@ -278,7 +278,7 @@ impl Trio {
             }
             _ => {}
         }
-        self.luck = self.luck.rotate_right(2);
+        self.random_bits = self.random_bits.rotate_right(2);
         Ok(outcome)
     }
 
@@ -508,7 +508,7 @@ impl Trio {
 }
 
 /// Set `MACHINE_CASES=20000` for a longer run. The seed of a failure is printed and saved next to this file.
-fn config_of_runs(cases: u32) -> ProptestConfig {
+fn proptest_config(cases: u32) -> ProptestConfig {
     let cases = std::env::var("MACHINE_CASES").map_or(cases, |text| text.parse().expect("a number"));
     ProptestConfig {
         cases,
@@ -519,7 +519,7 @@ fn config_of_runs(cases: u32) -> ProptestConfig {
 }
 
 proptest! {
-    #![proptest_config(config_of_runs(600))]
+    #![proptest_config(proptest_config(600))]
 
     #[test]
     fn replicas_match_the_model(
@@ -527,7 +527,7 @@ proptest! {
         ops in prop::collection::vec(op(), 1..60),
         luck in any::<u64>(),
     ) {
-        live(FEATURE_LEVEL, config, &ops, luck)?;
+        run_history(FEATURE_LEVEL, config, &ops, luck)?;
     }
 
     /// Logs can still contain level 1 entries. Shards always had the default batch limit at that level.
@@ -538,7 +538,7 @@ proptest! {
         luck in any::<u64>(),
     ) {
         let ops: Vec<Op> = ops.into_iter().map(|op| op.with_batches(|_| None)).collect();
-        live(1, pb::ShardConfig { trim_batches_max: None, ..config }, &ops, luck)?;
+        run_history(1, pb::ShardConfig { trim_batches_max: None, ..config }, &ops, luck)?;
     }
 
     /// A damaged batch that slips past the leader is rejected, and the rest of the entry is applied.
@@ -564,7 +564,7 @@ proptest! {
     }
 }
 
-fn live(level: u32, config: pb::ShardConfig, ops: &[Op], luck: u64) -> Result<(), TestCaseError> {
+fn run_history(level: u32, config: pb::ShardConfig, ops: &[Op], luck: u64) -> Result<(), TestCaseError> {
     let mut trio = Trio::new(level, config, luck);
     ops.iter().try_for_each(|op| trio.run(op))
 }
@@ -572,7 +572,7 @@ fn live(level: u32, config: pb::ShardConfig, ops: &[Op], luck: u64) -> Result<()
 /// At level 1, a replica that was reloaded since the last deletion processes one batch fewer per entry. With a low
 /// batch limit, the property test must detect this.
 #[test]
-fn replicas_that_differ_are_found() {
+fn diverging_replicas_are_detected() {
     let config_of_run = ProptestConfig {
         cases: 600,
         max_shrink_iters: 0,
@@ -590,7 +590,7 @@ fn replicas_that_differ_are_found() {
             trim_batches_max,
             ..config
         };
-        live(1, config, &ops, luck)
+        run_history(1, config, &ops, luck)
     });
     assert!(matches!(found, Err(TestError::Fail(..))), "{found:?}");
 }
@@ -669,7 +669,7 @@ fn publishing_at_the_limit_reads_little() {
 
 /// A purge by subject leaves the postings in place. A lookup must skip them without reading their batches.
 #[test]
-fn the_last_of_a_purged_subject_is_found_without_its_batches() {
+fn purged_subject_lookup_reads_no_batches() {
     let mut replica = Replica::new(&plain_config(Limits::default()), false);
     fill(&mut replica, 400, 1);
     let purge = pb::Purge {
@@ -714,7 +714,7 @@ fn postings_are_bounded() {
 /// The view does not show the current entry's writes. A batch that is repeated within the entry, and a trim that
 /// reaches into the entry, must both still work.
 #[test]
-fn an_entry_need_not_be_seen_before_it_is_written() {
+fn apply_does_not_read_its_own_writes() {
     let config = plain_config(Limits {
         max_messages: Some(2),
         ..Limits::default()
@@ -753,7 +753,7 @@ fn an_entry_need_not_be_seen_before_it_is_written() {
 }
 
 #[test]
-fn a_clock_that_goes_back_expires_nothing_early() {
+fn clock_regression_expires_nothing_early() {
     let config = plain_config(Limits {
         max_age_us: Some(100),
         ..Limits::default()
@@ -793,7 +793,7 @@ fn publish_id(replica: &mut Replica, id: &str, time_us: u64, window_us: u64) -> 
 }
 
 #[test]
-fn ids_that_were_forgotten_do_not_return_with_an_earlier_time() {
+fn expired_ids_do_not_return_after_clock_regression() {
     const MINUTE: u64 = 60_000_000;
     let config = pb::ShardConfig {
         duplicate_window_us: 2 * MINUTE,
@@ -814,7 +814,7 @@ fn ids_that_were_forgotten_do_not_return_with_an_earlier_time() {
 }
 
 #[test]
-fn ids_are_remembered_when_clocks_agree_again() {
+fn ids_survive_a_briefly_slow_clock() {
     const MINUTE: u64 = 60_000_000;
     let config = pb::ShardConfig {
         duplicate_window_us: 2 * MINUTE,
@@ -832,7 +832,7 @@ fn ids_are_remembered_when_clocks_agree_again() {
 
 /// After a leader whose clock was two hours ahead, ids neither expire immediately nor stay until real time catches up.
 #[test]
-fn ids_go_by_the_time_that_is_right_again() {
+fn ids_expire_by_corrected_time() {
     const MINUTE: u64 = 60_000_000;
     let config = pb::ShardConfig {
         duplicate_window_us: 2 * MINUTE,
@@ -881,7 +881,7 @@ fn ids_go_by_the_time_that_is_right_again() {
 }
 
 #[test]
-fn records_that_do_not_fit_together_are_refused() {
+fn inconsistent_records_fail_to_load() {
     let config = pb::ShardConfig {
         duplicate_window_us: 1 << 40,
         ..plain_config(Limits::default())
@@ -908,11 +908,11 @@ fn records_that_do_not_fit_together_are_refused() {
 /// `cargo test --release --test machine shard:: -- --ignored --nocapture`
 #[test]
 #[ignore = "benchmark that prints timings"]
-fn how_fast() {
-    struct Nowhere;
+fn publish_apply_benchmark() {
+    struct NullSink;
     use mainstem::machine::port::{TimerKind, MetaKind};
     use mainstem::model::{GroupId, ShardId, StoredBatch};
-    impl ShardSink for Nowhere {
+    impl ShardSink for NullSink {
         fn put_batch(&mut self, _: ShardId, batch: &StoredBatch) {
             std::hint::black_box(batch);
         }
@@ -955,7 +955,7 @@ fn how_fast() {
             duplicate_ids_max: 1_000_000,
             ..plain_config(Limits::default())
         };
-        let mut machine = ShardMachine::create(&mut Nowhere, SHARD, GROUP, config);
+        let mut machine = ShardMachine::create(&mut NullSink, SHARD, GROUP, config);
         let mut publishes = Vec::new();
         for round in 0..100u64 {
             let items = (0..batches).map(|batch| {
@@ -988,7 +988,7 @@ fn how_fast() {
         for publish in &publishes {
             std::hint::black_box(
                 machine
-                    .apply_publish(&view, &mut Nowhere, FEATURE_LEVEL, Term::new(1), publish)
+                    .apply_publish(&view, &mut NullSink, FEATURE_LEVEL, Term::new(1), publish)
                     .unwrap(),
             );
         }

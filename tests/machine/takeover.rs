@@ -34,7 +34,7 @@ fn after(own: &StreamCopy, cluster: &str, theirs: &StreamCopy) -> Option<String>
 }
 
 #[test]
-fn a_mirror_goes_over_to_the_writer_whoever_tells_it() {
+fn mirror_follows_new_writer_from_any_source() {
     let own = mirror("eu", None);
     let (us, eu) = (writer(granted(2, 1)), mirror("us", granted(2, 1)));
     assert_eq!(after(&own, "us", &us).as_deref(), Some("us"));
@@ -55,7 +55,7 @@ fn a_mirror_goes_over_to_the_writer_whoever_tells_it() {
 
 /// The new writer was unreachable when the mirror learned of it.
 #[test]
-fn a_mirror_that_was_left_behind_goes_over_later() {
+fn lagging_mirror_switches_to_writer_later() {
     let left = mirror("eu", granted(2, 1));
     assert_eq!(after(&left, "us", &writer(granted(2, 1))).as_deref(), Some("us"));
     assert_eq!(after(&left, "ap", &mirror("us", granted(2, 1))), None);
@@ -75,7 +75,7 @@ fn a_mirror_that_was_left_behind_goes_over_later() {
 }
 
 #[test]
-fn who_asks_for_a_stream_waits_only_as_long_as_it_may_get_it() {
+fn promotion_request_waits_only_while_grant_is_possible() {
     let asking = StreamCopy {
         hand_over: 7,
         ..mirror("eu", None)
@@ -111,7 +111,7 @@ fn who_asks_for_a_stream_waits_only_as_long_as_it_may_get_it() {
 }
 
 #[test]
-fn the_number_that_a_mirror_has_kept_fences_nobody() {
+fn epoch_kept_by_mirror_does_not_fence_writer() {
     let drilled = force_promotion(&mirror("eu", None), 8).unwrap();
     let back = follow(&mirror("us", drilled.epoch), "eu").unwrap().unwrap();
     let writer = StreamCopy::default();
@@ -120,7 +120,7 @@ fn the_number_that_a_mirror_has_kept_fences_nobody() {
 }
 
 #[test]
-fn a_grant_that_was_not_taken_ends_when_the_stream_is_written_again() {
+fn unclaimed_grant_ends_when_stream_is_written_again() {
     let given = StreamCopy {
         granted: granted(2, 7),
         ..mirror("us", granted(2, 7))

@@ -17,7 +17,7 @@ const MARKER: &str = "Mainstem-Marker-Reason";
 
 /// A message in the model.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Known {
+struct ModelMessage {
     sequence: u64,
     subject: String,
     stamped: u64,
@@ -63,15 +63,15 @@ fn retained(replica: &Replica) -> Vec<(u64, String, bool)> {
     })
 }
 
-struct Story {
+struct Scenario {
     rng: StdRng,
     replica: Replica,
     config: pb::ShardConfig,
-    known: Vec<Known>,
+    model: Vec<ModelMessage>,
     now: u64,
 }
 
-impl Story {
+impl Scenario {
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let config = pb::ShardConfig {
@@ -99,7 +99,7 @@ impl Story {
             replica,
             rng,
             config,
-            known: Vec::new(),
+            model: Vec::new(),
             now: 1,
         }
     }
@@ -116,7 +116,7 @@ impl Story {
                 })
                 .collect();
             for (subject, ttl) in &messages {
-                self.known.push(Known {
+                self.model.push(ModelMessage {
                     sequence: next,
                     subject: subject.clone(),
                     stamped: self.now,
@@ -134,9 +134,9 @@ impl Story {
     fn keep_newest(&mut self) {
         let max = self.config.max_per_subject as usize;
         if max > 0 {
-            let all = self.known.clone();
-            self.known.retain(|known| {
-                let newer = |other: &&Known| other.subject == known.subject && other.sequence > known.sequence;
+            let all = self.model.clone();
+            self.model.retain(|known| {
+                let newer = |other: &&ModelMessage| other.subject == known.subject && other.sequence > known.sequence;
                 all.iter().filter(newer).count() < max
             });
         }
@@ -146,16 +146,16 @@ impl Story {
         let tail = self.replica.shard().tail().get();
         self.replica.expire(self.now, &[]);
         let age = self.config.limits.unwrap().max_age_us;
-        let is_over = |known: &Known| {
+        let is_over = |known: &ModelMessage| {
             known.due.is_some_and(|due| due <= self.now) || age.is_some_and(|age| known.stamped + age <= self.now)
         };
-        let (gone, left): (Vec<Known>, Vec<Known>) = self.known.drain(..).partition(is_over);
-        self.known = left;
-        let with_value = |all: &[Known]| -> BTreeSet<String> {
+        let (gone, left): (Vec<ModelMessage>, Vec<ModelMessage>) = self.model.drain(..).partition(is_over);
+        self.model = left;
+        let with_value = |all: &[ModelMessage]| -> BTreeSet<String> {
             let values = all.iter().filter(|known| !known.is_marker);
             values.map(|known| known.subject.clone()).collect()
         };
-        let mut expected = &with_value(&gone) - &with_value(&self.known);
+        let mut expected = &with_value(&gone) - &with_value(&self.model);
         if self.config.delete_marker_ttl_us == 0 {
             expected.clear();
         }
@@ -170,7 +170,7 @@ impl Story {
         );
         for (sequence, subject, is_marker) in new {
             assert!(is_marker && expected.contains(&subject), "{subject}");
-            self.known.push(Known {
+            self.model.push(ModelMessage {
                 sequence,
                 subject,
                 stamped: self.now,
@@ -182,11 +182,11 @@ impl Story {
     }
 
     fn check(&self) {
-        let known = self.known.iter();
+        let known = self.model.iter();
         let expected: Vec<_> = known.map(|k| (k.sequence, k.subject.clone(), k.is_marker)).collect();
         assert_eq!(retained(&self.replica), expected);
         assert_eq!(self.replica.shard().messages(), expected.len() as u64);
-        let next = self.known.iter().filter_map(|known| known.due).min();
+        let next = self.model.iter().filter_map(|known| known.due).min();
         // The shard's deadline can be earlier than the model's, because its messages may already be deleted. It must
         // never be later.
         let due = self.replica.shard().due().timed.map(TimeUs::get);
@@ -198,9 +198,9 @@ impl Story {
 }
 
 #[test]
-fn messages_go_when_they_are_due() {
+fn messages_expire_at_their_deadline() {
     for seed in 0..300 {
-        let mut story = Story::new(seed);
+        let mut story = Scenario::new(seed);
         for _ in 0..60 {
             story.now += story.rng.random_range(0..15);
             match story.rng.random_range(0..10) {
@@ -233,7 +233,7 @@ fn message(subject: &str, ttl: u64) -> (String, Option<u64>) {
 }
 
 #[test]
-fn what_was_stamped_too_early_stays_for_its_whole_time() {
+fn message_stamped_by_slow_clock_keeps_full_ttl() {
     let mut replica = Replica::new(allowing());
     // The correction moves one deadline onto the other.
     let messages = [message("a", 100), message("b", 1_100), message("a", 100)];
@@ -260,7 +260,7 @@ fn what_was_stamped_too_early_stays_for_its_whole_time() {
 }
 
 #[test]
-fn a_full_stream_has_room_for_markers() {
+fn full_stream_still_stores_markers() {
     let limits = |max_messages| {
         Some(Limits {
             discard: DiscardPolicy::New.into(),
@@ -283,7 +283,7 @@ fn a_full_stream_has_room_for_markers() {
 }
 
 #[test]
-fn nothing_goes_while_the_stream_does_not_allow_it() {
+fn ttl_expiry_pauses_while_disallowed() {
     let mut replica = Replica::new(pb::ShardConfig::default());
     let outcomes = replica.publish_items(5, vec![item(&[message("a", 10)])]);
     // The receiving node has newer settings than the shard, so it retries.
@@ -299,7 +299,7 @@ fn nothing_goes_while_the_stream_does_not_allow_it() {
 }
 
 #[test]
-fn nothing_goes_once_the_stream_is_sealed() {
+fn sealed_stream_does_not_expire_ttls() {
     let mut replica = Replica::new(allowing());
     replica.publish_items(5, vec![item(&[message("a", 10)])]);
     update(&mut replica, 1, |config| config.sealed = true);
@@ -322,7 +322,7 @@ fn update(replica: &mut Replica, revision: u64, change: impl FnOnce(&mut pb::Sha
 }
 
 #[test]
-fn a_mirror_removes_what_is_due_once_it_is_written_here() {
+fn mirror_expires_ttls_only_after_promotion() {
     let mut origin = Replica::new(allowing());
     let sent = item(&[message("a", 100), ("b".to_owned(), None)]);
     origin.publish_items(10, vec![sent.clone()]);

@@ -9,7 +9,7 @@ use crate::support::SHARD;
 use crate::support::replica::Replica;
 
 #[test]
-fn without_consumers_nothing_is_kept_that_only_they_want() {
+fn interest_stream_without_consumers_keeps_nothing() {
     let mut replica = Replica::keeping(RetentionPolicy::Interest);
     replica.publish(5, 1_000);
     assert_eq!(replica.shard().messages(), 0);
@@ -25,7 +25,7 @@ fn without_consumers_nothing_is_kept_that_only_they_want() {
 
 /// In a large shard, both the cleanup after a consumer's removal and the advance of the floor take several entries.
 #[test]
-fn one_entry_removes_no_more_than_it_may() {
+fn cleanup_is_bounded_per_entry() {
     for filter in [None, Some("s.1")] {
         let mut replica = Replica::new(pb::ShardConfig {
             retention: RetentionPolicy::Interest.into(),

@@ -56,7 +56,7 @@ fn on_last_attempt(level: u32) -> Replica {
 }
 
 #[test]
-fn only_the_message_that_a_lost_session_is_known_to_have_received_dies() {
+fn lost_session_dead_letters_only_received_message() {
     for (level, dead) in [(2, 5), (3, 1)] {
         let mut replica = on_last_attempt(level);
         let left = pb::Settled {
@@ -74,7 +74,7 @@ fn only_the_message_that_a_lost_session_is_known_to_have_received_dies() {
 }
 
 #[test]
-fn a_stalled_client_can_return_a_message_after_its_last_attempt_expired() {
+fn stalled_client_can_return_expired_last_attempt() {
     let mut replica = on_last_attempt(3);
     apply(
         &mut replica,
@@ -115,7 +115,7 @@ fn a_stalled_node_can_return_messages_that_it_never_sent() {
 }
 
 #[test]
-fn a_claim_that_is_returned_unused_does_not_use_up_the_turn_of_new_messages() {
+fn unused_claim_keeps_turn_of_new_messages() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
     replica.set(1, 1, 1, spec("c"));
     replica.publish(2, 1_000);
@@ -134,7 +134,7 @@ fn a_claim_that_is_returned_unused_does_not_use_up_the_turn_of_new_messages() {
 }
 
 #[test]
-fn expired_messages_take_turns_with_each_other_and_with_new_ones() {
+fn retries_alternate_with_new_messages() {
     for (level, expected) in [(2, [1; 8]), (3, [1, 1, 2, 1, 3, 2, 1, 3])] {
         let mut replica = Replica::keeping(RetentionPolicy::Limits);
         replica.set(1, 1, 1, spec("c"));

@@ -18,7 +18,7 @@ fn with_a_fault(world: &mut World) -> (GroupId, ReplicaId) {
 /// A failed replica's data is discarded when its replacement starts on the same node. That must wait until the other
 /// replicas are up to date, even if all nodes are reachable.
 #[test]
-fn what_only_a_lost_replica_may_have_is_kept() {
+fn failed_replica_is_kept_until_others_catch_up() {
     let mut world = three();
     let (group, lost) = with_a_fault(&mut world);
     let shape = world.machine.shape();
@@ -43,7 +43,7 @@ fn what_only_a_lost_replica_may_have_is_kept() {
 
 /// A replacement that fails on the same node is replaced in turn.
 #[test]
-fn a_successor_that_is_lost_gets_one_of_its_own() {
+fn failed_replacement_is_replaced_again() {
     let mut world = three();
     let (id, lost) = with_a_fault(&mut world);
     let change = |world: &World| world.machine.group(id).unwrap().change.clone();
@@ -54,7 +54,7 @@ fn a_successor_that_is_lost_gets_one_of_its_own() {
     assert_eq!(change.remove, [lost.get()]);
     world.damaged.insert(ReplicaId::new(change.add[0]));
     world.settle().unwrap();
-    world.check_rest().unwrap();
+    world.check_converged().unwrap();
     let group = world.machine.group(id).unwrap();
     let voters = group.replicas.iter().map(|replica| replica.replica_id).collect();
     assert_eq!(world.live(group, &voters), 3, "{group:?}");
@@ -62,7 +62,7 @@ fn a_successor_that_is_lost_gets_one_of_its_own() {
 
 /// A node that has just died still counts as live, but the group's leader already sees its replica lag.
 #[test]
-fn of_too_many_replicas_the_one_that_lacks_something_goes() {
+fn scale_down_removes_the_lagging_replica() {
     let mut world = three();
     world.create(3, 1, true);
     world.settle().unwrap();
@@ -86,7 +86,7 @@ fn of_too_many_replicas_the_one_that_lacks_something_goes() {
 
 /// If most of the desired catalog voters die before the change takes effect, the planner chooses other voters.
 #[test]
-fn wanted_voters_of_the_catalog_that_cannot_come_are_given_up() {
+fn unreachable_desired_catalog_voters_are_replaced() {
     let mut world = World::new(1);
     for id in 1..=5 {
         world.join(id, "a");
@@ -123,7 +123,7 @@ fn wanted_voters_of_the_catalog_that_cannot_come_are_given_up() {
 }
 
 #[test]
-fn a_voter_without_space_for_a_snapshot_is_replaced_on_another_node() {
+fn voter_without_snapshot_space_is_replaced_elsewhere() {
     let mut world = World::new(1);
     for id in 1..=4 {
         world.join(id, "a");

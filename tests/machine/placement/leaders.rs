@@ -12,7 +12,7 @@ fn is_balancing(reports: &Reports, shape: &ClusterShape, now: u64) -> bool {
 /// Each leadership transfer interrupts publishing. The new leader may also need a snapshot to catch up a replica that
 /// the old leader could have served from its log.
 #[test]
-fn leaders_are_not_balanced_while_a_replica_is_away_or_catches_up() {
+fn leaders_are_not_balanced_while_a_replica_lags() {
     let mut world = three();
     for _ in 0..4 {
         world.create(3, 1, true);
@@ -52,7 +52,7 @@ fn leaders_are_not_balanced_while_a_replica_is_away_or_catches_up() {
 
 /// A leader with a full disk rejects publishes that another leader could accept.
 #[test]
-fn leaders_leave_full_nodes_and_stay_away() {
+fn leaders_move_off_full_nodes() {
     let mut world = three();
     for _ in 0..6 {
         world.create(3, 1, true);

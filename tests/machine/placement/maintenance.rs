@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_node_in_maintenance_leads_nothing_and_keeps_its_replicas() {
+fn node_in_maintenance_keeps_replicas_but_not_leaders() {
     let mut world = three();
     world.join(4, "a");
     for _ in 0..8 {
@@ -15,7 +15,7 @@ fn a_node_in_maintenance_leads_nothing_and_keeps_its_replicas() {
     world.drain(2, true);
     assert!(reasons(&world).contains("node-2 (#2) is in maintenance"));
     world.settle().unwrap();
-    world.check_rest().unwrap();
+    world.check_converged().unwrap();
     assert_eq!(places(&world), before);
     assert_eq!(led_by(&world, 2), 0);
     // The node gets no new replicas while other nodes suffice.
@@ -34,12 +34,12 @@ fn a_node_in_maintenance_leads_nothing_and_keeps_its_replicas() {
     // After the undrain, the node leads groups again.
     world.apply(Op::UndrainNode(pb::UndrainNode { node_id: 2 }));
     world.settle().unwrap();
-    world.check_rest().unwrap();
+    world.check_converged().unwrap();
     assert!(led_by(&world, 2) > 0);
 }
 
 #[test]
-fn what_is_away_for_maintenance_is_not_replaced_until_it_is_undrained() {
+fn offline_maintenance_node_is_not_replaced_until_undrained() {
     let mut world = three();
     world.join(4, "b");
     world.create(3, 1, true);
@@ -70,7 +70,7 @@ fn what_is_away_for_maintenance_is_not_replaced_until_it_is_undrained() {
     );
     world.apply(Op::UndrainNode(pb::UndrainNode { node_id: 3 }));
     world.settle().unwrap();
-    world.check_rest().unwrap();
+    world.check_converged().unwrap();
     assert!(!places(&world).pop().unwrap().1.contains(&3));
 }
 
@@ -104,7 +104,7 @@ fn no_quorum_depends_on_two_nodes_in_maintenance() {
 
 /// Otherwise the two replicas would transfer leadership back and forth forever.
 #[test]
-fn a_misplaced_leader_waits_for_its_successor_while_the_other_replica_is_in_maintenance() {
+fn misplaced_leader_does_not_oscillate_with_maintenance_node() {
     let mut world = World::new(1);
     for (node, zone) in [(1, "a"), (2, "b")] {
         world.join(node, zone);

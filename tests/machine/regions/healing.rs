@@ -71,8 +71,8 @@ impl World {
     /// Runs a cluster's periodic background work.
     fn talk(&mut self, at: usize) {
         self.reconcile(at);
-        self.tell(at, (at + 1) % CLUSTERS.len(), true);
-        self.ask_for(at, false);
+        self.send_state(at, (at + 1) % CLUSTERS.len(), true);
+        self.request_failover(at, false);
         self.deliver();
         let own = self.clusters[at].copy();
         if own.role() == CopyRole::Mirror {

@@ -53,7 +53,7 @@ pub enum Message {
         request: Request,
     },
     Granted(pb::WriterEpoch),
-    Refused {
+    Rejected {
         call: u64,
         mark: u64,
     },
@@ -156,21 +156,21 @@ impl World {
                 }
                 Message::Part { stream, index, part } => self.store(at, &stream, index, *part),
                 Message::Compare { theirs, asks } => {
-                    self.hear(at, from, &theirs);
+                    self.receive_state(at, from, &theirs);
                     if asks {
-                        self.tell(at, from, false);
+                        self.send_state(at, from, false);
                     }
                 }
-                Message::HandOver(request) => self.asked(at, from, request),
+                Message::HandOver(request) => self.handle_failover_request(at, from, request),
                 Message::Sealed { call, ends } if call == self.clusters[at].call => self.catch_up(at, &ends),
-                Message::Refused { call, mark } if call == self.clusters[at].call => {
+                Message::Rejected { call, mark } if call == self.clusters[at].call => {
                     let own = self.clusters[at].copy();
                     if own.hand_over == mark {
                         self.trace(at, format_args!("is rejected by {}", CLUSTERS[from]));
                         self.change(at, takeover::cancel_promotion(&own, "no".into()));
                     }
                 }
-                Message::Sealed { .. } | Message::Refused { .. } => {}
+                Message::Sealed { .. } | Message::Rejected { .. } => {}
                 Message::Grant { to, request } => self.grant(at, to, request),
                 Message::Granted(epoch) => {
                     if let Some(copy) = self.accept(&self.clusters[at].copy(), epoch) {
@@ -273,13 +273,13 @@ impl World {
     }
 
     /// Sends this cluster's copy state to another cluster.
-    pub fn tell(&mut self, at: usize, to: usize, asks: bool) {
+    pub fn send_state(&mut self, at: usize, to: usize, asks: bool) {
         let stream = &self.clusters[at].stream;
         let theirs = Box::new(takeover::copy_state(&stream.stream_id, stream.copy.as_ref()));
         self.send(at, to, Message::Compare { theirs, asks });
     }
 
-    fn hear(&mut self, at: usize, from: usize, theirs: &pb::CopyState) {
+    fn receive_state(&mut self, at: usize, from: usize, theirs: &pb::CopyState) {
         let own = self.clusters[at].copy();
         let may_follow = |writer: &str| self.links.joins(at, number_of(writer));
         if let Some(copy) = takeover::on_remote_state(&own, CLUSTERS[from], theirs, may_follow) {
@@ -297,7 +297,7 @@ impl World {
     }
 
     /// Sends the failover request of a mirror that is being promoted to its origin.
-    pub fn ask_for(&mut self, at: usize, is_sealed: bool) {
+    pub fn request_failover(&mut self, at: usize, is_sealed: bool) {
         let cluster = &mut self.clusters[at];
         let own = cluster.copy();
         if own.role() == CopyRole::Mirror && own.hand_over != 0 {
@@ -319,11 +319,11 @@ impl World {
             self.follow(at, index);
         }
         if own.iter().zip(ends).all(|(own, end)| own.tail >= end.tail) {
-            self.ask_for(at, true);
+            self.request_failover(at, true);
         }
     }
 
-    fn asked(&mut self, at: usize, from: usize, request: Request) {
+    fn handle_failover_request(&mut self, at: usize, from: usize, request: Request) {
         let Request {
             call,
             mark,
@@ -337,7 +337,7 @@ impl World {
                 self.change(at, *copy);
                 // The origin responds after its shards have had time to stop.
                 self.deliver();
-                self.asked(at, from, request);
+                self.handle_failover_request(at, from, request);
             }
             PromotionDecision::Sealed if !cluster.is_settled() => self.reconcile(at),
             PromotionDecision::Sealed => match (ends, cluster.ends()) {
@@ -346,7 +346,7 @@ impl World {
                 (Some(_), _) => {}
             },
             PromotionDecision::Granted(epoch) => self.send(at, from, Message::Granted(epoch)),
-            PromotionDecision::Rejected(_) => self.send(at, from, Message::Refused { call, mark }),
+            PromotionDecision::Rejected(_) => self.send(at, from, Message::Rejected { call, mark }),
         }
     }
 

@@ -13,7 +13,7 @@ use super::{SEEDS, run};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Planted {
     /// A shard stores mirrored data without checking that it continues the shard's own epochs.
-    NoLine,
+    NoHistoryCheck,
     /// A forced epoch is identified by its number alone.
     NoMark,
     /// A mirror accepts a grant although it has since followed a later epoch.
@@ -25,7 +25,7 @@ pub enum Planted {
 impl World {
     /// Disguises data from a different history as the continuation of the shard's own.
     pub fn plant_epochs(&self, shard: &ShardMachine, part: &mut pb::Mirror) {
-        if self.planted != Some(Planted::NoLine) {
+        if self.planted != Some(Planted::NoHistoryCheck) {
             return;
         }
         let (theirs, tail) = (Epochs::of(part.epochs.clone()), shard.tail());
@@ -95,21 +95,21 @@ fn catch(planted: Planted, promotions: Promotions, invariants: &[&str]) {
 }
 
 #[test]
-fn a_part_of_another_history_is_caught() {
-    catch(Planted::NoLine, Promotions::AlsoByForce, &["I2", "I3"]);
+fn detects_data_from_another_history() {
+    catch(Planted::NoHistoryCheck, Promotions::AlsoByForce, &["I2", "I3"]);
 }
 
 #[test]
-fn epochs_without_marks_are_caught() {
+fn detects_epochs_without_markers() {
     catch(Planted::NoMark, Promotions::AlsoByForce, &["I1", "I2", "I3"]);
 }
 
 #[test]
-fn a_grant_that_is_taken_too_late_is_caught() {
+fn detects_late_grant() {
     catch(Planted::LateGrant, Promotions::AlsoByForce, &["I3"]);
 }
 
 #[test]
-fn a_grant_after_reopening_is_caught() {
+fn detects_grant_after_reopening() {
     catch(Planted::ReopenRace, Promotions::ByAgreement, &["I5", "I7"]);
 }

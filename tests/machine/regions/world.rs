@@ -8,7 +8,7 @@ use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MetaOutcome, PublishRejectio
 use mainstem::model::Term;
 use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
 
-use super::Seen;
+use super::EventCounts;
 use super::cluster::{CLUSTERS, Cluster, SHARDS, slot_of};
 use super::invariants::{Ledger, PRODUCERS};
 use super::messages::{Links, Message};
@@ -25,7 +25,7 @@ pub struct World {
     /// Increases with each step, so that no two batches have the same append time.
     pub now: u64,
     pub planted: Option<Planted>,
-    pub seen: Seen,
+    pub seen: EventCounts,
     is_traced: bool,
 }
 
@@ -43,7 +43,7 @@ impl World {
             ledger: Ledger::new(),
             now: 0,
             planted,
-            seen: Seen::new(),
+            seen: EventCounts::new(),
             is_traced,
         }
     }
@@ -59,7 +59,7 @@ impl World {
     }
 
     /// Returns a random cluster for which `fits` holds, if any.
-    fn one_that(&mut self, fits: impl Fn(&Cluster) -> bool) -> Option<usize> {
+    fn pick_cluster(&mut self, fits: impl Fn(&Cluster) -> bool) -> Option<usize> {
         let first = self.rng.below(CLUSTERS.len());
         let mut all = (first..first + CLUSTERS.len()).map(|at| at % CLUSTERS.len());
         all.find(|at| fits(&self.clusters[*at]))
@@ -71,9 +71,9 @@ impl World {
         let index = self.rng.below(SHARDS);
         let takes_messages = |cluster: &Cluster| !cluster.shard(index).copy.machine.follows();
         // Clients with a stale view also publish to mirror shards.
-        let is_astray = self.rng.percent(15);
-        let at = self.one_that(|cluster| match step {
-            Step::Publish | Step::Expire => is_astray || takes_messages(cluster),
+        let has_stale_view = self.rng.percent(15);
+        let at = self.pick_cluster(|cluster| match step {
+            Step::Publish | Step::Expire => has_stale_view || takes_messages(cluster),
             Step::Purge => takes_messages(cluster),
             Step::Follow | Step::Promote => cluster.role() == CopyRole::Mirror,
             Step::AskAgain => cluster.role() == CopyRole::Mirror && cluster.copy().hand_over != 0,
@@ -89,9 +89,9 @@ impl World {
             Step::Purge => self.purge(at, index),
             Step::Reconcile => self.reconcile(at),
             Step::Follow => self.follow(at, index),
-            Step::Compare => self.tell(at, other, true),
+            Step::Compare => self.send_state(at, other, true),
             Step::Promote => self.promote(at),
-            Step::AskAgain => self.ask_for(at, false),
+            Step::AskAgain => self.request_failover(at, false),
             Step::Reopen => self.reopen(at),
             Step::Force => self.force(at),
             Step::Rejoin => self.rejoin(at),
@@ -244,7 +244,7 @@ impl World {
             self.ledger.mint(at, mark);
             self.change(at, takeover::request_promotion(&own, mark).unwrap());
         }
-        self.ask_for(at, false);
+        self.request_failover(at, false);
     }
 
     fn force(&mut self, at: usize) {

@@ -13,22 +13,22 @@ use crate::support::replica::Replica;
 
 /// A message in the model.
 #[derive(Debug, Clone)]
-struct Known {
+struct ModelMessage {
     sequence: u64,
     message: Sent,
     stamped: u64,
     due: Option<u64>,
 }
 
-struct Story {
+struct Scenario {
     rng: StdRng,
     replica: Replica,
-    known: Vec<Known>,
+    model: Vec<ModelMessage>,
     now: u64,
     sent: u64,
 }
 
-impl Story {
+impl Scenario {
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let config = pb::ShardConfig {
@@ -38,7 +38,7 @@ impl Story {
         Self {
             replica: Replica::new(config),
             rng,
-            known: Vec::new(),
+            model: Vec::new(),
             now: 1,
             sent: 0,
         }
@@ -73,8 +73,8 @@ impl Story {
         }
     }
 
-    fn last_of(&self, subject: &str) -> Option<&Known> {
-        self.known
+    fn last_of(&self, subject: &str) -> Option<&ModelMessage> {
+        self.model
             .iter()
             .filter(|known| known.message.subject == subject)
             .max_by_key(|known| known.sequence)
@@ -84,7 +84,7 @@ impl Story {
         let tail = self.replica.shard().tail().get();
         let messages: Vec<Sent> = (0..self.rng.random_range(1..8)).map(|_| self.message()).collect();
         publish(&mut self.replica, self.now, &messages);
-        let before = self.known.clone();
+        let before = self.model.clone();
         for (next, message) in (tail..).zip(&messages) {
             let is_named = |message: &Sent| message.target.is_some();
             let mut later = messages
@@ -97,11 +97,11 @@ impl Story {
                     .max_by_key(|known| known.sequence)
                     .filter(|last| is_named(&last.message));
                 let last = last.map(|last| last.sequence);
-                self.known.retain(|known| Some(known.sequence) != last);
+                self.model.retain(|known| Some(known.sequence) != last);
             }
             let due = message.wait.map(|wait| wait.at_us.unwrap_or(self.now + wait.after_us));
             if !is_replaced {
-                self.known.push(Known {
+                self.model.push(ModelMessage {
                     sequence: next,
                     message: message.clone(),
                     stamped: self.now,
@@ -116,15 +116,15 @@ impl Story {
             shard_id: SHARD.get(),
             ..pb::Purge::default()
         };
-        let Some(one) = self.known.choose(&mut self.rng).cloned() else {
+        let Some(one) = self.model.choose(&mut self.rng).cloned() else {
             return;
         };
         if self.rng.random_bool(0.7) {
             purge.only_sequence = Some(one.sequence);
-            self.known.retain(|known| known.sequence != one.sequence);
+            self.model.retain(|known| known.sequence != one.sequence);
         } else {
             purge.filter = one.message.subject.clone();
-            self.known.retain(|known| known.message.subject != one.message.subject);
+            self.model.retain(|known| known.message.subject != one.message.subject);
         }
         let mut next = Some(purge);
         while let Some(purge) = next {
@@ -140,7 +140,7 @@ impl Story {
         let tail = self.replica.shard().tail().get();
         self.replica.expire(self.now, &[]);
         let (now, mut expected, mut left) = (self.now, Vec::new(), Vec::new());
-        for mut known in self.known.clone() {
+        for mut known in self.model.clone() {
             let Some(wait) = known.message.wait.filter(|_| known.due.is_some_and(|due| due <= now)) else {
                 left.push(known);
                 continue;
@@ -161,12 +161,12 @@ impl Story {
                 left.push(known);
             }
         }
-        self.known = left;
+        self.model = left;
         let new = retained(&self.replica).into_iter().filter(|(at, ..)| *at >= tail);
         let mut new: Vec<_> = new
             .map(|(sequence, subject, payload, waits)| {
                 assert!(!waits);
-                self.known.push(Known {
+                self.model.push(ModelMessage {
                     sequence,
                     message: sent(&subject, &payload, None),
                     stamped: now,
@@ -181,7 +181,7 @@ impl Story {
     }
 
     fn check(&self) {
-        let known = self.known.iter().map(|known| {
+        let known = self.model.iter().map(|known| {
             let message = known.message.clone();
             (known.sequence, message.subject, message.payload, message.wait.is_some())
         });
@@ -198,7 +198,7 @@ impl Story {
             let expected = self.last_of(&subject).map(|last| last.sequence);
             assert_eq!(last.map(Sequence::get), expected, "{subject}");
         }
-        let next = self.known.iter().filter_map(|known| known.due).min();
+        let next = self.model.iter().filter_map(|known| known.due).min();
         let due = self.replica.shard().due().timed.map(TimeUs::get);
         assert!(
             next.is_none_or(|next| due.is_some_and(|due| due <= next)),
@@ -208,9 +208,9 @@ impl Story {
 }
 
 #[test]
-fn each_is_delivered_once_when_it_is_due() {
+fn each_message_is_delivered_once_when_due() {
     for seed in 0..300 {
-        let mut story = Story::new(seed);
+        let mut story = Scenario::new(seed);
         for _ in 0..60 {
             story.now += story.rng.random_range(0..15);
             match story.rng.random_range(0..10) {
@@ -224,7 +224,7 @@ fn each_is_delivered_once_when_it_is_due() {
         story.now += 1_000;
         story.expire();
         story.check();
-        let repeats = |known: &Known| known.message.wait.is_some_and(|wait| wait.repeats);
+        let repeats = |known: &ModelMessage| known.message.wait.is_some_and(|wait| wait.repeats);
         assert!(
             story.known.iter().all(|known| known.due.is_none() || repeats(known)),
             "seed {seed}"

@@ -103,7 +103,7 @@ fn below(sequence: u64) -> pb::Purge {
 
 /// A purge that exceeds one entry's budget takes several entries and deletes exactly the requested messages.
 #[test]
-fn large_purges_go_in_steps() {
+fn large_purges_take_several_entries() {
     let purges: [(Option<u64>, Option<u64>, &str, u64); 6] = [
         (Some(9_001), None, "", 8_999),
         (None, Some(1_000), "", 8_999),
@@ -190,7 +190,7 @@ fn every_removal_stops_at_the_same_batch_everywhere() {
 /// Level 1 entries keep their original rule, even though it lets replicas diverge: a batch is charged only if it is not
 /// cached.
 #[test]
-fn entries_of_level_1_are_applied_as_they_were() {
+fn level_1_entries_keep_their_original_rule() {
     let purge = pb::Purge {
         shard_id: SHARD.get(),
         filter: "s.*".into(),

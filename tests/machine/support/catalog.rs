@@ -23,29 +23,29 @@ impl Catalog {
             store: Store::new(false),
             time_us: 1_000,
         };
-        catalog.done(Op::InitCluster(pb::InitCluster {
+        catalog.apply_ok(Op::InitCluster(pb::InitCluster {
             cluster_id: "c".into(),
             cluster_name: "test".into(),
             pool_groups: 2,
             settings: None,
         }));
         for id in 1..=nodes {
-            catalog.done(Op::JoinNode(node(id)));
+            catalog.apply_ok(Op::JoinNode(node(id)));
         }
         catalog
     }
 
     /// Restarts every node with support for cluster version `version`, and activates that version.
-    pub fn raise(&mut self, version: u32) {
+    pub fn upgrade(&mut self, version: u32) {
         let nodes: Vec<u64> = self.machine.nodes().map(|node| node.node_id).collect();
         for id in nodes {
-            self.done(Op::JoinNode(pb::JoinNode {
+            self.apply_ok(Op::JoinNode(pb::JoinNode {
                 incarnation: 2,
                 cluster_version_max: version,
                 ..node(id)
             }));
         }
-        self.done(Op::SetClusterVersion(pb::SetClusterVersion { version }));
+        self.apply_ok(Op::SetClusterVersion(pb::SetClusterVersion { version }));
     }
 
     /// Returns an independent catalog with the same records.
@@ -85,14 +85,14 @@ impl Catalog {
         outcome
     }
 
-    pub fn done(&mut self, op: Op) -> MetaOutcome {
+    pub fn apply_ok(&mut self, op: Op) -> MetaOutcome {
         let text = format!("{op:?}");
         let outcome = self.apply(op);
         assert!(!matches!(outcome, MetaOutcome::Refused(_)), "{text}: {outcome:?}");
         outcome
     }
 
-    pub fn refused(&mut self, op: Op) -> MetaRejection {
+    pub fn apply_rejected(&mut self, op: Op) -> MetaRejection {
         match self.apply(op) {
             MetaOutcome::Rejected(refusal) => refusal,
             other => panic!("{other:?}"),
@@ -116,7 +116,7 @@ impl Catalog {
             dedicated,
             ..StreamSpec::default()
         });
-        let created = self.done(Op::CreateStream(pb::CreateStream {
+        let created = self.apply_ok(Op::CreateStream(pb::CreateStream {
             stream_id: StreamId::new(id).to_string(),
             spec: Some(spec.unwrap()),
             unreachable_nodes: vec![],
@@ -127,7 +127,7 @@ impl Catalog {
             panic!("{created:?}");
         };
         let stream_id = stream.stream_id.clone();
-        self.done(Op::ActivateStream(pb::ActivateStream {
+        self.apply_ok(Op::ActivateStream(pb::ActivateStream {
             shard_id: 0,
             stream_id: stream_id.clone(),
         }));
@@ -140,7 +140,7 @@ impl Catalog {
 
     pub fn form(&mut self, group: u64) {
         let voters = voters(&self.group(group));
-        self.done(Op::GroupFormed(pb::GroupFormed {
+        self.apply_ok(Op::GroupFormed(pb::GroupFormed {
             group_id: group,
             membership: membership(&voters, 1),
         }));

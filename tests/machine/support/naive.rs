@@ -156,7 +156,7 @@ impl Naive {
             answers: BTreeMap::new(),
         };
         let is_new = stamp.sequence == 1 && !self.producers.contains_key(&stamp.producer_id);
-        if is_new && self.producers.len() >= max as usize && !self.make_room() {
+        if is_new && self.producers.len() >= max as usize && !self.evict_one() {
             return refuse(PublishRejection::TooManyProducers { max });
         }
         match self.producers.get(&stamp.producer_id) {
@@ -198,7 +198,7 @@ impl Naive {
 
     /// Evicts the longest idle closed producer, if it has been idle for 20 seconds or a 24th of the idle limit.
     /// Otherwise evicts the longest idle producer of all, if it has been idle for a twelfth of the limit.
-    fn make_room(&mut self) -> bool {
+    fn evict_one(&mut self) -> bool {
         let (part, clock) = (self.config.producer_idle_us / 12, self.clock);
         let oldest = |closed: bool, after: u64| {
             let producers = self.producers.iter().filter(|(_, producer)| producer.closed || !closed);
@@ -284,7 +284,7 @@ impl Naive {
             });
         }
         let too_large = || self.too_large(&stored, &rollups);
-        if let Some(refusal) = self.refusal(item, &stored, fresh.len()).or_else(too_large) {
+        if let Some(refusal) = self.check_item(item, &stored, fresh.len()).or_else(too_large) {
             return ItemOutcome::Rejected(refusal);
         }
         let first = self.tail;
@@ -340,7 +340,7 @@ impl Naive {
         self.floor()
     }
 
-    fn refusal(&self, item: &Item, stored: &[Message], fresh: usize) -> Option<PublishRejection> {
+    fn check_item(&self, item: &Item, stored: &[Message], fresh: usize) -> Option<PublishRejection> {
         let limits = self.config.limits.unwrap_or_default();
         if let Some(expect) = &item.expect {
             let actual = Sequence::new(self.tail - 1);

@@ -269,7 +269,7 @@ impl World {
             bug(self, &mut actions);
         }
         for action in actions.iter().filter(|action| action.blocked.is_some()) {
-            self.give_up(action);
+            self.maybe_abort_move(action);
         }
         let ready: Vec<Action> = actions.into_iter().filter(|action| action.blocked.is_none()).collect();
         for action in &ready {
@@ -279,7 +279,7 @@ impl World {
     }
 
     /// Eventually aborts a move that is waiting for an unreachable node, as the group's leader would.
-    fn give_up(&mut self, action: &Action) {
+    fn maybe_abort_move(&mut self, action: &Action) {
         let Step::SealShard {
             stream,
             shard,
@@ -407,7 +407,7 @@ impl World {
                 continue;
             }
             self.elect(id, &group);
-            self.go_on(id, &group)?;
+            self.advance_change(id, &group)?;
             for replica in &group.removed {
                 if self.is_up(replica.node_id) && self.rng.random_bool(0.5) {
                     self.must(Op::ReplicaGone(pb::ReplicaGone {
@@ -457,7 +457,7 @@ impl World {
     }
 
     /// Advances a membership change, as the group's leader would.
-    fn go_on(&mut self, id: GroupId, group: &pb::GroupRecord) -> Result<(), String> {
+    fn advance_change(&mut self, id: GroupId, group: &pb::GroupRecord) -> Result<(), String> {
         let raft = self.rafts[&id].clone();
         let (Some(change), Some(_)) = (&group.change, raft.leader) else {
             return Ok(());

@@ -15,7 +15,7 @@ impl World {
         let mut quiet = 0;
         for _ in 0..600 {
             let ready = self.tick()?;
-            let under_way = self.machine.groups().any(|group| {
+            let is_changing = self.machine.groups().any(|group| {
                 group.change.is_some()
                     && self
                         .rafts
@@ -28,7 +28,7 @@ impl World {
                 .moves
                 .iter()
                 .any(|moving| self.led(moving.from) && self.led(moving.to));
-            quiet = if ready == 0 && !under_way && !moving {
+            quiet = if ready == 0 && !is_changing && !moving {
                 quiet + 1
             } else {
                 0
@@ -72,7 +72,7 @@ impl World {
     }
 
     /// Checks the invariants of a converged cluster.
-    pub fn check_rest(&self) -> Result<(), String> {
+    pub fn check_converged(&self) -> Result<(), String> {
         let shape: ClusterShape = self.machine.shape();
         let zone = |node: u64| shape.nodes[&NodeId::new(node)].zone.clone();
         for group in self.machine.groups() {

@@ -43,7 +43,7 @@ pub enum Event {
 }
 
 #[derive(Debug, Clone)]
-pub struct Story {
+pub struct Scenario {
     pub seed: u64,
     pub zones: usize,
     pub nodes: u64,
@@ -71,9 +71,9 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-pub fn story() -> impl Strategy<Value = Story> {
+pub fn scenario() -> impl Strategy<Value = Scenario> {
     (any::<u64>(), 1usize..4, 3u64..7, prop::collection::vec(event(), 1..30)).prop_map(
-        |(seed, zones, nodes, events)| Story {
+        |(seed, zones, nodes, events)| Scenario {
             seed,
             zones,
             nodes,
@@ -83,7 +83,7 @@ pub fn story() -> impl Strategy<Value = Story> {
 }
 
 /// Runs a scenario. Returns `Err` if an invariant is violated.
-pub fn live(story: &Story, bug: Option<Change>) -> Result<(), String> {
+pub fn run_scenario(story: &Scenario, bug: Option<Change>) -> Result<(), String> {
     let mut world = World::new(story.seed);
     for id in 1..=story.nodes {
         world.join(id, ZONES[id as usize % story.zones]);
@@ -91,14 +91,14 @@ pub fn live(story: &Story, bug: Option<Change>) -> Result<(), String> {
     world.create(3, 2, true);
     world.create(1, 2, false);
     world.settle()?;
-    world.check_rest()?;
+    world.check_converged()?;
     world.bug = bug;
     let mut next = story.nodes + 1;
     for event in &story.events {
-        happen(&mut world, event, story, &mut next)?;
+        apply_event(&mut world, event, story, &mut next)?;
     }
     world.settle()?;
-    world.check_rest()?;
+    world.check_converged()?;
     // Detect oscillation: the work caused by one event takes only a few steps.
     for (what, times) in &world.done {
         if *times > 24 {
@@ -108,7 +108,7 @@ pub fn live(story: &Story, bug: Option<Change>) -> Result<(), String> {
     Ok(())
 }
 
-fn happen(world: &mut World, event: &Event, story: &Story, next: &mut u64) -> Result<(), String> {
+fn apply_event(world: &mut World, event: &Event, story: &Scenario, next: &mut u64) -> Result<(), String> {
     let known = |world: &World, id: u64| {
         let node = world.machine.node(NodeId::new(id));
         node.is_some_and(|node| node.state() != NodeState::Removed)
