@@ -65,7 +65,7 @@ fn revision_and_description(stream: &v1::Stream) -> (u64, String) {
 /// A client that lost a response retries with the same request ID. Its expected revision is stale because of its own
 /// request, so it must receive the original response instead of an error.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repeated_request_gets_the_answer_it_lost() {
+async fn retried_request_receives_original_response() {
     let mut node = Node::start(Options::plain()).await;
     let mut api = node.api().await;
     api.create_simple("s", 1).await;

@@ -21,7 +21,7 @@ fn message(subject: &str, payload: Vec<u8>) -> v1::Message {
 }
 
 /// Returns one subject for each of the two shards of stream `s`.
-async fn a_subject_in_each(api: &Api) -> [String; 2] {
+async fn subject_per_shard(api: &Api) -> [String; 2] {
     let mut found = [None, None];
     for n in 0.. {
         let subject = format!("s.{n}");
@@ -37,12 +37,12 @@ async fn a_subject_in_each(api: &Api) -> [String; 2] {
 /// If there is no memory for the second part of a publish to two shards, the publish is rejected as not processed and
 /// the first part is not stored either.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publish_over_shards_is_refused_before_any_shard_has_it() {
+async fn multi_shard_publish_is_rejected_before_any_part_is_stored() {
     const PUBLISH_USED: &str = "base_budget_used_bytes{budget=\"publish\"}";
     let node = Node::start(Options::faulty().flag("--publish-memory", "16MiB")).await;
     let api = node.api().await;
     api.create_simple("s", 2).await;
-    let subjects = a_subject_in_each(&api).await;
+    let subjects = subject_per_shard(&api).await;
     until("no publish is in flight", async || {
         node.metric(PUBLISH_USED).await == 0.0
     })
@@ -206,7 +206,7 @@ async fn read_whole(node: &Node, messages: u64) -> Duration {
 /// in the transport (at most 4 MiB, or 1 MiB if memory is scarce), and allocator slack. Without the budget, each
 /// session would hold about 50 MiB, or 1.2 GiB in total.
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_do_not_read_do_not_take_the_servers_memory() {
+async fn idle_clients_cannot_exhaust_server_memory() {
     const READ_USED: &str = "base_budget_used_bytes{budget=\"read\"}";
     const READERS: usize = 24;
     const GROWTH_MAX: u64 = 400 << 20;
@@ -225,7 +225,7 @@ async fn clients_that_do_not_read_do_not_take_the_servers_memory() {
     let stopped = Stopped::start(&node).await;
     // These publishers never read acks, so their sessions stop reading batches. They have their own runtime, so that
     // dropping it closes their sockets.
-    let deaf = tokio::runtime::Builder::new_multi_thread()
+    let publishers = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
@@ -233,7 +233,7 @@ async fn clients_that_do_not_read_do_not_take_the_servers_memory() {
     let sent = Arc::new(AtomicU64::new(0));
     for _ in 0..4 {
         let (address, sent) = (node.client_addr(), sent.clone());
-        deaf.spawn(async move {
+        publishers.spawn(async move {
             let api = Api::connect(&address).await.unwrap();
             let session = api.session_on("other").await.unwrap();
             let map_epoch = session.map_epoch();
@@ -293,7 +293,7 @@ async fn clients_that_do_not_read_do_not_take_the_servers_memory() {
     // Disconnecting the idle clients releases their memory.
     drop(idle);
     drop(stopped);
-    deaf.shutdown_background();
+    publishers.shutdown_background();
     until("the memory is released", async || node.metric(READ_USED).await == 0.0).await;
     for kind in ["read", "publish"] {
         let open = format!("api_open_sessions{{kind=\"{kind}\"}}");
@@ -303,7 +303,7 @@ async fn clients_that_do_not_read_do_not_take_the_servers_memory() {
 
 /// Unary reads also hold memory until their response is sent, and are rejected if none is available.
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_nobody_reads_are_bounded() {
+async fn unary_reads_are_bounded_by_read_memory() {
     const READ_USED: &str = "base_budget_used_bytes{budget=\"read\"}";
     let node = Node::start(Options::plain().flag("--read-memory", "16MiB")).await;
     let api = node.api().await;

@@ -33,7 +33,7 @@ fn payload(n: u64, size: usize) -> Vec<u8> {
 
 /// Publishes payload `n` to stream `s`, and asserts that it gets sequence `n`.
 async fn publish(api: &Api, n: u64, size: usize) -> Result<(), Failure> {
-    let answer = api.publish("s", vec![message("s", payload(n, size))]).await?;
+    let response = api.publish("s", vec![message("s", payload(n, size))]).await?;
     assert_eq!(answer.acks[0].sequence, n);
     Ok(())
 }
@@ -51,13 +51,13 @@ fn check(stored: &[Read], last: u64, more: u64, size: usize) {
     }
 }
 
-fn alarmed(info: &v1::GetServerInfoResponse, alarm: &str) -> bool {
+fn has_alarm(info: &v1::GetServerInfoResponse, alarm: &str) -> bool {
     info.alarms.iter().any(|a| a == alarm)
 }
 
 /// Deleting a stream must free space on a full disk, where no other write would trigger reclamation.
 #[tokio::test(flavor = "multi_thread")]
-async fn removing_a_stream_helps_a_full_disk() {
+async fn deleting_stream_frees_space_on_full_disk() {
     const SIZE: usize = 100_000;
     let options = Options::faulty()
         .flag("--storage-min-free", "32MiB")
@@ -84,7 +84,7 @@ async fn removing_a_stream_helps_a_full_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
+async fn full_disk_rejects_publishes_serves_reads_and_recovers() {
     const SIZE: usize = 100_000;
     let options = Options::faulty()
         .flag("--storage-min-free", "32MiB")
@@ -98,19 +98,19 @@ async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
     for round in 0..2 {
         node.faults("space 100000000");
         // Retry a few times, because purging the log frees some space first.
-        let mut refused = 0;
-        let refusal = loop {
+        let mut rejected = 0;
+        let error = loop {
             match publish(&api, n + 1, SIZE).await {
-                Ok(()) => (n, refused) = (n + 1, 0),
-                Err(e) if refused == 20 => break e,
+                Ok(()) => (n, rejected) = (n + 1, 0),
+                Err(e) if rejected == 20 => break e,
                 Err(_) => {
-                    refused += 1;
+                    rejected += 1;
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
             assert!(n < 5_000, "the disk should be full by now: {}", node.faults("stats"));
         };
-        let reported = (refusal.code, refusal.reason.as_str(), refusal.retry.as_str());
+        let reported = (error.code, error.reason.as_str(), error.retry.as_str());
         assert_eq!(
             reported,
             (Code::ResourceExhausted, "DISK_LOW", "did_not_happen"),
@@ -130,10 +130,10 @@ async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
         let last = api.get("s", 0, n).await.unwrap();
         assert_eq!(last.message.unwrap().payload, payload(n, SIZE));
         // If a log purge has freed space in the meantime, fill it again.
-        let mut looks = 0;
-        while !alarmed(&api.info().await.unwrap(), "disk_low") {
+        let mut attempts = 0;
+        while !has_alarm(&api.info().await.unwrap(), "disk_low") {
             n += u64::from(publish(&api, n + 1, SIZE).await.is_ok());
-            looks += 1;
+            attempts += 1;
             assert!(looks < 1_000, "no alarm: {}", node.faults("stats"));
         }
         // Publishing resumes when space is available. The second round ends with a restart.
@@ -141,7 +141,7 @@ async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
         until("publishing resumes", async || publish(&api, n + 1, SIZE).await.is_ok()).await;
         n += 1;
         until("the alarm clears", async || {
-            !alarmed(&api.info().await.unwrap(), "disk_low")
+            !has_alarm(&api.info().await.unwrap(), "disk_low")
         })
         .await;
         if round == 1 {
@@ -156,7 +156,7 @@ async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
 
 /// A write or fsync that fails despite reported free space stops the node. No acknowledged message is lost.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_sync_stops_the_node_and_loses_nothing() {
+async fn failed_fsync_stops_node_without_data_loss() {
     for (what, fault) in [
         ("an fsync of the log", "fail-sync 1 1000000 EIO /log/"),
         ("a write to the log", "fail-write 1 1000000 EIO /log/"),
@@ -200,7 +200,7 @@ async fn a_failed_sync_stops_the_node_and_loses_nothing() {
 
 /// A failed flush of the state database loses nothing, because the state is rebuilt from the log.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_flush_of_the_state_loses_nothing() {
+async fn failed_state_flush_loses_nothing() {
     let options = Options::faulty()
         .flag("--storage-state-write-buffer", "4MiB")
         .flag("--storage-flush-interval", "100ms")
@@ -332,7 +332,7 @@ fn damage(file: &Path, how: Damage) {
 
 /// A standalone node has no replica to recover from, so it reports the corruption and rejects new publishes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_alone_withholds_what_is_damaged() {
+async fn standalone_node_withholds_corrupt_data() {
     const SIZE: usize = 20_000;
     const COUNT: u64 = 20;
     let mut rng = StdRng::seed_from_u64(harness::seed("standalone_node_withholds_corrupt_data"));
@@ -347,20 +347,20 @@ async fn a_node_alone_withholds_what_is_damaged() {
     println!("{:?}", flip_blob_bit(node.data(), &mut rng));
     node.restart().await;
     let api = node.api().await;
-    let mut refused = 0;
+    let mut rejected = 0;
     for n in 1..=COUNT {
         match api.get("s", 0, n).await {
             Ok(m) => assert!(m.message.unwrap().payload == payload(n, SIZE), "{n} was changed"),
             Err(failure) => {
                 let reported = (failure.code, failure.reason.as_str(), failure.retry.as_str());
                 assert_eq!(reported, (Code::DataLoss, "DAMAGED", "cannot_work"), "{failure:?}");
-                refused += 1;
+                rejected += 1;
             }
         }
     }
     // In rare cases the flipped bit is in padding that is never read.
     assert!(refused <= 1, "{refused} of {COUNT} are withheld for one bit");
-    if refused == 1 {
+    if rejected == 1 {
         let failure = api.read_all("s").await.unwrap_err();
         assert_eq!((failure.code, failure.reason.as_str()), (Code::DataLoss, "DAMAGED"));
         let failure = publish(&api, COUNT + 1, SIZE).await.unwrap_err();
@@ -381,7 +381,7 @@ enum Verdict {
     /// The node started, and does not serve the corrupt data.
     Withheld,
     /// The node serves every acknowledged message unchanged.
-    Unhurt,
+    Intact,
 }
 
 async fn verdict(node: &mut Node, last: u64, size: usize) -> Result<Verdict, String> {
@@ -417,9 +417,9 @@ async fn verdict(node: &mut Node, last: u64, size: usize) -> Result<Verdict, Str
     }
     let log = node.log();
     let withheld = |e: &Failure| {
-        let said = log.to_lowercase();
-        let said = said.contains("damage") || said.contains("corrupt");
-        match (e.code, said) {
+        let lower = log.to_lowercase();
+        let is_logged = lower.contains("damage") || lower.contains("corrupt");
+        match (e.code, is_logged) {
             (Code::DataLoss, true) => Ok(Verdict::Withheld),
             // The catalog is corrupt. The node reports it and does not serve the shard.
             (Code::Unavailable, true) => Ok(Verdict::Withheld),
@@ -442,7 +442,7 @@ async fn verdict(node: &mut Node, last: u64, size: usize) -> Result<Verdict, Str
             }
             match get {
                 Err(e) => withheld(&e),
-                Ok(m) if m.message.as_ref().unwrap().payload == payload(last, size) => Ok(Verdict::Unhurt),
+                Ok(m) if m.message.as_ref().unwrap().payload == payload(last, size) => Ok(Verdict::Intact),
                 Ok(m) => Err(format!("get({last}) returned the wrong message: {:?}", m.sequence)),
             }
         }
@@ -452,7 +452,7 @@ async fn verdict(node: &mut Node, last: u64, size: usize) -> Result<Verdict, Str
 /// Applies each kind of corruption to each kind of file. `DAMAGE=all` tests every file instead of one or two of each
 /// kind.
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_to_any_file_is_found_out_or_does_no_harm() {
+async fn corruption_of_any_file_is_detected_or_harmless() {
     const SIZE: usize = 30_000;
     let seed = harness::seed("damage_to_any_file");
     let all = std::env::var("DAMAGE").is_ok_and(|d| d == "all");
@@ -527,7 +527,7 @@ fn rewrite_sealed(file: &Path, change: impl Fn(&str) -> String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_of_a_newer_version_is_left_alone() {
+async fn newer_data_format_is_rejected_and_untouched() {
     let mut node = Node::start(Options::plain()).await;
     node.api().await.create_simple("s", 1).await;
     node.kill9().await;
@@ -556,7 +556,7 @@ async fn a_directory_of_a_newer_version_is_left_alone() {
 
 /// A data directory that mixes in parts from another node, or from an older copy of itself, is detected.
 #[tokio::test(flavor = "multi_thread")]
-async fn parts_of_another_directory_are_found_out() {
+async fn mixed_data_directories_are_detected() {
     let mut old = Node::start(Options::plain()).await;
     let api = old.api().await;
     api.create_simple("s", 1).await;
@@ -600,7 +600,7 @@ async fn parts_of_another_directory_are_found_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clock_a_year_ahead_expires_nothing() {
+async fn clock_jump_of_one_year_expires_nothing() {
     let year_us = 365 * 24 * 3600 * 1_000_000u64;
     let node = Node::start(Options::faulty()).await;
     let api = node.api().await;
@@ -626,13 +626,13 @@ async fn a_clock_a_year_ahead_expires_nothing() {
     .await;
     for offset in [format!("{year_us}"), format!("-{year_us}")] {
         node.faults(&format!("clock-offset-us {offset}"));
-        until("the alarm", async || alarmed(&api.info().await.unwrap(), "clock_jump")).await;
+        until("the alarm", async || has_alarm(&api.info().await.unwrap(), "clock_jump")).await;
         // Sleep through every periodic task. There is no event to wait for, because nothing should happen.
         tokio::time::sleep(Duration::from_secs(3)).await;
         check(&api.read_all("s").await.unwrap(), 100, 0, 100);
         node.faults("clock-offset-us 0");
         until("the alarm clears", async || {
-            !alarmed(&api.info().await.unwrap(), "clock_jump")
+            !has_alarm(&api.info().await.unwrap(), "clock_jump")
         })
         .await;
     }
@@ -650,7 +650,7 @@ async fn a_clock_a_year_ahead_expires_nothing() {
 /// The node records when it last ran. After a restart, it does not trust a wall clock far from that time until an
 /// operator accepts it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_under_a_clock_a_year_ahead_expires_nothing() {
+async fn restart_with_wrong_clock_expires_nothing() {
     let year_us = 365 * 24 * 3600 * 1_000_000u64;
     let now_us = || {
         let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -682,7 +682,7 @@ async fn a_restart_under_a_clock_a_year_ahead_expires_nothing() {
         node.options = Options::faulty().run(&format!("clock-offset-us {offset}"));
         node.restart().await;
         let api = node.api().await;
-        until("the alarm", async || alarmed(&api.info().await.unwrap(), "clock_jump")).await;
+        until("the alarm", async || has_alarm(&api.info().await.unwrap(), "clock_jump")).await;
         assert!(
             node.log().contains("--accept-clock"),
             "the log names the next step:\n{}",
@@ -703,7 +703,7 @@ async fn a_restart_under_a_clock_a_year_ahead_expires_nothing() {
         // Correcting the wall clock clears the alarm without a restart.
         node.faults("clock-offset-us 0");
         until("the alarm clears", async || {
-            !alarmed(&api.info().await.unwrap(), "clock_jump")
+            !has_alarm(&api.info().await.unwrap(), "clock_jump")
         })
         .await;
         last += 1;
@@ -727,7 +727,7 @@ async fn a_restart_under_a_clock_a_year_ahead_expires_nothing() {
 /// After a month of downtime, the node does not trust the clock until an operator accepts it. Messages from before the
 /// downtime then expire, but those stored since the restart do not.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_accepted_clock_expires_what_is_old_and_keeps_what_was_just_stored() {
+async fn accepting_clock_expires_only_old_messages() {
     let month_us = 30 * 24 * 3600 * 1_000_000u64;
     let mut node = Node::start(Options::faulty()).await;
     let api = node.api().await;
@@ -757,7 +757,7 @@ async fn an_accepted_clock_expires_what_is_old_and_keeps_what_was_just_stored() 
         node.restart().await;
         let api = node.api().await;
         if !accepts {
-            until("the alarm", async || alarmed(&api.info().await.unwrap(), "clock_jump")).await;
+            until("the alarm", async || has_alarm(&api.info().await.unwrap(), "clock_jump")).await;
             publish(&api, 2, 100).await.unwrap();
         }
     }

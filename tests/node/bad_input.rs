@@ -31,7 +31,7 @@ fn expect(what: &str, got: Result<impl std::fmt::Debug, Failure>, code: Code, re
 }
 
 #[track_caller]
-fn refused(what: &str, got: Result<impl std::fmt::Debug, Failure>, reason: &str) {
+fn assert_rejected(what: &str, got: Result<impl std::fmt::Debug, Failure>, reason: &str) {
     expect(what, got, Code::InvalidArgument, reason, "cannot_work");
 }
 
@@ -201,14 +201,14 @@ fn broken_batches() -> Vec<(String, Vec<u8>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn broken_batches_are_refused_and_use_up_their_number() {
+async fn malformed_batches_are_rejected_and_consume_their_sequence() {
     let (_node, api) = node_with_stream().await;
     let mut session = api.session_on("s").await.unwrap();
     let mut sequence = 0;
     let mut good = 0;
     for (what, bytes) in broken_batches() {
         sequence += 1;
-        refused(&what, session.ask(sequence, bytes).await, "BAD_BATCH");
+        assert_rejected(&what, session.ask(sequence, bytes).await, "BAD_BATCH");
         sequence += 1;
         let ack = session
             .ask(sequence, batch::encode(&[Record::new("s", what.clone())], Codec::None))
@@ -227,7 +227,7 @@ async fn broken_batches_are_refused_and_use_up_their_number() {
 
 /// A randomly corrupted batch is either rejected or, if it is still valid, stored as sent. The server never crashes.
 #[tokio::test(flavor = "multi_thread")]
-async fn random_damage_never_gets_through() {
+async fn randomly_corrupted_batches_are_rejected() {
     let seed = harness::seed("randomly_corrupted_batches_are_rejected");
     let mut rng = StdRng::seed_from_u64(seed);
     let (_node, api) = node_with_stream().await;
@@ -262,7 +262,7 @@ async fn random_damage_never_gets_through() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sizes_have_limits() {
+async fn size_limits_are_enforced() {
     let (_node, api) = node_with_stream().await;
     let mut session = api.session_on("s").await.unwrap();
     assert!(session.opened.batch_bytes_max >= 8 << 20);
@@ -279,18 +279,18 @@ async fn sizes_have_limits() {
     ask(vec![message(4 << 20)], Codec::None)
         .await
         .expect("a message of 4 MiB");
-    refused(
+    assert_rejected(
         "a message of 4 MiB and a byte",
         ask(vec![message((4 << 20) + 1)], Codec::None).await,
         "MESSAGE_TOO_LARGE",
     );
-    refused(
+    assert_rejected(
         "the same, compressed",
         ask(vec![message((4 << 20) + 1)], Codec::Zstd).await,
         "MESSAGE_TOO_LARGE",
     );
     let three = vec![message(3 << 20), message(3 << 20), message(3 << 20)];
-    refused(
+    assert_rejected(
         "a batch of 9 MiB",
         ask(three.clone(), Codec::None).await,
         "BATCH_TOO_LARGE",
@@ -301,7 +301,7 @@ async fn sizes_have_limits() {
     ask(vec![Record::new("s", ""); 100_000], Codec::Lz4)
         .await
         .expect("100,000 records");
-    refused(
+    assert_rejected(
         "100,001 records",
         ask(vec![Record::new("s", ""); 100_001], Codec::Lz4).await,
         "BAD_BATCH",
@@ -312,13 +312,13 @@ async fn sizes_have_limits() {
         payload: vec![1; payload].into(),
         ..Default::default()
     };
-    refused("an empty unary publish", api.publish("s", vec![]).await, "NO_MESSAGES");
-    refused(
+    assert_rejected("an empty unary publish", api.publish("s", vec![]).await, "NO_MESSAGES");
+    assert_rejected(
         "1,001 messages",
         api.publish("s", vec![plain(1); 1_001]).await,
         "TOO_MANY_MESSAGES",
     );
-    refused(
+    assert_rejected(
         "a message over 4 MiB",
         api.publish("s", vec![plain(5 << 20)]).await,
         "MESSAGE_TOO_LARGE",
@@ -347,7 +347,7 @@ async fn sizes_have_limits() {
         payload: vec![1; 200].into(),
         ..Default::default()
     };
-    refused(
+    assert_rejected(
         "a message over its stream's limit",
         api.publish("small", vec![message]).await,
         "MESSAGE_TOO_LARGE",
@@ -355,7 +355,7 @@ async fn sizes_have_limits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn subjects_and_names_have_rules() {
+async fn invalid_subjects_and_names_are_rejected() {
     let (_node, api) = node_with_stream().await;
     let with = |subject: &str| {
         vec![v1::Message {
@@ -367,7 +367,7 @@ async fn subjects_and_names_have_rules() {
     for subject in [
         "", ".", "s.", ".s", "s..a", "s.*", "s.>", "*", ">", "s.a*", "s a", "s.\ta", "s.\u{7f}", "s.\n", &long,
     ] {
-        refused(
+        assert_rejected(
             &format!("publish to {subject:?}"),
             api.publish("s", with(subject)).await,
             "BAD_MESSAGE",
@@ -376,14 +376,14 @@ async fn subjects_and_names_have_rules() {
         if (1..=255).contains(&subject.len()) {
             let mut session = api.session_on("s").await.unwrap();
             let batch = batch::encode(&[Record::new(subject, "x")], Codec::None);
-            refused(
+            assert_rejected(
                 &format!("a batch for {subject:?}"),
                 session.ask(1, batch).await,
                 "BAD_MESSAGE",
             );
         }
     }
-    refused(
+    assert_rejected(
         "a subject outside the stream",
         api.publish("s", with("t.a")).await,
         "SUBJECT_NOT_IN_STREAM",
@@ -422,7 +422,7 @@ async fn subjects_and_names_have_rules() {
         "x".repeat(256).as_str(),
         "x".repeat(300).as_str(),
     ] {
-        refused(
+        assert_rejected(
             &format!("a stream named {name:?}"),
             api.create(spec(name)).await,
             "BAD_SPEC",
@@ -444,7 +444,7 @@ async fn subjects_and_names_have_rules() {
     ] {
         let subjects: Vec<String> = subjects.into_iter().map(Into::into).collect();
         let what = format!("subjects {subjects:?}");
-        refused(
+        assert_rejected(
             &what,
             api.create(v1::StreamSpec { subjects, ..spec("t") }).await,
             "BAD_SPEC",
@@ -503,7 +503,7 @@ async fn subjects_and_names_have_rules() {
             },
         ),
     ] {
-        refused(what, api.create(spec).await, "BAD_SPEC");
+        assert_rejected(what, api.create(spec).await, "BAD_SPEC");
     }
     // More replicas than nodes is a valid request that this cluster cannot satisfy.
     let e = api
@@ -529,11 +529,11 @@ async fn subjects_and_names_have_rules() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_have_an_order() {
+async fn publish_session_enforces_producer_order() {
     let (_node, api) = node_with_stream().await;
     let batch = || batch::encode(&[Record::new("s", "x")], Codec::None);
     let mut session = api.session_on("s").await.unwrap();
-    refused(
+    assert_rejected(
         "producer sequence 0",
         session.ask(0, batch()).await,
         "BAD_PRODUCER_SEQUENCE",
@@ -553,7 +553,7 @@ async fn sessions_have_an_order() {
         f(&mut open);
         open
     };
-    refused(
+    assert_rejected(
         "producer 0",
         api.session(open(&|o| o.producer_id = Some(0))).await.map(|_| ()),
         "BAD_PRODUCER",
@@ -613,7 +613,7 @@ async fn sessions_have_an_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_are_checked_too() {
+async fn invalid_reads_are_rejected() {
     let (_node, api) = node_with_stream().await;
     let message = v1::Message {
         subject: "s".into(),
@@ -629,7 +629,7 @@ async fn reads_are_checked_too() {
     );
     let e = api.get("s", 0, 0).await.unwrap_err();
     assert_eq!(e.retry, "cannot_work", "sequence 0: {e:?}");
-    refused("no such shard", api.get("s", 7, 1).await, "NO_SUCH_SHARD");
+    assert_rejected("no such shard", api.get("s", 7, 1).await, "NO_SUCH_SHARD");
     let open = |f: &dyn Fn(&mut v1::ReadOpen)| {
         let mut open = v1::ReadOpen {
             stream: "s".into(),
@@ -642,19 +642,19 @@ async fn reads_are_checked_too() {
         Err(e) => Err(e),
         Ok(mut reader) => reader.next().await,
     };
-    refused(
+    assert_rejected(
         "a bad filter",
         first(open(&|o| o.filters = vec!["a..b".into()])).await,
         "BAD_FILTER",
     );
     let at = |at| Some(v1::StartPosition { at: Some(at) });
     let cursor = v1::start_position::At::Cursor(b"no cursor of ours".to_vec().into());
-    refused(
+    assert_rejected(
         "a made-up cursor",
         first(open(&|o| o.start = at(cursor.clone()))).await,
         "BAD_CURSOR",
     );
-    refused(
+    assert_rejected(
         "no such shard",
         first(open(&|o| o.shards = vec![9])).await,
         "NO_SUCH_SHARD",

@@ -58,10 +58,10 @@ impl Cli<'_> {
     #[track_caller]
     pub fn fails(&self, code: i32, args: &[&str]) -> String {
         let out = self.run(args);
-        let said = String::from_utf8(out.stderr).unwrap();
+        let stderr = String::from_utf8(out.stderr).unwrap();
         assert_eq!(out.status.code(), Some(code), "{args:?}: {said}");
         assert!(said.starts_with("error: "), "{said}");
-        said
+        stderr
     }
 
     #[track_caller]
@@ -91,13 +91,13 @@ impl Cli<'_> {
 }
 
 /// A long-running command, and the lines that it has written to standard output and standard error.
-struct Going {
+struct RunningCommand {
     child: Child,
     lines: Receiver<String>,
-    said: Vec<String>,
+    output: Vec<String>,
 }
 
-impl Going {
+impl RunningCommand {
     fn start(server: &str, line: &str) -> Self {
         let mut child = harness::cli(server, env!("CARGO_TARGET_TMPDIR"), line)
             .stdout(Stdio::piped())
@@ -119,29 +119,29 @@ impl Going {
         Self {
             child,
             lines,
-            said: Vec::new(),
+            output: Vec::new(),
         }
     }
 
     /// Waits until at least `times` output lines match `is`, and returns the number that match.
     #[track_caller]
     fn until(&mut self, times: usize, is: impl Fn(&str) -> bool) -> usize {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            let found = self.said.iter().filter(|line| is(line)).count();
+            let found = self.output.iter().filter(|line| is(line)).count();
             if found >= times {
                 return found;
             }
-            let next = self.lines.recv_timeout(TIMEOUT.saturating_sub(begun.elapsed()));
+            let next = self.lines.recv_timeout(TIMEOUT.saturating_sub(started.elapsed()));
             match next {
-                Ok(line) => self.said.push(line),
+                Ok(line) => self.output.push(line),
                 Err(e) => panic!("{e}: {found} of {times} lines in {:#?}", self.said),
             }
         }
     }
 }
 
-impl Drop for Going {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         // The command may have exited already.
         let _ = self.child.kill();
@@ -150,7 +150,7 @@ impl Drop for Going {
 }
 
 #[tokio::test]
-async fn a_stream_from_its_making_to_its_end() {
+async fn stream_lifecycle() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "orders", "--max-age", "7days", "--shards", "2"]);
@@ -189,7 +189,7 @@ async fn a_stream_from_its_making_to_its_end() {
 
 /// Several subjects can be given in one argument, separated by commas.
 #[tokio::test]
-async fn subjects_come_as_a_list() {
+async fn subjects_accept_comma_separated_lists() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s", "--subjects", "orders.>,returns.eu,odd\\,one"]);
@@ -207,13 +207,13 @@ async fn subjects_come_as_a_list() {
     assert_eq!(page["messages"].as_array().unwrap().len(), 2);
     cli.ok(&["stream", "edit", "s", "--subjects", "orders.>, returns.>"]);
     assert_eq!(subjects(), serde_json::json!(["orders.>", "returns.>"]));
-    let said = cli.fails(2, &["stream", "create", "t", "--subjects", "a,,b"]);
+    let stderr = cli.fails(2, &["stream", "create", "t", "--subjects", "a,,b"]);
     assert!(said.contains("empty subject"), "{said}");
 }
 
 /// Overviews of all nodes and all streams need no names.
 #[tokio::test]
-async fn nodes_and_streams_at_a_glance() {
+async fn node_and_stream_overviews() {
     let node = Node::start(Options::plain().flag("--name", "alpha")).await;
     let cli = Cli { node: &node };
     let nodes = cli.json(&["node", "ls", "--format", "json"]);
@@ -240,12 +240,12 @@ async fn nodes_and_streams_at_a_glance() {
     );
 
     // An operation on one shard must name it explicitly.
-    let said = cli.fails(2, &["shard", "leader", "step-down", "orders"]);
+    let stderr = cli.fails(2, &["shard", "leader", "step-down", "orders"]);
     assert!(said.contains("orders/0 to orders/1"), "{said}");
 }
 
 #[tokio::test]
-async fn what_is_published_comes_back_byte_for_byte() {
+async fn published_data_round_trips_byte_for_byte() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     for name in ["lines", "records", "odd", "json", "copy", "pipe"] {
@@ -315,7 +315,7 @@ async fn what_is_published_comes_back_byte_for_byte() {
         strip(out.replace("json", "copy"))
     );
 
-    let said = String::from_utf8(cli.piped(&["pub", "pipe"], b"a\nb\nc").stderr).unwrap();
+    let stderr = String::from_utf8(cli.piped(&["pub", "pipe"], b"a\nb\nc").stderr).unwrap();
     assert!(said.contains("acknowledged 3 messages"), "{said}");
     assert_eq!(cli.text(&["sub", "pipe", "--raw", "--from", "last-2"]), "b\nc\n");
     assert_eq!(
@@ -325,12 +325,12 @@ async fn what_is_published_comes_back_byte_for_byte() {
 }
 
 #[tokio::test]
-async fn publishing_keeps_its_conditions() {
+async fn pub_enforces_expectations_and_message_ids() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
     cli.ok(&["pub", "s", "one", "--expect-last-sequence", "0"]);
-    let said = cli.fails(5, &["pub", "s", "two", "--expect-last-sequence", "0"]);
+    let stderr = cli.fails(5, &["pub", "s", "two", "--expect-last-sequence", "0"]);
     assert!(said.contains("the last sequence is 1"), "{said}");
     cli.ok(&["pub", "s", "two", "--expect-last-subject-sequence", "1"]);
     cli.ok(&["pub", "s", "x", "--msg-id", "i", "--subject", "s.ids"]);
@@ -343,7 +343,7 @@ async fn publishing_keeps_its_conditions() {
     cli.fails(2, &["pub", "s", "x", "--subject", "s..x"]);
     cli.fails(3, &["pub", "nowhere", "x"]);
     let file = cli.write("bad.jsonl", b"{\"payload\":\"good\"}\n{\"paylod\":\"bad\"}\n");
-    let said = cli.fails(2, &["pub", "s", "--jsonl", "--file", &file, "-q"]);
+    let stderr = cli.fails(2, &["pub", "s", "--jsonl", "--file", &file, "-q"]);
     assert!(said.contains("record 2") && said.contains("paylod"), "{said}");
     assert!(
         cli.text(&["sub", "s", "--raw", "--from", "last-1"]).contains("good"),
@@ -427,7 +427,7 @@ async fn contexts_name_servers() {
 
 /// A script can start waiting before the server exists. A one-off check reports that there is no server.
 #[tokio::test(flavor = "multi_thread")]
-async fn health_is_waited_for_from_before_the_first_start() {
+async fn health_wait_can_start_before_server() {
     let server = own_address();
     let run = |line: &str| {
         harness::cli(&server, env!("CARGO_TARGET_TMPDIR"), line)
@@ -441,7 +441,7 @@ async fn health_is_waited_for_from_before_the_first_start() {
     assert_eq!(report["healthy"], false);
 
     let mut waiting = ["--exit-when-healthy", "--watch --exit-when-healthy"]
-        .map(|how| Going::start(&server, &format!("cluster health {how} --interval 50ms --within 60s")));
+        .map(|how| RunningCommand::start(&server, &format!("cluster health {how} --interval 50ms --within 60s")));
     for health in &mut waiting {
         health.until(1, |line| line.starts_with("unhealthy: cannot reach a server"));
     }
@@ -457,9 +457,9 @@ async fn health_is_waited_for_from_before_the_first_start() {
 
 /// `cluster events` continues on another node, and warns that events may be missing.
 #[tokio::test(flavor = "multi_thread")]
-async fn events_go_on_when_their_node_is_gone() {
+async fn events_continue_after_node_failure() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
-    let mut events = Going::start(&cluster[0].client_addr(), "cluster events --interval 200ms");
+    let mut events = RunningCommand::start(&cluster[0].client_addr(), "cluster events --interval 200ms");
     events.until(1, |line| line.ends_with("  watching"));
     cluster.kill(0).await;
     events.until(1, |line| line.starts_with("disconnected, retrying: "));
@@ -471,7 +471,7 @@ async fn events_go_on_when_their_node_is_gone() {
 
 /// If there is no other node, a watch waits for the same node to return.
 #[tokio::test(flavor = "multi_thread")]
-async fn watching_goes_on_over_a_restart() {
+async fn watch_continues_across_restart() {
     let mut node = Node::new("alone", Options::plain());
     node.set_client_listen(&own_address());
     node.launch();
@@ -479,8 +479,8 @@ async fn watching_goes_on_over_a_restart() {
     let server = node.client_addr();
     let is_page = |line: &str| line.starts_with("1 of 1 nodes online");
     let is_watching = |line: &str| line.ends_with("  watching");
-    let mut report = Going::start(&server, "cluster report --watch --interval 50ms");
-    let mut events = Going::start(&server, "cluster events --interval 200ms");
+    let mut report = RunningCommand::start(&server, "cluster report --watch --interval 50ms");
+    let mut events = RunningCommand::start(&server, "cluster events --interval 200ms");
     report.until(1, is_page);
     events.until(1, is_watching);
     node.kill9().await;
@@ -588,7 +588,7 @@ async fn tls_by_flags_and_by_context() {
 }
 
 #[tokio::test]
-async fn a_header_is_given_with_a_colon_or_an_equals_sign() {
+async fn header_accepts_colon_or_equals_sign() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);

@@ -43,7 +43,7 @@ pub fn assert_contains(text: &str, expected: &str) {
 }
 
 #[tokio::test]
-async fn an_empty_argument_never_selects_everything() {
+async fn empty_argument_never_selects_everything() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.stdout("stream create s");
@@ -66,7 +66,7 @@ async fn an_empty_argument_never_selects_everything() {
 }
 
 #[tokio::test]
-async fn the_purge_prompt_states_the_selection_and_the_count() {
+async fn purge_prompt_states_selection_and_count() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.stdout("stream create s");
@@ -110,7 +110,7 @@ async fn subjects_and_typos_lead_to_the_right_stream() {
 }
 
 #[tokio::test]
-async fn a_wrong_kind_of_address_is_explained() {
+async fn wrong_kind_of_address_is_explained() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     let error = cli.error(2, &format!("stream ls -s nats://{}", node.client_addr()));

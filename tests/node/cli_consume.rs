@@ -22,7 +22,7 @@ async fn failing_messages_do_not_keep_consume_from_exiting() {
 }
 
 #[tokio::test]
-async fn a_failed_command_waits_for_the_backoff_unless_a_delay_is_given() {
+async fn failed_command_uses_backoff_unless_delay_is_given() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.stdout("stream create s");
@@ -40,7 +40,7 @@ async fn a_failed_command_waits_for_the_backoff_unless_a_delay_is_given() {
 }
 
 #[tokio::test]
-async fn reading_without_acks_says_what_it_holds_back() {
+async fn consume_without_acks_warns_about_pending_limit() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.stdout("stream create s");

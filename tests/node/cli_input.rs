@@ -38,7 +38,7 @@ async fn pub_accepts_the_messages_that_any_command_prints() {
 }
 
 #[tokio::test]
-async fn json_lines_may_have_numbers_for_text_and_text_for_times() {
+async fn json_lines_coerce_numbers_and_strings() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.stdout("stream create s");

@@ -38,7 +38,7 @@ async fn a_source_that_delivers_nothing_gets_a_warning() {
 }
 
 #[tokio::test]
-async fn the_steps_to_change_the_shards_keep_every_other_setting() {
+async fn resharding_steps_keep_other_settings() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     let create = words(
@@ -81,7 +81,7 @@ async fn the_steps_to_change_the_shards_keep_every_other_setting() {
 }
 
 #[tokio::test]
-async fn the_use_of_the_message_id_limit_is_shown() {
+async fn message_id_usage_is_shown() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.stdout("stream create s --duplicate-ids 2 --duplicate-window 1h");

@@ -188,7 +188,7 @@ async fn tables_fit_the_terminal_without_splitting_values() {
 }
 
 #[tokio::test]
-async fn an_edit_that_cannot_be_undone_asks_first() {
+async fn irreversible_edit_asks_for_confirmation() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.stdout("stream create s");

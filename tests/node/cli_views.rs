@@ -9,9 +9,9 @@ use super::cli::Cli;
 use crate::harness::{Node, Options};
 
 /// Returns the options for the next page, from the hint on standard error.
-fn goes_on(said: &[u8]) -> Option<Vec<String>> {
-    let said = String::from_utf8_lossy(said).into_owned();
-    let hint = said.lines().find_map(|line| line.strip_prefix("next page: "))?;
+fn next_page_options(stderr: &[u8]) -> Option<Vec<String>> {
+    let stderr = String::from_utf8_lossy(stderr).into_owned();
+    let hint = stderr.lines().find_map(|line| line.strip_prefix("next page: "))?;
     Some(hint.split(' ').map(str::to_owned).collect())
 }
 
@@ -35,7 +35,7 @@ async fn pages_show_every_message_of_every_shard_once() {
                 let words: Vec<&str> = row.split_whitespace().collect();
                 assert!(seen.insert((words[0].to_owned(), words[1].to_owned())), "twice: {row}");
             }
-            match goes_on(&page.stderr) {
+            match next_page_options(&page.stderr) {
                 Some(next) => options = next,
                 None => break,
             }
@@ -66,13 +66,13 @@ async fn pages_show_every_message_of_every_shard_once() {
         .lines()
         .map(|l| serde_json::from_str::<Value>(l).unwrap()["time_us"].as_u64());
     assert_eq!(first["time_us"].as_u64(), earliest.min().unwrap());
-    let said = cli.fails(3, &["stream", "get", "s", "39"]);
+    let stderr = cli.fails(3, &["stream", "get", "s", "39"]);
     assert!(said.contains("shard 0 of 4"), "{said}");
 }
 
 /// Without a start position, the newest N matching messages across all shards are shown.
 #[tokio::test]
-async fn a_view_shows_the_newest_messages() {
+async fn view_shows_newest_messages() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     for shards in ["1", "4"] {
@@ -100,36 +100,36 @@ async fn a_view_shows_the_newest_messages() {
 }
 
 #[tokio::test]
-async fn looking_where_nothing_can_be_is_reported() {
+async fn impossible_queries_are_explained() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
     cli.ok(&["pub", "s", "x"]);
     for line in ["sub s --filter t.*", "stream view s --filter t.*"] {
         let out = cli.run(&line.split(' ').collect::<Vec<_>>());
-        let said = String::from_utf8(out.stderr).unwrap();
+        let stderr = String::from_utf8(out.stderr).unwrap();
         assert!(
             said.contains("no subject of stream s can match t.*; its subjects are s, s.>"),
             "{line}: {said}"
         );
     }
-    let said = cli.fails(3, &["stream", "get", "s", "--at", "2999-01-01"]);
+    let stderr = cli.fails(3, &["stream", "get", "s", "--at", "2999-01-01"]);
     assert!(said.contains("no message at or after 2999-01-01T00:00:00"), "{said}");
     cli.ok(&["stream", "purge", "s", "--yes"]);
-    let said = cli.fails(3, &["stream", "get", "s", "1"]);
+    let stderr = cli.fails(3, &["stream", "get", "s", "1"]);
     assert!(said.contains("shard 0 is empty, and its next sequence is 2"), "{said}");
 }
 
 #[tokio::test]
-async fn a_sequence_beyond_the_end_is_reported_and_hides_nothing() {
+async fn start_beyond_tail_is_reported_and_skips_nothing() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
     cli.piped(&["pub", "s"], b"one\ntwo\nthree");
-    let said = cli.fails(3, &["sub", "s", "--from", "5000"]);
+    let stderr = cli.fails(3, &["sub", "s", "--from", "5000"]);
     assert!(said.contains("shard 0 ends with sequence 3"), "{said}");
     let view = cli.run(&["stream", "view", "s", "--from", "5000"]);
-    let said = String::from_utf8(view.stderr).unwrap();
+    let stderr = String::from_utf8(view.stderr).unwrap();
     assert!(said.contains("shard 0 ends with sequence 3"), "{said}");
     assert!(
         cli.ok(&["sub", "s", "--from", "4"]).is_empty(),
@@ -138,9 +138,9 @@ async fn a_sequence_beyond_the_end_is_reported_and_hides_nothing() {
 
     let mut follow = cli.command(&["sub", "s", "--raw", "--follow", "--from", "5000", "-n", "1"]);
     let mut follow = follow.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut said = std::io::BufReader::new(follow.stderr.take().unwrap());
+    let mut stderr = std::io::BufReader::new(follow.stderr.take().unwrap());
     let mut line = String::new();
-    std::io::BufRead::read_line(&mut said, &mut line).unwrap();
+    std::io::BufRead::read_line(&mut stderr, &mut line).unwrap();
     assert!(line.contains("shard 0 ends with sequence 3"), "{line}");
     cli.ok(&["pub", "s", "four"]);
     assert_eq!(follow.wait_with_output().unwrap().stdout, b"four\n");
@@ -186,7 +186,7 @@ async fn times_mean_the_same_moment_in_every_zone() {
 }
 
 #[tokio::test]
-async fn nothing_is_removed_where_nobody_can_be_asked() {
+async fn destructive_commands_need_yes_without_terminal() {
     let node = Node::start(Options::plain().flag("--name", "alpha")).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
@@ -199,7 +199,7 @@ async fn nothing_is_removed_where_nobody_can_be_asked() {
         "node remove 1 --force",
     ] {
         let words: Vec<&str> = line.split(' ').collect();
-        let said = cli.fails(2, &words);
+        let stderr = cli.fails(2, &words);
         assert!(
             said.contains("nothing was changed") && said.contains("--yes"),
             "{line}: {said}"
@@ -210,7 +210,7 @@ async fn nothing_is_removed_where_nobody_can_be_asked() {
 }
 
 #[tokio::test]
-async fn an_edit_changes_the_metadata_that_it_names() {
+async fn edit_changes_only_named_metadata() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&[
@@ -243,7 +243,7 @@ async fn an_edit_changes_the_metadata_that_it_names() {
 
 /// Commands work with an unusable home directory, and with a closed standard output.
 #[tokio::test]
-async fn commands_work_in_odd_surroundings() {
+async fn commands_tolerate_bad_home_and_closed_stdout() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     let address = node.client_addr();
@@ -286,7 +286,7 @@ async fn commands_work_in_odd_surroundings() {
             .stderr(Stdio::piped())
             .output()
             .unwrap();
-        let said = String::from_utf8(out.stderr).unwrap();
+        let stderr = String::from_utf8(out.stderr).unwrap();
         assert!(
             out.status.success() && !said.contains("panic"),
             "{line}: {:?} {said}",

@@ -60,7 +60,7 @@ impl Proxy {
         }
     }
 
-    fn moved(&self, node: &Node) {
+    fn retarget(&self, node: &Node) {
         *self.target.lock().unwrap() = node.client_addr();
     }
 
@@ -90,7 +90,7 @@ fn message(n: u64) -> Message {
 
 /// Every message is stored once, in order within its shard, at the sequence in its ack.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_lost_repeated_or_reordered_by_accidents() {
+async fn faults_cause_no_loss_duplication_or_reordering() {
     let mut rng = StdRng::seed_from_u64(harness::seed("accidents"));
     let mut node = Node::start(Options::plain()).await;
     let proxy = Proxy::to(&node).await;
@@ -125,13 +125,13 @@ async fn nothing_is_lost_repeated_or_reordered_by_accidents() {
             0 => {
                 node.kill9().await;
                 node.restart().await;
-                proxy.moved(&node);
+                proxy.retarget(&node);
             }
             1 => {
                 node.term();
                 assert!(node.wait_exit().await.success(), "{}", node.log());
                 node.restart().await;
-                proxy.moved(&node);
+                proxy.retarget(&node);
             }
             _ => proxy.cut(),
         }
@@ -143,10 +143,10 @@ async fn nothing_is_lost_repeated_or_reordered_by_accidents() {
     let mut stored: HashMap<u32, Vec<u64>> = HashMap::new();
     let mut reader = client.reader("s").stop_at_tail().open().await.unwrap();
     while let Some(batch) = reader.next_batch().await.unwrap() {
-        let of = stored.entry(batch.shard).or_default();
+        let values = stored.entry(batch.shard).or_default();
         for (sequence, record) in &batch {
             assert_eq!(sequence, of.len() as u64 + 1, "dense");
-            of.push(std::str::from_utf8(record.payload).unwrap().parse().unwrap());
+            values.push(std::str::from_utf8(record.payload).unwrap().parse().unwrap());
         }
     }
     for (n, ack) in acks {
@@ -169,7 +169,7 @@ async fn nothing_is_lost_repeated_or_reordered_by_accidents() {
 
 /// A following reader receives each message once across server restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_follows_through_restarts() {
+async fn reader_follows_through_restarts() {
     let mut node = Node::start(Options::plain()).await;
     let proxy = Proxy::to(&node).await;
     let client = proxy.client();
@@ -204,7 +204,7 @@ async fn a_reader_follows_through_restarts() {
         if round % 2 == 0 {
             node.kill9().await;
             node.restart().await;
-            proxy.moved(&node);
+            proxy.retarget(&node);
         } else {
             proxy.cut();
         }
@@ -300,7 +300,7 @@ async fn streams_are_administered() {
 }
 
 #[tokio::test]
-async fn conditions_and_ids_hold() {
+async fn expectations_and_message_ids_are_enforced() {
     let node = Node::start(Options::plain()).await;
     let client = Client::connect(&node.client_addr()).await.unwrap();
     create(&client, "s", 1).await;
@@ -312,7 +312,7 @@ async fn conditions_and_ids_hold() {
         .await
         .unwrap();
     assert_eq!(first.sequence, Some(1));
-    let refused = publisher
+    let error = publisher
         .publish_expecting(&message(1), Expect::last_sequence(0))
         .await
         .unwrap()
@@ -345,7 +345,7 @@ async fn conditions_and_ids_hold() {
 
 /// A slow reader's memory is bounded by its credit, and it still receives every message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_reader_gets_everything() {
+async fn slow_reader_receives_everything() {
     let node = Node::start(Options::plain()).await;
     let client = Client::connect(&node.client_addr()).await.unwrap();
     create(&client, "s", 2).await;
@@ -372,7 +372,7 @@ async fn a_slow_reader_gets_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_that_were_lowered_under_a_publisher_fail_only_what_exceeds_them() {
+async fn lowered_limits_fail_only_oversized_messages() {
     let node = Node::start(Options::plain()).await;
     let client = Client::connect(&node.client_addr()).await.unwrap();
     create(&client, "s", 1).await;
@@ -396,7 +396,7 @@ async fn limits_that_were_lowered_under_a_publisher_fail_only_what_exceeds_them(
 
 /// An invalid message fails alone, even if it would have been valid when the publisher was opened.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_messages_take_no_neighbours_with_them() {
+async fn invalid_message_does_not_fail_its_batch() {
     let node = Node::start(Options::plain()).await;
     let client = Client::connect(&node.client_addr()).await.unwrap();
     create(&client, "s", 3).await;

@@ -50,7 +50,7 @@ async fn one_node_is_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_report_tells_every_shard() {
+async fn report_lists_every_shard() {
     let node = Node::start(Options::plain()).await;
     let client = client(&node).await;
     client.create_stream(spec("ORDERS", 3)).await.unwrap();
@@ -121,7 +121,7 @@ async fn reports_come_in_pages() {
             for shard in &page.shards {
                 assert!(page.groups.iter().any(|g| g.group_id == shard.group_id));
             }
-            let of_everything = page.summary.map(|summary| summary.shards);
+            let total = page.summary.map(|summary| summary.shards);
             assert_eq!(of_everything, (!page_only).then_some(7));
             assert_eq!(page.meta.is_some(), !page_only && seen.is_empty());
             seen.extend(page.shards);
@@ -152,7 +152,7 @@ async fn reports_come_in_pages() {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>, reason: &str) -> ClientError {
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T, ClientError>, reason: &str) -> ClientError {
     let error = result.expect_err("the operation must fail");
     assert_eq!(error.reason, reason, "{error}");
     error
@@ -160,7 +160,7 @@ fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>, reason: &str) -> 
 
 /// Operations that are impossible on a single node are rejected with a reason, and change nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn orders_that_make_no_sense_are_refused() {
+async fn impossible_operations_are_rejected() {
     let node = Node::start(Options::plain()).await;
     let client = client(&node).await;
     client.create_stream(spec("s", 1)).await.unwrap();
@@ -169,33 +169,33 @@ async fn orders_that_make_no_sense_are_refused() {
         stream: "s".into(),
         index: 0,
     };
-    refused(client.step_down(shard(), "").await, "HAND_OVER_FAILED");
+    assert_rejected(client.step_down(shard(), "").await, "HAND_OVER_FAILED");
     // The node is already the leader.
     let done = client.step_down(shard(), &name).await.unwrap();
     assert_eq!(done.from_node, done.to_node);
-    let error = refused(client.step_down(shard(), "elsewhere").await, "NODE_NOT_FOUND");
+    let error = assert_rejected(client.step_down(shard(), "elsewhere").await, "NODE_NOT_FOUND");
     assert!(error.message.contains(&name), "the error lists the nodes: {error}");
-    refused(client.step_down(Target::Group(999), "").await, "GROUP_NOT_FOUND");
-    refused(
+    assert_rejected(client.step_down(Target::Group(999), "").await, "GROUP_NOT_FOUND");
+    assert_rejected(
         client.move_replica(Target::Group(1), &name, &name, false).await,
         "BAD_REQUEST",
     );
-    refused(client.move_replica(shard(), &name, &name, false).await, "REPLICA_THERE");
-    refused(client.move_replica(shard(), "", &name, false).await, "BAD_REQUEST");
-    refused(client.drain_node("nobody").await, "NODE_NOT_FOUND");
-    refused(client.remove_node(&name, false, false).await, "WOULD_BREAK_QUORUM");
+    assert_rejected(client.move_replica(shard(), &name, &name, false).await, "REPLICA_THERE");
+    assert_rejected(client.move_replica(shard(), "", &name, false).await, "BAD_REQUEST");
+    assert_rejected(client.drain_node("nobody").await, "NODE_NOT_FOUND");
+    assert_rejected(client.remove_node(&name, false, false).await, "WOULD_BREAK_QUORUM");
     let four = StreamSpec {
         replicas: 4,
         ..spec("four", 1)
     };
-    let error = refused(client.create_stream(four).await, "NOT_ENOUGH_NODES");
+    let error = assert_rejected(client.create_stream(four).await, "NOT_ENOUGH_NODES");
     assert!(error.message.contains("4 replicas need 4 nodes"), "{error}");
     let report = client.cluster_report(None, Vec::new()).await.unwrap();
     assert!(report.problems.is_empty() && report.summary.unwrap().changes == 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_drained_and_comes_back() {
+async fn node_can_be_drained_and_undrained() {
     let node = Node::start(Options::plain()).await;
     let client = client(&node).await;
     let name = client.nodes(false).await.unwrap()[0].name.clone();
@@ -230,7 +230,7 @@ async fn a_node_is_drained_and_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_end_when_the_node_does() {
+async fn event_stream_ends_at_shutdown() {
     let mut node = Node::start(Options::plain()).await;
     let client = client(&node).await;
     let mut events = client.watch_cluster(None).await.unwrap();
@@ -256,7 +256,7 @@ async fn events_end_when_the_node_does() {
 
 /// A healthy single node has no planned actions.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_planned_where_all_is_well() {
+async fn healthy_cluster_has_empty_plan() {
     let node = Node::start(Options::plain()).await;
     let client = client(&node).await;
     client.create_stream(spec("s", 4)).await.unwrap();
@@ -287,13 +287,13 @@ fn json(node: &Node, line: &str) -> serde_json::Value {
 #[track_caller]
 fn fails(node: &Node, code: i32, line: &str) -> String {
     let out = run(node, line);
-    let said = String::from_utf8(out.stderr).unwrap();
+    let stderr = String::from_utf8(out.stderr).unwrap();
     assert_eq!(out.status.code(), Some(code), "{line}: {said}");
-    said
+    stderr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_command_line_shows_the_cluster() {
+async fn command_line_shows_cluster() {
     let node = Node::start(Options::plain().flag("--name", "alpha")).await;
     text(&node, "stream create ORDERS --shards 2");
     let info = text(&node, "cluster info");
@@ -328,23 +328,23 @@ async fn the_command_line_shows_the_cluster() {
     assert!(json(&node, "cluster balance --dry-run")["actions"].is_array());
 
     // Errors name the next step.
-    let said = fails(&node, 1, "shard leader step-down ORDERS/0");
+    let stderr = fails(&node, 1, "shard leader step-down ORDERS/0");
     assert!(said.contains("next: "), "{said}");
-    let said = fails(&node, 3, "node drain nobody");
+    let stderr = fails(&node, 3, "node drain nobody");
     assert!(
         said.contains("alpha (#1)") && said.contains("mainstem cluster nodes"),
         "{said}"
     );
-    let said = fails(&node, 1, "node remove alpha --yes");
+    let stderr = fails(&node, 1, "node remove alpha --yes");
     assert!(said.contains("mainstem cluster health"), "{said}");
-    let said = fails(&node, 1, "stream create MANY --replicas 3");
+    let stderr = fails(&node, 1, "stream create MANY --replicas 3");
     assert!(said.contains("mainstem cluster nodes"), "{said}");
-    let said = fails(&node, 1, "stream create HERE --placement zone=nowhere");
+    let stderr = fails(&node, 1, "stream create HERE --placement zone=nowhere");
     assert!(said.contains("mainstem cluster nodes"), "{said}");
     fails(&node, 2, "shard leader step-down");
     fails(&node, 2, "stream create x --placement nowhere");
     fails(&node, 2, "cluster balance");
-    let said = fails(
+    let stderr = fails(
         &node,
         10,
         "cluster health --exit-when-healthy --nodes 2 --within 1s --interval 100ms",
@@ -354,9 +354,9 @@ async fn the_command_line_shows_the_cluster() {
 
 /// An alarm alone makes the cluster unhealthy.
 #[tokio::test(flavor = "multi_thread")]
-async fn health_tells_alarms_and_exits_with_10() {
+async fn health_reports_alarms_with_exit_code_10() {
     let node = Node::start(Options::plain().flag("--storage-min-free", "1TiB")).await;
-    let said = fails(&node, 10, "cluster health");
+    let stderr = fails(&node, 10, "cluster health");
     assert!(said.contains("not healthy"), "{said}");
     let out = String::from_utf8(run(&node, "cluster health").stdout).unwrap();
     assert!(out.starts_with("unhealthy: ") && out.contains("disk_low"), "{out}");

@@ -35,7 +35,7 @@ fn lists_may_be_arrays_and_tags_a_table() {
 }
 
 #[test]
-fn a_tilde_is_the_home_directory_unless_the_literal_path_exists() {
+fn tilde_expands_unless_literal_path_exists() {
     let dir = tempfile::tempdir().unwrap();
     let file = "[node]\ndata_dir = \"~/data\"";
     assert_contains(&print_config(dir.path(), file), r#"data_dir = "/home/anna/data""#);

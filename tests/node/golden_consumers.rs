@@ -147,7 +147,7 @@ fn streams() -> Vec<&'static str> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes a golden directory"]
-async fn make_the_golden_directory_of_consumers() {
+async fn write_golden_consumers() {
     let mut node = with_flushed(async |node| {
         let client = client_of(node);
         create(&client).await;
@@ -162,7 +162,7 @@ async fn make_the_golden_directory_of_consumers() {
 }
 
 /// Consumes and acknowledges all remaining messages, and returns their sequences.
-async fn rest(client: &Client, stream: &str, consumer: &str) -> Vec<u64> {
+async fn consume_remaining(client: &Client, stream: &str, consumer: &str) -> Vec<u64> {
     let mut all = Vec::new();
     let mut acks = Vec::new();
     loop {
@@ -180,7 +180,7 @@ async fn rest(client: &Client, stream: &str, consumer: &str) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn consumers_of_an_earlier_version_go_on() {
+async fn consumers_of_earlier_version_resume() {
     let (_place, data, expected) = unpack(ARCHIVE);
     let mut node = Node::new("golden", Options::plain().flag("--cluster-name", "golden"));
     node.set_data(&data);
@@ -195,9 +195,9 @@ async fn consumers_of_an_earlier_version_go_on() {
     for (stream, consumers) in CONSUMERS {
         for consumer in consumers {
             let consumer_now = client.get_consumer(stream, consumer).await.unwrap();
-            let figures = &consumer_now.shards[0];
+            let state = &consumer_now.shards[0];
             let mut counts = BTreeMap::<u64, u32>::new();
-            for sequence in rest(&client, stream, consumer).await {
+            for sequence in consume_remaining(&client, stream, consumer).await {
                 *counts.entry(sequence).or_default() += 1;
             }
             // Some messages were on their last delivery and have become dead letters.
@@ -207,7 +207,7 @@ async fn consumers_of_an_earlier_version_go_on() {
                 "filtered" => MESSAGES,
                 _ => 2 * MESSAGES,
             };
-            let done = figures.acknowledged + letters.len() as u64;
+            let done = state.acknowledged + letters.len() as u64;
             assert_eq!(counts.len() as u64, wanted - done, "{consumer}: {figures:?}");
             let dead: BTreeSet<_> = letters
                 .iter()

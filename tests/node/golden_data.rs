@@ -241,7 +241,7 @@ pub(super) fn unpack(name: &str) -> (tempfile::TempDir, PathBuf, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes a golden directory"]
-async fn make_the_golden_directory() {
+async fn write_golden_data() {
     let mut node = with_flushed(async |node| {
         let api = node.api().await;
         for spec in specs() {
@@ -280,7 +280,7 @@ async fn make_the_golden_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_of_format_1_is_served_whole_and_written_on() {
+async fn format_1_directory_is_readable_and_writable() {
     let (_place, data, expected) = unpack(ARCHIVE);
     let of = |streams: &[&str]| -> Vec<String> {
         let mine = |line: &&str| streams.contains(&line.split('\t').nth(1).unwrap());

@@ -29,10 +29,10 @@ async fn raw(node: &Node, path: &str, headers: &[(&str, &str)], body: Bytes) -> 
         request = request.header(*name, *value);
     }
     let mut client = client.ready().await.unwrap();
-    let (answer, mut sent) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    let (response, mut sent) = client.send_request(request.body(()).unwrap(), false).unwrap();
     // The server may have responded already.
     let _ = sent.send_data(body, true);
-    let (head, mut body) = answer.await.unwrap().into_parts();
+    let (head, mut body) = response.await.unwrap().into_parts();
     let mut end = Status::from_header_map(&head.headers);
     if end.is_none() {
         while let Some(data) = body.data().await {
@@ -54,7 +54,7 @@ fn framed(is_compressed: bool, length: usize, message: &[u8]) -> Bytes {
 
 /// Errors about long values are truncated, because clients reject trailers over 8 KiB and then show no error.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_error_is_never_longer_than_clients_take() {
+async fn errors_fit_in_client_trailer_limit() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     let subjects = (0..64).map(|n| format!("{n}.{}", "s".repeat(120)));
@@ -90,7 +90,7 @@ async fn an_error_is_never_longer_than_clients_take() {
 
 /// Tools that use server reflection need these types to display error details.
 #[tokio::test(flavor = "multi_thread")]
-async fn reflection_knows_the_details_of_errors() {
+async fn reflection_includes_error_detail_types() {
     use tonic_reflection::pb::v1::ServerReflectionRequest;
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
@@ -108,8 +108,8 @@ async fn reflection_knows_the_details_of_errors() {
             host: String::new(),
             message_request: Some(MessageRequest::FileContainingSymbol(symbol.into())),
         };
-        let answers = client.server_reflection_info(tokio_stream::once(request)).await;
-        let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap();
+        let responses = client.server_reflection_info(tokio_stream::once(request)).await;
+        let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
         assert!(
             matches!(
                 &answer.message_response,
@@ -121,7 +121,7 @@ async fn reflection_knows_the_details_of_errors() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_error_says_what_it_means() {
+async fn every_error_has_reason_and_retry_class() {
     const GET: &str = "/mainstem.v1.ReadService/Get";
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
@@ -236,7 +236,7 @@ async fn channel(node: &Node) -> Channel {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn compressed_requests_are_taken() {
+async fn compressed_requests_are_accepted() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -278,7 +278,7 @@ async fn compressed_requests_are_taken() {
 
 /// The batches before the oversized frame are acknowledged first.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_ends_with_the_reason_why_it_cannot_be_read() {
+async fn oversized_frame_ends_session_with_error() {
     use v1::publish_session_request::Frame as In;
     use v1::publish_session_response::Frame as Out;
     let node = Node::start(Options::plain()).await;
@@ -300,12 +300,12 @@ async fn a_session_ends_with_the_reason_why_it_cannot_be_read() {
     let frames = frames.map(|frame| v1::PublishSessionRequest { frame: Some(frame) });
     let publisher = PublishServiceClient::new(channel(&node).await);
     let mut publisher = publisher.send_compressed(CompressionEncoding::Gzip);
-    let answers = publisher.publish_session(tokio_stream::iter(frames)).await;
-    let mut answers = answers.unwrap().into_inner();
+    let responses = publisher.publish_session(tokio_stream::iter(frames)).await;
+    let mut responses = responses.unwrap().into_inner();
     let mut acks = 0;
     let end = loop {
-        match answers.message().await {
-            Ok(Some(answer)) => acks += usize::from(matches!(answer.frame, Some(Out::Ack(_)))),
+        match responses.message().await {
+            Ok(Some(response)) => acks += usize::from(matches!(answer.frame, Some(Out::Ack(_)))),
             Ok(None) => panic!("the session ended without an error"),
             Err(status) => break Failure::from(status),
         }
@@ -320,7 +320,7 @@ async fn a_session_ends_with_the_reason_why_it_cannot_be_read() {
 /// A client with default limits can read everything, by page and by session, even from batches of 8 MiB or batches that
 /// are mostly headers.
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_fit_what_clients_take_by_default() {
+async fn responses_fit_default_client_limits() {
     const MESSAGES: u64 = 70;
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
@@ -392,7 +392,7 @@ async fn answers_fit_what_clients_take_by_default() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_names_the_limit_that_was_reached() {
+async fn connection_limit_error_names_the_setting() {
     let node = Node::start(Options::plain().flag("--connections-max", "1")).await;
     let first = node.api().await;
     first.info().await.unwrap();

@@ -194,10 +194,10 @@ async fn http(address: SocketAddr, path: &str) -> (u16, String) {
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    let code = answer.split(' ').nth(1).unwrap().parse().unwrap();
-    (code, answer.split_once("\r\n\r\n").unwrap().1.to_owned())
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    let code = response.split(' ').nth(1).unwrap().parse().unwrap();
+    (code, response.split_once("\r\n\r\n").unwrap().1.to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -246,7 +246,7 @@ async fn serves_reports_and_stops_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_have_a_listener_of_their_own_if_configured() {
+async fn metrics_can_use_separate_listener() {
     let mut config = config();
     config.listen.prometheus = Some("127.0.0.1:0".parse().unwrap());
     let node = start(config).await;
@@ -259,7 +259,7 @@ async fn metrics_have_a_listener_of_their_own_if_configured() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_answers_what_it_has_accepted_and_accepts_no_more() {
+async fn drain_finishes_accepted_requests_and_rejects_new_ones() {
     let mut node = start(config()).await;
     node.hold.send_replace(true);
     let channel = node.channel().await;
@@ -312,7 +312,7 @@ async fn a_drain_answers_what_it_has_accepted_and_accepts_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_leave_does_not_hold_up_the_end() {
+async fn lingering_client_does_not_block_shutdown() {
     let mut config = config();
     config.node.drain_timeout = Duration::from_millis(100);
     let mut node = start(config).await;
@@ -330,7 +330,7 @@ async fn a_client_that_does_not_leave_does_not_hold_up_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_poisoned_store_ends_the_node_as_failed() {
+async fn poisoned_store_fails_the_node() {
     let mut config = config();
     config.node.drain_timeout = Duration::from_secs(3_600);
     let mut node = start(config).await;
@@ -376,14 +376,14 @@ async fn damage_is_reported_and_the_rest_is_served() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_task_that_panics_ends_the_node_as_failed() {
+async fn task_panic_fails_the_node() {
     let node = start(config()).await;
     node.context.tasks.spawn("ingest", async { panic!("a bug") });
     assert_eq!(node.end().await, Exit::Failed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_that_fails_says_how() {
+async fn startup_errors_map_to_exit_codes() {
     for (error, exit) in [
         (StartError::Damaged("the log is damaged".into()), Exit::Damaged),
         (StartError::Failed("in use by process 7".into()), Exit::Failed),
@@ -396,11 +396,11 @@ async fn a_start_that_fails_says_how() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_in_use_is_found_before_the_store_is_touched() {
+async fn address_in_use_fails_before_store_is_opened() {
     let taken = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    for the_client_s in [true, false] {
+    for is_client_port in [true, false] {
         let mut config = config();
-        let address = if the_client_s {
+        let address = if is_client_port {
             &mut config.listen.client
         } else {
             &mut config.listen.monitor
@@ -412,7 +412,7 @@ async fn an_address_in_use_is_found_before_the_store_is_touched() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_beyond_the_limit_are_refused_and_disturb_nobody() {
+async fn excess_connections_are_rejected_without_affecting_others() {
     let mut config = config();
     config.limits.connections_max = 1;
     let node = start(config).await;
@@ -495,10 +495,10 @@ async fn connect_tls(node: &Node, ca: &Pki, own: Option<(String, String)>) -> Re
 }
 
 async fn who_am_i(channel: Channel) -> Result<String, Status> {
-    let answer = ServerServiceClient::new(channel)
+    let response = ServerServiceClient::new(channel)
         .get_server_info(v1::GetServerInfoRequest {})
         .await?;
-    Ok(answer.into_inner().node_name)
+    Ok(response.into_inner().node_name)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -526,8 +526,8 @@ async fn tls_with_optional_client_certificates() {
         .await
         .unwrap();
     assert_eq!(who_am_i(by_name).await.unwrap(), "certificate:billing.internal");
-    let nobody = connect_tls(&node, &pki, Some(pki.sign(None, &[]))).await.unwrap();
-    let refused = who_am_i(nobody).await.unwrap_err();
+    let nameless = connect_tls(&node, &pki, Some(pki.sign(None, &[]))).await.unwrap();
+    let refused = who_am_i(nameless).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::Unauthenticated, "{refused}");
 
     // With a certificate from another authority, the handshake fails, at the latest on first use.

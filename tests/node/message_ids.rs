@@ -16,7 +16,7 @@ fn spec(name: &str, duplicate_ids_max: Option<u32>) -> v1::StreamSpec {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_default_stream_remembers_more_than_200_000_ids_and_reports_them() {
+async fn default_stream_keeps_more_than_200_000_ids() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create(spec("s", None)).await.unwrap();
@@ -94,7 +94,7 @@ async fn small_batches_of_many_keys_are_spread_over_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_with_too_many_keys_is_divided_and_stored_in_order() {
+async fn batch_with_too_many_keys_is_split_in_order() {
     const KEYS: u64 = 15_000;
     let node = node_with_bucket().await;
     let api = node.api().await;

@@ -17,7 +17,7 @@ fn message(subject: &str, id: Option<&str>) -> v1::Message {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_counts_what_it_does() {
+async fn metrics_match_known_workload() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -128,7 +128,7 @@ async fn a_node_counts_what_it_does() {
 
 /// Metrics for alerting must exist from the start. An alert may miss a metric that first appears with the problem.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fresh_node_has_what_is_to_be_alerted_on() {
+async fn fresh_node_exports_alerting_metrics() {
     let node = Node::start(Options::plain()).await;
     let page = node.monitor("/metrics").await;
     for name in [

@@ -12,14 +12,14 @@ use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use super::life::Pki;
 use crate::harness::{Node, Options, until};
 
-fn show(pki: &Pki, dir: &Path) {
+fn write_certificate(pki: &Pki, dir: &Path) {
     let (certificate, key) = pki.sign(Some("server"), &["localhost"]);
     std::fs::write(dir.join("cert.pem"), certificate).unwrap();
     std::fs::write(dir.join("key.pem"), key).unwrap();
 }
 
 /// Returns `true` if the node presents a certificate from this authority.
-async fn shows(node: &Node, pki: &Pki) -> bool {
+async fn presents_certificate(node: &Node, pki: &Pki) -> bool {
     let tls = ClientTlsConfig::new()
         .ca_certificate(Certificate::from_pem(pki.ca_pem()))
         .domain_name("localhost");
@@ -28,21 +28,21 @@ async fn shows(node: &Node, pki: &Pki) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hangup_renews_certificates_and_ends_nothing() {
+async fn sighup_reloads_certificates_without_stopping() {
     let (before, after, dir) = (Pki::new(), Pki::new(), tempfile::tempdir().unwrap());
-    show(&before, dir.path());
+    write_certificate(&before, dir.path());
     let path = |name: &str| dir.path().join(name).display().to_string();
     let options = Options::plain()
         .flag("--tls-cert", &path("cert.pem"))
         .flag("--tls-key", &path("key.pem"));
     let mut node = Node::start(options).await;
     assert!(shows(&node, &before).await);
-    show(&after, dir.path());
+    write_certificate(&after, dir.path());
     for signal in [libc::SIGUSR1, libc::SIGUSR2, libc::SIGALRM, libc::SIGHUP] {
         node.signal(signal);
     }
     until("the renewed certificate is presented", async || {
-        shows(&node, &after).await
+        presents_certificate(&node, &after).await
     })
     .await;
     assert!(!shows(&node, &before).await);
@@ -61,8 +61,8 @@ async fn a_hangup_renews_certificates_and_ends_nothing() {
     assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
     let mut browser = tokio::net::TcpStream::connect(&address).await.unwrap();
     browser.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    browser.read_to_string(&mut answer).await.unwrap();
+    let mut response = String::new();
+    browser.read_to_string(&mut response).await.unwrap();
     assert!(
         answer.starts_with("HTTP/1.1 400") && answer.contains("this port speaks TLS"),
         "{answer}"
@@ -78,7 +78,7 @@ async fn a_hangup_renews_certificates_and_ends_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_start_does_not_touch_the_ports_file_of_the_first() {
+async fn second_start_leaves_ports_file_untouched() {
     let node = Node::start(Options::plain()).await;
     let file = node.place().join("ports.json");
     let written = std::fs::read(&file).unwrap();
@@ -103,7 +103,7 @@ async fn a_second_start_does_not_touch_the_ports_file_of_the_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_peers_says_where_it_is_to_be_found() {
+async fn standalone_node_advertises_client_address() {
     let node = Node::start(Options::plain().flag("--advertise-client", "example.test:17821")).await;
     let mut config = ClientConfig::new([node.client_addr()]);
     config.learn_nodes = false;
@@ -114,7 +114,7 @@ async fn a_node_without_peers_says_where_it_is_to_be_found() {
 
 /// The server cleans up even if its standard output is closed and it receives an unrelated signal.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_for_development_leaves_nothing_behind() {
+async fn ephemeral_dev_node_removes_its_data() {
     let (place, temporary) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let ports = place.path().join("ports.json");
     let mut child = Command::new(env!("CARGO_BIN_EXE_mainstem"))

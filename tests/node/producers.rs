@@ -30,7 +30,7 @@ async fn payloads(api: &Api) -> Vec<String> {
 
 /// A process exits while its batch is being written, and its successor resumes with the same ID and epoch.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resuming_producer_learns_of_what_was_under_way() {
+async fn resumed_producer_sees_in_flight_batch() {
     let node = Node::start(Options::faulty()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -38,7 +38,7 @@ async fn a_resuming_producer_learns_of_what_was_under_way() {
     first.ask(1, batch("before")).await.unwrap();
     let entries = node.metric(ENTRIES).await;
     node.faults("sync-delay-us 500000");
-    let under_way = v1::PublishBatch {
+    let in_flight = v1::PublishBatch {
         map_epoch: first.map_epoch(),
         producer_sequence: 2,
         batch: batch("A").into(),
@@ -56,7 +56,7 @@ async fn a_resuming_producer_learns_of_what_was_under_way() {
     let ack = second.ask(3, batch("B")).await.unwrap();
     assert_eq!((ack.first, ack.duplicate), (Some(3), false));
     // A different batch with a used sequence is rejected, not acknowledged.
-    let refused = second.ask(2, batch("B")).await.unwrap_err();
+    let error = second.ask(2, batch("B")).await.unwrap_err();
     assert_eq!(
         (refused.reason.as_str(), refused.retry.as_str()),
         ("PRODUCER_SEQUENCE_REUSED", "cannot_work")
@@ -69,7 +69,7 @@ async fn a_resuming_producer_learns_of_what_was_under_way() {
 /// If a new producer's first batch is rejected, it has stored nothing, so the batches after it are reported as not
 /// stored.
 #[tokio::test(flavor = "multi_thread")]
-async fn behind_a_first_batch_that_was_refused_there_is_a_gap() {
+async fn batches_after_rejected_first_batch_are_out_of_order() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -86,8 +86,8 @@ async fn behind_a_first_batch_that_was_refused_there_is_a_gap() {
         assert!(session.send(first).await);
         let gap = ("OUT_OF_ORDER".to_owned(), "did_not_happen".to_owned());
         for n in 2..4 {
-            let refused = session.ask(n, batch("behind")).await.unwrap_err();
-            let reported = (refused.reason, refused.retry);
+            let error = session.ask(n, batch("behind")).await.unwrap_err();
+            let reported = (error.reason, error.retry);
             // The response to the first batch arrives first.
             assert_eq!(
                 reported,
@@ -110,7 +110,7 @@ async fn behind_a_first_batch_that_was_refused_there_is_a_gap() {
     }
     // A resuming producer may have stored the batch in an earlier session.
     let mut session = open(&api, 1).await.unwrap();
-    let refused = session.ask(2, batch("long ago")).await.unwrap_err();
+    let error = session.ask(2, batch("long ago")).await.unwrap_err();
     assert_eq!(
         (refused.reason.as_str(), refused.retry.as_str()),
         ("UNKNOWN_PRODUCER", "may_have_happened")
@@ -119,7 +119,7 @@ async fn behind_a_first_batch_that_was_refused_there_is_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_replaced_cannot_come_back() {
+async fn fenced_epoch_cannot_reopen() {
     let node = Node::start(Options::default()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -128,7 +128,7 @@ async fn who_was_replaced_cannot_come_back() {
     let mut second = open(&api, 2).await.unwrap();
     assert_eq!(second.opened.last_producer_sequence.get(&0), None);
     second.ask(1, batch("second")).await.unwrap();
-    let refused = open(&api, 1).await.err().expect("a higher epoch is known");
+    let error = open(&api, 1).await.err().expect("a higher epoch is known");
     assert_eq!(
         (refused.reason.as_str(), refused.retry.as_str()),
         ("PRODUCER_FENCED", "cannot_work")
@@ -139,7 +139,7 @@ async fn who_was_replaced_cannot_come_back() {
 
 /// A batch that violates the stream's new limits may have been stored under the old ones.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_ack_is_given_again_after_the_stream_was_changed() {
+async fn ack_is_repeated_after_stream_change() {
     let node = Node::start(Options::default()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -162,21 +162,21 @@ async fn an_ack_is_given_again_after_the_stream_was_changed() {
     api.streams().update_stream(edit(10)).await.unwrap();
     let again = session.ask(1, batch("a longer one")).await.unwrap();
     assert_eq!((again.first, again.duplicate), (Some(1), true));
-    let refused = session.ask(1, batch("another longer one")).await.unwrap_err();
+    let error = session.ask(1, batch("another longer one")).await.unwrap_err();
     assert_eq!(refused.reason, "PRODUCER_SEQUENCE_REUSED");
-    let refused = session.ask(2, batch("another longer one")).await.unwrap_err();
+    let error = session.ask(2, batch("another longer one")).await.unwrap_err();
     assert_eq!(refused.reason, "MESSAGE_TOO_LARGE");
     session.ask(3, batch("short")).await.unwrap();
     // A permanently rejected batch has consumed its sequence, even if the stream would now accept it.
     api.streams().update_stream(edit(1_000)).await.unwrap();
-    let refused = session.ask(2, batch("another longer one")).await.unwrap_err();
+    let error = session.ask(2, batch("another longer one")).await.unwrap_err();
     assert_eq!(refused.reason, "PRODUCER_SEQUENCE_REUSED");
     assert_eq!(payloads(&api).await, ["a longer one", "short"]);
 }
 
 /// Batches from a killed process may still arrive after its successor has learned the last stored sequence.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_comes_late_of_an_earlier_session_is_not_taken() {
+async fn late_batch_of_replaced_session_is_rejected() {
     let node = Node::start(Options::default()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -196,7 +196,7 @@ async fn what_comes_late_of_an_earlier_session_is_not_taken() {
 /// During the pause, the client may have resent the batch to another node, and its message IDs may have left the
 /// deduplication window.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_comes_while_the_node_stands_still_is_not_stored_afterwards() {
+async fn batch_received_during_pause_is_not_stored() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;

@@ -50,7 +50,7 @@ fn run(command: &mut Command) -> Result<String, String> {
 async fn the_python_example_works() {
     let Some(python) = python() else { return };
     let node = Node::start(Options::plain()).await;
-    let said = run(Command::new(python)
+    let stdout = run(Command::new(python)
         .arg(format!("{EXAMPLE}/example.py"))
         .arg(node.client_addr()))
     .unwrap();
@@ -141,7 +141,7 @@ with grpc.insecure_channel(sys.argv[1]) as channel:
 
 /// The documented command for generating the code works in the documented directory.
 #[test]
-fn the_line_that_generates_the_python_code_works() {
+fn documented_codegen_command_works() {
     let Some(python) = python() else { return };
     let page = std::fs::read_to_string(format!("{EXAMPLE}/README.md")).unwrap();
     let line = page.lines().find(|line| line.contains("grpc_tools.protoc")).unwrap();
@@ -154,7 +154,7 @@ fn the_line_that_generates_the_python_code_works() {
 
 /// The failover example sees only a delay when the leader and the node that it is connected to are killed.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_python_loop_survives_its_nodes() {
+async fn python_failover_example_survives_node_kills() {
     let Some(python) = python() else { return };
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let admin = Client::connect(&cluster.addresses().join(",")).await.unwrap();
@@ -171,15 +171,15 @@ async fn the_python_loop_survives_its_nodes() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut said = BufReader::new(program.stdout.take().unwrap()).lines();
-    let first = said.next().unwrap().unwrap();
+    let mut stdout = BufReader::new(program.stdout.take().unwrap()).lines();
+    let first = stdout.next().unwrap().unwrap();
     assert!(first.contains("publishing to rides"), "{first}");
     let tail = async || admin.get_stream("rides").await.map_or(0, |s| s.shards[0].tail);
-    let goes_on = async || {
+    let makes_progress = async || {
         let before = tail().await;
         until("publishing continues", async || tail().await > before + 20).await;
     };
-    goes_on().await;
+    makes_progress().await;
     let mut leader = None;
     until("a node leads", async || {
         let report = admin.cluster_report(Some("rides"), Vec::new()).await.unwrap();
@@ -189,7 +189,7 @@ async fn the_python_loop_survives_its_nodes() {
     .await;
     let leader = leader.unwrap() as usize - 1;
     cluster[leader].kill9().await;
-    goes_on().await;
+    makes_progress().await;
     cluster[leader].restart().await;
     until("all three replicas are back", async || {
         let report = admin.cluster_report(Some("rides"), Vec::new()).await;
@@ -199,8 +199,8 @@ async fn the_python_loop_survives_its_nodes() {
     // Kill another node.
     let other = usize::from(leader == 0);
     cluster[other].kill9().await;
-    goes_on().await;
-    let rest: Vec<String> = said.map(|line| line.unwrap()).collect();
+    makes_progress().await;
+    let rest: Vec<String> = stdout.map(|line| line.unwrap()).collect();
     println!("{}", rest.join("\n"));
     assert!(program.wait().unwrap().success(), "{rest:?}");
     assert!(

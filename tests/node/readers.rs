@@ -34,7 +34,7 @@ async fn fetch(api: &Api, cursor: Option<bytes::Bytes>, wait: Duration) -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_tells_what_it_steps_over() {
+async fn page_reports_skipped_range() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -60,7 +60,7 @@ async fn a_page_tells_what_it_steps_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_shard_has_every_page_to_itself() {
+async fn pages_rotate_through_shards() {
     const SHARDS: u32 = 4;
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
@@ -78,7 +78,7 @@ async fn no_shard_has_every_page_to_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_with_large_messages_has_its_turn_beside_a_busy_one() {
+async fn busy_shard_does_not_starve_large_messages() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 2).await;
@@ -113,7 +113,7 @@ async fn a_shard_with_large_messages_has_its_turn_beside_a_busy_one() {
 
 /// The reader gets the error even if a new stream has taken the name.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiting_reader_learns_that_the_stream_is_removed() {
+async fn waiting_reader_fails_when_stream_is_removed() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -162,7 +162,7 @@ async fn a_waiting_reader_learns_that_the_stream_is_removed() {
 
 /// A client that half-closes immediately has only its initial credit, and reads the rest by resuming from the cursor.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_without_credit_learns_where_to_go_on() {
+async fn reader_without_credit_receives_resume_cursor() {
     let mut node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -214,7 +214,7 @@ async fn a_reader_without_credit_learns_where_to_go_on() {
 
 /// The batch is tiny when compressed, but the selected records exceed the size limit of an uncompressed batch.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_chosen_of_a_compressed_batch_is_bounded_by_its_true_size() {
+async fn slice_of_compressed_batch_is_bounded_by_decompressed_size() {
     const SIZE: usize = 500_000;
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
@@ -248,7 +248,7 @@ async fn what_is_chosen_of_a_compressed_batch_is_bounded_by_its_true_size() {
 
 /// A reader that stops before its first message, or at a gap, can resume from there.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cursor_is_there_from_the_start_and_behind_what_is_gone() {
+async fn cursor_is_available_at_start_and_after_gap() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;

@@ -148,7 +148,7 @@ async fn power_rounds() {
             node.log()
         );
         (load, _) = running.join().await;
-        let accident = node.log();
+        let crash_log = node.log();
         node.options.flags = buffers(&mut rng);
         if rng.random_bool(0.3) {
             // The power fails again while the node recovers.
@@ -185,7 +185,7 @@ async fn power_rounds() {
 /// Checks that the rounds above can detect data loss, using a disk that ignores fsync. Either the check finds missing
 /// messages, or the node detects the loss and does not start.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lying_disk_is_noticed() {
+async fn disk_that_ignores_fsync_is_detected() {
     let seed = seed("disk_that_ignores_fsync_is_detected");
     let mut rng = StdRng::seed_from_u64(seed);
     let rounds = 6;

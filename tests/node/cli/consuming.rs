@@ -7,20 +7,20 @@ use super::Cli;
 use crate::harness::{Node, Options};
 
 #[tokio::test]
-async fn looking_makes_no_dead_letters() {
+async fn reading_without_acks_creates_no_dead_letters() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
     cli.ok(&["consumer", "create", "s", "c", "--max-deliver", "1"]);
     cli.piped(&["pub", "s", "-q"], b"a\nb\n");
-    let said = cli.fails(2, &["consume", "s", "c", "--follow", "-n", "2"]);
+    let stderr = cli.fails(2, &["consume", "s", "c", "--follow", "-n", "2"]);
     assert!(said.contains("dead letters"), "{said}");
     assert_eq!(cli.text(&["consume", "s", "c", "--raw"]), "a\nb\n");
     assert_eq!(cli.text(&["consume", "s", "c", "--raw", "--ack"]), "a\nb\n");
 }
 
 #[tokio::test]
-async fn a_count_leaves_the_rest_to_a_consumer_without_acks() {
+async fn count_limit_leaves_rest_unconsumed_without_acks() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
@@ -39,7 +39,7 @@ async fn a_count_leaves_the_rest_to_a_consumer_without_acks() {
 
 /// An empty name can come from an unset variable in a script.
 #[tokio::test]
-async fn an_empty_name_stands_for_no_consumer() {
+async fn empty_name_matches_no_consumer() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);

@@ -22,7 +22,7 @@ fn terminal() -> (File, File) {
 }
 
 impl Cli<'_> {
-    fn said(&self, line: &str) -> String {
+    fn stderr_of(&self, line: &str) -> String {
         let out = self.run(&line.split(' ').collect::<Vec<_>>());
         assert!(out.status.success(), "{line}: {out:?}");
         String::from_utf8(out.stderr).unwrap()
@@ -31,7 +31,7 @@ impl Cli<'_> {
 
 /// Without a terminal, the edit proceeds and prints a warning.
 #[tokio::test]
-async fn tighter_limits_tell_what_they_remove() {
+async fn tighter_limits_report_removed_messages() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
@@ -42,7 +42,7 @@ async fn tighter_limits_tell_what_they_remove() {
         "",
         "existing messages are kept"
     );
-    let said = cli.said("stream edit s --discard old");
+    let stderr = cli.stderr_of("stream edit s --discard old");
     assert!(
         said.contains("the new limits remove about 995 of 1,000 messages from stream s"),
         "{said}"
@@ -52,17 +52,17 @@ async fn tighter_limits_tell_what_they_remove() {
         cli.ok(&["stream", "create", name]);
         cli.piped(&["pub", name, "-q"], "x\n".repeat(100).as_bytes());
     }
-    let said = cli.said("stream edit bytes --max-bytes 100");
+    let stderr = cli.stderr_of("stream edit bytes --max-bytes 100");
     assert!(said.contains("of 100 messages from stream bytes"), "{said}");
     assert_eq!(cli.said("stream edit silent --max-messages 5 --yes"), "");
     tokio::time::sleep(Duration::from_secs(3)).await;
     cli.piped(&["pub", "old", "-q"], b"new");
-    let said = cli.said("stream edit old --max-age 3s");
+    let stderr = cli.stderr_of("stream edit old --max-age 3s");
     assert!(said.contains("about 100 of 101 messages"), "{said}");
 }
 
 #[tokio::test]
-async fn on_a_terminal_it_is_asked_before_limits_remove_anything() {
+async fn terminal_prompts_before_limits_remove_messages() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
@@ -75,7 +75,7 @@ async fn on_a_terminal_it_is_asked_before_limits_remove_anything() {
             .stdin(command)
             .output()
             .unwrap();
-        let said = String::from_utf8(out.stderr).unwrap();
+        let stderr = String::from_utf8(out.stderr).unwrap();
         assert_eq!(out.status.code(), Some(code), "{said}");
         assert!(
             said.contains("remove about 1 of 3 messages") && said.contains("[y/N]"),
@@ -92,7 +92,7 @@ async fn on_a_terminal_it_is_asked_before_limits_remove_anything() {
 
 /// Runs the suggested commands verbatim.
 #[tokio::test]
-async fn a_stream_is_created_again_with_other_shards() {
+async fn suggested_resharding_steps_work() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&[
@@ -123,9 +123,9 @@ async fn a_stream_is_created_again_with_other_shards() {
     let before = messages();
     assert_eq!(before.len(), 40, "the IDs have expired");
 
-    let said = cli.fails(2, &["stream", "edit", "CP", "--shards", "3"]);
+    let stderr = cli.fails(2, &["stream", "edit", "CP", "--shards", "3"]);
     assert!(said.contains("the number of shards is fixed"), "{said}");
-    let steps: Vec<&str> = said
+    let steps: Vec<&str> = stderr
         .lines()
         .filter_map(|line| line.strip_prefix("    mainstem "))
         .collect();
@@ -154,11 +154,11 @@ async fn a_stream_is_created_again_with_other_shards() {
 
     // The steps would turn a work queue into a plain stream, so they are not suggested.
     cli.text(&["stream", "create", "jobs", "--retention", "work-queue"]);
-    let said = cli.fails(2, &["stream", "edit", "jobs", "--partitions", "3"]);
+    let stderr = cli.fails(2, &["stream", "edit", "jobs", "--partitions", "3"]);
     assert!(said.contains("--source jobs") && !said.contains("stream rm"), "{said}");
     cli.text(&["stream", "create", "last", "--max-per-subject", "2"]);
-    let said = cli.fails(2, &["stream", "edit", "last", "--shards", "3"]);
+    let stderr = cli.fails(2, &["stream", "edit", "last", "--shards", "3"]);
     assert!(said.contains("--max-per-subject 2"), "{said}");
-    let said = cli.fails(2, &["stream", "edit", "last", "--retention", "interest"]);
+    let stderr = cli.fails(2, &["stream", "edit", "last", "--retention", "interest"]);
     assert!(said.contains("--retention is fixed"), "{said}");
 }

@@ -11,7 +11,7 @@ use crate::harness::{self, Node, Options};
 impl Cli<'_> {
     /// Publishes an input that must fail with `code`, and returns the standard error.
     #[track_caller]
-    fn refused(&self, code: i32, args: &[&str], input: &[u8]) -> String {
+    fn publish_error(&self, code: i32, args: &[&str], input: &[u8]) -> String {
         let file = self.write("input", input);
         self.fails(code, &[&["pub", "-q", "--file", &file], args].concat())
     }
@@ -34,7 +34,7 @@ fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
 /// Every record before the invalid one is stored, and none after it. The error says so, and the import can resume
 /// there.
 #[tokio::test]
-async fn an_input_ends_at_the_record_that_cannot_be_stored() {
+async fn import_stops_at_invalid_record() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     for shards in ["1", "4"] {
@@ -67,7 +67,7 @@ async fn an_input_ends_at_the_record_that_cannot_be_stored() {
             (row(1, "a.*", "1"), "BAD_MESSAGE"),
             ("{\"payload\":\n".to_owned(), "invalid JSON message"),
         ] {
-            let said = cli.refused(2, &[&stream, "--jsonl"], rows(&bad).as_bytes());
+            let stderr = cli.publish_error(2, &[&stream, "--jsonl"], rows(&bad).as_bytes());
             assert!(said.contains("record 4500: ") && said.contains(why), "{said}");
             assert!(
                 said.contains("the earlier records are stored; this record and all later ones are not"),
@@ -84,12 +84,12 @@ async fn an_input_ends_at_the_record_that_cannot_be_stored() {
 }
 
 #[tokio::test]
-async fn a_full_stream_takes_what_fits_and_the_next_record_is_named() {
+async fn full_stream_stores_prefix_and_names_next_record() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "few", "--max-messages", "1000", "--discard", "new"]);
     cli.piped(&["pub", "few", "-q"], numbers(1..301).join("\n").as_bytes());
-    let said = cli.refused(
+    let stderr = cli.publish_error(
         4,
         &["few", "--from-record", "301"],
         numbers(1..3_001).join("\n").as_bytes(),
@@ -101,7 +101,7 @@ async fn a_full_stream_takes_what_fits_and_the_next_record_is_named() {
 
 /// Options apply to JSON lines as they do to a single message. Duplicates are reported even with `-q`.
 #[tokio::test]
-async fn options_hold_for_lines_of_json_and_duplicates_are_reported() {
+async fn options_apply_to_json_lines_and_duplicates_are_reported() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
@@ -125,7 +125,7 @@ async fn options_hold_for_lines_of_json_and_duplicates_are_reported() {
     let again = publish(&[]);
     assert!(again.contains("2 of them duplicates (not stored"), "{again}");
     let one = [&["pub", "s", "{\"payload\":1}"], &options[..]].concat();
-    let said = String::from_utf8(cli.run(&one).stderr).unwrap();
+    let stderr = String::from_utf8(cli.run(&one).stderr).unwrap();
     assert!(
         said.contains("duplicate: not stored; the message with this id is sequence 1"),
         "{said}"
@@ -147,38 +147,38 @@ async fn options_hold_for_lines_of_json_and_duplicates_are_reported() {
     assert_eq!(publish(&[]), "");
     assert_eq!(cli.lines("s").len(), 2);
     // The suggested ID includes the input's name, so that another import gets different IDs.
-    let said = cli.refused(2, &["s", "--msg-id", "x"], b"a");
+    let stderr = cli.publish_error(2, &["s", "--msg-id", "x"], b"a");
     assert!(said.contains("--msg-id 'input-{n}'"), "{said}");
 }
 
 #[tokio::test]
-async fn lines_of_utf_16_are_not_cut_into_pieces() {
+async fn utf_16_input_is_not_split_bytewise() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
     let wide = |text: &str| -> Vec<u8> { text.encode_utf16().flat_map(u16::to_le_bytes).collect() };
-    let said = cli.refused(2, &["s"], &wide("\u{feff}a\r\nb\r\n"));
+    let stderr = cli.publish_error(2, &["s"], &wide("\u{feff}a\r\nb\r\n"));
     assert!(said.contains("UTF-16") && said.contains("iconv"), "{said}");
     cli.piped(
         &["pub", "s", "--jsonl"],
         &wide("\u{feff}{\"payload\":\"é\"}\r{\"payload\":2}"),
     );
     assert_eq!(cli.text(&["sub", "s", "--raw"]), "é\n2\n");
-    let said = cli.refused(2, &["s"], &wide("a,b\n1,2\n"));
+    let stderr = cli.publish_error(2, &["s"], &wide("a,b\n1,2\n"));
     assert!(said.contains("UTF-16") && said.contains("iconv"), "{said}");
 }
 
 #[tokio::test]
-async fn lines_of_an_old_mac_are_not_one_message() {
+async fn carriage_return_line_endings_are_detected() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
-    let said = cli.refused(2, &["s"], b"a\rb\rc\r");
+    let stderr = cli.publish_error(2, &["s"], b"a\rb\rc\r");
     assert!(
         said.contains("classic Mac") && said.contains("--delimiter '\\r' "),
         "{said}"
     );
-    let said = cli.refused(2, &["s", "--record-separator", "blank-line"], b"a\rb\r\rc\r");
+    let stderr = cli.publish_error(2, &["s", "--record-separator", "blank-line"], b"a\rb\r\rc\r");
     assert!(said.contains("--delimiter '\\r\\r' "), "{said}");
     cli.piped(&["pub", "s", "--delimiter", "\\r"], b"a\rb\rc\r");
     assert_eq!(cli.text(&["sub", "s", "--raw"]), "a\nb\nc\n");
@@ -186,7 +186,7 @@ async fn lines_of_an_old_mac_are_not_one_message() {
 
 /// If the stored records are not a prefix of the input, a retry without message IDs would store duplicates.
 #[tokio::test]
-async fn what_is_advised_after_a_part_was_stored_doubles_nothing() {
+async fn advice_after_partial_import_creates_no_duplicates() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     let input = numbers(1..2_001).join("\n");
@@ -195,7 +195,7 @@ async fn what_is_advised_after_a_part_was_stored_doubles_nothing() {
         cli.ok(&[&["stream", "create", stream][..], &limits].concat());
         let subject = format!("{stream}.{{n}}");
         let args = [&[stream, "--subject", &subject][..], ids].concat();
-        let said = cli.refused(4, &args, input.as_bytes());
+        let stderr = cli.publish_error(4, &args, input.as_bytes());
         assert!(said.contains("STREAM_FULL") && said.contains("free space"), "{said}");
         if ids.is_empty() {
             assert!(said.contains("would store them twice"), "{said}");
@@ -208,8 +208,8 @@ async fn what_is_advised_after_a_part_was_stored_doubles_nothing() {
     }
 }
 
-fn ends(mut child: Child) -> (Option<i32>, String) {
-    let begun = Instant::now();
+fn wait_for_exit(mut child: Child) -> (Option<i32>, String) {
+    let started = Instant::now();
     while child.try_wait().unwrap().is_none() {
         assert!(begun.elapsed() < harness::TIMEOUT, "the command did not exit");
         std::thread::sleep(Duration::from_millis(10));
@@ -227,7 +227,7 @@ fn signal(child: &Child, signal: i32) {
 /// Restores the default SIGINT handler. Tests that run in the background ignore SIGINT, and the child would inherit
 /// that.
 #[allow(unsafe_code)]
-fn hears_signals(command: &mut std::process::Command) -> &mut std::process::Command {
+fn with_default_sigint(command: &mut std::process::Command) -> &mut std::process::Command {
     // SAFETY: `signal` may be called between fork and exec.
     unsafe {
         command.pre_exec(|| {
@@ -239,20 +239,20 @@ fn hears_signals(command: &mut std::process::Command) -> &mut std::process::Comm
 
 /// An interrupted import reports where to resume, whether it was waiting for input or publishing.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_that_is_stopped_tells_what_is_stored() {
+async fn interrupted_import_reports_resume_point() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     for (stream, number, code) in [("waits", libc::SIGINT, 130), ("reads", libc::SIGTERM, 143)] {
         cli.ok(&["stream", "create", stream]);
         let mut command = cli.command(&["pub", stream]);
-        let mut child = hears_signals(&mut command)
+        let mut child = with_default_sigint(&mut command)
             .stdin(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
         let mut input = child.stdin.take().unwrap();
         input.write_all(b"1\n2\n3\n").unwrap();
-        let begun = Instant::now();
+        let started = Instant::now();
         while cli.lines(stream).len() < 3 {
             assert!(begun.elapsed() < harness::TIMEOUT);
         }
@@ -270,7 +270,7 @@ async fn an_import_that_is_stopped_tells_what_is_stored() {
         });
         std::thread::sleep(Duration::from_millis(300));
         signal(&child, number);
-        let (ended, said) = ends(child);
+        let (ended, stderr) = wait_for_exit(child);
         drop(writer.join().unwrap());
         assert_eq!(ended, Some(code), "{said}");
         let stored = cli.lines(stream).len();
@@ -285,12 +285,12 @@ async fn an_import_that_is_stopped_tells_what_is_stored() {
 
 /// Without `--retry-for`, the command would wait until the stream's message IDs expire.
 #[tokio::test]
-async fn a_time_that_was_given_holds_also_where_message_ids_are_full() {
+async fn retry_limit_applies_when_message_ids_are_full() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s", "--duplicate-ids", "10"]);
-    let begun = Instant::now();
-    let said = cli.refused(
+    let started = Instant::now();
+    let stderr = cli.publish_error(
         4,
         &["s", "--msg-id", "a-{n}", "--retry-for", "3s"],
         numbers(1..101).join("\n").as_bytes(),
@@ -307,15 +307,15 @@ async fn a_time_that_was_given_holds_also_where_message_ids_are_full() {
 }
 
 #[tokio::test]
-async fn what_is_odd_about_an_input_is_reported() {
+async fn unusual_input_is_reported() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
     let out = cli.piped(&["pub", "s", "--from-record", "5000"], b"a\nb\n");
-    let said = String::from_utf8(out.stderr).unwrap();
+    let stderr = String::from_utf8(out.stderr).unwrap();
     assert!(said.contains("the input has only 2 records"), "{said}");
     cli.ok(&["stream", "create", "small", "--max-message-size", "10"]);
-    let said = cli.fails(2, &["pub", "small", "12345678", "--subject", "small"]);
+    let stderr = cli.fails(2, &["pub", "small", "12345678", "--subject", "small"]);
     assert!(
         said.contains("the size includes the subject, key, message id and headers"),
         "{said}"
@@ -327,6 +327,6 @@ async fn what_is_odd_about_an_input_is_reported() {
         message["headers"],
         serde_json::json!([header("a", " b"), header("c", "d")])
     );
-    let said = cli.fails(1, &["stream", "create", "other", "--subjects", "s.>"]);
+    let stderr = cli.fails(1, &["stream", "create", "other", "--subjects", "s.>"]);
     assert!(said.contains("  next: publish to the existing stream"), "{said}");
 }

@@ -51,7 +51,7 @@ async fn errors_name_the_key_or_the_bucket() {
 }
 
 #[tokio::test]
-async fn the_commands_of_nats_work() {
+async fn nats_kv_commands_are_accepted() {
     let node = Node::start(Options::plain()).await;
     node.cli_output("kv add b --history 5 --ttl 2h");
     assert_eq!(json_of(&node, "kv info b")["max_age_us"], 7_200_000_000u64);

@@ -100,7 +100,7 @@ async fn a_snapshot_has_each_live_key_once() {
 
 /// When a watch reports that it has caught up, it has every key, at least as new as when it was opened.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_key_is_missing_or_stale_at_the_hand_over() {
+async fn no_key_is_missing_or_stale_when_caught_up() {
     for history in [1, 2] {
         let (_node, _client, bucket) = start(BucketSettings::new().history(history)).await;
         let keys: Vec<String> = (0..20).map(|n| format!("k{n}")).collect();
@@ -209,7 +209,7 @@ async fn a_watch_that_missed_a_marker_does_not_keep_the_key() {
     let mut restart = async || {
         node.kill9().await;
         node.restart().await;
-        proxy.moved(&node);
+        proxy.retarget(&node);
     };
     // A watch reconnects only when it is polled.
     restart().await;
