@@ -18,25 +18,25 @@ use super::net::Proxy;
 
 /// Echoes each payload once it gets a permit, and records the order in which calls arrive.
 struct Echo {
-    entered: Mutex<Vec<Bytes>>,
+    received: Mutex<Vec<Bytes>>,
     allowed: Arc<Semaphore>,
-    under_way: Arc<AtomicUsize>,
+    in_flight: Arc<AtomicUsize>,
 }
 
 impl Echo {
     fn new(allowed: usize) -> Arc<Self> {
         Arc::new(Self {
-            entered: Mutex::default(),
+            received: Mutex::default(),
             allowed: Arc::new(Semaphore::new(allowed)),
-            under_way: Arc::default(),
+            in_flight: Arc::default(),
         })
     }
 }
 
 /// Decrements the in-flight count when a call completes or is dropped.
-struct UnderWay(Arc<AtomicUsize>);
+struct InFlightGuard(Arc<AtomicUsize>);
 
-impl Drop for UnderWay {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -45,12 +45,12 @@ impl Drop for UnderWay {
 impl PeerService for Echo {
     fn call(&self, from: NodeId, method: PeerMethod, payload: Bytes) -> BoxFuture<'static, Result<Bytes, CallFailure>> {
         assert_eq!((from, method), (NodeId::new(1), PeerMethod::Publish));
-        self.entered.lock().push(payload.clone());
-        self.under_way.fetch_add(1, Ordering::Relaxed);
-        let under_way = UnderWay(self.under_way.clone());
+        self.received.lock().push(payload.clone());
+        self.in_flight.fetch_add(1, Ordering::Relaxed);
+        let in_flight = InFlightGuard(self.in_flight.clone());
         let allowed = self.allowed.clone();
         async move {
-            let _under_way = under_way;
+            let _in_flight = in_flight;
             allowed.acquire().await.unwrap().forget();
             match &payload[..] {
                 b"reject" => Err(CallFailure {
@@ -67,8 +67,8 @@ impl PeerService for Echo {
 const SECOND: NodeId = NodeId::new(2);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_are_entered_in_order_and_answered_each_on_its_own() {
-    let lab = Lab::new(2, Settings::default()).await;
+async fn calls_arrive_in_order_and_get_their_own_responses() {
+    let lab = TestCluster::new(2, Settings::default()).await;
     let echo = Echo::new(Semaphore::MAX_PERMITS);
     lab.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
     let peers = &lab.node(0).peers;
@@ -87,7 +87,7 @@ async fn calls_are_entered_in_order_and_answered_each_on_its_own() {
         sent.push(payload);
     }
     assert_eq!(*echo.entered.lock(), sent);
-    let refused = peers
+    let rejected = peers
         .call(SECOND, PeerMethod::Publish, "reject".into(), TIMEOUT)
         .await
         .unwrap_err();
@@ -104,20 +104,20 @@ async fn calls_are_entered_in_order_and_answered_each_on_its_own() {
     // A node may call itself.
     let own = Echo::new(Semaphore::MAX_PERMITS);
     peers.serve_calls([PeerMethod::Publish], own);
-    let answer = peers
+    let response = peers
         .call(NodeId::new(1), PeerMethod::Publish, "own".into(), TIMEOUT)
         .await;
     assert_eq!(answer.unwrap(), "own");
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_peer_leaves_unanswered_is_bounded_and_ends_with_its_timeout() {
+async fn in_flight_calls_are_bounded_and_time_out() {
     let settings = Settings {
         tune: |config| config.inflight_bytes_max = 4 << 20,
         ..Settings::default()
     };
-    let lab = Lab::new(2, settings).await;
+    let lab = TestCluster::new(2, settings).await;
     let echo = Echo::new(0);
     lab.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
     let peers = &lab.node(0).peers;
@@ -169,12 +169,12 @@ async fn what_a_peer_leaves_unanswered_is_bounded_and_ends_with_its_timeout() {
         peers.links().iter().all(|l| l.unanswered_bytes == 0)
     })
     .await;
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_is_down_was_not_called_and_one_that_ends_may_have_been() {
-    let mut lab = Lab::new(2, Settings::default()).await;
+async fn retry_class_distinguishes_down_peer_from_lost_call() {
+    let mut lab = TestCluster::new(2, Settings::default()).await;
     let echo = Echo::new(0);
     lab.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
     let proxy = Proxy::new(lab.node(1).address.clone()).await;
@@ -204,5 +204,5 @@ async fn a_peer_that_is_down_was_not_called_and_one_that_ends_may_have_been() {
         .unwrap_err();
     assert_eq!(nobody.retry, RetryClass::DidNotHappen, "{nobody}");
     assert_eq!(echo.entered.lock().len(), 1);
-    lab.end().await;
+    lab.shutdown().await;
 }

@@ -47,14 +47,14 @@ fn facts(node: &Node) -> NodeIdentity {
 }
 
 /// The control plane of a node.
-pub struct Plane {
+pub struct ControlPlane {
     pub control: Arc<Control>,
     tasks: Tasks,
 }
 
-impl Plane {
+impl ControlPlane {
     /// Starts the control plane. `replica` is the catalog replica that the node has on record.
-    pub async fn start(lab: &Lab, at: usize, replica: ReplicaId) -> Plane {
+    pub async fn start(lab: &TestCluster, at: usize, replica: ReplicaId) -> ControlPlane {
         let node = lab.node(at);
         for other in lab.running() {
             other.map.set_replica(replica, node.id);
@@ -84,7 +84,7 @@ impl Plane {
             founder,
         };
         control.start(Some(start), &tasks).await.unwrap();
-        Plane { control, tasks }
+        ControlPlane { control, tasks }
     }
 
     pub async fn stop(self) {
@@ -94,7 +94,7 @@ impl Plane {
 }
 
 /// Registers a node in the catalog and returns the id of its catalog replica.
-pub async fn enter(lab: &Lab, at: usize) -> ReplicaId {
+pub async fn register_node(lab: &TestCluster, at: usize) -> ReplicaId {
     let join = Op::JoinNode(facts(lab.node(at)).join_node());
     let (_, applied) = lab.propose(META, change(join)).await;
     let Applied::Command(GroupOutcome::Meta(MetaOutcome::NodeRegistered { node, .. })) = applied else {
@@ -104,7 +104,7 @@ pub async fn enter(lab: &Lab, at: usize) -> ReplicaId {
 }
 
 /// Makes a catalog change that a node can observe only through its own replica.
-async fn tell(lab: &Lab, seconds: u64) {
+async fn update_setting(lab: &TestCluster, seconds: u64) {
     let settings = pb::UpdateSettings {
         replace_after_us: Some(seconds * 1_000_000),
         ..pb::UpdateSettings::default()
@@ -112,7 +112,7 @@ async fn tell(lab: &Lab, seconds: u64) {
     lab.propose(META, change(Op::UpdateSettings(settings))).await;
 }
 
-async fn hears(lab: &Lab, at: usize, seconds: u64) {
+async fn wait_for_setting(lab: &TestCluster, at: usize, seconds: u64) {
     let view = &lab.node(at).view;
     until("the node sees the catalog change", || {
         let settings = view.cluster().and_then(|cluster| cluster.settings);
@@ -122,33 +122,33 @@ async fn hears(lab: &Lab, at: usize, seconds: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_replica_of_the_catalog_ends_goes_on_hearing_of_it() {
+async fn node_receives_updates_after_catalog_replica_fails() {
     const AT: usize = 2;
-    let mut lab = Lab::new(3, Settings::default()).await;
+    let mut lab = TestCluster::new(3, Settings::default()).await;
     let first = ReplicaId::new(FIRST_META_REPLICA);
     let mut planes = vec![Plane::start(&lab, 0, first).await];
     let mut own = first;
     for at in 1..3 {
-        own = enter(&lab, at).await;
-        planes.push(Plane::start(&lab, at, own).await);
+        own = register_node(&lab, at).await;
+        planes.push(ControlPlane::start(&lab, at, own).await);
     }
-    tell(&lab, 400).await;
-    hears(&lab, AT, 400).await;
+    update_setting(&lab, 400).await;
+    wait_for_setting(&lab, AT, 400).await;
 
     // After a transient failure, the same replica is restarted.
     let groups = lab.node(AT).groups.clone();
-    let last = lab.node(AT).jam(META).await;
-    tell(&lab, 401).await;
-    let has_ended = || groups.faults().iter().any(|(group, ..)| *group == META);
-    until("the catalog replica fails", has_ended).await;
-    lab.node(AT).clear_the_way(META, last).await;
-    hears(&lab, AT, 401).await;
+    let last = lab.node(AT).block_log(META).await;
+    update_setting(&lab, 401).await;
+    let has_failed = || groups.faults().iter().any(|(group, ..)| *group == META);
+    until("the catalog replica fails", has_failed).await;
+    lab.node(AT).unblock_log(META, last).await;
+    wait_for_setting(&lab, AT, 401).await;
     assert_eq!(groups.owner(META), Some(own));
 
     // After a permanent failure, the node gets a new replica.
-    lab.node(AT).jam(META).await;
-    tell(&lab, 402).await;
-    hears(&lab, AT, 402).await;
+    lab.node(AT).block_log(META).await;
+    update_setting(&lab, 402).await;
+    wait_for_setting(&lab, AT, 402).await;
     until("the replica is replaced", || groups.owner(META) > Some(own)).await;
     let next = groups.owner(META);
     drop(groups);
@@ -156,13 +156,13 @@ async fn a_node_whose_replica_of_the_catalog_ends_goes_on_hearing_of_it() {
     // The node restarts with the outdated replica id on record.
     planes.pop().expect("three").stop().await;
     lab.kill(AT).await;
-    tell(&lab, 403).await;
+    update_setting(&lab, 403).await;
     lab.start(AT).await;
-    planes.push(Plane::start(&lab, AT, own).await);
-    hears(&lab, AT, 403).await;
+    planes.push(ControlPlane::start(&lab, AT, own).await);
+    wait_for_setting(&lab, AT, 403).await;
     assert_eq!(lab.node(AT).groups.owner(META), next);
     for plane in planes {
         plane.stop().await;
     }
-    lab.end().await;
+    lab.shutdown().await;
 }

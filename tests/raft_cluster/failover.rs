@@ -8,9 +8,9 @@ use super::lab::*;
 use super::net::Proxy;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_replicas_apply_the_same_and_outlive_their_leader() {
-    let mut lab = Lab::new(3, Settings::default()).await;
-    lab.found(GROUP, 3).await;
+async fn replicas_converge_and_survive_leader_failure() {
+    let mut lab = TestCluster::new(3, Settings::default()).await;
+    lab.bootstrap(GROUP, 3).await;
     let mut events = lab.node(0).groups.events();
     lab.publish(GROUP, 0..60, 500).await;
     lab.propose(GROUP, purge_before(SHARD_OF(GROUP), 6)).await;
@@ -27,7 +27,7 @@ async fn three_replicas_apply_the_same_and_outlive_their_leader() {
     lab.publish(GROUP, 80..90, 500).await;
     lab.converge(GROUP).await;
     for at in 0..3 {
-        lab.holds(at, GROUP, 5..90);
+        lab.assert_stored(at, GROUP, 5..90);
     }
     if first != 0 {
         let mut seen = Vec::new();
@@ -39,13 +39,13 @@ async fn three_replicas_apply_the_same_and_outlive_their_leader() {
         );
         assert!(is_announced, "the new leader was not announced: {seen:?}");
     }
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost() {
-    let mut lab = Lab::new(3, Settings::default()).await;
-    lab.found(GROUP, 3).await;
+async fn nothing_is_acknowledged_or_lost_without_quorum() {
+    let mut lab = TestCluster::new(3, Settings::default()).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..10, 100).await;
     lab.converge(GROUP).await;
     let leader = lab.leader(GROUP).await;
@@ -66,16 +66,16 @@ async fn without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost() {
     lab.restart(others[1], GROUP).await;
     lab.converge(GROUP).await;
     for at in 0..3 {
-        lab.holds(at, GROUP, 0..10);
-        lab.holds(at, GROUP, 11..20);
+        lab.assert_stored(at, GROUP, 0..10);
+        lab.assert_stored(at, GROUP, 11..20);
     }
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_replicas_stop_at_once_and_come_back() {
-    let mut lab = Lab::new(3, Settings::default()).await;
-    lab.found(GROUP, 3).await;
+async fn group_survives_restart_of_all_replicas() {
+    let mut lab = TestCluster::new(3, Settings::default()).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..30, 1_000).await;
     for at in 0..3 {
         lab.kill(at).await;
@@ -86,20 +86,20 @@ async fn all_replicas_stop_at_once_and_come_back() {
     lab.publish(GROUP, 30..40, 1_000).await;
     lab.converge(GROUP).await;
     for at in 0..3 {
-        lab.holds(at, GROUP, 0..40);
+        lab.assert_stored(at, GROUP, 0..40);
     }
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// Prints the failover time with the default timings. The bound is loose and only catches a broken failover.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_leader_is_replaced_soon() {
+async fn dead_leader_is_replaced_quickly() {
     let settings = Settings {
         timings: RaftTimings::default(),
         ..Settings::default()
     };
-    let mut lab = Lab::new(3, settings).await;
-    lab.found(GROUP, 3).await;
+    let mut lab = TestCluster::new(3, settings).await;
+    lab.bootstrap(GROUP, 3).await;
     let mut taken = Vec::new();
     for round in 0..5 {
         lab.publish(GROUP, round * 10..round * 10 + 10, 200).await;
@@ -117,15 +117,15 @@ async fn a_dead_leader_is_replaced_soon() {
     taken.sort();
     println!("from a leader's death to the next acknowledged publish: {taken:?}");
     assert!(taken[2] < Duration::from_secs(20), "{taken:?}");
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// A follower whose connections to the leader are refused, but that still receives heartbeats, must neither start an
 /// election nor grant votes.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_broken_link_deposes_nobody() {
-    let mut lab = Lab::new(3, Settings::default()).await;
-    lab.found(GROUP, 3).await;
+async fn one_broken_link_does_not_depose_the_leader() {
+    let mut lab = TestCluster::new(3, Settings::default()).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..5, 100).await;
     let leader = lab.leader(GROUP).await;
     let follower = (leader + 1) % 3;
@@ -133,7 +133,7 @@ async fn one_broken_link_deposes_nobody() {
     let to = lab.node(leader).id;
     let before = lab.node(leader).group(GROUP).status();
     lab.node(follower).map.set_node(to, proxy.address.clone());
-    let link = |lab: &Lab| lab.node(follower).peers.links().into_iter().find(|l| l.node == to);
+    let link = |lab: &TestCluster| lab.node(follower).peers.links().into_iter().find(|l| l.node == to);
     until("the follower reaches its leader through the proxy", || {
         proxy.connections.load(std::sync::atomic::Ordering::Relaxed) > 0 && link(&lab).is_some_and(|link| link.up)
     })
@@ -150,7 +150,7 @@ async fn one_broken_link_deposes_nobody() {
         lab.publish(GROUP, next..next + 1, 100).await;
         next += 1;
     }
-    let nothing_has_changed = |lab: &Lab| {
+    let nothing_has_changed = |lab: &TestCluster| {
         for node in lab.running() {
             let now = node.group(GROUP).status();
             assert_eq!((now.term, now.leader), (before.term, before.leader), "node {}", node.id);
@@ -179,21 +179,21 @@ async fn one_broken_link_deposes_nobody() {
     nothing_has_changed(&lab);
     proxy.stall(false);
     lab.converge(GROUP).await;
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// The target of a leadership transfer responds to the leader, but its own requests do not arrive.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_successor_cannot_reach_it_leads_again() {
-    let mut lab = Lab::new(2, Settings::default()).await;
-    lab.found(GROUP, 2).await;
+async fn leader_is_reelected_after_stalled_transfer() {
+    let mut lab = TestCluster::new(2, Settings::default()).await;
+    lab.bootstrap(GROUP, 2).await;
     lab.publish(GROUP, 0..5, 500).await;
     let leader = lab.leader(GROUP).await;
     let other = lab.node(1 - leader);
-    let deaf = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     other
         .map
-        .set_node(lab.node(leader).id, deaf.local_addr().unwrap().to_string());
+        .set_node(lab.node(leader).id, unresponsive.local_addr().unwrap().to_string());
     let (group, to) = (lab.node(leader).group(GROUP), other.group(GROUP).replica);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let term = group.status().term;
@@ -204,5 +204,5 @@ async fn a_leader_whose_successor_cannot_reach_it_leads_again() {
     })
     .await;
     lab.publish(GROUP, 5..10, 500).await;
-    lab.end().await;
+    lab.shutdown().await;
 }

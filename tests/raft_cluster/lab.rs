@@ -56,7 +56,7 @@ pub struct Node {
     pub map: Arc<PeerMap>,
     pub address: String,
     serving: JoinHandle<()>,
-    upkeep: JoinHandle<()>,
+    maintenance: JoinHandle<()>,
     stop: CancellationToken,
 }
 
@@ -120,7 +120,7 @@ impl Node {
         Node {
             id: NodeId::new(node),
             serving: tokio::spawn(async move { serve.await.unwrap() }),
-            upkeep: tokio::spawn(groups.clone().upkeep(stop.clone())),
+            maintenance: tokio::spawn(groups.clone().upkeep(stop.clone())),
             store,
             view,
             groups,
@@ -134,7 +134,7 @@ impl Node {
     /// Stops the node without notifying its peers. Unflushed data in `state/` is lost.
     pub async fn kill(self) {
         self.serving.abort();
-        self.upkeep.abort();
+        self.maintenance.abort();
         self.stop.cancel();
         self.peers.shutdown(Duration::from_secs(10)).await;
         self.groups.shutdown().await;
@@ -156,7 +156,7 @@ impl Node {
 
     /// Writes a bogus entry directly to the log, so that the replica fails on its next append. Returns the index of the
     /// last valid entry.
-    pub async fn jam(&self, group: GroupId) -> LogIndex {
+    pub async fn block_log(&self, group: GroupId) -> LogIndex {
         loop {
             // A replica that has just started may not report its last index yet.
             let Some(last) = self.group(group).status().last_log else {
@@ -165,15 +165,15 @@ impl Node {
             };
             let jam = vec![(last.next(), Bytes::from_static(b"in the way"))];
             // Retry if a real entry was appended first.
-            if asked(|done| self.store.log().append(group, jam, done)).await {
+            if run_log_op(|done| self.store.log().append(group, jam, done)).await {
                 return last;
             }
         }
     }
 
     /// Removes the entry written by [`block_log`](Self::block_log).
-    pub async fn clear_the_way(&self, group: GroupId, last: LogIndex) {
-        let cleared = asked(|done| self.store.log().truncate_after(group, Some(last), done));
+    pub async fn unblock_log(&self, group: GroupId, last: LogIndex) {
+        let cleared = run_log_op(|done| self.store.log().truncate_after(group, Some(last), done));
         assert!(cleared.await);
     }
 
@@ -195,23 +195,23 @@ impl Node {
 }
 
 /// Runs a log operation and returns whether it succeeded.
-async fn asked(ask: impl FnOnce(Done)) -> bool {
+async fn run_log_op(op: impl FnOnce(Done)) -> bool {
     let (tx, rx) = tokio::sync::oneshot::channel();
-    ask(Box::new(move |result| drop(tx.send(result))));
+    op(Box::new(move |result| drop(tx.send(result))));
     rx.await.unwrap().is_ok()
 }
 
 /// A set of nodes that know each other's addresses. A stopped node is `None`.
-pub struct Lab {
+pub struct TestCluster {
     pub nodes: Vec<Option<Node>>,
     dirs: Vec<tempfile::TempDir>,
     pub settings: Settings,
     groups: BTreeSet<GroupId>,
 }
 
-impl Lab {
-    pub async fn new(nodes: usize, settings: Settings) -> Lab {
-        let mut lab = Lab {
+impl TestCluster {
+    pub async fn new(nodes: usize, settings: Settings) -> TestCluster {
+        let mut lab = TestCluster {
             nodes: Vec::new(),
             dirs: Vec::new(),
             settings,
@@ -265,7 +265,7 @@ impl Lab {
     }
 
     /// Bootstraps a group on the first `voters` nodes and creates a shard in it.
-    pub async fn found(&mut self, group: GroupId, voters: u64) {
+    pub async fn bootstrap(&mut self, group: GroupId, voters: u64) {
         self.groups.insert(group);
         self.introduce();
         let members: BTreeSet<_> = (1..=voters).map(|n| replica(group, n)).collect();
@@ -362,7 +362,7 @@ impl Lab {
     }
 
     /// Asserts that the node stores the messages in `range`, in order.
-    pub fn holds(&self, at: usize, group: GroupId, range: std::ops::Range<u64>) {
+    pub fn assert_stored(&self, at: usize, group: GroupId, range: std::ops::Range<u64>) {
         let state = self.node(at).store.state();
         let stored: Vec<_> = state
             .batches(SHARD_OF(group), Sequence::FIRST)
@@ -378,7 +378,7 @@ impl Lab {
         }
     }
 
-    pub async fn end(self) {
+    pub async fn shutdown(self) {
         for node in self.nodes.into_iter().flatten() {
             node.kill().await;
         }
@@ -387,8 +387,8 @@ impl Lab {
 
 pub async fn propose_once(group: &Group, command: Bytes) -> Result<(LogIndex, Applied), ProposeError> {
     let mut pending = group.propose(command).await?;
-    let answer = tokio::time::timeout(Duration::from_secs(20), pending.wait()).await;
-    match answer {
+    let response = tokio::time::timeout(Duration::from_secs(20), pending.wait()).await;
+    match response {
         Ok(Ok((index, _, applied))) => Ok((index, applied)),
         Ok(Err(e)) => {
             assert_ne!(e.retry_class(), RetryClass::CannotWork);

@@ -6,11 +6,11 @@ use mainstem::machine::ItemOutcome;
 use mainstem::raft::{MetaChange, MetaObserver};
 use mainstem::wire::{internal as pb, v1};
 
-use super::relay::{OUTSIDER, end, lab};
+use super::relay::{OUTSIDER, shutdown, start_cluster};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_condition_that_another_node_has_accepted_is_checked() {
-    let (lab, planes) = lab().await;
+async fn stale_leader_checks_condition_accepted_by_another_node() {
+    let (lab, planes) = start_cluster().await;
     let all: Vec<_> = planes.iter().flatten().collect();
     let before = Arc::new(pb::ClusterRecord {
         cluster_version: 1,
@@ -36,5 +36,5 @@ async fn a_condition_that_another_node_has_accepted_is_checked() {
         }
     };
     assert!(matches!(outcome, ItemOutcome::Refused(_)), "{outcome:?}");
-    end(lab, planes).await;
+    shutdown(lab, planes).await;
 }

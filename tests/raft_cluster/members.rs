@@ -9,9 +9,9 @@ use mainstem::raft::{ChangeError, StartMode};
 use super::lab::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fourth_replica_learns_votes_and_the_first_one_goes() {
-    let mut lab = Lab::new(3, Settings::default()).await;
-    lab.found(GROUP, 3).await;
+async fn learner_is_promoted_and_leader_is_removed() {
+    let mut lab = TestCluster::new(3, Settings::default()).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..40, 300).await;
 
     let new = lab.add().await;
@@ -23,7 +23,7 @@ async fn a_fourth_replica_learns_votes_and_the_first_one_goes() {
         .await
         .unwrap();
     assert_eq!(joining.status().leader, None);
-    let refused = lab
+    let rejected = lab
         .node(new)
         .groups
         .start_as(GROUP, replica(GROUP, 9), StartMode::Join)
@@ -47,7 +47,7 @@ async fn a_fourth_replica_learns_votes_and_the_first_one_goes() {
     .await;
     lab.publish(GROUP, 40..60, 300).await;
     lab.converge(GROUP).await;
-    lab.holds(new, GROUP, 0..60);
+    lab.assert_stored(new, GROUP, 0..60);
     let now = lab.leader(GROUP).await;
     assert_ne!(now, leader);
     let group = lab.node(now).group(GROUP);
@@ -67,13 +67,13 @@ async fn a_fourth_replica_learns_votes_and_the_first_one_goes() {
     let other = (0..4).find(|at| *at != leader && *at != now).unwrap();
     lab.kill(other).await;
     lab.publish(GROUP, 60..70, 300).await;
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_is_refused_with_a_reason() {
-    let mut lab = Lab::new(2, Settings::default()).await;
-    lab.found(GROUP, 2).await;
+async fn invalid_changes_are_rejected_with_a_reason() {
+    let mut lab = TestCluster::new(2, Settings::default()).await;
+    lab.bootstrap(GROUP, 2).await;
     let leader = lab.leader(GROUP).await;
     let group = lab.node(leader).group(GROUP);
     let unknown = BTreeSet::from([replica(GROUP, 1), replica(GROUP, 2), replica(GROUP, 3)]);
@@ -96,15 +96,15 @@ async fn what_cannot_be_is_refused_with_a_reason() {
         .await;
     assert!(none.err().unwrap().to_string().contains("no log"));
     drop((group, follower));
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// A recent response does not prove that a voter is alive, so the probe sends a new heartbeat. Confirming the
 /// membership keeps the members but advances its index.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_voter_does_not_answer_for_what_it_said_before() {
-    let mut lab = Lab::new(3, Settings::default()).await;
-    lab.found(GROUP, 3).await;
+async fn probe_ignores_earlier_responses_of_dead_voter() {
+    let mut lab = TestCluster::new(3, Settings::default()).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..5, 300).await;
     let leader = lab.leader(GROUP).await;
     let group = lab.node(leader).group(GROUP);
@@ -132,13 +132,13 @@ async fn a_dead_voter_does_not_answer_for_what_it_said_before() {
         .unwrap_err();
     assert!(matches!(late, ChangeError::InProgress { .. }), "{late}");
     drop(group);
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_is_handed_over_without_loss() {
-    let mut lab = Lab::new(3, Settings::default()).await;
-    lab.found(GROUP, 3).await;
+async fn leadership_transfer_loses_nothing() {
+    let mut lab = TestCluster::new(3, Settings::default()).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..20, 300).await;
     let mut taken = Vec::new();
     for round in 0..6 {
@@ -162,7 +162,7 @@ async fn leadership_is_handed_over_without_loss() {
     assert!(taken[0] < Duration::from_secs(5), "{taken:?}");
     lab.converge(GROUP).await;
     for at in 0..3 {
-        lab.holds(at, GROUP, 0..50);
+        lab.assert_stored(at, GROUP, 0..50);
     }
-    lab.end().await;
+    lab.shutdown().await;
 }

@@ -10,7 +10,7 @@ use super::lab::*;
 const TARGET: GroupId = GroupId::new(8);
 const SHARD: mainstem::model::ShardId = SHARD_OF(GROUP);
 
-async fn seal(lab: &Lab) -> pb::Seal {
+async fn seal(lab: &TestCluster) -> pb::Seal {
     let op = pb::group_command::Op::SealShard(pb::SealShard {
         shard_id: SHARD.get(),
         to_group: TARGET.get(),
@@ -27,7 +27,7 @@ async fn seal(lab: &Lab) -> pb::Seal {
     }
 }
 
-async fn adopt(lab: &Lab, seal: pb::Seal) -> LogIndex {
+async fn adopt(lab: &TestCluster, seal: pb::Seal) -> LogIndex {
     let op = pb::group_command::Op::AdoptShard(pb::AdoptShard {
         shard_id: SHARD.get(),
         from_group: GROUP.get(),
@@ -43,7 +43,7 @@ async fn adopt(lab: &Lab, seal: pb::Seal) -> LogIndex {
 }
 
 /// Publishes to the shard in its new group.
-async fn publish_in_target(lab: &Lab, range: std::ops::Range<u64>) {
+async fn publish_in_target(lab: &TestCluster, range: std::ops::Range<u64>) {
     for n in range {
         let (_, applied) = lab.propose(TARGET, publish(SHARD, n, 300)).await;
         assert!(
@@ -54,7 +54,7 @@ async fn publish_in_target(lab: &Lab, range: std::ops::Range<u64>) {
 }
 
 /// Raises a group's log floor on a node and waits until the log has been purged up to it.
-async fn purge_to(lab: &Lab, at: usize, id: GroupId, floor: LogIndex) {
+async fn purge_to(lab: &TestCluster, at: usize, id: GroupId, floor: LogIndex) {
     let (group, groups) = (lab.node(at).group(id), &lab.node(at).groups);
     group.set_floor(floor);
     for _ in 0..100 {
@@ -68,15 +68,15 @@ async fn purge_to(lab: &Lab, at: usize, id: GroupId, floor: LogIndex) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_adopts_when_its_own_copy_is_sealed() {
-    let mut lab = Lab::new(3, Settings::default()).await;
-    lab.found(GROUP, 3).await;
-    lab.found(TARGET, 3).await;
+async fn replica_adopts_only_after_applying_the_seal() {
+    let mut lab = TestCluster::new(3, Settings::default()).await;
+    lab.bootstrap(GROUP, 3).await;
+    lab.bootstrap(TARGET, 3).await;
     lab.publish(GROUP, 0..20, 300).await;
-    let away = (0..3)
+    let offline = (0..3)
         .find(|at| !lab.node(*at).group(GROUP).status().is_leader)
         .unwrap();
-    lab.kill(away).await;
+    lab.kill(offline).await;
     lab.publish(GROUP, 20..40, 300).await;
     let sealed = seal(&lab).await;
     // A publish after the seal is rejected.
@@ -88,17 +88,17 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
     adopt(&lab, sealed).await;
     publish_in_target(&lab, 40..60).await;
     // The target group's replica starts first and has to wait for the source group's.
-    lab.start(away).await;
+    lab.start(offline).await;
     for group in [TARGET, GROUP] {
-        let id = replica(group, away as u64 + 1);
-        let groups = &lab.node(away).groups;
+        let id = replica(group, offline as u64 + 1);
+        let groups = &lab.node(offline).groups;
         groups.start_as(group, id, StartMode::Restart).await.unwrap();
     }
     // The order matters: the source group holds the shard until the target group has adopted it.
     lab.converge(TARGET).await;
     lab.converge(GROUP).await;
     for at in 0..3 {
-        lab.holds(at, GROUP, 0..60);
+        lab.assert_stored(at, GROUP, 0..60);
         let handle = lab.node(at).groups.directory().get(SHARD).unwrap();
         assert_eq!((handle.group(), handle.target()), (TARGET, None), "node {at}");
     }
@@ -118,28 +118,28 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
     }
     publish_in_target(&lab, 60..70).await;
     lab.converge(TARGET).await;
-    lab.holds(away, GROUP, 0..70);
-    lab.end().await;
+    lab.assert_stored(offline, GROUP, 0..70);
+    lab.shutdown().await;
 }
 
 /// An offline node has applied the seal but nothing after it. The source group's snapshot no longer contains the shard,
 /// and installing it must keep the sealed data.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_of_the_former_group_leaves_what_is_sealed() {
+async fn source_snapshot_keeps_the_sealed_shard() {
     let settings = Settings {
         keep: mainstem::raft::LogRetention::with_bytes(1),
         ..Settings::default()
     };
-    let mut lab = Lab::new(3, settings).await;
-    lab.found(GROUP, 3).await;
-    lab.found(TARGET, 3).await;
+    let mut lab = TestCluster::new(3, settings).await;
+    lab.bootstrap(GROUP, 3).await;
+    lab.bootstrap(TARGET, 3).await;
     lab.publish(GROUP, 0..20, 300).await;
     let sealed = seal(&lab).await;
     lab.converge(GROUP).await;
     let leader = |group: GroupId| (0..3).find(|at| lab.node(*at).group(group).status().is_leader).unwrap();
-    let away = (0..3).find(|at| ![leader(GROUP), leader(TARGET)].contains(at)).unwrap();
-    lab.node(away).flush().await;
-    lab.kill(away).await;
+    let offline = (0..3).find(|at| ![leader(GROUP), leader(TARGET)].contains(at)).unwrap();
+    lab.node(offline).flush().await;
+    lab.kill(offline).await;
     adopt(&lab, sealed).await;
     publish_in_target(&lab, 20..30).await;
     // Write more to the source group and purge its log, which forces a snapshot.
@@ -151,13 +151,13 @@ async fn a_snapshot_of_the_former_group_leaves_what_is_sealed() {
         .status()
         .last_log
         .unwrap();
-    for at in (0..3).filter(|at| *at != away) {
+    for at in (0..3).filter(|at| *at != offline) {
         purge_to(&lab, at, GROUP, last).await;
     }
-    lab.start(away).await;
+    lab.start(offline).await;
     let start = async |group| {
-        let id = replica(group, away as u64 + 1);
-        let groups = &lab.node(away).groups;
+        let id = replica(group, offline as u64 + 1);
+        let groups = &lab.node(offline).groups;
         groups.start_as(group, id, StartMode::Restart).await.unwrap()
     };
     let former = start(GROUP).await;
@@ -165,23 +165,23 @@ async fn a_snapshot_of_the_former_group_leaves_what_is_sealed() {
         former.log().purged().is_some_and(|purged| purged.index >= last.get())
     })
     .await;
-    lab.holds(away, GROUP, 0..20);
+    lab.assert_stored(offline, GROUP, 0..20);
     drop((former, start(TARGET).await));
     lab.converge(TARGET).await;
     lab.converge(GROUP).await;
     for at in 0..3 {
-        lab.holds(at, GROUP, 0..30);
+        lab.assert_stored(at, GROUP, 0..30);
         let handle = lab.node(at).groups.directory().get(SHARD).unwrap();
         assert_eq!((handle.group(), handle.target()), (TARGET, None), "node {at}");
     }
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// The shard was sealed on this node but has since moved to other nodes.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_sealed_and_is_left_is_removed() {
-    let mut lab = Lab::new(1, Settings::default()).await;
-    lab.found(GROUP, 1).await;
+async fn orphaned_sealed_shard_is_deleted() {
+    let mut lab = TestCluster::new(1, Settings::default()).await;
+    lab.bootstrap(GROUP, 1).await;
     let (other, groups) = (mainstem::model::ShardId::new(999), lab.node(0).groups.clone());
     lab.propose(GROUP, create_shard(other)).await;
     lab.publish(GROUP, 0..20, 300).await;
@@ -193,7 +193,7 @@ async fn what_was_sealed_and_is_left_is_removed() {
     groups.drop_sealed(GROUP, SHARD).await.unwrap();
     start().await;
     lab.converge(GROUP).await;
-    lab.holds(0, GROUP, 0..20);
+    lab.assert_stored(0, GROUP, 0..20);
     seal(&lab).await;
     groups.drop_sealed(GROUP, SHARD).await.unwrap();
     for _ in 0..2 {
@@ -206,15 +206,15 @@ async fn what_was_sealed_and_is_left_is_removed() {
         groups.stop(GROUP).await;
     }
     drop(groups);
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// A group sends no snapshot while one of its shards is sealed but not yet adopted.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sealed_shard_is_not_sent() {
-    let mut lab = Lab::new(1, Settings::default()).await;
-    lab.found(GROUP, 1).await;
-    lab.found(TARGET, 1).await;
+async fn sealed_shard_is_not_sent_in_a_snapshot() {
+    let mut lab = TestCluster::new(1, Settings::default()).await;
+    lab.bootstrap(GROUP, 1).await;
+    lab.bootstrap(TARGET, 1).await;
     lab.publish(GROUP, 0..20, 300).await;
     let sealed = seal(&lab).await;
     let new = lab.add().await;
@@ -233,14 +233,14 @@ async fn a_sealed_shard_is_not_sent() {
     lab.converge(GROUP).await;
     assert!(lab.node(new).groups.directory().get(SHARD).is_none());
     drop((leader, joined));
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// The quorum for the unseal entry may need the replica that is waiting for the snapshot.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sealed_shard_is_sent_once_its_move_is_given_up() {
-    let mut lab = Lab::new(1, Settings::default()).await;
-    lab.found(GROUP, 1).await;
+async fn sealed_shard_is_sent_after_move_is_aborted() {
+    let mut lab = TestCluster::new(1, Settings::default()).await;
+    lab.bootstrap(GROUP, 1).await;
     lab.publish(GROUP, 0..20, 300).await;
     let floor = LogIndex::new(seal(&lab).await.index);
     let new = lab.add().await;
@@ -259,16 +259,16 @@ async fn a_sealed_shard_is_sent_once_its_move_is_given_up() {
     lab.propose(GROUP, command(unseal)).await;
     lab.publish(GROUP, 20..30, 300).await;
     lab.converge(GROUP).await;
-    lab.holds(new, GROUP, 0..30);
+    lab.assert_stored(new, GROUP, 0..30);
     drop((leader, joined, groups));
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_replica_begins_with_entries_below_the_floor() {
-    let mut lab = Lab::new(1, Settings::default()).await;
-    lab.found(GROUP, 1).await;
-    lab.found(TARGET, 1).await;
+async fn new_replica_rejects_entries_below_the_floor() {
+    let mut lab = TestCluster::new(1, Settings::default()).await;
+    lab.bootstrap(GROUP, 1).await;
+    lab.bootstrap(TARGET, 1).await;
     lab.publish(GROUP, 0..20, 300).await;
     let sealed = seal(&lab).await;
     let floor = adopt(&lab, sealed).await;
@@ -287,20 +287,20 @@ async fn no_replica_begins_with_entries_below_the_floor() {
     purge_to(&lab, 0, TARGET, floor).await;
     leader.wait_caught_up(learner, TIMEOUT).await.unwrap();
     lab.converge(TARGET).await;
-    lab.holds(new, GROUP, 0..40);
+    lab.assert_stored(new, GROUP, 0..40);
     let begins = joined.log().purged().expect("a snapshot was installed");
     assert!(begins.index >= floor.get(), "{begins:?}, {floor}");
     drop((leader, joined));
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// After a restart, the durable state counts as the newest snapshot, and an idle group never builds another one.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_of_a_replica_that_was_started_again_goes_to_its_floor_though_nothing_is_written() {
-    let mut lab = Lab::new(3, Settings::default()).await;
-    lab.found(GROUP, 3).await;
+async fn idle_replica_purges_to_floor_after_restart() {
+    let mut lab = TestCluster::new(3, Settings::default()).await;
+    lab.bootstrap(GROUP, 3).await;
     let at = (lab.leader(GROUP).await + 1) % 3;
-    let applied = |lab: &Lab| lab.node(at).group(GROUP).status().last_applied.unwrap();
+    let applied = |lab: &TestCluster| lab.node(at).group(GROUP).status().last_applied.unwrap();
     lab.publish(GROUP, 0..10, 300).await;
     lab.converge(GROUP).await;
     purge_to(&lab, at, GROUP, applied(&lab)).await;
@@ -311,15 +311,15 @@ async fn the_log_of_a_replica_that_was_started_again_goes_to_its_floor_though_no
     lab.restart(at, GROUP).await;
     lab.converge(GROUP).await;
     purge_to(&lab, at, GROUP, applied(&lab)).await;
-    lab.holds(at, GROUP, 0..20);
-    lab.end().await;
+    lab.assert_stored(at, GROUP, 0..20);
+    lab.shutdown().await;
 }
 
 /// A removed replica's data is deleted, and a new replica can take its place. The old replica can never restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_gets_another_replica_of_a_group_that_it_has_left() {
-    let mut lab = Lab::new(2, Settings::default()).await;
-    lab.found(GROUP, 1).await;
+async fn node_hosts_new_replica_after_removal() {
+    let mut lab = TestCluster::new(2, Settings::default()).await;
+    lab.bootstrap(GROUP, 1).await;
     lab.publish(GROUP, 0..20, 300).await;
     let old = replica(GROUP, 2);
     let groups = lab.node(1).groups.clone();
@@ -343,8 +343,8 @@ async fn a_node_gets_another_replica_of_a_group_that_it_has_left() {
     leader.add_learner(new).await.unwrap();
     leader.wait_caught_up(new, TIMEOUT).await.unwrap();
     lab.converge(GROUP).await;
-    lab.holds(1, GROUP, 0..30);
+    lab.assert_stored(1, GROUP, 0..30);
     assert_eq!(groups.left_here(), [(GROUP, Some(new))]);
     drop((leader, groups));
-    lab.end().await;
+    lab.shutdown().await;
 }

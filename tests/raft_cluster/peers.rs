@@ -24,14 +24,14 @@ fn short_timeouts(config: &mut PeerConfig) {
 /// A peer accepts connections but never reads. The group keeps working, memory stays bounded, the leader can still
 /// purge its log, and the peer catches up when it resumes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_stalls_is_timed_out_and_costs_bounded_memory() {
+async fn stalled_peer_times_out_with_bounded_memory() {
     let settings = Settings {
         keep: LogRetention::with_bytes(0),
         tune: short_timeouts,
         ..Settings::default()
     };
-    let mut lab = Lab::new(3, settings).await;
-    lab.found(GROUP, 3).await;
+    let mut lab = TestCluster::new(3, settings).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..5, 1_000).await;
     let leader = lab.leader(GROUP).await;
     let stalled = (leader + 1) % 3;
@@ -69,19 +69,19 @@ async fn a_peer_that_stalls_is_timed_out_and_costs_bounded_memory() {
     }
     proxy.stall(false);
     lab.converge(GROUP).await;
-    lab.holds(stalled, GROUP, 0..200);
-    lab.end().await;
+    lab.assert_stored(stalled, GROUP, 0..200);
+    lab.shutdown().await;
 }
 
 /// The leader does not wait for a peer that accepts connections but never responds.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_never_answers_is_unreachable() {
+async fn unresponsive_peer_is_unreachable() {
     let settings = Settings {
         tune: short_timeouts,
         ..Settings::default()
     };
-    let mut lab = Lab::new(1, settings).await;
-    lab.found(GROUP, 1).await;
+    let mut lab = TestCluster::new(1, settings).await;
+    lab.bootstrap(GROUP, 1).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let first = lab.node(0);
     first
@@ -97,15 +97,15 @@ async fn a_peer_that_never_answers_is_unreachable() {
     })
     .await;
     lab.publish(GROUP, 0..10, 100).await;
-    lab.end().await;
+    lab.shutdown().await;
     drop(listener);
 }
 
-async fn reason(lab: &Lab, at: usize, of: u64) -> String {
+async fn rejection_reason(lab: &TestCluster, at: usize, peer: u64) -> String {
     let mut reason = String::new();
     until("the link reports a reason", || {
         let links = lab.node(at).peers.links();
-        let found = links.into_iter().find(|l| l.node == NodeId::new(of));
+        let found = links.into_iter().find(|l| l.node == NodeId::new(peer));
         reason = found.and_then(|l| l.reason).unwrap_or_default();
         reason.contains("token")
             || reason.contains("cluster")
@@ -117,54 +117,54 @@ async fn reason(lab: &Lab, at: usize, of: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_with_another_token_is_refused() {
-    let mut lab = Lab::new(1, Settings::default()).await;
+async fn peer_with_wrong_token_is_rejected() {
+    let mut lab = TestCluster::new(1, Settings::default()).await;
     lab.settings.tune = |config| config.token = b"another".to_vec();
     lab.add().await;
     lab.introduce();
-    lab.found(GROUP, 1).await;
+    lab.bootstrap(GROUP, 1).await;
     let first = lab.node(0);
     first.map.set_replica(replica(GROUP, 2), NodeId::new(2));
     first.group(GROUP).add_learner(replica(GROUP, 2)).await.unwrap();
-    let reason = reason(&lab, 0, 2).await;
+    let reason = rejection_reason(&lab, 0, 2).await;
     assert!(reason.contains("token"), "{reason}");
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_of_another_cluster_is_refused() {
-    let mut lab = Lab::new(1, Settings::default()).await;
+async fn peer_from_another_cluster_is_rejected() {
+    let mut lab = TestCluster::new(1, Settings::default()).await;
     lab.settings.tune = |config| config.identity.cluster_id = "elsewhere".into();
     lab.add().await;
     lab.introduce();
-    lab.found(GROUP, 1).await;
+    lab.bootstrap(GROUP, 1).await;
     let first = lab.node(0);
     first.group(GROUP).add_learner(replica(GROUP, 2)).await.unwrap();
-    let reason = reason(&lab, 0, 2).await;
+    let reason = rejection_reason(&lab, 0, 2).await;
     assert!(reason.contains("cluster"), "{reason}");
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_emptied_disk_and_an_older_incarnation_are_refused() {
-    let mut lab = Lab::new(2, Settings::default()).await;
-    lab.found(GROUP, 2).await;
+async fn wiped_disk_and_older_incarnation_are_rejected() {
+    let mut lab = TestCluster::new(2, Settings::default()).await;
+    lab.bootstrap(GROUP, 2).await;
     lab.publish(GROUP, 0..3, 100).await;
     // Pose as an earlier incarnation of the same store. The restart itself adds one, so subtract two.
     lab.kill(1).await;
     lab.settings.tune = |config| config.identity.incarnation -= 2;
     lab.start(1).await;
-    let refused = reason(&lab, 0, 2).await;
+    let message = rejection_reason(&lab, 0, 2).await;
     assert!(refused.contains("incarnation"), "{refused}");
     lab.kill(1).await;
     // Use the same node id with a different disk.
     lab.settings.tune = |config| config.identity.store_id ^= 1;
     lab.start(1).await;
-    let mut refused = String::new();
+    let mut message = String::new();
     until("the other store is rejected", || {
         let links = lab.node(0).peers.links();
-        refused = links.into_iter().find_map(|l| l.reason).unwrap_or_default();
-        refused.contains("store")
+        message = links.into_iter().find_map(|l| l.reason).unwrap_or_default();
+        message.contains("store")
     })
     .await;
     assert!(refused.contains("emptied or replaced"), "{refused}");
@@ -174,5 +174,5 @@ async fn an_emptied_disk_and_an_older_incarnation_are_refused() {
     lab.restart(1, GROUP).await;
     lab.publish(GROUP, 3..6, 100).await;
     lab.converge(GROUP).await;
-    lab.end().await;
+    lab.shutdown().await;
 }

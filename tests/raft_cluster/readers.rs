@@ -14,12 +14,12 @@ use mainstem::wire::internal::{self as pb, group_command::Op};
 use parking_lot::Mutex;
 
 use super::lab::*;
-use super::relay::{OUTSIDER, Plane, end, lab, steady};
+use super::relay::{OUTSIDER, DataPlane, shutdown, start_cluster, retry_read};
 use super::retained::{ReceivedEvent, Retained, check};
 
 const SUBJECTS: [&str; 3] = ["a", "b", "c"];
 
-async fn purge(lab: &Lab, before: Option<u64>, filter: &str) {
+async fn purge(lab: &TestCluster, before: Option<u64>, filter: &str) {
     let purge = pb::Purge {
         shard_id: SHARD_OF(GROUP).get(),
         before_sequence: before,
@@ -34,7 +34,7 @@ async fn purge(lab: &Lab, before: Option<u64>, filter: &str) {
 }
 
 /// Publishes one batch and returns the sequence of its last message.
-async fn publish(lab: &Lab, subjects: &[&str]) -> u64 {
+async fn publish(lab: &TestCluster, subjects: &[&str]) -> u64 {
     let mut builder = BatchBuilder::new();
     for subject in subjects {
         let fields = RecordFields {
@@ -79,14 +79,14 @@ async fn next(reader: &mut ShardReader, messages: u64) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_deleted_behind_a_fetch_is_not_delivered_at_a_node_without_a_replica() {
-    let (lab, planes) = lab().await;
+async fn remote_reader_skips_prefetched_messages_after_deletion() {
+    let (lab, planes) = start_cluster().await;
     let plane = planes[OUTSIDER].as_ref().unwrap();
     for _ in 0..4 {
         publish(&lab, &["a", "b"]).await;
     }
     let access = plane.access();
-    steady(|| plane.broker.barrier(&access)).await.unwrap();
+    retry_read(|| plane.broker.barrier(&access)).await.unwrap();
     let mut reader = plane.broker.reader(&access, Sequence::FIRST, None);
     assert_eq!(next(&mut reader, 2).await, [1, 2]);
     assert!(reader.ahead_bytes() > 0, "the remaining messages were prefetched");
@@ -101,13 +101,13 @@ async fn what_is_deleted_behind_a_fetch_is_not_delivered_at_a_node_without_a_rep
     assert!(reported.is_ok(), "the deletions were not reported");
     assert_eq!(next(&mut reader, 2).await, [4]);
     assert_eq!(next(&mut reader, 2).await, [6]);
-    end(lab, planes).await;
+    shutdown(lab, planes).await;
 }
 
 /// Deleted messages do not count, whichever node serves the read.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_messages_are_those_that_are_there() {
-    let (lab, planes) = lab().await;
+async fn last_n_start_skips_deleted_messages() {
+    let (lab, planes) = start_cluster().await;
     for _ in 0..5 {
         publish(&lab, &["a", "b", "a", "a"]).await;
     }
@@ -117,62 +117,62 @@ async fn the_last_messages_are_those_that_are_there() {
     for plane in planes.iter().flatten() {
         let access = plane.access();
         let now = Consistency::Linearizable;
-        let ready = steady(|| plane.broker.ready(&access, now)).await.unwrap();
+        let ready = retry_read(|| plane.broker.ready(&access, now)).await.unwrap();
         for (last, first) in [(0, 25), (1, 22), (2, 21), (3, 18), (6, 6), (7, 2), (u64::MAX, 2)] {
-            let start = steady(|| plane.broker.start_of(&ready, Start::Last(last), now)).await;
+            let start = retry_read(|| plane.broker.start_of(&ready, Start::Last(last), now)).await;
             assert_eq!(start.unwrap().get(), first, "the last {last}");
         }
     }
-    end(lab, planes).await;
+    shutdown(lab, planes).await;
 }
 
 /// Reads from the beginning until `is_done` is set and the reader has reached the tail.
 async fn read(
-    plane: &Plane,
+    plane: &DataPlane,
     filter: Option<&str>,
     credit: u64,
     model: &Mutex<Retained>,
-    over: &Mutex<bool>,
+    is_done: &Mutex<bool>,
 ) -> Vec<ReceivedEvent> {
     let access = plane.access();
     let filters = filter.map(|filter| FilterSet::parse(&[filter.to_owned()]).unwrap());
     let mut reader = plane.broker.reader(&access, Sequence::FIRST, filters);
-    let mut heard = Vec::new();
+    let mut events = Vec::new();
     let mut since = 0;
     for turn in 0u64.. {
-        let is_over = *over.lock();
+        let is_over = *is_done.lock();
         // Like a new read, this must observe every earlier change.
         if is_over || turn.is_multiple_of(5) {
             let changes = model.lock().changes();
-            steady(|| plane.broker.ready(&access, Consistency::Linearizable))
+            retry_read(|| plane.broker.ready(&access, Consistency::Linearizable))
                 .await
                 .unwrap();
             since = changes;
         }
-        match one(&mut reader, credit, since, &mut heard).await {
+        match read_step(&mut reader, credit, since, &mut events).await {
             ControlFlow::Break(()) if is_over => break,
             ControlFlow::Break(()) => tokio::time::sleep(Duration::from_millis(1)).await,
             ControlFlow::Continue(()) => {}
         }
     }
-    heard
+    events
 }
 
 /// Takes one step. Returns `Break` at the tail.
-async fn one(reader: &mut ShardReader, credit: u64, since: u64, heard: &mut Vec<ReceivedEvent>) -> ControlFlow<()> {
+async fn read_step(reader: &mut ShardReader, credit: u64, since: u64, events: &mut Vec<ReceivedEvent>) -> ControlFlow<()> {
     match reader.step(credit, 1 << 20).await {
         Ok(Step::Deliver(delivery)) => {
             for (sequence, record) in delivery.records().unwrap() {
-                heard.push(ReceivedEvent::Message {
+                events.push(ReceivedEvent::Message {
                     sequence: sequence.get(),
                     subject: record.subject,
                     since,
                 });
             }
         }
-        Ok(Step::Truncated { from, to }) => heard.push(ReceivedEvent::Truncated(from.get()..to.get())),
+        Ok(Step::Truncated { from, to }) => events.push(ReceivedEvent::Truncated(from.get()..to.get())),
         Ok(Step::AtTail(tail)) => {
-            heard.push(ReceivedEvent::Tail(tail.get()));
+            events.push(ReceivedEvent::Tail(tail.get()));
             return ControlFlow::Break(());
         }
         Ok(Step::Skipped) => {}
@@ -184,7 +184,7 @@ async fn one(reader: &mut ShardReader, credit: u64, since: u64, heard: &mut Vec<
 
 /// Reads on nodes with and without a replica while messages are published and deleted.
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_at_every_node_get_what_a_plain_model_says() {
+async fn readers_on_every_node_match_the_model() {
     use rand::{Rng, SeedableRng};
     let seed = match std::env::var("SEED") {
         Ok(seed) => seed.parse().unwrap(),
@@ -192,8 +192,8 @@ async fn readers_at_every_node_get_what_a_plain_model_says() {
     };
     println!("SEED={seed}");
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
-    let (lab, planes) = lab().await;
-    let (model, over) = (Mutex::new(Retained::default()), Mutex::new(false));
+    let (lab, planes) = start_cluster().await;
+    let (model, is_done) = (Mutex::new(Retained::default()), Mutex::new(false));
     let writing = async {
         for _ in 0..250 {
             match rng.random_range(0..8) {
@@ -219,7 +219,7 @@ async fn readers_at_every_node_get_what_a_plain_model_says() {
                 }
             }
         }
-        *over.lock() = true;
+        *is_done.lock() = true;
     };
     let at = |node: usize| planes[node].as_ref().unwrap();
     let kinds = [
@@ -230,17 +230,17 @@ async fn readers_at_every_node_get_what_a_plain_model_says() {
         (1, Some("b"), 100),
         (2, None, 100),
     ];
-    let reading = kinds.map(|(node, filter, credit)| read(at(node), filter, credit, &model, &over));
-    let ((), heard) = tokio::join!(writing, futures_util::future::join_all(reading));
+    let reading = kinds.map(|(node, filter, credit)| read(at(node), filter, credit, &model, &is_done));
+    let ((), events) = tokio::join!(writing, futures_util::future::join_all(reading));
     let model = model.into_inner();
-    for ((node, filter, credit), heard) in kinds.iter().zip(heard) {
+    for ((node, filter, credit), events) in kinds.iter().zip(events) {
         println!(
             "node {}, filter {filter:?}, credit {credit}: {} events",
             node + 1,
             heard.len()
         );
         assert_eq!(heard.last(), Some(&ReceivedEvent::Tail(model.tail())));
-        check(&model, *filter, &heard);
+        check(&model, *filter, &events);
     }
-    end(lab, planes).await;
+    shutdown(lab, planes).await;
 }

@@ -11,7 +11,7 @@ use super::lab::*;
 
 const MIB: f64 = 1_048_576.0;
 const BATCH_BYTES: usize = 64 << 10;
-const UNDER_WAY: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// Returns the amount of data to rebuild, which `REBUILD_MIB` overrides.
 fn total_bytes() -> u64 {
@@ -20,13 +20,13 @@ fn total_bytes() -> u64 {
 }
 
 /// Publishes pipelined batches, numbered from `from`, while `go` returns `true`. Returns the next number.
-async fn flood(lab: &Lab, from: u64, done: &AtomicU64, go: impl Fn(u64) -> bool) -> u64 {
+async fn flood(lab: &TestCluster, from: u64, done: &AtomicU64, go: impl Fn(u64) -> bool) -> u64 {
     let leader = lab.leader(GROUP).await;
     let group = lab.node(leader).group(GROUP);
     let mut waiting = std::collections::VecDeque::new();
     let mut n = from;
     loop {
-        while waiting.len() < UNDER_WAY && go(n) {
+        while waiting.len() < IN_FLIGHT_MAX && go(n) {
             waiting.push_back(group.propose(publish(SHARD_OF(GROUP), n, BATCH_BYTES)).await.unwrap());
             n += 1;
         }
@@ -39,7 +39,7 @@ async fn flood(lab: &Lab, from: u64, done: &AtomicU64, go: impl Fn(u64) -> bool)
 }
 
 /// Adds a fourth replica on a new node and returns the seconds it takes to catch up.
-async fn rebuild(lab: &mut Lab) -> f64 {
+async fn rebuild(lab: &mut TestCluster) -> f64 {
     let new = lab.add().await;
     let fourth = replica(GROUP, new as u64 + 1);
     lab.node(new)
@@ -55,11 +55,11 @@ async fn rebuild(lab: &mut Lab) -> f64 {
     begun.elapsed().as_secs_f64()
 }
 
-async fn filled(tune: fn(&mut mainstem::raft::transport::PeerConfig)) -> (Lab, u64) {
-    let mut settings = super::snapshots::forgetful();
+async fn filled(tune: fn(&mut mainstem::raft::transport::PeerConfig)) -> (TestCluster, u64) {
+    let mut settings = super::snapshots::no_retention();
     settings.tune = tune;
-    let mut lab = Lab::new(3, settings).await;
-    lab.found(GROUP, 3).await;
+    let mut lab = TestCluster::new(3, settings).await;
+    lab.bootstrap(GROUP, 3).await;
     let count = total_bytes() / BATCH_BYTES as u64;
     let next = flood(&lab, 0, &AtomicU64::new(0), |n| n < count).await;
     super::snapshots::purge(&lab).await;
@@ -76,7 +76,7 @@ async fn rebuild_idle() {
         total_bytes() as f64 / MIB,
         total_bytes() as f64 / MIB / seconds
     );
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -85,7 +85,7 @@ async fn rebuild_under_load() {
     let (mut lab, next) = filled(|_| {}).await;
     let done = AtomicU64::new(0);
     let go = AtomicBool::new(true);
-    let rate = async |lab: &Lab, from: u64, seconds: u64| {
+    let rate = async |lab: &TestCluster, from: u64, seconds: u64| {
         let before = done.load(Ordering::Relaxed);
         let begun = std::time::Instant::now();
         let next = flood(lab, from, &done, |_| begun.elapsed().as_secs() < seconds).await;
@@ -124,5 +124,5 @@ async fn rebuild_under_load() {
         beside * mib,
         (1.0 - beside / alone) * 100.0
     );
-    lab.end().await;
+    lab.shutdown().await;
 }

@@ -29,7 +29,7 @@ const VOTERS: u64 = 3;
 pub const OUTSIDER: usize = 3;
 
 /// The data plane of one node.
-pub struct Plane {
+pub struct DataPlane {
     pub broker: Arc<Broker>,
     tasks: Tasks,
 }
@@ -78,8 +78,8 @@ fn catalog() -> Vec<MetaChange> {
     ]
 }
 
-impl Plane {
-    fn start(node: &Node) -> Plane {
+impl DataPlane {
+    fn start(node: &Node) -> DataPlane {
         let view = Arc::new(View::default());
         view.changed(&catalog());
         let tasks = Tasks::new("plane");
@@ -94,7 +94,7 @@ impl Plane {
             ByteBudget::new("test_publishes", 64 << 20),
             Some(node.peers.clone()),
         );
-        Plane { broker, tasks }
+        DataPlane { broker, tasks }
     }
 
     async fn stop(self) {
@@ -161,14 +161,14 @@ impl Plane {
         let mut item = self.item(batch(n), n, tx);
         item.expect = expect;
         self.broker.submit(&self.access(), item);
-        let answer = tokio::time::timeout(TIMEOUT, rx.recv()).await;
-        answer.expect("an outcome in time").expect("an outcome").1
+        let response = tokio::time::timeout(TIMEOUT, rx.recv()).await;
+        response.expect("an outcome in time").expect("an outcome").1
     }
 
     /// Returns the sequence of message `n`, if it is stored.
     async fn find(&self, n: u64) -> Option<Sequence> {
         let access = self.access();
-        steady(|| self.broker.barrier(&access)).await.unwrap();
+        retry_read(|| self.broker.barrier(&access)).await.unwrap();
         let stored = access.positions().tail.get() - 1;
         let all = self.read(Start::Beginning, stored as usize).await;
         let found = all.into_iter().find(|(_, payload)| *payload == text(n));
@@ -225,7 +225,7 @@ impl Plane {
                 Ok(Step::Skipped) => {}
                 Ok(Step::Truncated { from, to }) => panic!("truncated from {from} to {to}"),
                 Ok(Step::AtTail(_)) => {
-                    let news = tokio::time::timeout(TIMEOUT, reader.changed()).await;
+                    let changed = tokio::time::timeout(TIMEOUT, reader.changed()).await;
                     assert!(news.is_ok(), "received only {} of {count} messages", messages.len());
                 }
                 Err(e) => {
@@ -239,7 +239,7 @@ impl Plane {
 }
 
 /// Retries a read that failed without effect, as a client would. An election can happen at any time.
-pub async fn steady<T, F>(mut read: impl FnMut() -> F) -> Result<T, ReadError>
+pub async fn retry_read<T, F>(mut read: impl FnMut() -> F) -> Result<T, ReadError>
 where
     F: Future<Output = Result<T, ReadError>>,
 {
@@ -268,24 +268,24 @@ fn batch(n: u64) -> Bytes {
 }
 
 /// Starts three nodes with a replica and one without.
-pub async fn lab() -> (Lab, Vec<Option<Plane>>) {
-    let mut lab = Lab::new(VOTERS as usize + 1, Settings::default()).await;
-    lab.found(GROUP, VOTERS).await;
-    let planes = lab.running().map(|node| Some(Plane::start(node))).collect();
+pub async fn start_cluster() -> (TestCluster, Vec<Option<DataPlane>>) {
+    let mut lab = TestCluster::new(VOTERS as usize + 1, Settings::default()).await;
+    lab.bootstrap(GROUP, VOTERS).await;
+    let planes = lab.running().map(|node| Some(DataPlane::start(node))).collect();
     (lab, planes)
 }
 
-pub async fn end(lab: Lab, planes: Vec<Option<Plane>>) {
+pub async fn shutdown(lab: TestCluster, planes: Vec<Option<DataPlane>>) {
     for plane in planes.into_iter().flatten() {
         plane.stop().await;
     }
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_publishes_and_sees_at_once_what_was_acknowledged_elsewhere() {
-    let (lab, planes) = lab().await;
-    let planes_ref: Vec<&Plane> = planes.iter().flatten().collect();
+async fn acknowledged_publish_is_visible_on_every_node() {
+    let (lab, planes) = start_cluster().await;
+    let planes_ref: Vec<&DataPlane> = planes.iter().flatten().collect();
     let mut last = 0;
     for n in 0..24 {
         let at = n as usize % planes_ref.len();
@@ -298,7 +298,7 @@ async fn every_node_publishes_and_sees_at_once_what_was_acknowledged_elsewhere()
         let access = reader.broker.shard(&stream, 0).unwrap();
         let get = async |wanted: MessageSelector| {
             let now = Consistency::Linearizable;
-            steady(|| reader.broker.get(&stream, &access, wanted.clone(), now)).await
+            retry_read(|| reader.broker.get(&stream, &access, wanted.clone(), now)).await
         };
         let found = get(MessageSelector::Sequence(sequence)).await.unwrap();
         assert_eq!(found.record.payload, text(n));
@@ -326,16 +326,16 @@ async fn every_node_publishes_and_sees_at_once_what_was_acknowledged_elsewhere()
             last_sequence: Some(7),
             ..v1::Expectation::default()
         };
-        let refused = plane.publish_once(99, Some(expect)).await.unwrap();
+        let rejected = plane.publish_once(99, Some(expect)).await.unwrap();
         let actual = Sequence::new(24);
         assert_eq!(refused, ItemOutcome::Refused(Refusal::LastSequence { actual }));
     }
-    end(lab, planes).await;
+    shutdown(lab, planes).await;
 }
 
 /// Runs a producer session with a window of in-flight messages, and resends from the first failure as the client does.
 /// Returns the stream sequence of each message, and checks that errors occur only after a long wait.
-async fn session(plane: &Plane, producer: u64, count: u64) -> Vec<u64> {
+async fn session(plane: &DataPlane, producer: u64, count: u64) -> Vec<u64> {
     const WINDOW: u64 = 64;
     let mut sequences: Vec<u64> = Vec::new();
     let begun = Instant::now();
@@ -347,9 +347,9 @@ async fn session(plane: &Plane, producer: u64, count: u64) -> Vec<u64> {
         );
         let (tx, mut rx) = mpsc::channel(WINDOW as usize);
         let first = sequences.len() as u64 + 1;
-        let (mut sent, mut answered, mut broken) = (first, first, None);
-        while answered < sent || (broken.is_none() && answered <= count) {
-            while broken.is_none() && sent <= count && sent - answered < WINDOW {
+        let (mut sent, mut completed, mut first_failure) = (first, first, None);
+        while completed < sent || (first_failure.is_none() && completed <= count) {
+            while first_failure.is_none() && sent <= count && sent - completed < WINDOW {
                 let mut item = plane.item(batch(producer * 10_000 + sent), sent, tx.clone());
                 item.producer = Some(pb::ProducerStamp {
                     producer_id: producer,
@@ -361,23 +361,23 @@ async fn session(plane: &Plane, producer: u64, count: u64) -> Vec<u64> {
                 // Publish slowly enough that the leader is killed mid-session.
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
-            let answer = tokio::time::timeout(TIMEOUT, rx.recv()).await;
-            let (tag, outcome) = answer.expect("an outcome in time").expect("an outcome");
+            let response = tokio::time::timeout(TIMEOUT, rx.recv()).await;
+            let (tag, outcome) = response.expect("an outcome in time").expect("an outcome");
             assert_eq!(tag, answered, "responses arrive in order");
-            answered += 1;
+            completed += 1;
             match outcome {
-                Ok(ItemOutcome::Stored(stored)) if broken.is_none() => sequences.push(stored.first.get()),
-                Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { .. } | PublishRejection::UnknownProducer)) if broken.is_some() => {
+                Ok(ItemOutcome::Stored(stored)) if first_failure.is_none() => sequences.push(stored.first.get()),
+                Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { .. } | PublishRejection::UnknownProducer)) if first_failure.is_some() => {
                 }
                 Err(e) => {
                     println!("producer {producer}, number {tag}: {e}");
                     assert_ne!(e.retry_class(), RetryClass::CannotWork, "{e}");
-                    broken.get_or_insert(tag);
+                    first_failure.get_or_insert(tag);
                 }
                 Ok(other) => panic!("producer {producer}, number {tag}: {other:?} after {broken:?}"),
             }
         }
-        if let Some(tag) = broken {
+        if let Some(tag) = first_failure {
             let took = begun.elapsed();
             assert!(took > Duration::from_secs(2), "number {tag} failed after only {took:?}");
         }
@@ -386,9 +386,9 @@ async fn session(plane: &Plane, producer: u64, count: u64) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn producers_elsewhere_outlive_the_leader_in_order_and_exactly_once() {
+async fn remote_producers_survive_failover_exactly_once_in_order() {
     const COUNT: u64 = 600;
-    let (mut lab, mut planes) = lab().await;
+    let (mut lab, mut planes) = start_cluster().await;
     let leader = lab.leader(GROUP).await;
     let follower = (leader + 1) % VOTERS as usize;
     let other = (leader + 2) % VOTERS as usize;
@@ -430,12 +430,12 @@ async fn producers_elsewhere_outlive_the_leader_in_order_and_exactly_once() {
         }
         assert!(sequences.is_sorted(), "producer {producer} lost its order");
     }
-    end(lab, planes).await;
+    shutdown(lab, planes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_a_publish_is_refused_as_not_processed_at_every_node() {
-    let (mut lab, mut planes) = lab().await;
+async fn publish_without_quorum_is_rejected_on_every_node() {
+    let (mut lab, mut planes) = start_cluster().await;
     for at in [0, OUTSIDER] {
         planes[at].as_ref().unwrap().publish(at as u64).await;
     }
@@ -469,23 +469,23 @@ async fn without_a_quorum_a_publish_is_refused_as_not_processed_at_every_node() 
     }
     // One node returns, which restores the quorum.
     lab.restart(leader, GROUP).await;
-    planes[leader] = Some(Plane::start(lab.node(leader)));
+    planes[leader] = Some(DataPlane::start(lab.node(leader)));
     for at in [survivor, OUTSIDER, leader] {
         planes[at].as_ref().unwrap().publish(50 + at as u64).await;
     }
     let all = planes[OUTSIDER].as_ref().unwrap().read(Start::Beginning, 5).await;
     assert_eq!(all.len(), 5, "{all:?}");
-    end(lab, planes).await;
+    shutdown(lab, planes).await;
 }
 
 /// Publishes a message with a producer stamp, and retries until the shard responds.
-async fn numbered(plane: &Plane, producer_id: u64, sequence: u64, n: u64) -> ItemOutcome {
+async fn numbered(plane: &DataPlane, producer_id: u64, sequence: u64, n: u64) -> ItemOutcome {
     let begun = Instant::now();
     loop {
         let (tx, mut rx) = mpsc::channel(1);
         plane.submit_numbered(producer_id, sequence, n, tx);
-        let answer = tokio::time::timeout(TIMEOUT, rx.recv()).await;
-        match answer.expect("an outcome in time").expect("an outcome").1 {
+        let response = tokio::time::timeout(TIMEOUT, rx.recv()).await;
+        match response.expect("an outcome in time").expect("an outcome").1 {
             Ok(outcome) => return outcome,
             Err(e) => {
                 assert_ne!(e.retry_class(), RetryClass::CannotWork, "{e}");
@@ -499,9 +499,9 @@ async fn numbered(plane: &Plane, producer_id: u64, sequence: u64, n: u64) -> Ite
 /// reports. That number is final: the new session's messages are stored and its acks refer to them. A batch whose
 /// session had already ended is not stored.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_comes_back_goes_on_behind_what_was_under_way() {
-    const LEFT: u64 = 5;
-    let (lab, planes) = lab().await;
+async fn producer_resumes_after_in_flight_batches() {
+    const IN_FLIGHT: u64 = 5;
+    let (lab, planes) = start_cluster().await;
     let leader = lab.leader(GROUP).await;
     let mut acked = Vec::new();
     let mut never = Vec::new();
@@ -510,15 +510,15 @@ async fn who_comes_back_goes_on_behind_what_was_under_way() {
         let plane = planes[at].as_ref().unwrap();
         let mut used = 0;
         for round in 0..12 {
-            let (tx, rx) = mpsc::channel(LEFT as usize);
+            let (tx, rx) = mpsc::channel(IN_FLIGHT as usize);
             let session = (round % 3 != 0).then_some(rx);
             if session.is_none() {
-                never.extend((1..=LEFT).map(|left| text(n + left)));
+                never.extend((1..=IN_FLIGHT).map(|left| text(n + left)));
             }
-            for left in 1..=LEFT {
+            for left in 1..=IN_FLIGHT {
                 plane.submit_numbered(producer, used + left, n + left, tx.clone());
             }
-            n += LEFT;
+            n += IN_FLIGHT;
             tokio::time::sleep(Duration::from_micros(300 * (round % 4))).await;
             drop(session);
             let reported = plane.last_number(producer).await;
@@ -533,7 +533,7 @@ async fn who_comes_back_goes_on_behind_what_was_under_way() {
     }
     let plane = planes[OUTSIDER].as_ref().unwrap();
     let access = plane.access();
-    steady(|| plane.broker.barrier(&access)).await.unwrap();
+    retry_read(|| plane.broker.barrier(&access)).await.unwrap();
     let stored = access.positions().tail.get() - 1;
     let all = plane.read(Start::Beginning, stored as usize).await;
     for (sequence, payload) in acked {
@@ -542,13 +542,13 @@ async fn who_comes_back_goes_on_behind_what_was_under_way() {
     for payload in never {
         assert!(all.iter().all(|(_, stored)| *stored != payload), "{payload} is stored");
     }
-    end(lab, planes).await;
+    shutdown(lab, planes).await;
 }
 
 /// A dedicated group is deleted with its stream, so no leader is left to reject the purge.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_purge_of_a_stream_that_was_just_removed_says_so() {
-    let (lab, planes) = lab().await;
+async fn purge_of_removed_stream_reports_removal() {
+    let (lab, planes) = start_cluster().await;
     let plane = planes[OUTSIDER].as_ref().unwrap();
     let access = plane.access();
     let forgotten = [
@@ -562,5 +562,5 @@ async fn a_purge_of_a_stream_that_was_just_removed_says_so() {
     };
     let result = plane.broker.purge_at_leader(&access, purge).await;
     assert!(matches!(result, Err(PublishError::Removed)), "{result:?}");
-    end(lab, planes).await;
+    shutdown(lab, planes).await;
 }

@@ -10,7 +10,7 @@ use rand::{Rng as _, SeedableRng as _};
 use super::lab::*;
 
 /// Returns settings that retain no log for lagging replicas.
-pub fn forgetful() -> Settings {
+pub fn no_retention() -> Settings {
     Settings {
         keep: LogRetention::with_bytes(0),
         ..Settings::default()
@@ -18,7 +18,7 @@ pub fn forgetful() -> Settings {
 }
 
 /// Flushes every running replica and waits until it has purged the entries applied so far.
-pub async fn purge(lab: &Lab) {
+pub async fn purge(lab: &TestCluster) {
     let leader = lab.leader(GROUP).await;
     let goal = lab.node(leader).group(GROUP).status().last_applied;
     for node in lab.running().filter(|n| n.groups.get(GROUP).is_some()) {
@@ -30,9 +30,9 @@ pub async fn purge(lab: &Lab) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
-    let mut lab = Lab::new(3, forgetful()).await;
-    lab.found(GROUP, 3).await;
+async fn replica_behind_purged_log_gets_a_snapshot() {
+    let mut lab = TestCluster::new(3, no_retention()).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..30, 1_000).await;
     lab.converge(GROUP).await;
     let behind = (lab.leader(GROUP).await + 1) % 3;
@@ -45,7 +45,7 @@ async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
 
     lab.restart(behind, GROUP).await;
     lab.converge(GROUP).await;
-    lab.holds(behind, GROUP, 20..130);
+    lab.assert_stored(behind, GROUP, 20..130);
     let group = lab.node(behind).group(GROUP);
     assert!(group.report().purged.is_some(), "the log starts after the snapshot");
     drop(group);
@@ -56,7 +56,7 @@ async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
     lab.publish(GROUP, 140..150, 1_000).await;
     lab.restart(behind, GROUP).await;
     lab.converge(GROUP).await;
-    lab.holds(behind, GROUP, 20..150);
+    lab.assert_stored(behind, GROUP, 20..150);
     // The replica can also become the leader.
     let leader = lab.leader(GROUP).await;
     if leader != behind {
@@ -69,23 +69,23 @@ async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
     }
     lab.publish(GROUP, 150..160, 1_000).await;
     lab.converge(GROUP).await;
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// A replica needs no snapshot after a short outage, even if the current leader was a follower during the outage.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_away_is_caught_up_from_the_log_whoever_leads() {
+async fn short_outage_needs_no_snapshot_after_leader_change() {
     let settings = Settings {
         // Slow enough that a snapshot would be noticed.
         tune: slow,
         ..Settings::default()
     };
-    let mut lab = Lab::new(3, settings).await;
-    lab.found(GROUP, 3).await;
+    let mut lab = TestCluster::new(3, settings).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..5, 1_000).await;
     lab.converge(GROUP).await;
-    let away = lab.leader(GROUP).await;
-    lab.kill(away).await;
+    let offline = lab.leader(GROUP).await;
+    lab.kill(offline).await;
     lab.publish(GROUP, 5..165, 60_000).await;
     lab.converge(GROUP).await;
     for node in lab.running() {
@@ -94,27 +94,27 @@ async fn who_was_away_is_caught_up_from_the_log_whoever_leads() {
         node.group(GROUP).purge_durable(durable, 1 << 40, 1).await.unwrap();
     }
     let leader = lab.leader(GROUP).await;
-    let next = 3 - away - leader;
+    let next = 3 - offline - leader;
     let to = replica(GROUP, next as u64 + 1);
     let transfer = lab.node(leader).group(GROUP).transfer_leader(to, TIMEOUT).await;
     transfer.unwrap();
     lab.publish(GROUP, 165..166, 1_000).await;
     let goal = lab.node(next).group(GROUP).status().last_applied;
-    lab.restart(away, GROUP).await;
+    lab.restart(offline, GROUP).await;
     until("the replica has caught up", || {
         assert_eq!(received(&lab, away), None, "a snapshot is sent");
-        lab.node(away).group(GROUP).status().last_applied >= goal
+        lab.node(offline).group(GROUP).status().last_applied >= goal
     })
     .await;
     lab.converge(GROUP).await;
-    lab.holds(away, GROUP, 0..166);
-    lab.end().await;
+    lab.assert_stored(offline, GROUP, 0..166);
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_replica_begins_with_a_snapshot() {
-    let mut lab = Lab::new(3, forgetful()).await;
-    lab.found(GROUP, 3).await;
+async fn new_replica_starts_from_a_snapshot() {
+    let mut lab = TestCluster::new(3, no_retention()).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..50, 20_000).await;
     purge(&lab).await;
     let new = lab.add().await;
@@ -129,19 +129,19 @@ async fn a_new_replica_begins_with_a_snapshot() {
     group.add_learner(fourth).await.unwrap();
     group.wait_caught_up(fourth, TIMEOUT).await.unwrap();
     lab.converge(GROUP).await;
-    lab.holds(new, GROUP, 0..50);
+    lab.assert_stored(new, GROUP, 0..50);
     drop(group);
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// The leader keeps writing and flushing during a transfer. It must retain the entries after the snapshot, or the
 /// replica would need one snapshot after another.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_is_kept_while_a_snapshot_travels() {
-    let mut settings = forgetful();
+async fn log_is_retained_during_snapshot_transfer() {
+    let mut settings = no_retention();
     settings.tune = |config| config.snapshot_bytes_per_second = 1 << 20;
-    let mut lab = Lab::new(3, settings).await;
-    lab.found(GROUP, 3).await;
+    let mut lab = TestCluster::new(3, settings).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..5, 1_000).await;
     lab.converge(GROUP).await;
     let behind = (lab.leader(GROUP).await + 1) % 3;
@@ -165,16 +165,16 @@ async fn the_log_is_kept_while_a_snapshot_travels() {
         assert_eq!(now, purged, "the log was purged during a transfer: {running:?}");
     }
     lab.converge(GROUP).await;
-    lab.holds(behind, GROUP, 0..75);
-    lab.end().await;
+    lab.assert_stored(behind, GROUP, 0..75);
+    lab.shutdown().await;
 }
 
 /// Returns a cluster in which one stopped replica has missed `missed` messages of 60 kB that the others have purged.
-async fn fallen_behind(bytes_per_second: fn(&mut PeerConfig), had: u64, missed: u64) -> (Lab, usize) {
-    let mut settings = forgetful();
+async fn fallen_behind(bytes_per_second: fn(&mut PeerConfig), had: u64, missed: u64) -> (TestCluster, usize) {
+    let mut settings = no_retention();
     settings.tune = bytes_per_second;
-    let mut lab = Lab::new(3, settings).await;
-    lab.found(GROUP, 3).await;
+    let mut lab = TestCluster::new(3, settings).await;
+    lab.bootstrap(GROUP, 3).await;
     lab.publish(GROUP, 0..had, 60_000).await;
     lab.converge(GROUP).await;
     let behind = (lab.leader(GROUP).await + 1) % 3;
@@ -190,12 +190,12 @@ fn slow(config: &mut PeerConfig) {
 }
 
 /// Returns the snapshot that the node is receiving, if any.
-fn received(lab: &Lab, at: usize) -> Option<SnapshotProgress> {
+fn received(lab: &TestCluster, at: usize) -> Option<SnapshotProgress> {
     let all = lab.node(at).groups.snapshots();
     all.into_iter().find(|s| s.way == SnapshotDirection::Received)
 }
 
-async fn incoming_is_empty(lab: &Lab, at: usize) {
+async fn incoming_is_empty(lab: &TestCluster, at: usize) {
     let incoming = lab.node(at).store.options().dir.join("incoming");
     until("the staged files are removed", || {
         std::fs::read_dir(&incoming).map_or(0, Iterator::count) == 0
@@ -205,7 +205,7 @@ async fn incoming_is_empty(lab: &Lab, at: usize) {
 
 /// The sender dies midway, and the next leader resumes the transfer.
 #[tokio::test(flavor = "multi_thread")]
-async fn another_sender_goes_on_where_one_broke_off() {
+async fn new_sender_resumes_interrupted_transfer() {
     let (mut lab, behind) = fallen_behind(slow, 1, 120).await;
     lab.restart(behind, GROUP).await;
     let leader = lab.leader(GROUP).await;
@@ -228,15 +228,15 @@ async fn another_sender_goes_on_where_one_broke_off() {
         "{seen:?}"
     );
     tokio::time::timeout(TIMEOUT, lab.converge(GROUP)).await.unwrap();
-    lab.holds(behind, GROUP, 0..121);
+    lab.assert_stored(behind, GROUP, 0..121);
     incoming_is_empty(&lab, behind).await;
     lab.restart(leader, GROUP).await;
     lab.converge(GROUP).await;
-    tokio::time::timeout(Duration::from_secs(60), lab.end()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), lab.shutdown()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_receiver_that_was_restarted_goes_on_where_it_was() {
+async fn restarted_receiver_resumes_transfer() {
     let (mut lab, behind) = fallen_behind(slow, 1, 120).await;
     lab.restart(behind, GROUP).await;
     until("half of the snapshot has arrived", || {
@@ -251,14 +251,14 @@ async fn a_receiver_that_was_restarted_goes_on_where_it_was() {
     })
     .await;
     tokio::time::timeout(TIMEOUT, lab.converge(GROUP)).await.unwrap();
-    lab.holds(behind, GROUP, 0..123);
+    lab.assert_stored(behind, GROUP, 0..123);
     incoming_is_empty(&lab, behind).await;
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// Batches that the replica already has are not transferred.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_a_little_behind_gets_what_differs() {
+async fn snapshot_is_incremental() {
     let (mut lab, behind) = fallen_behind(slow, 120, 8).await;
     // Also change the data below the replica's tail by trimming its first messages.
     lab.propose(GROUP, purge_before(SHARD_OF(GROUP), 15)).await;
@@ -274,19 +274,19 @@ async fn who_is_a_little_behind_gets_what_differs() {
     assert!(seen.reused_bytes > 4_000_000, "{seen:?}");
     assert!(seen.total_bytes < 2_500_000, "{seen:?}");
     lab.converge(GROUP).await;
-    lab.holds(behind, GROUP, 14..128);
+    lab.assert_stored(behind, GROUP, 14..128);
     // Reused data is as durable as transferred data.
     lab.kill(behind).await;
     lab.restart(behind, GROUP).await;
     lab.converge(GROUP).await;
-    lab.holds(behind, GROUP, 14..128);
-    lab.end().await;
+    lab.assert_stored(behind, GROUP, 14..128);
+    lab.shutdown().await;
 }
 
 /// The sender or the receiver is killed at a random point between the offer and the installation, while publishing
 /// continues.
 #[tokio::test(flavor = "multi_thread")]
-async fn either_side_may_end_at_any_moment() {
+async fn transfer_survives_crashes_at_any_point() {
     let seed = std::env::var("SNAPSHOT_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     println!("seed {seed} (reproduce with SNAPSHOT_SEED={seed})");
     let mut rng = StdRng::seed_from_u64(seed);
@@ -314,34 +314,34 @@ async fn either_side_may_end_at_any_moment() {
             .await;
         }
         let leader = lab.leader(GROUP).await;
-        let ends = if rng.random_bool(0.5) || leader == behind {
+        let victim = if rng.random_bool(0.5) || leader == behind {
             behind
         } else {
             leader
         };
-        lab.kill(ends).await;
+        lab.kill(victim).await;
         next += 1;
         // Two of three nodes are up. A message may be stored twice, which is harmless here.
         lab.publish(GROUP, next..next + 3, 60_000).await;
         next += 3;
-        if ends != behind && rng.random_bool(0.5) {
+        if victim != behind && rng.random_bool(0.5) {
             purge(&lab).await;
         }
-        lab.restart(ends, GROUP).await;
+        lab.restart(victim, GROUP).await;
     }
     tokio::time::timeout(TIMEOUT, lab.converge(GROUP)).await.unwrap();
-    lab.holds(behind, GROUP, 0..120);
-    lab.holds(behind, GROUP, next - 3..next);
+    lab.assert_stored(behind, GROUP, 0..120);
+    lab.assert_stored(behind, GROUP, next - 3..next);
     // The replica may have caught up from the log after a partial transfer. The staged files then remain until they
     // expire.
     lab.node(behind).store.state().sweep_incoming(Duration::ZERO);
     incoming_is_empty(&lab, behind).await;
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// Damage to a staged file is detected before the installation, and only that file's data is resent.
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_in_incoming_is_found_and_made_good() {
+async fn damaged_staged_file_is_resent() {
     let (mut lab, behind) = fallen_behind(slow, 1, 120).await;
     lab.restart(behind, GROUP).await;
     until("part of the snapshot has arrived", || {
@@ -375,7 +375,7 @@ async fn damage_in_incoming_is_found_and_made_good() {
         "received {most} bytes for a snapshot of {total}: too much was resent"
     );
     lab.converge(GROUP).await;
-    lab.holds(behind, GROUP, 0..121);
+    lab.assert_stored(behind, GROUP, 0..121);
     incoming_is_empty(&lab, behind).await;
-    lab.end().await;
+    lab.shutdown().await;
 }

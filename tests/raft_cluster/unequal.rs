@@ -10,19 +10,19 @@ use mainstem::wire::v1::StreamSpec;
 use pb::group_command::Op;
 use prost::Message;
 
-use super::catalog::{Plane, enter};
+use super::catalog::{ControlPlane, register_node};
 use super::lab::*;
 
 /// Maximum number of batches that one entry examines.
 const STEP: u32 = 3;
 
 /// Three nodes with a stream, where one replica has diverged from the others.
-struct Unequal {
-    lab: Lab,
-    planes: Vec<Plane>,
+struct DivergedCluster {
+    lab: TestCluster,
+    planes: Vec<ControlPlane>,
     group: GroupId,
     shard: ShardId,
-    odd: usize,
+    diverged: usize,
     replica: ReplicaId,
 }
 
@@ -34,7 +34,7 @@ fn spec(replicas: u32) -> StreamSpec {
     }
 }
 
-fn purge_as_before(shard: ShardId, before: u64) -> Bytes {
+fn purge_at_level_1(shard: ShardId, before: u64) -> Bytes {
     let purge = pb::Purge {
         shard_id: shard.get(),
         before_sequence: Some(before),
@@ -47,14 +47,14 @@ fn purge_as_before(shard: ShardId, before: u64) -> Bytes {
     command.encode_to_vec().into()
 }
 
-impl Unequal {
+impl DivergedCluster {
     async fn new() -> Self {
-        let mut lab = Lab::new(3, Settings::default()).await;
+        let mut lab = TestCluster::new(3, Settings::default()).await;
         let mut own = vec![ReplicaId::new(FIRST_META_REPLICA)];
         let mut planes = vec![Plane::start(&lab, 0, own[0]).await];
         for at in 1..3 {
-            own.push(enter(&lab, at).await);
-            planes.push(Plane::start(&lab, at, own[at]).await);
+            own.push(register_node(&lab, at).await);
+            planes.push(ControlPlane::start(&lab, at, own[at]).await);
         }
         let begun = Instant::now();
         let stream = loop {
@@ -84,25 +84,25 @@ impl Unequal {
             lab.propose(group, publish(shard, n, 100)).await;
         }
         // From here on, every replica has the oldest batch cached.
-        lab.propose(group, purge_as_before(shard, 2)).await;
+        lab.propose(group, purge_at_level_1(shard, 2)).await;
         lab.converge(group).await;
         let odd = (lab.leader(group).await + 1) % 3;
         lab.node(odd).flush().await;
         planes.remove(odd).stop().await;
         lab.kill(odd).await;
         lab.start(odd).await;
-        planes.insert(odd, Plane::start(&lab, odd, own[odd]).await);
+        planes.insert(odd, ControlPlane::start(&lab, odd, own[odd]).await);
         let groups = lab.node(odd).groups.clone();
         until("the replica is running again", || groups.holds(group)).await;
         // The restarted replica has to read that batch, which counts against the limit at feature level 1.
-        lab.propose(group, purge_as_before(shard, 18)).await;
+        lab.propose(group, purge_at_level_1(shard, 18)).await;
         let replica = lab.node(odd).group(group).replica;
         let unequal = Self {
             lab,
             planes,
             group,
             shard,
-            odd,
+            diverged: odd,
             replica,
         };
         let floors = || [0, 1, 2].map(|at| unequal.floor(at).get());
@@ -117,23 +117,23 @@ impl Unequal {
         handle.map_or(Sequence::new(0), |handle| handle.positions().floor)
     }
 
-    async fn end(self) {
+    async fn shutdown(self) {
         for plane in self.planes {
             plane.stop().await;
         }
-        self.lab.end().await;
+        self.lab.shutdown().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_differs_leads_no_more_and_is_rebuilt() {
-    let unequal = Unequal::new().await;
+async fn diverged_leader_steps_down_and_is_rebuilt() {
+    let unequal = DivergedCluster::new().await;
     let (lab, group) = (&unequal.lab, unequal.group);
     let leader = lab.node(lab.leader(group).await).group(group);
     leader.transfer_leader(unequal.replica, TIMEOUT).await.unwrap();
     drop(leader);
-    let view = &lab.node(unequal.odd).view;
-    let odd_node = NodeId::new(unequal.odd as u64 + 1);
+    let view = &lab.node(unequal.diverged).view;
+    let odd_node = NodeId::new(unequal.diverged as u64 + 1);
     until("the replica is replaced", || {
         let record = view.group_record(group).expect("the group exists");
         let there = record.replicas.iter().find(|replica| replica.node_id == odd_node.get());
@@ -143,13 +143,13 @@ async fn a_replica_that_differs_leads_no_more_and_is_rebuilt() {
     // All replicas hold the same bytes again.
     lab.converge(group).await;
     assert_eq!([0, 1, 2].map(|at| unequal.floor(at).get()), [2 + u64::from(STEP); 3]);
-    unequal.end().await;
+    unequal.shutdown().await;
 }
 
 /// Without a rebuild first, the adoption would have stalled on the diverged replica.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_moves_when_its_replicas_are_equal() {
-    let unequal = Unequal::new().await;
+async fn shard_moves_only_after_replicas_match() {
+    let unequal = DivergedCluster::new().await;
     let control = &unequal.planes[0].control;
     let paths = ["replicas".to_owned()];
     let fewer = control.update_stream(spec(1), &paths, ("", None), String::new());
@@ -169,5 +169,5 @@ async fn a_shard_moves_when_its_replicas_are_equal() {
             .all(|replica| replica.replica_id != unequal.replica.get()),
         "the diverged replica was rebuilt first"
     );
-    unequal.end().await;
+    unequal.shutdown().await;
 }
