@@ -13,11 +13,11 @@ use mainstem::wire::v1::ConsumerSpec;
 use pb::SettledKind;
 use pb::group_command::Op;
 
-use super::ask::{Ask, AskResult};
-use super::invariants::{Verdict, broken};
+use super::ask::{Request, Response};
+use super::invariants::{Verdict, violation};
 use super::load::command;
 use super::net::{MS, NodeNo};
-use super::world::{Asker, Due, Planted, World, shard_of};
+use super::world::{Requester, Event, Planted, World, shard_of};
 
 const CONSUMER: u64 = 1;
 const CLIENTS: usize = 2;
@@ -25,7 +25,7 @@ const ACK_WAIT_US: u64 = 400_000;
 
 /// A client's acks and claim. Retried until it gets a response.
 #[derive(Debug, Clone)]
-struct Request {
+struct ConsumeRequest {
     acks: Vec<u64>,
     /// A session that has ended.
     ended: Option<u64>,
@@ -33,20 +33,20 @@ struct Request {
 }
 
 #[derive(Debug)]
-struct Claimer {
+struct ConsumerClient {
     shard: ShardId,
     session: u64,
     number: u64,
-    holds: BTreeSet<u64>,
-    request: Option<Request>,
-    asked_at: u64,
+    unacked: BTreeSet<u64>,
+    request: Option<ConsumeRequest>,
+    requested_at: u64,
     waiting: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct Consumers {
-    claimers: Vec<Claimer>,
-    made: BTreeSet<ShardId>,
+    clients: Vec<ConsumerClient>,
+    created: BTreeSet<ShardId>,
     sessions: u64,
     /// For a planted bug: the next sequence as each node remembers it from its last time as leader, by node, boot and
     /// shard.
@@ -69,32 +69,32 @@ impl World {
     }
 
     /// Advances each client and schedules the next step.
-    pub fn consume(&mut self) -> Verdict {
+    pub fn step_consumers(&mut self) -> Verdict {
         let next = self.now + self.rng.range(5, 60) * MS;
-        self.at(next, Due::Consume);
-        if self.consumers.claimers.is_empty() {
-            for (group, _) in self.scene.groups.clone() {
+        self.at(next, Event::Consume);
+        if self.consumers.clients.is_empty() {
+            for (group, _) in self.scenario.groups.clone() {
                 for _ in 0..CLIENTS {
-                    let claimer = Claimer {
+                    let claimer = ConsumerClient {
                         shard: shard_of(group),
                         session: self.new_session(),
                         number: 0,
-                        holds: BTreeSet::new(),
+                        unacked: BTreeSet::new(),
                         request: None,
-                        asked_at: 0,
+                        requested_at: 0,
                         waiting: false,
                     };
-                    self.consumers.claimers.push(claimer);
+                    self.consumers.clients.push(claimer);
                 }
             }
         }
-        for at in 0..self.consumers.claimers.len() {
+        for at in 0..self.consumers.clients.len() {
             self.take_messages(at)?;
         }
-        for shard in self.consumers.made.clone() {
+        for shard in self.consumers.created.clone() {
             for no in 1..=self.nodes.len() {
                 if let Some((status, _)) = self.consumer_status(no, shard) {
-                    self.invariants.consumed.done_below(shard, status.ack_floor)?;
+                    self.invariants.consumed.check_ack_floor(shard, status.ack_floor)?;
                 }
             }
         }
@@ -108,13 +108,13 @@ impl World {
     }
 
     fn take_messages(&mut self, at: usize) -> Verdict {
-        let shard = self.consumers.claimers[at].shard;
+        let shard = self.consumers.clients[at].shard;
         let owner = self.catalog.owners.get(&shard).copied();
         let leader = owner.and_then(|owner| Some((owner, self.leader(owner)?)));
-        let (false, Some((owner, leader))) = (self.consumers.claimers[at].waiting, leader) else {
+        let (false, Some((owner, leader))) = (self.consumers.clients[at].waiting, leader) else {
             return Ok(());
         };
-        let op = match self.consumers.made.contains(&shard) {
+        let op = match self.consumers.created.contains(&shard) {
             false => Op::SetConsumer(pb::SetConsumer {
                 shard_id: shard.get(),
                 consumer: Some(pb::ConsumerRecord {
@@ -131,12 +131,12 @@ impl World {
                 ..pb::SetConsumer::default()
             }),
             true => {
-                if self.consumers.claimers[at].request.is_none() {
+                if self.consumers.clients[at].request.is_none() {
                     if self.quiet && self.is_consumed(shard) {
                         return Ok(());
                     }
                     self.begin_request(at);
-                    self.send_first(at, leader)?;
+                    self.deliver_before_commit(at, leader)?;
                 }
                 match self.ack_that_moves_next(at, leader) {
                     Some(moved) => Op::SetConsumer(moved),
@@ -145,11 +145,11 @@ impl World {
             }
         };
         // Set this first, because the response may arrive immediately.
-        let claimer = &mut self.consumers.claimers[at];
+        let claimer = &mut self.consumers.clients[at];
         (claimer.waiting, claimer.asked_at) = (true, self.now);
-        let ask = Ask::Propose(command(op));
-        if self.ask(leader, owner, ask, Asker::Claimer(at))?.is_none() {
-            self.consumers.claimers[at].waiting = false;
+        let ask = Request::Propose(command(op));
+        if self.request(leader, owner, ask, Requester::Consumer(at))?.is_none() {
+            self.consumers.clients[at].waiting = false;
         }
         Ok(())
     }
@@ -159,14 +159,14 @@ impl World {
         if !self.quiet && self.rng.one_in(20) {
             // Replace the client. The old one either vanishes or closes its session.
             let session = self.new_session();
-            let claimer = &mut self.consumers.claimers[at];
+            let claimer = &mut self.consumers.clients[at];
             let former = std::mem::replace(&mut claimer.session, session);
             claimer.number = 0;
             claimer.holds.clear();
             ended = self.rng.one_in(2).then_some(former);
         }
         let (quiet, rng) = (self.quiet, &mut self.rng);
-        let claimer = &mut self.consumers.claimers[at];
+        let claimer = &mut self.consumers.clients[at];
         let acks: Vec<u64> = claimer
             .holds
             .iter()
@@ -175,7 +175,7 @@ impl World {
             .collect();
         for sequence in &acks {
             claimer.holds.remove(sequence);
-            self.invariants.consumed.said(claimer.shard, *sequence);
+            self.invariants.consumed.ack_sent(claimer.shard, *sequence);
         }
         claimer.number += 1;
         let max = if quiet { 100 } else { rng.range(0, 20) };
@@ -185,11 +185,11 @@ impl World {
             max,
             ..pb::Claim::default()
         };
-        claimer.request = Some(Request { acks, ended, claim });
+        claimer.request = Some(ConsumeRequest { acks, ended, claim });
     }
 
     fn consume_of(&self, at: usize) -> pb::Consume {
-        let claimer = &self.consumers.claimers[at];
+        let claimer = &self.consumers.clients[at];
         let mut consume = pb::Consume {
             shard_id: claimer.shard.get(),
             consumer: CONSUMER,
@@ -206,15 +206,15 @@ impl World {
     }
 
     /// Handles the response to a client's request.
-    pub fn on_claimer_reply(&mut self, at: usize, reply: &AskResult) -> Verdict {
-        let claimer = &mut self.consumers.claimers[at];
+    pub fn on_consumer_response(&mut self, at: usize, reply: &Response) -> Verdict {
+        let claimer = &mut self.consumers.clients[at];
         claimer.waiting = false;
         let outcome = match reply {
-            AskResult::Applied(_, _, Applied::Command(outcome)) => outcome,
-            AskResult::Failed(RetryClass::CannotWork, _, why) => {
-                return Err(broken("no valid request is rejected", why.clone()));
+            Response::Applied(_, _, Applied::Command(outcome)) => outcome,
+            Response::Failed(RetryClass::CannotWork, _, why) => {
+                return Err(violation("no valid request is rejected", why.clone()));
             }
-            _ if self.scene.planted == Some(Planted::AckMovesNext) => {
+            _ if self.scenario.planted == Some(Planted::AckMovesNext) => {
                 // The messages were delivered, but the delivery was not recorded.
                 claimer.request = None;
                 return Ok(());
@@ -223,7 +223,7 @@ impl World {
         };
         match outcome {
             GroupOutcome::ConsumerSet(_) => {
-                self.consumers.made.insert(claimer.shard);
+                self.consumers.created.insert(claimer.shard);
                 claimer.request = None;
             }
             GroupOutcome::Consumed(consumed) => {
@@ -245,7 +245,7 @@ impl World {
             }
             // The shard has moved. The next request goes to its new group.
             GroupOutcome::Moved { .. } | GroupOutcome::NoShard => {}
-            other => return Err(broken("a consumer is never lost", format!("{other:?}"))),
+            other => return Err(violation("a consumer is never lost", format!("{other:?}"))),
         }
         Ok(())
     }
@@ -260,19 +260,19 @@ impl World {
     /// Returns whether all clients are idle and all messages have been acknowledged.
     pub fn all_consumed(&self) -> bool {
         let is_done =
-            |claimer: &Claimer| !claimer.waiting && claimer.request.is_none() && self.is_consumed(claimer.shard);
-        self.consumers.claimers.iter().all(is_done)
+            |claimer: &ConsumerClient| !claimer.waiting && claimer.request.is_none() && self.is_consumed(claimer.shard);
+        self.consumers.clients.iter().all(is_done)
     }
 
     /// Planted bug: the leader delivers messages before recording the delivery, possibly from state cached in an
     /// earlier term.
-    fn send_first(&mut self, at: usize, leader: NodeNo) -> Verdict {
-        let is_old = match self.scene.planted {
+    fn deliver_before_commit(&mut self, at: usize, leader: NodeNo) -> Verdict {
+        let is_old = match self.scenario.planted {
             Some(Planted::StaleConsumerState) => true,
             Some(Planted::AckMovesNext) => false,
             Some(_) | None => return Ok(()),
         };
-        let claimer = &mut self.consumers.claimers[at];
+        let claimer = &mut self.consumers.clients[at];
         let (shard, max) = (
             claimer.shard,
             claimer.request.as_ref().map_or(0, |request| request.claim.max),
@@ -289,15 +289,15 @@ impl World {
         self.consumers.remembered_next.insert(key, end);
         for sequence in next..end {
             self.invariants.consumed.delivered(shard, sequence, self.now)?;
-            self.consumers.claimers[at].holds.insert(sequence);
+            self.consumers.clients[at].holds.insert(sequence);
         }
         Ok(())
     }
 
     /// Planted bug: an ack for a message that is not recorded as delivered advances the consumer past it.
     fn ack_that_moves_next(&self, at: usize, leader: NodeNo) -> Option<pb::SetConsumer> {
-        let claimer = &self.consumers.claimers[at];
-        if self.scene.planted != Some(Planted::AckMovesNext) {
+        let claimer = &self.consumers.clients[at];
+        if self.scenario.planted != Some(Planted::AckMovesNext) {
             return None;
         }
         let (status, _) = self.consumer_status(leader, claimer.shard)?;

@@ -28,7 +28,7 @@ pub struct Disk {
 }
 
 /// The state of the disk at one point in time.
-pub struct Mark {
+pub struct Checkpoint {
     wal: PathBuf,
     len: u64,
     synced: u64,
@@ -70,9 +70,9 @@ impl Disk {
         self.versions.clear();
         let wal = self.wal();
         let len = len(&wal);
-        host::note_synced(&wal, host::Synced { len, content: None });
+        host::record_synced(&wal, host::Synced { len, content: None });
         let content = Some(self.witness());
-        host::note_synced(&self.witness_file(), host::Synced { len: 0, content });
+        host::record_synced(&self.witness_file(), host::Synced { len: 0, content });
     }
 
     /// Lets the committer write its queue. Returns whether the write was fsynced.
@@ -98,9 +98,9 @@ impl Disk {
     }
 
     /// Records the disk's state before a write that a crash may interrupt.
-    pub fn mark(&self) -> Mark {
+    pub fn checkpoint(&self) -> Checkpoint {
         let wal = self.wal();
-        Mark {
+        Checkpoint {
             len: len(&wal),
             synced: host::synced(&wal).len,
             wal,
@@ -110,11 +110,11 @@ impl Disk {
 
     /// Simulates a crash after the store has been closed. Truncates the write since `checkpoint` at a random point. If
     /// `power` is set, earlier unsynced data may be lost too.
-    pub fn crash(&mut self, mark: &Mark, power: bool, rng: &mut Rng) -> String {
-        let now = len(&mark.wal);
+    pub fn crash(&mut self, checkpoint: &Checkpoint, power: bool, rng: &mut Rng) -> String {
+        let now = len(&checkpoint.wal);
         let from = match power {
-            true => mark.synced.min(mark.len),
-            false => mark.len,
+            true => checkpoint.synced.min(checkpoint.len),
+            false => checkpoint.len,
         };
         let keep = match rng.range(0, 4) {
             0 => from,
@@ -124,11 +124,11 @@ impl Disk {
         if keep < now {
             let file = std::fs::OpenOptions::new()
                 .write(true)
-                .open(&mark.wal)
+                .open(&checkpoint.wal)
                 .expect("the WAL exists");
             file.set_len(keep).expect("the WAL can be truncated");
         }
-        let mut witness = mark.witness.clone();
+        let mut witness = checkpoint.witness.clone();
         if power {
             let synced = host::synced(&self.witness_file()).content.unwrap_or_default();
             self.versions.push(synced);

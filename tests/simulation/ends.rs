@@ -9,17 +9,17 @@ use mainstem::model::{GroupId, ReplicaId};
 
 use super::invariants::Verdict;
 use super::net::NodeNo;
-use super::node::Standing;
+use super::node::NodeState;
 use super::world::World;
 
 impl World {
     /// Permanently fails one replica of a group that can tolerate it because all its voters are healthy.
-    pub fn end_replica(&mut self) -> Verdict {
+    pub fn fail_replica(&mut self) -> Verdict {
         let mut found: Vec<(GroupId, ReplicaId, NodeNo)> = Vec::new();
         for group in self.groups() {
             let leader = self.leader(group).and_then(|no| self.nodes[no - 1].group(group));
             let voters = leader.map(|leader| leader.members().voters).unwrap_or_default();
-            if voters.len() >= 3 && voters.iter().all(|voter| self.is_sound(group, *voter)) {
+            if voters.len() >= 3 && voters.iter().all(|voter| self.is_healthy(group, *voter)) {
                 let places = voters.iter().filter_map(|id| Some((group, *id, *self.places.get(id)?)));
                 found.extend(places);
             }
@@ -41,15 +41,15 @@ impl World {
         let entered = run.runtime.enter();
         run.groups.give_up(&ended);
         drop(entered);
-        self.whole.ended.insert(replica);
+        self.cluster.failed.insert(replica);
         self.note(format_args!("{replica} of {group} on n{no} fails permanently"));
         self.slice(no)
     }
 
     /// Restarts the nodes with failed replicas, as an operator would if a group needs them. The group of a deleted
     /// stream may have lost its quorum after a forced node removal.
-    pub fn restart_ended(&mut self) -> Verdict {
-        let ended: BTreeSet<NodeNo> = (self.whole.ended.iter())
+    pub fn restart_failed(&mut self) -> Verdict {
+        let ended: BTreeSet<NodeNo> = (self.cluster.failed.iter())
             .filter_map(|replica| self.places.get(replica).copied())
             .collect();
         for no in ended {
@@ -64,12 +64,12 @@ impl World {
     }
 
     /// Returns whether a voter is running, or will run once its node restarts.
-    fn is_sound(&self, group: GroupId, voter: ReplicaId) -> bool {
+    fn is_healthy(&self, group: GroupId, voter: ReplicaId) -> bool {
         let Some(node) = self.places.get(&voter).map(|no| &self.nodes[no - 1]) else {
             return false;
         };
         let found = node.group(group).filter(|found| found.replica == voter);
-        let is_away = node.run.is_none() && node.standing == Standing::Member && !self.whole.ended.contains(&voter);
-        found.is_some_and(|found| found.fault().is_none()) || is_away
+        let is_offline = node.run.is_none() && node.standing == NodeState::Member && !self.cluster.failed.contains(&voter);
+        found.is_some_and(|found| found.fault().is_none()) || is_offline
     }
 }

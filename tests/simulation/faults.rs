@@ -2,7 +2,7 @@
 
 use super::invariants::Verdict;
 use super::net::{MS, NodeNo};
-use super::world::{Due, World};
+use super::world::{Event, World};
 
 impl World {
     /// Injects one fault and schedules the next.
@@ -11,28 +11,28 @@ impl World {
             return Ok(());
         }
         // Operator commands take time and need a quorum, so inject faults less often.
-        let pace = if self.scene.whole { 3 } else { 1 };
+        let pace = if self.scenario.control_plane { 3 } else { 1 };
         let next = self.now + self.rng.range(20, 900) * pace * MS;
-        self.at(next, Due::Fault);
+        self.at(next, Event::Fault);
         let nodes = self.nodes.len() as u64;
         let one = self.rng.range(1, nodes + 1) as NodeNo;
         let other = self.rng.range(1, nodes + 1) as NodeNo;
-        if self.scene.failed_syncs && self.rng.one_in(4) {
+        if self.scenario.failed_syncs && self.rng.one_in(4) {
             if let Some(run) = self.node(one).run.as_mut() {
                 run.sync_fails = true;
             }
             return Ok(());
         }
-        if self.scene.ends && self.rng.one_in(3) {
-            return self.end_replica();
+        if self.scenario.replica_failures && self.rng.one_in(3) {
+            return self.fail_replica();
         }
         match self.rng.range(0, 22) {
-            0..=2 => self.end_and_start(one, false),
-            3..=5 => self.end_and_start(one, true),
+            0..=2 => self.crash_and_restart(one, false),
+            3..=5 => self.crash_and_restart(one, true),
             6 => {
                 self.note(format_args!("power fails on all nodes"));
                 for no in 1..=self.nodes.len() {
-                    self.end_and_start(no, true)?;
+                    self.crash_and_restart(no, true)?;
                 }
                 Ok(())
             }
@@ -41,7 +41,7 @@ impl World {
                 if let Some(run) = self.node(one).run.as_mut() {
                     run.paused_until = to;
                     self.note(format_args!("n{one} is paused"));
-                    self.at(to, Due::Resume(one));
+                    self.at(to, Event::Resume(one));
                 }
                 Ok(())
             }
@@ -113,19 +113,19 @@ impl World {
         Some(nodes.filter(|no| *no != leader).collect())
     }
 
-    pub fn end_and_start(&mut self, no: NodeNo, power: bool) -> Verdict {
+    pub fn crash_and_restart(&mut self, no: NodeNo, power: bool) -> Verdict {
         // With a control plane, outages are long enough for some nodes to be replaced.
-        let away_max = if self.scene.whole { 6_000 } else { 2_500 };
-        let back = self.now + self.rng.range(1, away_max) * MS;
+        let downtime_max = if self.scenario.control_plane { 6_000 } else { 2_500 };
+        let back = self.now + self.rng.range(1, downtime_max) * MS;
         if self.node(no).run.is_some() {
             self.crash(no, power)?;
-            self.at(back, Due::Start(no));
+            self.at(back, Event::Start(no));
         }
         Ok(())
     }
 
     /// Stops injecting faults, heals the network and restarts every node.
-    pub fn calm(&mut self) -> Verdict {
+    pub fn heal(&mut self) -> Verdict {
         self.quiet = true;
         self.note(format_args!("all faults are healed"));
         self.net.heal();

@@ -53,7 +53,7 @@ thread_local! {
     /// For each file with a failed fsync, the offset from which its data is readable but not durable.
     static UNSTORED: RefCell<BTreeMap<PathBuf, u64>> = const { RefCell::new(BTreeMap::new()) };
     /// Whether rewriting such data has no effect. Used by a planted bug.
-    static STORES_NOTHING_AGAIN: Cell<bool> = const { Cell::new(false) };
+    static IGNORE_REWRITES: Cell<bool> = const { Cell::new(false) };
     /// Number of random bytes generated so far.
     static DRAWN: Cell<u64> = const { Cell::new(0) };
 }
@@ -98,8 +98,8 @@ pub fn fail_next_sync(fails: bool) -> bool {
 }
 
 /// Plants a bug in which data from a failed fsync is not rewritten.
-pub fn store_nothing_again() {
-    STORES_NOTHING_AGAIN.set(true);
+pub fn ignore_rewrites() {
+    IGNORE_REWRITES.set(true);
 }
 
 /// Removes and returns the files under `dir` that end in data from a failed fsync, with the offset of that data.
@@ -126,7 +126,7 @@ pub fn synced(path: &Path) -> Synced {
 }
 
 /// Records the synced part of a file.
-pub fn note_synced(path: &Path, synced: Synced) {
+pub fn record_synced(path: &Path, synced: Synced) {
     SYNCED.with_borrow_mut(|all| drop(all.insert(path.to_owned(), synced)));
 }
 
@@ -248,14 +248,14 @@ fn file_of(fd: c_int) -> std::io::Result<PathBuf> {
 /// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pwrite64(fd: c_int, data: *const c_void, len: usize, at: i64) -> isize {
-    if INSIDE.get() && !STORES_NOTHING_AGAIN.get() && UNSTORED.with_borrow(|all| !all.is_empty()) {
-        note_written_again(fd, at as u64, len as u64);
+    if INSIDE.get() && !IGNORE_REWRITES.get() && UNSTORED.with_borrow(|all| !all.is_empty()) {
+        record_rewrite(fd, at as u64, len as u64);
     }
     // SAFETY: forwards the caller's arguments to the system call.
     unsafe { libc::syscall(libc::SYS_pwrite64, c_long::from(fd), data, len, at) as isize }
 }
 
-fn note_written_again(fd: c_int, at: u64, len: u64) {
+fn record_rewrite(fd: c_int, at: u64, len: u64) {
     let Ok(path) = file_of(fd) else { return };
     let end = std::fs::metadata(&path).map_or(0, |m| m.len());
     UNSTORED.with_borrow_mut(|all| match all.get_mut(&path) {
@@ -266,7 +266,7 @@ fn note_written_again(fd: c_int, at: u64, len: u64) {
 }
 
 /// Records an fsync. Returns `false` if it fails.
-fn note_sync(fd: c_int) -> bool {
+fn record_sync(fd: c_int) -> bool {
     let Ok(path) = file_of(fd) else {
         return true;
     };
@@ -289,7 +289,7 @@ fn note_sync(fd: c_int) -> bool {
         let len = std::fs::metadata(&path).map_or(0, |m| m.len());
         let len = UNSTORED.with_borrow(|all| all.get(&path).map_or(len, |from| len.min(*from)));
         let content = is_witness.then(|| std::fs::read(&path).unwrap_or_default());
-        note_synced(&path, Synced { len, content });
+        record_synced(&path, Synced { len, content });
     }
     true
 }
@@ -302,7 +302,7 @@ pub unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
         // SAFETY: forwards the caller's argument to the system call.
         return unsafe { libc::syscall(libc::SYS_fdatasync, c_long::from(fd)) } as c_int;
     }
-    synced_or_not(note_sync(fd))
+    sync_result(record_sync(fd))
 }
 
 /// # Safety
@@ -313,10 +313,10 @@ pub unsafe extern "C" fn fsync(fd: c_int) -> c_int {
         // SAFETY: forwards the caller's argument to the system call.
         return unsafe { libc::syscall(libc::SYS_fsync, c_long::from(fd)) } as c_int;
     }
-    synced_or_not(note_sync(fd))
+    sync_result(record_sync(fd))
 }
 
-fn synced_or_not(synced: bool) -> c_int {
+fn sync_result(synced: bool) -> c_int {
     if synced {
         return 0;
     }

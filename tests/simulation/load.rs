@@ -12,10 +12,10 @@ use mainstem::raft::Applied;
 use mainstem::wire::internal as pb;
 use prost::Message as _;
 
-use super::ask::{Ask, AskResult};
+use super::ask::{Request, Response};
 use super::invariants::acked_stays::Ack;
 use super::invariants::log_matching::Leader;
-use super::invariants::{Invariants, Violation, broken};
+use super::invariants::{Invariants, Violation, violation};
 use super::net::{MS, NodeNo};
 use super::rng::Rng;
 
@@ -80,7 +80,7 @@ pub enum Kind {
 
 /// The message that is being published.
 #[derive(Debug, Clone)]
-struct Current {
+struct PendingMessage {
     token: u64,
     batch: Bytes,
 }
@@ -92,7 +92,7 @@ pub struct Client {
     /// The group that the client expects to own the shard.
     pub group: GroupId,
     pub target: NodeNo,
-    current: Option<Current>,
+    current: Option<PendingMessage>,
     /// For a producer, the sequence number of `current`.
     sequence: u64,
     /// For a reader, the minimum tail that its read must return.
@@ -103,12 +103,12 @@ pub struct Client {
     /// The stream's revision when the client started.
     stream_revision: u64,
     /// Set if the client has missed the deletion of its stream and keeps publishing.
-    late: Option<Late>,
+    stale: Option<StaleView>,
 }
 
 /// A client's outdated view of a deleted stream.
 #[derive(Debug, Clone)]
-pub struct Late {
+pub struct StaleView {
     pub stream_id: String,
     pub name: String,
     /// Whether another stream already had the name when the client sent its last message.
@@ -135,24 +135,24 @@ impl Client {
             waiting: None,
             retired: false,
             stream_revision: 0,
-            late: None,
+            stale: None,
         }
     }
 
     /// Sets the stream revision that the client saw.
-    pub fn of_revision(mut self, revision: u64) -> Self {
+    pub fn with_revision(mut self, revision: u64) -> Self {
         self.stream_revision = revision;
         self
     }
 
     /// Makes the client keep publishing to its deleted stream.
-    pub fn fall_behind(&mut self, late: Late) {
+    pub fn set_stale(&mut self, stale: StaleView) {
         self.current = None;
-        self.late = Some(late);
+        self.stale = Some(stale);
     }
 
-    pub fn late(&self) -> Option<&Late> {
-        self.late.as_ref()
+    pub fn stale(&self) -> Option<&StaleView> {
+        self.stale.as_ref()
     }
 
     /// Stops the client. It ignores any further response.
@@ -166,19 +166,19 @@ impl Client {
     }
 
     /// Returns the client's next request. If `begin` is false, only an unfinished request is retried.
-    pub fn ask(
+    pub fn next_request(
         &mut self,
         tokens: &mut u64,
         rng: &mut Rng,
         invariants: &Invariants,
         now_us: u64,
         begin: bool,
-    ) -> Option<Ask> {
+    ) -> Option<Request> {
         if self.kind == Kind::Reader {
-            self.must_see = invariants.acked_stays.tail(self.shard);
-            return begin.then_some(Ask::Read(self.shard));
+            self.must_see = invariants.durability.tail(self.shard);
+            return begin.then_some(Request::Read(self.shard));
         }
-        if self.late.is_some() {
+        if self.stale.is_some() {
             *tokens += 1;
             return begin.then(|| self.publish(batch(*tokens, rng), None, now_us));
         }
@@ -188,7 +188,7 @@ impl Client {
             }
             *tokens += 1;
             self.sequence += 1;
-            self.current = Some(Current {
+            self.current = Some(PendingMessage {
                 token: *tokens,
                 batch: batch(*tokens, rng),
             });
@@ -205,8 +205,8 @@ impl Client {
         Some(self.publish(current.batch.clone(), producer, now_us))
     }
 
-    fn publish(&self, batch: Bytes, producer: Option<pb::ProducerStamp>, time_us: u64) -> Ask {
-        Ask::Propose(command(pb::group_command::Op::Publish(pb::Publish {
+    fn publish(&self, batch: Bytes, producer: Option<pb::ProducerStamp>, time_us: u64) -> Request {
+        Request::Propose(command(pb::group_command::Op::Publish(pb::Publish {
             shard_id: self.shard.get(),
             time_us,
             items: vec![pb::PublishItem {
@@ -222,7 +222,7 @@ impl Client {
     /// Handles a response.
     pub fn on_reply(
         &mut self,
-        reply: &AskResult,
+        reply: &Response,
         places: impl Fn(ReplicaId) -> Option<NodeNo>,
         nodes: usize,
         rng: &mut Rng,
@@ -233,33 +233,33 @@ impl Client {
         if self.retired {
             return Ok(Next::Wait(pause));
         }
-        if let Some(late) = &self.late {
+        if let Some(late) = &self.stale {
             if late.is_replaced && is_stored(reply) {
                 let what = format!("{} of the removed {} ({})", self.shard, late.name, late.stream_id);
-                return Err(broken("a stream is closed before its name is reused", what));
+                return Err(violation("a stream is closed before its name is reused", what));
             }
             return Ok(Next::LookUp(pause * 3));
         }
         match reply {
-            AskResult::Tail(seen) => {
-                invariants.acked_stays.read(self.shard, self.must_see, *seen)?;
+            Response::Tail(seen) => {
+                invariants.durability.read(self.shard, self.must_see, *seen)?;
                 return Ok(Next::Wait(pause * 3));
             }
-            AskResult::Early => {
+            Response::Early => {
                 self.acked(None, None, invariants);
                 return Ok(Next::Wait(pause));
             }
-            AskResult::Applied(index, term, applied) => {
+            Response::Applied(index, term, applied) => {
                 return Ok(match self.applied((*index, *term), applied, invariants)? {
                     true => Next::Wait(pause),
                     false => Next::LookUp(pause),
                 });
             }
-            AskResult::Done => {}
-            AskResult::Failed(class, leader, why) => {
+            Response::Done => {}
+            Response::Failed(class, leader, why) => {
                 match (class, self.kind) {
                     (RetryClass::CannotWork, _) => {
-                        return Err(broken(
+                        return Err(violation(
                             "no valid request is rejected",
                             format!("{:?}: {why}", self.current),
                         ));
@@ -267,7 +267,7 @@ impl Client {
                     (RetryClass::MayHaveHappened, Kind::Plain) => self.current = None,
                     (RetryClass::DidNotHappen, Kind::Plain) if rng.one_in(3) => {
                         if let Some(current) = self.current.take() {
-                            invariants.acked_stays.did_not_happen(current.token);
+                            invariants.durability.did_not_happen(current.token);
                         }
                     }
                     _ => {}
@@ -281,7 +281,7 @@ impl Client {
                 }
                 return Ok(Next::Wait(pause));
             }
-            AskResult::Lost => {
+            Response::Lost => {
                 if self.kind == Kind::Plain {
                     self.current = None;
                 }
@@ -299,7 +299,7 @@ impl Client {
                 sequence,
                 entry,
             };
-            invariants.acked_stays.acked(current.token, ack);
+            invariants.durability.acked(current.token, ack);
         }
     }
 
@@ -319,21 +319,21 @@ impl Client {
                 }
                 // The stream has been deleted, and the client will be notified.
                 [ItemOutcome::Rejected(PublishRejection::StreamChanged { .. })] => Ok(false),
-                other => Err(broken(
+                other => Err(violation(
                     "no valid request is rejected",
                     format!("{:?}: {other:?}", self.current),
                 )),
             },
             // The shard is sealed, or it is not in this group or not yet.
             Applied::Command(GroupOutcome::Moved { .. } | GroupOutcome::NoShard) => Ok(false),
-            other => Err(broken("a response matches its request", format!("{other:?}"))),
+            other => Err(violation("a response matches its request", format!("{other:?}"))),
         }
     }
 }
 
-fn is_stored(reply: &AskResult) -> bool {
+fn is_stored(reply: &Response) -> bool {
     match reply {
-        AskResult::Applied(_, _, Applied::Command(GroupOutcome::Published(items))) => {
+        Response::Applied(_, _, Applied::Command(GroupOutcome::Published(items))) => {
             items.iter().any(|item| matches!(item, ItemOutcome::Stored(_)))
         }
         _ => false,

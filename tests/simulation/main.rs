@@ -40,15 +40,15 @@ use mainstem::model::GroupId;
 use mainstem::raft::LogRetention;
 use parking_lot::Mutex;
 use run::simulate;
-use world::{Planted, Scene};
+use world::{Planted, Scenario};
 
 /// Returns the scenario with this name.
-fn scene(name: &str) -> Scene {
+fn scenario(name: &str) -> Scenario {
     // Three replicas of one group.
-    let one_group = Scene {
+    let one_group = Scenario {
         nodes: 3,
         groups: vec![(GroupId::new(7), vec![1, 2, 3])],
-        keep: LogRetention::default(),
+        retention: LogRetention::default(),
         chaos: Duration::from_secs(15),
         planted: None,
         changes: false,
@@ -56,43 +56,43 @@ fn scene(name: &str) -> Scene {
         trims: false,
         consumers: false,
         failed_syncs: false,
-        whole: false,
-        rushes: false,
-        ends: false,
+        control_plane: false,
+        admin_bursts: false,
+        replica_failures: false,
     };
     let short = LogRetention::with_bytes(1);
-    let planted = |planted| Scene {
+    let planted = |planted| Scenario {
         planted: Some(planted),
         ..one_group.clone()
     };
     match name {
         "one_group" => one_group,
-        "failed_syncs" => Scene {
+        "failed_syncs" => Scenario {
             failed_syncs: true,
             ..one_group
         },
         // Two groups on five nodes, with membership changes.
-        "changing_groups" => Scene {
+        "changing_groups" => Scenario {
             nodes: 5,
             groups: vec![(GroupId::new(7), vec![1, 2, 3]), (GroupId::new(8), vec![3, 4, 5])],
             changes: true,
             ..one_group
         },
         // Two groups on three nodes, with shard moves between them.
-        "moving_shards" => Scene {
+        "moving_shards" => Scenario {
             groups: vec![(GroupId::new(7), vec![1, 2, 3]), (GroupId::new(8), vec![1, 2, 3])],
             moves: true,
             ..one_group
         },
         // Shard moves with no log retention, so that any outage requires a snapshot.
-        "short_logs" => Scene {
+        "short_logs" => Scenario {
             groups: vec![(GroupId::new(7), vec![1, 2, 3]), (GroupId::new(8), vec![1, 2, 3])],
             moves: true,
-            keep: short,
+            retention: short,
             ..one_group
         },
         // Shard moves and membership changes on four nodes.
-        "moving_everything" => Scene {
+        "moving_everything" => Scenario {
             nodes: 4,
             groups: vec![(GroupId::new(7), vec![1, 2, 3]), (GroupId::new(8), vec![1, 2, 3])],
             changes: true,
@@ -101,73 +101,73 @@ fn scene(name: &str) -> Scene {
             ..one_group
         },
         // Like `short_logs`, with trims and purges.
-        "trimmed_shards" => Scene {
+        "trimmed_shards" => Scenario {
             trims: true,
-            ..scene("short_logs")
+            ..scenario("short_logs")
         },
         // Like `short_logs`, with consumers.
-        "consumers" => Scene {
+        "consumers" => Scenario {
             consumers: true,
-            ..scene("short_logs")
+            ..scenario("short_logs")
         },
         // Five nodes with the real control plane and catalog.
-        "whole_cluster" => Scene {
+        "whole_cluster" => Scenario {
             nodes: 5,
             groups: Vec::new(),
-            whole: true,
+            control_plane: true,
             chaos: Duration::from_secs(25),
             ..one_group
         },
         // Like `whole_cluster`, with no log retention.
-        "whole_cluster_of_short_logs" => Scene {
-            keep: short,
-            ..scene("whole_cluster")
+        "whole_cluster_of_short_logs" => Scenario {
+            retention: short,
+            ..scenario("whole_cluster")
         },
         // Like `whole_cluster`, with replicas that fail permanently while their nodes keep running.
-        "ending_replicas" => Scene {
-            ends: true,
-            ..scene("whole_cluster")
+        "ending_replicas" => Scenario {
+            replica_failures: true,
+            ..scenario("whole_cluster")
         },
         // A short fault phase, followed by bursts of operator commands while a node is down.
-        "orders_at_once" => Scene {
-            rushes: true,
+        "orders_at_once" => Scenario {
+            admin_bursts: true,
             chaos: Duration::from_secs(5),
-            ..scene("whole_cluster")
+            ..scenario("whole_cluster")
         },
         "skipped_sync" => planted(Planted::SkippedSync),
-        "trusted_syncs" => Scene {
+        "trusted_syncs" => Scenario {
             failed_syncs: true,
             ..planted(Planted::TrustedSync)
         },
         "unsynced_votes" => planted(Planted::UnsyncedVotes),
-        "learners_count" => Scene {
+        "learners_count" => Scenario {
             nodes: 5,
             ..planted(Planted::LearnersCount)
         },
         "early_ack" => planted(Planted::EarlyAck),
-        "cached_heads" => Scene {
+        "cached_heads" => Scenario {
             trims: true,
             ..planted(Planted::CachedHeads)
         },
-        "stale_consumer_state" => Scene {
+        "stale_consumer_state" => Scenario {
             consumers: true,
             ..planted(Planted::StaleConsumerState)
         },
-        "ack_moves_next" => Scene {
+        "ack_moves_next" => Scenario {
             consumers: true,
             ..planted(Planted::AckMovesNext)
         },
-        "rash_nodes" => Scene {
-            planted: Some(Planted::RashNodes),
-            ..scene("whole_cluster")
+        "rash_nodes" => Scenario {
+            planted: Some(Planted::UnapprovedDeletions),
+            ..scenario("whole_cluster")
         },
-        "blind_removals" => Scene {
-            planted: Some(Planted::BlindRemovals),
-            ..scene("orders_at_once")
+        "blind_removals" => Scenario {
+            planted: Some(Planted::UncheckedRemovals),
+            ..scenario("orders_at_once")
         },
-        "hasty_changes" => Scene {
-            planted: Some(Planted::HastyChanges),
-            ..scene("orders_at_once")
+        "hasty_changes" => Scenario {
+            planted: Some(Planted::UncheckedChanges),
+            ..scenario("orders_at_once")
         },
         other => panic!("unknown scenario {other:?}"),
     }
@@ -175,7 +175,7 @@ fn scene(name: &str) -> Scene {
 
 #[test]
 fn the_child_process() {
-    run::child(scene);
+    run::child(scenario);
 }
 
 /// Returns the seeds to run: `SEED` if set, otherwise the first `SEEDS` or `usual` seeds. A debug build is ten times
@@ -193,13 +193,13 @@ fn seeds(usual: u64) -> Vec<u64> {
     (1..=count).collect()
 }
 
-fn end_of(trace: &str) -> String {
+fn last_lines(trace: &str) -> String {
     let lines: Vec<&str> = trace.lines().collect();
     lines[lines.len().saturating_sub(60)..].join("\n")
 }
 
 /// Runs the seeds in parallel, one per CPU, and asserts that none violates an invariant.
-fn expect_good(scene: &'static str, seeds: &[u64]) {
+fn assert_passes(scenario: &'static str, seeds: &[u64]) {
     let begun = Instant::now();
     let (next, totals) = (AtomicUsize::new(0), Mutex::new([0; 6]));
     let at_a_time = std::thread::available_parallelism().map_or(1, |n| n.get());
@@ -207,12 +207,12 @@ fn expect_good(scene: &'static str, seeds: &[u64]) {
         for _ in 0..at_a_time {
             threads.spawn(|| {
                 while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let ended = simulate(*seed, scene);
+                    let outcome = simulate(*seed, scenario);
                     if std::env::var_os("DIGESTS").is_some() {
                         println!("{scene} {seed} {:016x}", trace::digest(&ended.trace));
                     }
-                    if let Some(broken) = &ended.broken {
-                        let repeats = match first_difference(&ended.trace, &simulate(*seed, scene).trace) {
+                    if let Some(broken) = &outcome.violation {
+                        let repeats = match first_difference(&outcome.trace, &simulate(*seed, scenario).trace) {
                             None => "it is reproducible".to_owned(),
                             Some(at) => format!("a second run differs from line {at} on"),
                         };
@@ -223,12 +223,12 @@ fn expect_good(scene: &'static str, seeds: &[u64]) {
                         );
                     }
                     let all = [
-                        ended.acked,
-                        ended.seconds,
-                        ended.delivered,
-                        ended.adoptions,
-                        ended.snapshots,
-                        ended.continued,
+                        outcome.acked,
+                        outcome.seconds,
+                        outcome.delivered,
+                        outcome.adoptions,
+                        outcome.snapshots,
+                        outcome.continued,
                     ];
                     (totals.lock().iter_mut().zip(all)).for_each(|(total, one)| *total += one);
                 }
@@ -238,8 +238,8 @@ fn expect_good(scene: &'static str, seeds: &[u64]) {
     let [acked, seconds, delivered, adoptions, snapshots, continued] = *totals.lock();
     // One seed may be uneventful, but several seeds together must exercise the scenario's purpose.
     if seeds.len() > 1 {
-        let about = crate::scene(scene);
-        let is_short = about.keep != LogRetention::default();
+        let about = crate::scenario(scenario);
+        let is_short = about.retention != LogRetention::default();
         assert!(acked > 0, "{scene}: nothing was acknowledged");
         assert!(
             adoptions > 0 || !(about.moves || (about.whole && !about.rushes)),
@@ -267,63 +267,63 @@ fn first_difference(a: &str, b: &str) -> Option<usize> {
 
 #[test]
 fn one_group() {
-    expect_good("one_group", &seeds(10));
+    assert_passes("one_group", &seeds(10));
 }
 
 #[test]
 fn failed_syncs() {
-    expect_good("failed_syncs", &seeds(6));
+    assert_passes("failed_syncs", &seeds(6));
 }
 
 #[test]
 fn changing_groups() {
-    expect_good("changing_groups", &seeds(10));
+    assert_passes("changing_groups", &seeds(10));
 }
 
 #[test]
 fn moving_shards() {
-    expect_good("moving_shards", &seeds(4));
+    assert_passes("moving_shards", &seeds(4));
 }
 
 #[test]
 fn short_logs() {
-    expect_good("short_logs", &seeds(4));
+    assert_passes("short_logs", &seeds(4));
 }
 
 #[test]
 fn trimmed_shards() {
-    expect_good("trimmed_shards", &seeds(4));
+    assert_passes("trimmed_shards", &seeds(4));
 }
 
 #[test]
 fn consumers_that_move() {
-    expect_good("consumers", &seeds(4));
+    assert_passes("consumers", &seeds(4));
 }
 
 #[test]
 fn moving_everything() {
-    expect_good("moving_everything", &seeds(4));
+    assert_passes("moving_everything", &seeds(4));
 }
 
 #[test]
 fn whole_cluster() {
-    expect_good("whole_cluster", &seeds(8));
+    assert_passes("whole_cluster", &seeds(8));
 }
 
 #[test]
 fn whole_cluster_of_short_logs() {
-    expect_good("whole_cluster_of_short_logs", &seeds(4));
+    assert_passes("whole_cluster_of_short_logs", &seeds(4));
 }
 
 #[test]
 fn ending_replicas() {
-    expect_good("ending_replicas", &seeds(4));
+    assert_passes("ending_replicas", &seeds(4));
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn orders_at_once() {
-    expect_good("orders_at_once", &seeds(4));
+    assert_passes("orders_at_once", &seeds(4));
 }
 
 #[test]
@@ -360,9 +360,9 @@ fn the_same_seed_gives_the_same_trace() {
 const CAUGHT_WITHIN: u64 = 40;
 
 /// Asserts that a planted bug is caught by the invariant named `by`, or by any invariant if `by` is `None`.
-fn expect_caught(scene: &'static str, by: Option<&str>) {
+fn assert_caught(scenario: &'static str, by: Option<&str>) {
     for seed in 1..=CAUGHT_WITHIN {
-        let Some(broken) = simulate(seed, scene).broken else {
+        let Some(broken) = simulate(seed, scenario).violation else {
             continue;
         };
         println!("{scene}, seed {seed}, is caught: {broken}");
@@ -374,60 +374,60 @@ fn expect_caught(scene: &'static str, by: Option<&str>) {
 }
 
 #[test]
-fn a_skipped_sync_is_caught() {
-    expect_caught("skipped_sync", None);
+fn skipped_fsync_is_caught() {
+    assert_caught("skipped_sync", None);
 }
 
 #[test]
-fn a_log_that_trusts_what_a_failed_sync_has_left_is_caught() {
-    expect_caught("trusted_syncs", None);
+fn trusting_data_after_failed_fsync_is_caught() {
+    assert_caught("trusted_syncs", None);
 }
 
 #[test]
-fn a_leader_whose_votes_are_not_on_disk_is_caught() {
-    expect_caught("unsynced_votes", Some(one_leader::NAME));
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
-fn learners_that_count_as_voters_are_caught() {
-    expect_caught("learners_count", None);
-}
-
-#[test]
-fn an_early_ack_is_caught() {
-    expect_caught("early_ack", None);
-}
-
-#[test]
-fn removals_that_depend_on_what_is_cached_are_caught() {
-    expect_caught("cached_heads", Some(alike::NAME));
+fn leader_with_unsynced_votes_is_caught() {
+    assert_caught("unsynced_votes", Some(one_leader::NAME));
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
-fn a_leader_that_goes_on_with_its_stale_consumer_state_is_caught() {
-    expect_caught("stale_consumer_state", Some(consumed::AGAIN));
+fn counting_learners_as_voters_is_caught() {
+    assert_caught("learners_count", None);
 }
 
 #[test]
-fn an_ack_that_moves_a_consumer_past_unsent_messages_is_caught() {
-    expect_caught("ack_moves_next", Some(consumed::SKIPPED));
+fn early_ack_is_caught() {
+    assert_caught("early_ack", None);
 }
 
 #[test]
-fn replicas_that_go_without_the_word_of_the_catalog_are_caught() {
-    expect_caught("rash_nodes", Some(catalog::NAME));
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
-fn removals_without_a_look_at_who_votes_are_caught() {
-    expect_caught("blind_removals", Some(rush::NAME));
+fn cache_dependent_removal_is_caught() {
+    assert_caught("cached_heads", Some(alike::NAME));
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
-fn changes_without_a_look_at_who_answers_are_caught() {
-    expect_caught("hasty_changes", Some(rush::NAME));
+fn stale_consumer_state_on_leader_is_caught() {
+    assert_caught("stale_consumer_state", Some(consumed::NO_REDELIVERY));
+}
+
+#[test]
+fn ack_that_skips_undelivered_messages_is_caught() {
+    assert_caught("ack_moves_next", Some(consumed::NO_SKIP));
+}
+
+#[test]
+fn replica_deletion_without_catalog_approval_is_caught() {
+    assert_caught("rash_nodes", Some(catalog::NAME));
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
+fn node_removal_without_voter_check_is_caught() {
+    assert_caught("blind_removals", Some(rush::NAME));
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
+fn membership_change_without_liveness_check_is_caught() {
+    assert_caught("hasty_changes", Some(rush::NAME));
 }

@@ -9,11 +9,11 @@ use mainstem::raft::Applied;
 use mainstem::wire::internal as pb;
 use pb::group_command::Op;
 
-use super::ask::{Ask, AskResult};
-use super::invariants::{Verdict, broken};
+use super::ask::{Request, Response};
+use super::invariants::{Verdict, violation};
 use super::load::command;
 use super::net::{MS, NodeNo};
-use super::world::{Asker, Due, World};
+use super::world::{Requester, Event, World};
 
 /// A model of the catalog's records of shards and moves.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub struct Catalog {
     /// Moves for which the response to the first adoption entry has arrived.
     pub first_adoptions: BTreeSet<(ShardId, u64)>,
     /// Aborted moves, which leaders with a stale catalog may still try to execute.
-    given_up: Vec<(ShardId, Moving)>,
+    aborted: Vec<(ShardId, Moving)>,
     last_move: u64,
 }
 
@@ -38,7 +38,7 @@ pub struct Moving {
     pub to: GroupId,
     pub step: Step,
     /// No request is sent before this time.
-    busy: u64,
+    busy_until: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -47,11 +47,11 @@ pub enum Step {
     /// Sealed. `pending` has a bit for each node that has not yet confirmed flushing the seal.
     Flushing {
         seal: pb::Seal,
-        lacks: u64,
+        pending: u64,
         until: u64,
     },
     /// The move was aborted, and the shard stays.
-    GivenUp,
+    Aborted,
     /// The move was committed, and the shard will be adopted.
     Sealed(pb::Seal),
     Adopted(pb::Seal),
@@ -69,28 +69,28 @@ impl Catalog {
     }
 
     /// Returns whether a shard is moving from or to the group. Its membership is frozen in that case.
-    pub fn moves(&self, group: GroupId) -> bool {
+    pub fn has_moves(&self, group: GroupId) -> bool {
         self.moving.values().any(|m| m.from == group || m.to == group)
     }
 }
 
-fn seal(shard: ShardId, moving: &Moving) -> Ask {
-    Ask::Propose(command(Op::SealShard(pb::SealShard {
+fn seal(shard: ShardId, moving: &Moving) -> Request {
+    Request::Propose(command(Op::SealShard(pb::SealShard {
         shard_id: shard.get(),
         to_group: moving.to.get(),
         move_id: moving.id,
     })))
 }
 
-fn unseal(shard: ShardId, moving: &Moving) -> Ask {
-    Ask::Propose(command(Op::UnsealShard(pb::UnsealShard {
+fn unseal(shard: ShardId, moving: &Moving) -> Request {
+    Request::Propose(command(Op::UnsealShard(pb::UnsealShard {
         shard_id: shard.get(),
         move_id: moving.id,
     })))
 }
 
-fn adopt(shard: ShardId, moving: &Moving, seal: pb::Seal) -> Ask {
-    Ask::Propose(command(Op::AdoptShard(pb::AdoptShard {
+fn adopt(shard: ShardId, moving: &Moving, seal: pb::Seal) -> Request {
+    Request::Propose(command(Op::AdoptShard(pb::AdoptShard {
         shard_id: shard.get(),
         from_group: moving.from.get(),
         move_id: moving.id,
@@ -102,70 +102,70 @@ impl World {
     /// Advances each shard's move and schedules the next step.
     pub fn move_shards(&mut self) -> Verdict {
         let next = self.now + self.rng.range(20, 300) * MS;
-        self.at(next, Due::Move);
+        self.at(next, Event::Move);
         // Each node sees catalog updates after its own delay.
-        for no in 1..=self.scene.nodes {
+        for no in 1..=self.scenario.nodes {
             if self.rng.one_in(2) {
-                self.tell_floors(no);
+                self.update_floors(no);
             }
         }
-        for shard in self.made.clone() {
+        for shard in self.shards.clone() {
             match self.catalog.moving.get(&shard).copied() {
                 None => self.begin_move(shard),
-                Some(moving) => self.go_on(shard, moving)?,
+                Some(moving) => self.advance_move(shard, moving)?,
             }
         }
-        self.ask_late()
+        self.send_stale_seal()
     }
 
     /// Simulates a leader with a stale catalog that proposes the seal of a long-aborted move.
-    fn ask_late(&mut self) -> Verdict {
-        if self.catalog.given_up.is_empty() || !self.rng.one_in(10) {
+    fn send_stale_seal(&mut self) -> Verdict {
+        if self.catalog.aborted.is_empty() || !self.rng.one_in(10) {
             return Ok(());
         }
-        let (shard, moving) = *self.rng.pick(&self.catalog.given_up);
+        let (shard, moving) = *self.rng.pick(&self.catalog.aborted);
         let Some(no) = self.leader(moving.from) else {
             return Ok(());
         };
         self.note(format_args!("n{no} receives a stale seal: {shard} move {}", moving.id));
-        self.ask(no, moving.from, seal(shard, &moving), Asker::LateSeal(shard, moving.id))
+        self.request(no, moving.from, seal(shard, &moving), Requester::StaleSeal(shard, moving.id))
             .map(drop)
     }
 
     /// Checks that a stale seal had no effect.
-    pub fn on_late_reply(&mut self, shard: ShardId, move_id: u64, reply: &AskResult) -> Verdict {
-        if let AskResult::Applied(index, _, Applied::Command(outcome)) = reply
+    pub fn on_stale_seal_reply(&mut self, shard: ShardId, move_id: u64, reply: &Response) -> Verdict {
+        if let Response::Applied(index, _, Applied::Command(outcome)) = reply
             && matches!(outcome, GroupOutcome::Sealed { .. } | GroupOutcome::Adopted { .. })
             && self.catalog.moving.get(&shard).is_none_or(|m| m.id != move_id)
         {
             let what = format!("{shard} move {move_id}, which was aborted, #{index}: {outcome:?}");
-            return Err(broken("a stale seal has no effect", what));
+            return Err(violation("a stale seal has no effect", what));
         }
         Ok(())
     }
 
     /// Handles a node's response to a request to flush the seal.
-    pub fn on_flush_reply(&mut self, shard: ShardId, move_id: u64, no: NodeNo, reply: &AskResult) {
+    pub fn on_flush_reply(&mut self, shard: ShardId, move_id: u64, no: NodeNo, reply: &Response) {
         if let Some(moving) = self.catalog.moving.get_mut(&shard).filter(|m| m.id == move_id)
-            && let Step::Flushing { lacks, .. } = &mut moving.step
-            && *reply == AskResult::Done
+            && let Step::Flushing { pending: lacks, .. } = &mut moving.step
+            && *reply == Response::Done
         {
             *lacks &= !(1 << no);
         }
     }
 
     /// Commits the move once every node has flushed the seal, or aborts it after `until`.
-    fn decide(&mut self, shard: ShardId, moving: Moving, seal: pb::Seal, lacks: u64, until: u64) -> Verdict {
-        let step = match lacks {
+    fn decide(&mut self, shard: ShardId, moving: Moving, seal: pb::Seal, pending: u64, until: u64) -> Verdict {
+        let step = match pending {
             0 => {
                 self.catalog.raise(moving.from, seal.index);
                 Step::Sealed(seal)
             }
-            _ if self.now >= until => Step::GivenUp,
+            _ if self.now >= until => Step::Aborted,
             _ => {
-                for no in (1..=self.scene.nodes).filter(|no| lacks & (1 << no) != 0) {
-                    let ask = Ask::Flush(LogIndex::new(seal.index));
-                    self.ask(no, moving.from, ask, Asker::Flush(shard, moving.id, no))?;
+                for no in (1..=self.scenario.nodes).filter(|no| pending & (1 << no) != 0) {
+                    let ask = Request::Flush(LogIndex::new(seal.index));
+                    self.request(no, moving.from, ask, Requester::Flush(shard, moving.id, no))?;
                 }
                 return Ok(());
             }
@@ -175,7 +175,7 @@ impl World {
         Ok(())
     }
 
-    fn tell_floors(&self, no: NodeNo) {
+    fn update_floors(&self, no: NodeNo) {
         let Some(run) = &self.nodes[no - 1].run else { return };
         for group in run.groups.all() {
             group.set_floor(self.catalog.floor(group.id));
@@ -185,7 +185,7 @@ impl World {
     /// Returns the nodes that should run a replica of the group.
     pub fn nodes_of(&self, group: GroupId) -> BTreeSet<NodeNo> {
         let has = |no: &NodeNo| self.nodes[no - 1].wanted.iter().any(|w| w.group == group && !w.gone);
-        (1..=self.scene.nodes).filter(has).collect()
+        (1..=self.scenario.nodes).filter(has).collect()
     }
 
     fn begin_move(&mut self, shard: ShardId) {
@@ -196,7 +196,7 @@ impl World {
         let Some(from) = from.filter(|from| !self.swaps.contains_key(from)) else {
             return;
         };
-        let candidates: Vec<GroupId> = (self.scene.groups.iter().map(|(group, _)| *group))
+        let candidates: Vec<GroupId> = (self.scenario.groups.iter().map(|(group, _)| *group))
             .filter(|to| *to != from && !self.swaps.contains_key(to))
             .filter(|to| self.nodes_of(*to) == self.nodes_of(from))
             // As in the real catalog, a group cannot be a source and a target at the same time.
@@ -211,7 +211,7 @@ impl World {
             from,
             to: *self.rng.pick(&candidates),
             step: Step::Planned,
-            busy: 0,
+            busy_until: 0,
         };
         self.note(format_args!(
             "{shard} starts moving from {from} to {}, move {}",
@@ -220,7 +220,7 @@ impl World {
         self.catalog.moving.insert(shard, moving);
     }
 
-    fn go_on(&mut self, shard: ShardId, moving: Moving) -> Verdict {
+    fn advance_move(&mut self, shard: ShardId, moving: Moving) -> Verdict {
         let (by, ask) = match moving.step {
             Step::Planned => {
                 let Some(no) = self.leader(moving.from) else {
@@ -233,17 +233,17 @@ impl World {
                 }
                 (moving.from, seal(shard, &moving))
             }
-            Step::Flushing { seal, lacks, until } => return self.decide(shard, moving, seal, lacks, until),
+            Step::Flushing { seal, pending: lacks, until } => return self.decide(shard, moving, seal, lacks, until),
             // A leader with a stale catalog seals the shard again.
-            Step::GivenUp if self.rng.one_in(3) => (moving.from, seal(shard, &moving)),
-            Step::GivenUp => (moving.from, unseal(shard, &moving)),
+            Step::Aborted if self.rng.one_in(3) => (moving.from, seal(shard, &moving)),
+            Step::Aborted => (moving.from, unseal(shard, &moving)),
             Step::Sealed(sealed) => (moving.to, adopt(shard, &moving, sealed)),
             Step::Adopted(sealed) => {
-                if self.reaches_back(moving.from) || self.reaches_back(moving.to) {
+                if self.is_below_floor(moving.from) || self.is_below_floor(moving.to) {
                     // A leader with a stale catalog repeats the adoption.
-                    if self.now >= moving.busy && self.rng.one_in(4) {
+                    if self.now >= moving.busy_until && self.rng.one_in(4) {
                         let ask = adopt(shard, &moving, sealed);
-                        self.ask_move(shard, moving, moving.to, ask)?;
+                        self.send_move_request(shard, moving, moving.to, ask)?;
                     }
                     return Ok(());
                 }
@@ -252,13 +252,13 @@ impl World {
                 return Ok(());
             }
         };
-        if self.now < moving.busy {
+        if self.now < moving.busy_until {
             return Ok(());
         }
-        self.ask_move(shard, moving, by, ask)
+        self.send_move_request(shard, moving, by, ask)
     }
 
-    fn ask_move(&mut self, shard: ShardId, moving: Moving, by: GroupId, ask: Ask) -> Verdict {
+    fn send_move_request(&mut self, shard: ShardId, moving: Moving, by: GroupId, request: Request) -> Verdict {
         let Some(no) = self.leader(by) else { return Ok(()) };
         // This can be shorter than a response takes, so the next leader sometimes repeats a request that is still in
         // flight.
@@ -270,11 +270,11 @@ impl World {
             "n{no} receives: {shard} move {}, {:?}",
             moving.id, moving.step
         ));
-        self.ask(no, by, ask, Asker::Move(shard, moving.id)).map(drop)
+        self.request(no, by, request, Requester::Move(shard, moving.id)).map(drop)
     }
 
     /// Returns whether a running replica of the group still has its last seal or adoption in its log.
-    fn reaches_back(&self, group: GroupId) -> bool {
+    fn is_below_floor(&self, group: GroupId) -> bool {
         let floor = self.catalog.floor(group).get();
         let replicas = self.nodes.iter().filter_map(|node| node.group(group));
         let mut purged = replicas.map(|replica| replica.log().purged().map_or(0, |id| id.index));
@@ -282,8 +282,8 @@ impl World {
     }
 
     /// Handles the response to a seal, unseal or adoption.
-    pub fn on_move_reply(&mut self, shard: ShardId, move_id: u64, reply: &AskResult) -> Verdict {
-        let AskResult::Applied(index, _, applied) = reply else {
+    pub fn on_move_reply(&mut self, shard: ShardId, move_id: u64, reply: &Response) -> Verdict {
+        let Response::Applied(index, _, applied) = reply else {
             self.note(format_args!("{shard} move {move_id}: {reply:?}"));
             return Ok(());
         };
@@ -298,13 +298,13 @@ impl World {
                     tail: tail.get(),
                     digest: *digest,
                 };
-                let acked = self.invariants.acked_stays.tail(shard);
+                let acked = self.invariants.durability.tail(shard);
                 if step == Step::Planned {
                     self.invariants.seal_before_adopt.sealed(shard, move_id, *tail, acked)?;
                     let nodes = self.nodes_of(moving.from);
                     Step::Flushing {
                         seal: sealed,
-                        lacks: nodes.iter().map(|no| 1u64 << no).sum(),
+                        pending: nodes.iter().map(|no| 1u64 << no).sum(),
                         until: self.now + self.rng.range(200, 2_000) * MS,
                     }
                 } else {
@@ -313,21 +313,21 @@ impl World {
                     };
                     if (first.tail, first.digest) != (sealed.tail, sealed.digest) {
                         let what = format!("{shard} move {move_id}: {first:?} and {sealed:?}");
-                        return Err(broken("a repeated seal has the same result", what));
+                        return Err(violation("a repeated seal has the same result", what));
                     }
                     return Ok(());
                 }
             }
-            (Step::GivenUp, Applied::Command(GroupOutcome::Unsealed)) => {
+            (Step::Aborted, Applied::Command(GroupOutcome::Unsealed)) => {
                 self.note(format_args!("{shard}: move {move_id} is aborted"));
-                self.catalog.given_up.push((shard, moving));
+                self.catalog.aborted.push((shard, moving));
                 self.catalog.moving.remove(&shard);
                 return Ok(());
             }
             (Step::Sealed(sealed), Applied::Command(GroupOutcome::Adopted { tail, existed })) => {
                 if tail.get() < sealed.tail || (!existed && tail.get() != sealed.tail) {
                     let what = format!("{shard} move {move_id}: {sealed:?}, adopted at {tail}");
-                    return Err(broken("a shard is adopted where it was sealed", what));
+                    return Err(violation("a shard is adopted where it was sealed", what));
                 }
                 self.catalog.raise(moving.to, *index);
                 self.catalog.owners.insert(shard, moving.to);
@@ -343,13 +343,13 @@ impl World {
                 let is_first = self.catalog.first_adoptions.insert((shard, move_id));
                 if !is_first || tail.get() != sealed.tail {
                     let what = format!("{shard} move {move_id}: {sealed:?}, adopted again at {tail}");
-                    return Err(broken("a shard is adopted once, where it was sealed", what));
+                    return Err(violation("a shard is adopted once, where it was sealed", what));
                 }
                 return Ok(());
             }
             (step, applied) => {
                 let what = format!("{shard} move {move_id}, {step:?}: {applied:?}");
-                return Err(broken("a move step has a valid outcome", what));
+                return Err(violation("a move step has a valid outcome", what));
             }
         };
         self.catalog.moving.insert(shard, Moving { step, ..moving });

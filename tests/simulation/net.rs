@@ -31,9 +31,9 @@ const REDIAL_NS: u64 = 1_000 * MS;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     /// A connection request reaches the listener.
-    Ask(u64),
+    Connect(u64),
     /// The listener's response reaches the dialer, and says whether it accepted.
-    Answer(u64, bool),
+    ConnectResult(u64, bool),
     /// Data reaches one side of a connection.
     Arrive(u64, usize),
     Reset(u64, usize),
@@ -43,7 +43,7 @@ enum Event {
 #[derive(Default)]
 struct Lane {
     /// Segments in flight with their arrival times. `None` marks the end of the stream.
-    travelling: VecDeque<(u64, Option<Bytes>)>,
+    in_flight: VecDeque<(u64, Option<Bytes>)>,
     arrived: VecDeque<Bytes>,
     bytes: usize,
     last_at: u64,
@@ -58,7 +58,7 @@ struct Conn {
     ends: [NodeNo; 2],
     /// Indexed by the receiving side.
     lanes: [Lane; 2],
-    answered: Option<bool>,
+    accepted: Option<bool>,
     dialer: Option<Waker>,
     /// Whether each side's socket has been dropped.
     closed: [bool; 2],
@@ -78,7 +78,7 @@ struct Inner {
     conns: BTreeMap<u64, Conn>,
     listeners: BTreeMap<NodeNo, Listener>,
     cut: BTreeSet<(NodeNo, NodeNo)>,
-    dark: BTreeSet<NodeNo>,
+    powered_off: BTreeSet<NodeNo>,
     /// Nodes with new network events.
     ready: BTreeSet<NodeNo>,
     /// One in N segments is lost and retransmitted. 0 disables this.
@@ -106,8 +106,8 @@ impl Inner {
         }
     }
 
-    fn passes(&self, from: NodeNo, to: NodeNo) -> bool {
-        !self.cut.contains(&(from, to)) && !self.dark.contains(&from) && !self.dark.contains(&to)
+    fn is_reachable(&self, from: NodeNo, to: NodeNo) -> bool {
+        !self.cut.contains(&(from, to)) && !self.powered_off.contains(&from) && !self.powered_off.contains(&to)
     }
 
     /// Sends data, or the end of the stream, to one side.
@@ -127,10 +127,10 @@ impl Inner {
         self.at(at, Event::Arrive(id, to_side));
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         match event {
-            Event::Ask(id) => self.ask(id),
-            Event::Answer(id, yes) => self.answer(id, yes),
+            Event::Connect(id) => self.connect(id),
+            Event::ConnectResult(id, yes) => self.finish_connect(id, yes),
             Event::Arrive(id, side) => self.arrive(id, side),
             Event::Reset(id, side) => {
                 let Some(conn) = self.conns.get_mut(&id) else { return };
@@ -145,15 +145,15 @@ impl Inner {
         }
     }
 
-    fn ask(&mut self, id: u64) {
+    fn connect(&mut self, id: u64) {
         let Some(conn) = self.conns.get(&id) else { return };
         let [from, to] = conn.ends;
         if conn.closed[0] {
             return;
         }
-        if !self.passes(from, to) {
+        if !self.is_reachable(from, to) {
             let at = self.now + REDIAL_NS;
-            return self.at(at, Event::Ask(id));
+            return self.at(at, Event::Connect(id));
         }
         let there = match self.listeners.get_mut(&to) {
             None => false,
@@ -165,18 +165,18 @@ impl Inner {
             }
         };
         let at = self.now + self.delay();
-        self.at(at, Event::Answer(id, there));
+        self.at(at, Event::ConnectResult(id, there));
     }
 
-    fn answer(&mut self, id: u64, yes: bool) {
+    fn finish_connect(&mut self, id: u64, accepted: bool) {
         let Some(conn) = self.conns.get(&id) else { return };
         let [from, to] = conn.ends;
-        if !self.passes(to, from) {
+        if !self.is_reachable(to, from) {
             let at = self.now + REDIAL_NS;
-            return self.at(at, Event::Answer(id, yes));
+            return self.at(at, Event::ConnectResult(id, accepted));
         }
         if let Some(conn) = self.conns.get_mut(&id) {
-            conn.answered = Some(yes);
+            conn.answered = Some(accepted);
             wake(&mut conn.dialer);
             self.ready.insert(from);
         }
@@ -186,7 +186,7 @@ impl Inner {
         let now = self.now;
         let Some(conn) = self.conns.get(&id) else { return };
         let (to, from) = (conn.ends[side], conn.ends[1 - side]);
-        if !self.passes(from, to) {
+        if !self.is_reachable(from, to) {
             if !conn.lanes[side].travelling.is_empty() {
                 self.at(now + RESEND_NS, Event::Arrive(id, side));
             }
@@ -240,7 +240,7 @@ impl Net {
             conns: BTreeMap::new(),
             listeners: BTreeMap::new(),
             cut: BTreeSet::new(),
-            dark: BTreeSet::new(),
+            powered_off: BTreeSet::new(),
             ready: BTreeSet::new(),
             lost_one_in: 0,
             delivered: 0,
@@ -279,7 +279,7 @@ impl Net {
     }
 
     /// Starts tracing the sent segments.
-    pub fn tell(&self) {
+    pub fn enable_trace(&self) {
         self.0.lock().trace = Some(Vec::new());
     }
 
@@ -315,12 +315,12 @@ impl Net {
     }
 
     /// Silences a node that has lost power. Its peers receive nothing, not even a reset.
-    pub fn darken(&self, node: NodeNo) {
+    pub fn power_off(&self, node: NodeNo) {
         self.0.lock().dark.insert(node);
     }
 
     /// Closes a node's listener.
-    pub fn leave(&self, node: NodeNo) {
+    pub fn close_listener(&self, node: NodeNo) {
         let mut inner = self.0.lock();
         let listener = inner.listeners.remove(&node).unwrap_or_default();
         for conn in listener.waiting {
@@ -496,13 +496,13 @@ impl Dial for Dialer {
                 Conn {
                     ends: [self.from, to],
                     lanes: [Lane::default(), Lane::default()],
-                    answered: None,
+                    accepted: None,
                     dialer: None,
                     closed: [false; 2],
                 },
             );
             let at = inner.now + inner.delay();
-            inner.at(at, Event::Ask(id));
+            inner.at(at, Event::Connect(id));
             id
         };
         // Create the socket now, so that cancelling the attempt closes this side.

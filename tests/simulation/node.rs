@@ -14,40 +14,40 @@ use tokio_util::sync::CancellationToken;
 use super::disk::Disk;
 use super::host::UntilIdle;
 use super::net::{Dialer, Net, NodeNo, address};
-use super::observe::Entered;
-use super::plane::{CLUSTER, Member, Plane};
+use super::observe::LogItem;
+use super::plane::{CLUSTER, Member, ControlPlane};
 
-struct Nobody;
+struct NoObserver;
 
-impl MetaObserver for Nobody {
+impl MetaObserver for NoObserver {
     fn changed(&self, _changes: &[MetaChange]) {}
 }
 
 /// The last observed status of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Seen {
+pub struct ObservedStatus {
     pub term: Term,
     pub leader: Option<ReplicaId>,
-    pub leads: bool,
+    pub is_leader: bool,
     pub applied: u64,
     pub last: Option<LogIndex>,
 }
 
 /// A replica that the node should run.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct Assignment {
     pub group: GroupId,
     pub replica: ReplicaId,
-    pub origin: StartMode,
+    pub mode: StartMode,
     /// Whether the replica was removed and its data deleted. Starting it must fail.
-    pub gone: bool,
+    pub is_removed: bool,
 }
 
 /// A node's cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum NodeState {
     /// The node has not joined yet.
-    Outside,
+    Joining,
     Member,
     /// The node was removed and never runs again.
     Removed,
@@ -56,9 +56,9 @@ pub enum Standing {
 /// A node, running or not.
 pub struct Node {
     pub no: NodeNo,
-    pub standing: Standing,
+    pub state: NodeState,
     pub disk: Disk,
-    pub wanted: Vec<Wanted>,
+    pub assignments: Vec<Assignment>,
     pub run: Option<Run>,
     /// Incremented at each start.
     pub boot: u64,
@@ -78,24 +78,24 @@ pub struct Run {
     pub slow_until: u64,
     /// Whether the next fsync fails.
     pub sync_fails: bool,
-    pub seen: BTreeMap<GroupId, Seen>,
+    pub seen: BTreeMap<GroupId, ObservedStatus>,
     /// For each group, the last observed applied index. `ahead` holds the log entries after it.
     pub applied: BTreeMap<GroupId, LogIndex>,
-    pub ahead: BTreeMap<GroupId, BTreeMap<u64, Entered>>,
+    pub ahead: BTreeMap<GroupId, BTreeMap<u64, LogItem>>,
     /// For each shard, the next sequence that has not been checked yet.
     pub next: BTreeMap<ShardId, Sequence>,
     pub failures: Arc<Mutex<Vec<String>>>,
     /// `None` if the scenario models the catalog instead of running it.
-    pub plane: Option<Plane>,
+    pub plane: Option<ControlPlane>,
 }
 
 impl Node {
     pub fn new(no: NodeNo, dir: std::path::PathBuf) -> Self {
         Self {
             no,
-            standing: Standing::Member,
+            state: NodeState::Member,
             disk: Disk::new(dir),
-            wanted: Vec::new(),
+            assignments: Vec::new(),
             run: None,
             boot: 0,
         }
@@ -168,7 +168,7 @@ impl Node {
         };
         let observer: Arc<dyn MetaObserver> = match &member {
             Some(member) => member.picture.clone(),
-            None => Arc::new(Nobody),
+            None => Arc::new(NoObserver),
         };
         let groups = Groups::with_options(&store, options, observer);
         let server = PeerServer::new(&peers, &groups);
@@ -201,7 +201,7 @@ impl Node {
             failures,
             plane,
         });
-        for wanted in self.wanted.clone() {
+        for wanted in self.assignments.clone() {
             let floor = floors.get(&wanted.group).copied().unwrap_or_default();
             self.start_replica(wanted, floor);
         }
@@ -209,15 +209,15 @@ impl Node {
     }
 
     /// Starts a replica if the node is running.
-    pub fn start_replica(&self, wanted: Wanted, floor: LogIndex) {
+    pub fn start_replica(&self, wanted: Assignment, floor: LogIndex) {
         let Some(run) = &self.run else { return };
         let (groups, failures) = (run.groups.clone(), run.failures.clone());
         run.runtime.spawn(async move {
-            let Wanted {
+            let Assignment {
                 group,
                 replica,
-                origin,
-                gone,
+                mode: origin,
+                is_removed: gone,
             } = wanted;
             match groups.start_at(group, replica, origin, floor).await {
                 Err(error) if !gone => failures.lock().push(error.to_string()),
@@ -232,7 +232,7 @@ impl Node {
     }
 
     /// Returns the control plane if the node is running and has one.
-    pub fn plane(&self) -> Option<&Plane> {
+    pub fn plane(&self) -> Option<&ControlPlane> {
         self.run.as_ref()?.plane.as_ref()
     }
 }

@@ -13,33 +13,33 @@ use prost::Message as _;
 use super::invariants::acked_stays::PURGED;
 use super::invariants::log_matching::Entry;
 use super::invariants::one_leader::Members;
-use super::invariants::{Invariants, Verdict, broken};
+use super::invariants::{Invariants, Verdict, violation};
 use super::load::token_of;
 use super::net::NodeNo;
-use super::node::Seen;
+use super::node::ObservedStatus;
 use super::world::{Planted, World};
 
 impl World {
     /// Checks every replica of a node.
-    pub fn look(&mut self, no: NodeNo) -> Verdict {
+    pub fn observe(&mut self, no: NodeNo) -> Verdict {
         let node = &mut self.nodes[no - 1];
         let boot = node.boot;
         let Some(run) = node.run.as_mut() else {
             return Ok(());
         };
         let mut notes = Vec::new();
-        let is_odd = |fault: &(_, _, _)| !self.whole.ended.contains(&fault.1);
-        if let Some(fault) = run.groups.faults().into_iter().find(is_odd) {
-            return Err(broken("no replica fails unexpectedly", format!("node {no}: {fault:?}")));
+        let is_unexpected = |fault: &(_, _, _)| !self.cluster.failed.contains(&fault.1);
+        if let Some(fault) = run.groups.faults().into_iter().find(is_unexpected) {
+            return Err(violation("no replica fails unexpectedly", format!("node {no}: {fault:?}")));
         }
         let store_id = run.store.identity().store_id;
         for group in run.groups.all() {
             self.invariants.one_owner.runs(group.replica, store_id)?;
             let status = group.status();
-            let now = Seen {
+            let now = ObservedStatus {
                 term: status.term,
                 leader: status.leader,
-                leads: status.is_leader,
+                is_leader: status.is_leader,
                 applied: status.last_applied.map_or(0, |i| i.get()),
                 last: status.last_log,
             };
@@ -47,8 +47,8 @@ impl World {
             if now == before {
                 continue;
             }
-            if (before.term, before.leader, before.leads) != (now.term, now.leader, now.leads) {
-                let leads = if now.leads { " leads" } else { "" };
+            if (before.term, before.leader, before.leads) != (now.term, now.leader, now.is_leader) {
+                let leads = if now.is_leader { " leads" } else { "" };
                 let leader = now.leader.map_or(0, |l| l.get());
                 notes.push(format!(
                     "n{no} {} {} {}: {leader}{leads}",
@@ -60,19 +60,19 @@ impl World {
                 Err(_) if group.log().purged().is_some_and(|p| p.index >= index) => Some(PURGED),
                 Err(_) => None,
             };
-            if now.leads && (before.term, before.leads) != (now.term, true) {
+            if now.is_leader && (before.term, before.leads) != (now.term, true) {
                 let id = (now.term.get(), group.replica.get());
                 let at = group.members().index;
                 let members = match between(&group, at, at).remove(&at.get()) {
-                    Some(Entered::Members(members)) => Some(members),
+                    Some(LogItem::Members(members)) => Some(members),
                     _ => None,
                 };
                 let elected = &mut self.invariants.one_leader;
-                elected.leads(group.id, id, boot, at.get(), members.as_ref())?;
+                elected.check_leader(group.id, id, boot, at.get(), members.as_ref())?;
                 // A leader that was deposed before it was observed may be missing later acknowledgements.
                 if elected.is_latest(group.id, id) {
-                    let stays = &self.invariants.acked_stays;
-                    stays.leads(group.id, group.replica, id, term_of)?;
+                    let stays = &self.invariants.durability;
+                    stays.check_leader(group.id, group.replica, id, term_of)?;
                 }
             }
             if now.applied > before.applied {
@@ -114,22 +114,22 @@ impl World {
             for (index, entry) in std::mem::replace(ahead, later) {
                 let held = &mut self.invariants.seal_before_adopt;
                 match entry {
-                    Entered::Members(members) => self.invariants.one_leader.committed(group.id, members),
-                    Entered::Command(command) => held.applied(group.id, index, &command, group.replica, own)?,
-                    Entered::Nothing => {}
+                    LogItem::Members(members) => self.invariants.one_leader.committed(group.id, members),
+                    LogItem::Command(command) => held.applied(group.id, index, &command, group.replica, own)?,
+                    LogItem::Nothing => {}
                 }
             }
         }
         if changed {
             let shards = state
                 .shards()
-                .map_err(|e| broken("state can be read", format!("node {no}: {e}")))?;
+                .map_err(|e| violation("state can be read", format!("node {no}: {e}")))?;
             for (shard, group, record) in shards {
                 let record = pb::ShardRecord::decode(record).expect("a record can be read");
                 let applied = state.applied_index(group).map_or(0, LogIndex::get);
                 let (held, by) = (&mut self.invariants, format!("node {no}"));
-                held.seal_before_adopt.holds(shard, group, &record, &by, applied)?;
-                held.alike.holds(shard, group, applied, &record, &by)?;
+                held.seal_before_adopt.check_record(shard, group, &record, &by, applied)?;
+                held.determinism.check_record(shard, group, applied, &record, &by)?;
             }
         }
         let mut shared = run.groups.directory().all();
@@ -147,18 +147,18 @@ impl World {
                 .store
                 .state()
                 .read_batches(shard.shard, *next, usize::MAX)
-                .map_err(|e| broken("state can be read", format!("node {no}: {e}")))?;
+                .map_err(|e| violation("state can be read", format!("node {no}: {e}")))?;
             if *next < positions.floor {
                 // Skip messages that were removed before they were observed.
                 let first = found.first().map_or(positions.floor, |batch| batch.base);
                 *next = first.min(positions.floor);
             }
             for batch in found {
-                self.invariants.dense.shows(shard.shard, *next, &batch, group.replica)?;
+                self.invariants.dense.check_batch(shard.shard, *next, &batch, group.replica)?;
                 *next = batch.end();
             }
             if *next < positions.tail {
-                return Err(broken(
+                return Err(violation(
                     "sequences are dense",
                     format!(
                         "node {no} has the tail {} of {}, but batches up to {next}",
@@ -174,7 +174,7 @@ impl World {
     }
 
     /// Records the votes that a node has on disk.
-    pub fn look_at_votes(&mut self, no: NodeNo) {
+    pub fn observe_votes(&mut self, no: NodeNo) {
         let node = &self.nodes[no - 1];
         let Some(run) = &node.run else { return };
         let log = run.store.log();
@@ -189,7 +189,7 @@ impl World {
     }
 
     /// Records which replicas' logs a node has on disk.
-    pub fn look_at_disk(&mut self, no: NodeNo) -> Verdict {
+    pub fn observe_disk(&mut self, no: NodeNo) -> Verdict {
         let Some(run) = self.nodes[no - 1].run.as_ref().filter(|run| run.plane.is_some()) else {
             return Ok(());
         };
@@ -207,8 +207,8 @@ impl World {
             ..
         } = &mut self.invariants;
         let (upto, members) = (|group| log_matching.upto(group), |group| one_leader.members(group));
-        let gone = catalog.has(no, logs, upto, members)?;
-        gone.into_iter().for_each(|replica| one_owner.emptied(replica));
+        let gone = catalog.check_disk(no, logs, upto, members)?;
+        gone.into_iter().for_each(|replica| one_owner.record_deleted(replica));
         Ok(())
     }
 
@@ -234,7 +234,7 @@ impl World {
     /// Checks log matching between all running replicas of each group.
     pub fn compare_logs(&self) -> Verdict {
         // This planted bug starts with a log mismatch. The test must catch its consequences instead.
-        if self.scene.planted == Some(Planted::LearnersCount) {
+        if self.scenario.planted == Some(Planted::LearnersCount) {
             return Ok(());
         }
         for group in self.groups() {
@@ -279,7 +279,7 @@ impl World {
         let mut held = BTreeSet::new();
         for group in self.groups() {
             let Some(leader) = self.leader(group).and_then(|no| self.nodes[no - 1].group(group)) else {
-                return Err(broken("every group eventually has a leader", group.to_string()));
+                return Err(violation("every group eventually has a leader", group.to_string()));
             };
             let members = leader.members();
             let mut first: Option<(ReplicaId, Vec<u8>)> = None;
@@ -296,34 +296,34 @@ impl World {
                             bytes.len(),
                             export.len()
                         );
-                        return Err(broken("replicas hold the same bytes", what));
+                        return Err(violation("replicas hold the same bytes", what));
                     }
                     Some(_) => {}
                 }
                 for shared in run.groups.directory().all().into_iter().filter(|s| s.group() == group) {
                     let found = tokens(&run.store, shared.shard);
-                    self.invariants.acked_stays.holds(shared.shard, *replica, &found)?;
+                    self.invariants.durability.check_stored(shared.shard, *replica, &found)?;
                     held.insert(shared.shard);
                 }
             }
         }
         // A shard that is missing everywhere would otherwise pass unnoticed.
-        match self.made.difference(&held).next() {
+        match self.shards.difference(&held).next() {
             None => Ok(()),
-            Some(shard) => Err(broken("no shard is lost", shard.to_string())),
+            Some(shard) => Err(violation("no shard is lost", shard.to_string())),
         }
     }
 }
 
 /// A decoded log entry.
-pub enum Entered {
+pub enum LogItem {
     Command(Box<pb::GroupCommand>),
     Members(Members),
     Nothing,
 }
 
 /// Returns the replica's log entries in `from..=to`, including unsynced ones.
-fn between(group: &Group, from: LogIndex, to: LogIndex) -> BTreeMap<u64, Entered> {
+fn between(group: &Group, from: LogIndex, to: LogIndex) -> BTreeMap<u64, LogItem> {
     let mut log = group.log().clone();
     let entries = log.try_get_log_entries(from.get()..to.get() + 1).now_or_never();
     let entries = entries.expect("the read does not block").expect("the log can be read");
@@ -332,18 +332,18 @@ fn between(group: &Group, from: LogIndex, to: LogIndex) -> BTreeMap<u64, Entered
         let entered = match entry.payload {
             EntryPayload::Normal(proposal) => {
                 let command = pb::GroupCommand::decode(proposal.0).expect("a command can be read");
-                Entered::Command(Box::new(command))
+                LogItem::Command(Box::new(command))
             }
             EntryPayload::Membership(members) => {
                 let sets = members.get_joint_config().iter();
                 let voters = sets.map(|set| set.iter().copied().map(ReplicaId::new).collect());
-                Entered::Members(Members {
+                LogItem::Members(Members {
                     index,
                     term: (by.term, by.node_id),
                     voters: voters.collect(),
                 })
             }
-            EntryPayload::Blank => Entered::Nothing,
+            EntryPayload::Blank => LogItem::Nothing,
         };
         (index, entered)
     });

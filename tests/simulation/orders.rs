@@ -14,47 +14,47 @@ use pb::meta_command::Op;
 use pb::meta_result::Outcome;
 use prost::Message as _;
 
-use super::ask::{self, AskResult};
+use super::ask::{self, Response};
 use super::invariants::Verdict;
 use super::net::{MS, NodeNo};
-use super::world::{Asker, Due, Planted, World};
+use super::world::{Requester, Event, Planted, World};
 
 /// Maximum number of streams at a time.
 const STREAMS_MAX: usize = 3;
 /// Timeout for a catalog proposal.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a stopping node allows for leadership transfers.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub fn reply_of<T>(result: Result<T, AdminError>) -> AskResult {
+pub fn reply_of<T>(result: Result<T, AdminError>) -> Response {
     match result {
-        Ok(_) => AskResult::Done,
-        Err(e) => AskResult::Failed(e.retry_class(), None, e.to_string()),
+        Ok(_) => Response::Done,
+        Err(e) => Response::Failed(e.retry_class(), None, e.to_string()),
     }
 }
 
 impl World {
     /// Issues a random command and schedules the next one.
-    pub fn order(&mut self) -> Verdict {
+    pub fn step_admin(&mut self) -> Verdict {
         let next = self.now + self.rng.range(100, 1_200) * MS;
-        self.at(next, Due::Order);
-        self.see_to_nodes()?;
-        let nodes = self.whole.truth.nodes();
+        self.at(next, Event::Admin);
+        self.reconcile_nodes()?;
+        let nodes = self.cluster.catalog.nodes();
         let present = nodes
             .iter()
             .filter(|node| node.state() != pb::NodeState::Removed)
             .count();
         let draining = nodes.iter().filter(|node| node.state() == pb::NodeState::Draining);
         let draining: Vec<(u64, bool)> = draining.map(|node| (node.node_id, node.leaders_only)).collect();
-        if self.scene.planted == Some(Planted::RashNodes) {
+        if self.scenario.planted == Some(Planted::UnapprovedDeletions) {
             // Skip the catalog group.
             let groups = self.groups().split_off(1);
             let (group, no) = (*self.rng.pick(&groups), self.any_node().unwrap_or(1));
-            self.entrust(no, Asker::Change(format!("delete {group}")), |run| {
-                ask::clear_out(run.groups.clone(), group)
+            self.spawn_on(no, Requester::Change(format!("delete {group}")), |run| {
+                ask::delete_replica(run.groups.clone(), group)
             })?;
         }
-        if self.quiet || self.whole.rushing {
+        if self.quiet || self.cluster.in_burst {
             // Maintenance is over, so undrain. At most one node may stay drained, or too few would accept replicas.
             let back = draining.iter().find(|(_, leaders_only)| *leaders_only);
             return match back.or(draining.get(1)) {
@@ -68,7 +68,7 @@ impl World {
             (7, _) => self.remove_stream(),
             (8, _) => self.undelete_stream(),
             (9, _) => self.stop(),
-            (_, _) if present < self.scene.nodes => self.enter(),
+            (_, _) if present < self.scenario.nodes => self.join_node(),
             (10, Some((node_id, _))) => self.undrain(node_id),
             (_, Some((node_id, _))) => {
                 let force = self.rng.one_in(2);
@@ -106,14 +106,14 @@ impl World {
         (!running.is_empty()).then(|| *self.rng.pick(&running))
     }
 
-    pub fn ask_control<W>(&mut self, what: String, work: impl FnOnce(Arc<Control>) -> W) -> Verdict
+    pub fn call_control<W>(&mut self, what: String, work: impl FnOnce(Arc<Control>) -> W) -> Verdict
     where
-        W: Future<Output = AskResult> + Send + 'static,
+        W: Future<Output = Response> + Send + 'static,
     {
         let Some(no) = self.any_node() else { return Ok(()) };
         self.note(format_args!("n{no} receives: {what}"));
-        let asker = Asker::Change(what);
-        self.entrust(no, asker, |run| {
+        let asker = Requester::Change(what);
+        self.spawn_on(no, asker, |run| {
             work(
                 run.plane
                     .as_ref()
@@ -126,17 +126,17 @@ impl World {
 
     /// Returns a random stream in one of these states.
     fn any_stream(&mut self, states: &[StreamState]) -> Option<Arc<mainstem::control::view::StreamView>> {
-        let mut all = self.whole.truth.all_streams();
+        let mut all = self.cluster.catalog.all_streams();
         all.retain(|stream| states.contains(&stream.state));
         all.sort_by_key(|stream| stream.id);
         (!all.is_empty()).then(|| self.rng.pick(&all).clone())
     }
 
     fn create_stream(&mut self) -> Verdict {
-        if self.whole.truth.live_streams() >= STREAMS_MAX {
+        if self.cluster.catalog.live_streams() >= STREAMS_MAX {
             return Ok(());
         }
-        self.whole.streams += 1;
+        self.cluster.streams += 1;
         // A deleted stream's name can be reused.
         let removed = self.any_stream(&[StreamState::Removed]).filter(|_| self.rng.one_in(2));
         let name = match removed {
@@ -154,7 +154,7 @@ impl World {
             "create {}, {} shards, {} replicas",
             spec.name, spec.shards, spec.replicas
         );
-        self.ask_control(what, |control| async move {
+        self.call_control(what, |control| async move {
             reply_of(control.create_stream(spec, String::new()).await)
         })
     }
@@ -168,7 +168,7 @@ impl World {
             ..stream.spec.clone()
         };
         let what = format!("{} replicas for {}", spec.replicas, spec.name);
-        self.ask_control(what, |control| async move {
+        self.call_control(what, |control| async move {
             let paths = ["replicas".to_owned()];
             reply_of(control.update_stream(spec, &paths, ("", None), String::new()).await)
         })
@@ -180,7 +180,7 @@ impl World {
         };
         let grace_us = self.rng.range(0, 3) * 1_500_000;
         let what = format!("remove {}, in {grace_us} us", stream.spec.name);
-        self.ask_control(what, |control| async move {
+        self.call_control(what, |control| async move {
             let (namespace, name) = stream.key();
             let removed =
                 control.remove_stream(&namespace, &name, Some(grace_us), (String::new(), None), String::new());
@@ -192,7 +192,7 @@ impl World {
         let Some(stream) = self.any_stream(&[StreamState::Removed]) else {
             return Ok(());
         };
-        self.ask_control(format!("undelete {}", stream.spec.name), |control| async move {
+        self.call_control(format!("undelete {}", stream.spec.name), |control| async move {
             let (namespace, name) = stream.key();
             reply_of(control.undelete_stream(&namespace, &name, None, String::new()).await)
         })
@@ -202,7 +202,7 @@ impl World {
     fn stop(&mut self) -> Verdict {
         let Some(no) = self.any_node() else { return Ok(()) };
         self.note(format_args!("n{no} is shutting down"));
-        self.entrust(no, Asker::Stopping(no), |run| {
+        self.spawn_on(no, Requester::Stopping(no), |run| {
             let control = run
                 .plane
                 .as_ref()
@@ -210,8 +210,8 @@ impl World {
                 .control
                 .clone();
             async move {
-                control.hand_over(HAND_OVER).await;
-                AskResult::Done
+                control.hand_over(TRANSFER_TIMEOUT).await;
+                Response::Done
             }
         })
     }
@@ -220,7 +220,7 @@ impl World {
     pub fn propose(&mut self, what: String, op: Op) -> Verdict {
         let Some(no) = self.any_node() else { return Ok(()) };
         self.note(format_args!("n{no} receives: {what}"));
-        self.entrust(no, Asker::Change(what), |run| {
+        self.spawn_on(no, Requester::Change(what), |run| {
             let (groups, view) = (
                 run.groups.clone(),
                 run.plane
@@ -234,7 +234,7 @@ impl World {
                 let leader = groups.get(GroupId::META).and_then(|meta| meta.status().leader);
                 let (Some(leader), Some(peers)) = (leader.and_then(|leader| view.meta_node(leader)), groups.peers())
                 else {
-                    return AskResult::Failed(RetryClass::DidNotHappen, None, "no leader is known".into());
+                    return Response::Failed(RetryClass::DidNotHappen, None, "no leader is known".into());
                 };
                 let command = pb::MetaCommand {
                     window_us: 0,
@@ -242,16 +242,16 @@ impl World {
                     ..pb::MetaCommand::default()
                 };
                 let proposal = pb::MetaProposal { command: Some(command) }.encode_to_vec();
-                let answer = peers.call(leader, PeerMethod::MetaPropose, proposal.into(), TIMEOUT);
-                match answer.await {
-                    Err(e) => AskResult::Failed(e.retry, None, e.message),
+                let response = peers.call(leader, PeerMethod::MetaPropose, proposal.into(), TIMEOUT);
+                match response.await {
+                    Err(e) => Response::Failed(e.retry, None, e.message),
                     Ok(raw) => {
-                        let answer = pb::MetaAnswer::decode(raw).expect("the response can be decoded");
-                        match answer.result.and_then(|result| result.outcome) {
+                        let response = pb::MetaAnswer::decode(raw).expect("the response can be decoded");
+                        match response.result.and_then(|result| result.outcome) {
                             Some(Outcome::Refused(refused)) => {
-                                AskResult::Failed(RetryClass::CannotWork, None, format!("{refused:?}"))
+                                Response::Failed(RetryClass::CannotWork, None, format!("{refused:?}"))
                             }
-                            Some(_) | None => AskResult::Done,
+                            Some(_) | None => Response::Done,
                         }
                     }
                 }

@@ -24,19 +24,19 @@ const REPLACE_AFTER: Duration = Duration::from_secs(2);
 
 /// A node's view of the catalog, which also records each batch of changes.
 #[derive(Default)]
-pub struct Picture {
+pub struct RecordingView {
     pub view: Arc<View>,
     changes: Mutex<Vec<Vec<MetaChange>>>,
 }
 
-impl MetaObserver for Picture {
+impl MetaObserver for RecordingView {
     fn changed(&self, changes: &[MetaChange]) {
         self.changes.lock().push(changes.to_vec());
         self.view.changed(changes);
     }
 }
 
-impl Picture {
+impl RecordingView {
     /// Returns the changes since the previous call.
     pub fn take_changes(&self) -> Vec<Vec<MetaChange>> {
         std::mem::take(&mut *self.changes.lock())
@@ -45,7 +45,7 @@ impl Picture {
 
 /// A node's cluster membership, as loaded at startup.
 pub struct Member {
-    pub picture: Arc<Picture>,
+    pub catalog: Arc<RecordingView>,
     pub keeper: Arc<HintsKeeper>,
     replica: ReplicaId,
     founder: bool,
@@ -61,7 +61,7 @@ impl Member {
         keeper.tell(map);
         map.set_replica(replica, store.identity().node_id);
         Some(Self {
-            picture: Arc::default(),
+            catalog: Arc::default(),
             keeper,
             replica,
             founder,
@@ -75,9 +75,9 @@ impl Member {
         peers: &Peers,
         groups: &Arc<Groups>,
         failures: &Arc<Mutex<Vec<String>>>,
-    ) -> Plane {
+    ) -> ControlPlane {
         let (tasks, clock) = (Tasks::new("work"), Clock::system());
-        let view = self.picture.view.clone();
+        let view = self.catalog.view.clone();
         let control = Control::new(
             view.clone(),
             groups.clone(),
@@ -99,18 +99,18 @@ impl Member {
                 failures.lock().push(format!("the control plane: {error}"));
             }
         });
-        Plane {
+        ControlPlane {
             control,
-            picture: self.picture,
+            catalog: self.catalog,
             tasks,
         }
     }
 }
 
 /// A running control plane.
-pub struct Plane {
+pub struct ControlPlane {
     pub control: Arc<Control>,
-    pub picture: Arc<Picture>,
+    pub catalog: Arc<RecordingView>,
     pub tasks: Tasks,
 }
 

@@ -4,11 +4,11 @@ use mainstem::model::{GroupId, LogIndex, ReplicaId};
 use mainstem::wire::internal as pb;
 use prost::Message as _;
 
-use super::ask::Ask;
+use super::ask::Request;
 use super::invariants::Verdict;
 use super::net::{MS, NodeNo};
 use super::node::replica;
-use super::world::{Asker, World};
+use super::world::{Requester, World};
 
 /// A bug that the simulation must catch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,11 +23,11 @@ pub enum Planted {
     /// The messages that an entry removes depend on the replica's cache.
     CachedHeads,
     /// Nodes delete replicas without the catalog's approval.
-    RashNodes,
+    UnapprovedDeletions,
     /// Nodes are removed without checking the voters in the log.
-    BlindRemovals,
+    UncheckedRemovals,
     /// Memberships are changed without checking which replicas respond.
-    HastyChanges,
+    UncheckedChanges,
     /// A re-elected leader uses consumer state from its previous term.
     StaleConsumerState,
     /// An ack advances a consumer past messages that were never recorded as delivered.
@@ -35,7 +35,7 @@ pub enum Planted {
 }
 
 /// The node that counts learners as voters.
-const CARELESS: NodeNo = 1;
+const FAULTY_NODE: NodeNo = 1;
 
 impl World {
     /// Returns the group's voters, according to the replica that reports the fewest.
@@ -48,31 +48,31 @@ impl World {
     /// Adds a learner on each node without a voter, then rewrites one voter's log so that it counts the learners as
     /// voters.
     pub fn plant_voters(&mut self) -> Verdict {
-        let groups: Vec<GroupId> = self.scene.groups.iter().map(|(group, _)| *group).collect();
+        let groups: Vec<GroupId> = self.scenario.groups.iter().map(|(group, _)| *group).collect();
         for group in groups {
             let (voters, leader) = (self.voters_of(group), self.leader(group));
-            for no in 1..=self.scene.nodes {
+            for no in 1..=self.scenario.nodes {
                 let new = replica(group, no);
                 if let Some(leader) = leader.filter(|_| !voters.contains(&new)) {
-                    self.ask(
+                    self.request(
                         leader,
                         group,
-                        Ask::AddLearner(new),
-                        Asker::Change(format!("add learner {new}")),
+                        Request::AddLearner(new),
+                        Requester::Change(format!("add learner {new}")),
                     )?;
                     self.run_until(self.now + 200 * MS)?;
                 }
             }
-            self.crash(CARELESS, false)?;
+            self.crash(FAULTY_NODE, false)?;
             self.rewrite(group);
             self.note(format_args!("n{CARELESS} counts the learners of {group} as voters"));
-            self.start(CARELESS)?;
+            self.start(FAULTY_NODE)?;
         }
         Ok(())
     }
 
     fn rewrite(&mut self, group: GroupId) {
-        let store = self.node(CARELESS).open().expect("the store is intact");
+        let store = self.node(FAULTY_NODE).open().expect("the store is intact");
         let log = store.log();
         let meta = log.meta(group).expect("the log can be read");
         let first = meta.first.expect("the log has entries");

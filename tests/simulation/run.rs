@@ -5,17 +5,17 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::host;
-use super::invariants::{Verdict, Violation, broken};
+use super::invariants::{Verdict, Violation, violation};
 use super::load::all_idle;
 use super::net::MS;
 use super::rush::ROUNDS;
-use super::world::{Due, Planted, Scene, World};
+use super::world::{Event, Planted, Scenario, World};
 
 /// The result of a simulation.
-pub struct Ended {
+pub struct Outcome {
     pub trace: String,
     /// The violated invariant, if any.
-    pub broken: Option<String>,
+    pub violation: Option<String>,
     /// Number of acknowledged messages.
     pub acked: u64,
     /// Simulated seconds.
@@ -35,7 +35,7 @@ const SCENE: &str = "MAINSTEM_SIMULATION_SCENE";
 const OUTCOME: &str = "MAINSTEM_SIMULATION_OUTCOME";
 
 /// Returns a new scratch directory, in memory if possible to avoid wearing the disk.
-fn place() -> PathBuf {
+fn scratch_dir() -> PathBuf {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let memory = Path::new("/dev/shm");
     let base = if memory.is_dir() {
@@ -48,12 +48,12 @@ fn place() -> PathBuf {
 }
 
 /// Simulated time within which the cluster must converge after the faults stop.
-const SETTLE: u64 = 120_000 * MS;
+const SETTLE_TIMEOUT: u64 = 120_000 * MS;
 
 /// Runs a simulation in a fresh process, so that no random state or global counter carries over.
-pub fn simulate(seed: u64, scene: &'static str) -> Ended {
+pub fn simulate(seed: u64, scenario: &'static str) -> Outcome {
     let again = format!("rerun with: SEED={seed} cargo test --workspace --test simulation");
-    let dir = place();
+    let dir = scratch_dir();
     std::fs::create_dir_all(&dir).expect("a folder can be made");
     let outcome = dir.join("outcome");
     let child = Command::new(std::env::current_exe().expect("this program has a path"))
@@ -71,24 +71,24 @@ pub fn simulate(seed: u64, scene: &'static str) -> Ended {
 }
 
 /// Parses a result file: one line of statistics, one line with the violation if any, then the trace.
-fn parse(text: &str) -> Option<Ended> {
-    let (figures, rest) = text.split_once('\n')?;
+fn parse(text: &str) -> Option<Outcome> {
+    let (stats, rest) = text.split_once('\n')?;
     let (broken, trace) = rest.split_once('\n')?;
-    let mut figures = figures.split(' ').map(|n| n.parse::<u64>().ok());
-    Some(Ended {
-        acked: figures.next()??,
-        seconds: figures.next()??,
-        delivered: figures.next()??,
-        adoptions: figures.next()??,
-        snapshots: figures.next()??,
-        continued: figures.next()??,
-        broken: (!broken.is_empty()).then(|| broken.to_owned()),
+    let mut stats = stats.split(' ').map(|n| n.parse::<u64>().ok());
+    Some(Outcome {
+        acked: stats.next()??,
+        seconds: stats.next()??,
+        delivered: stats.next()??,
+        adoptions: stats.next()??,
+        snapshots: stats.next()??,
+        continued: stats.next()??,
+        violation: (!broken.is_empty()).then(|| broken.to_owned()),
         trace: trace.to_owned(),
     })
 }
 
 /// Runs the simulation if this is a child process, and does nothing otherwise.
-pub fn child(scene: impl Fn(&str) -> Scene) {
+pub fn child(scene: impl Fn(&str) -> Scenario) {
     let (Ok(what), Some(outcome)) = (std::env::var(SCENE), std::env::var_os(OUTCOME)) else {
         return;
     };
@@ -105,7 +105,7 @@ pub fn child(scene: impl Fn(&str) -> Scene) {
         .expect("a thread can be started")
         .join()
         .expect("the simulation does not panic");
-    let figures = format!(
+    let stats = format!(
         "{} {} {} {} {} {}",
         ended.acked, ended.seconds, ended.delivered, ended.adoptions, ended.snapshots, ended.continued
     );
@@ -113,23 +113,23 @@ pub fn child(scene: impl Fn(&str) -> Scene) {
     std::fs::write(outcome, format!("{figures}\n{broken}\n{}", ended.trace)).expect("the outcome can be written");
 }
 
-fn run(seed: u64, scene: Scene, dir: &Path) -> Ended {
+fn run(seed: u64, scene: Scenario, dir: &Path) -> Outcome {
     let mut world = World::new(seed, scene, dir);
     world.trace.loud = std::env::var_os("LOUD").is_some();
     world.trace.deep = std::env::var_os("DEEP").is_some();
     if world.trace.deep {
-        world.net.tell();
+        world.net.enable_trace();
     }
-    let verdict = story(&mut world);
+    let verdict = run_phases(&mut world);
     if let Err(violation) = &verdict {
         world.note(format_args!("BROKEN {violation}"));
     }
     let ((delivered, bytes), slices) = (world.net.delivered(), world.slices);
     world.note(format_args!("{delivered} segments, {bytes} bytes, {slices} slices"));
-    let ended = Ended {
+    let ended = Outcome {
         trace: world.trace.text().to_owned(),
-        broken: verdict.err().map(|violation| violation.to_string()),
-        acked: world.invariants.acked_stays.count() as u64,
+        violation: verdict.err().map(|violation| violation.to_string()),
+        acked: world.invariants.durability.count() as u64,
         seconds: world.now / (1_000 * MS),
         delivered,
         adoptions: world.catalog.adoptions,
@@ -144,56 +144,56 @@ fn run(seed: u64, scene: Scene, dir: &Path) -> Ended {
     ended
 }
 
-fn story(world: &mut World) -> Verdict {
-    if let Some(Planted::SkippedSync | Planted::UnsyncedVotes) = world.scene.planted {
+fn run_phases(world: &mut World) -> Verdict {
+    if let Some(Planted::SkippedSync | Planted::UnsyncedVotes) = world.scenario.planted {
         host::skip_one_sync_in(3);
     }
-    if world.scene.planted == Some(Planted::TrustedSync) {
-        host::store_nothing_again();
+    if world.scenario.planted == Some(Planted::TrustedSync) {
+        host::ignore_rewrites();
     }
-    if world.scene.whole {
-        world.found()?;
-        world.at(world.now, Due::Order);
+    if world.scenario.control_plane {
+        world.bootstrap()?;
+        world.at(world.now, Event::Admin);
     } else {
-        for no in 1..=world.scene.nodes {
+        for no in 1..=world.scenario.nodes {
             world.start(no)?;
         }
     }
-    for (group, _) in world.scene.groups.clone() {
-        world.at(0, Due::Make(group));
+    for (group, _) in world.scenario.groups.clone() {
+        world.at(0, Event::CreateShard(group));
     }
     for at in 0..world.clients.len() {
-        world.at(50 * MS, Due::Client(at));
+        world.at(50 * MS, Event::Client(at));
     }
     world.run_until(world.now + 1_000 * MS)?;
-    if world.scene.planted == Some(Planted::LearnersCount) {
+    if world.scenario.planted == Some(Planted::LearnersCount) {
         world.plant_voters()?;
     }
     world.run_until(world.now + 1_000 * MS)?;
-    world.at(world.now, Due::Fault);
-    if world.scene.changes {
-        world.at(world.now, Due::Change);
+    world.at(world.now, Event::Fault);
+    if world.scenario.changes {
+        world.at(world.now, Event::Change);
     }
-    if world.scene.moves {
-        world.at(world.now, Due::Move);
+    if world.scenario.moves {
+        world.at(world.now, Event::Move);
     }
-    if world.scene.trims {
-        world.at(world.now, Due::Trim);
+    if world.scenario.trims {
+        world.at(world.now, Event::Trim);
     }
-    if world.scene.consumers {
-        world.at(world.now, Due::Consume);
+    if world.scenario.consumers {
+        world.at(world.now, Event::Consume);
     }
-    let end = world.now + u64::try_from(world.scene.chaos.as_nanos()).unwrap_or(u64::MAX);
+    let end = world.now + u64::try_from(world.scenario.chaos.as_nanos()).unwrap_or(u64::MAX);
     while world.now < end {
         world.run_until(world.now + 1_000 * MS)?;
         world.compare_logs()?;
     }
     settle(world)?;
-    let rushes = if world.scene.rushes { ROUNDS } else { 0 };
+    let rushes = if world.scenario.admin_bursts { ROUNDS } else { 0 };
     for _ in 0..rushes {
-        world.gather()?;
+        world.prepare_burst()?;
         settle(world)?;
-        world.rush()?;
+        world.run_burst()?;
         settle(world)?;
     }
     world.note(format_args!("final power failure on all nodes"));
@@ -206,16 +206,16 @@ fn story(world: &mut World) -> Verdict {
 
 /// Heals all faults, waits until the cluster is idle, and checks the final state.
 fn settle(world: &mut World) -> Verdict {
-    world.calm()?;
+    world.heal()?;
     let begun = world.now;
     let mut was_restarted = false;
-    while !(all_idle(&world.clients) && world.all_consumed() && world.is_settled() && world.rests()?) {
-        if world.now - begun > SETTLE {
+    while !(all_idle(&world.clients) && world.all_consumed() && world.is_settled() && world.stays_converged()?) {
+        if world.now - begun > SETTLE_TIMEOUT {
             return Err(unsettled(world));
         }
-        if !was_restarted && world.now - begun > SETTLE / 4 {
+        if !was_restarted && world.now - begun > SETTLE_TIMEOUT / 4 {
             was_restarted = true;
-            world.restart_ended()?;
+            world.restart_failed()?;
         }
         world.run_until(world.now + 200 * MS)?;
     }
@@ -227,8 +227,8 @@ fn settle(world: &mut World) -> Verdict {
 
 fn unsettled(world: &World) -> Violation {
     let mut what = Vec::new();
-    if world.scene.whole {
-        what.extend(world.unrest());
+    if world.scenario.control_plane {
+        what.extend(world.pending_work());
     }
     for group in world.groups() {
         for node in &world.nodes {
@@ -239,7 +239,7 @@ fn unsettled(world: &World) -> Violation {
         }
     }
     let waiting = world.clients.iter().filter(|c| !c.is_idle()).count();
-    broken(
+    violation(
         "the cluster converges",
         format!(
             "{waiting} clients wait; {:?}; {}",

@@ -12,50 +12,50 @@ use mainstem::wire::v1::{StreamSpec, StreamState};
 use pb::meta_command::Op;
 use prost::Message as _;
 
-use super::ask::Ask;
-use super::invariants::{Verdict, broken};
+use super::ask::Request;
+use super::invariants::{Verdict, violation};
 use super::net::{MS, NodeNo};
 use super::orders::reply_of;
-use super::world::{Asker, Planted, World};
+use super::world::{Requester, Planted, World};
 
 pub const NAME: &str = "a group with a surviving quorum stays available";
 pub const ROUNDS: u64 = 2;
 /// Minimum number of streams.
 const STREAMS: usize = 3;
 /// Time allowed for the commands, including replanned changes, elections and removals that wait for each other.
-const OVER: u64 = 25_000 * MS;
+const BURST_TIMEOUT: u64 = 25_000 * MS;
 /// A leader counts as available if a quorum has responded within this time.
-const ANSWERED: Duration = Duration::from_secs(2);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
     /// Restores the scenario's node count, and creates streams that can tolerate the loss of a replica.
-    pub fn gather(&mut self) -> Verdict {
-        let end = self.now + OVER;
+    pub fn prepare_burst(&mut self) -> Verdict {
+        let end = self.now + BURST_TIMEOUT;
         loop {
-            self.see_to_nodes()?;
-            let nodes = self.whole.truth.nodes();
+            self.reconcile_nodes()?;
+            let nodes = self.cluster.catalog.nodes();
             let present = nodes.iter().filter(|node| node.state() != pb::NodeState::Removed);
             if let Some(node) = present.clone().find(|node| node.state() == pb::NodeState::Draining) {
                 self.undrain(node.node_id)?;
-            } else if present.count() >= self.scene.nodes {
+            } else if present.count() >= self.scenario.nodes {
                 break;
             } else {
-                self.enter()?;
+                self.join_node()?;
             }
             if self.now > end {
-                return Err(broken("nodes can join", format!("{nodes:?}")));
+                return Err(violation("nodes can join", format!("{nodes:?}")));
             }
             self.run_until(self.now + 500 * MS)?;
         }
-        for n in self.whole.truth.live_streams()..STREAMS {
-            self.whole.streams += 1;
+        for n in self.cluster.catalog.live_streams()..STREAMS {
+            self.cluster.streams += 1;
             let spec = StreamSpec {
                 name: format!("stream-{}", self.whole.streams),
                 replicas: 3,
                 dedicated: n % 2 == 0,
                 ..StreamSpec::default()
             };
-            self.ask_control(format!("create {}", spec.name), |control| async move {
+            self.call_control(format!("create {}", spec.name), |control| async move {
                 reply_of(control.create_stream(spec, String::new()).await)
             })?;
         }
@@ -65,7 +65,7 @@ impl World {
 
     /// Sets the replica count of every stream.
     fn edit_all(&mut self, replicas: u32) -> Verdict {
-        for stream in self.whole.truth.all_streams() {
+        for stream in self.cluster.catalog.all_streams() {
             if stream.state != StreamState::Active || stream.spec.replicas == replicas {
                 continue;
             }
@@ -73,7 +73,7 @@ impl World {
                 replicas,
                 ..stream.spec.clone()
             };
-            self.ask_control(format!("{replicas} replicas for {}", spec.name), |control| async move {
+            self.call_control(format!("{replicas} replicas for {}", spec.name), |control| async move {
                 let paths = ["replicas".to_owned()];
                 reply_of(control.update_stream(spec, &paths, ("", None), String::new()).await)
             })?;
@@ -82,9 +82,9 @@ impl World {
     }
 
     /// Kills a node of an idle cluster and issues the commands. The node stays down until they have finished.
-    pub fn rush(&mut self) -> Verdict {
+    pub fn run_burst(&mut self) -> Verdict {
         // Clients keep running, but no other faults are injected.
-        (self.quiet, self.whole.rushing) = (false, true);
+        (self.quiet, self.cluster.in_burst) = (false, true);
         let held = self.holders();
         let mut nodes: Vec<NodeNo> = self
             .nodes
@@ -112,11 +112,11 @@ impl World {
         for no in nodes.into_iter().take(removed) {
             self.remove(no as u64)?;
         }
-        let end = self.now + OVER;
+        let end = self.now + BURST_TIMEOUT;
         while self.now < end {
             self.run_until(self.now + 50 * MS)?;
-            self.see_to_nodes()?;
-            if self.scene.planted == Some(Planted::HastyChanges) {
+            self.reconcile_nodes()?;
+            if self.scenario.planted == Some(Planted::UncheckedChanges) {
                 self.make_changes_at_once()?;
             }
         }
@@ -125,13 +125,13 @@ impl World {
             let left = nodes.iter().filter(|no| **no != dead).count();
             let serves = |no: &NodeNo| {
                 let found = self.nodes[no - 1].group(group);
-                found.is_some_and(|found| found.leads_quorum(ANSWERED))
+                found.is_some_and(|found| found.leads_quorum(QUORUM_TIMEOUT))
             };
-            let is_there = group == GroupId::META || self.whole.truth.group(group).is_some();
+            let is_there = group == GroupId::META || self.cluster.catalog.group(group).is_some();
             if is_there && left * 2 > nodes.len() && !(1..=self.nodes.len()).any(|no| serves(&no)) {
-                let record = self.whole.truth.group_record(group);
+                let record = self.cluster.catalog.group_record(group);
                 let what = format!("{group} was on {nodes:?} and has no leader since n{dead} died: {record:?}");
-                return Err(broken(NAME, what));
+                return Err(violation(NAME, what));
             }
         }
         Ok(())
@@ -139,7 +139,7 @@ impl World {
 
     /// Returns the nodes of the catalog's voters and of every group that has shards.
     fn holders(&self) -> BTreeMap<GroupId, BTreeSet<NodeNo>> {
-        let records = self.whole.truth.group_records().into_iter();
+        let records = self.cluster.catalog.group_records().into_iter();
         let held = records.filter(|record| record.shards > 0).map(|record| {
             let nodes = record.replicas.iter().map(|replica| replica.node_id as NodeNo);
             (GroupId::new(record.group_id), nodes.collect())
@@ -156,7 +156,7 @@ impl World {
             ..pb::RemoveNode::default()
         };
         let what = format!("remove n{node_id}");
-        if self.scene.planted != Some(Planted::BlindRemovals) {
+        if self.scenario.planted != Some(Planted::UncheckedRemovals) {
             return self.propose(what, Op::RemoveNode(remove));
         }
         // Planted bug: propose directly, skipping the leader's check of the actual voters.
@@ -173,13 +173,13 @@ impl World {
         let Some(leader) = self.leader(GroupId::META) else {
             return Ok(());
         };
-        let ask = Ask::Propose(command.encode_to_vec().into());
-        self.ask(leader, GroupId::META, ask, Asker::Change(what)).map(drop)
+        let ask = Request::Propose(command.encode_to_vec().into());
+        self.request(leader, GroupId::META, ask, Requester::Change(what)).map(drop)
     }
 
     /// Planted bug: leaders apply pending changes without checking which replicas respond.
     fn make_changes_at_once(&mut self) -> Verdict {
-        for record in self.whole.truth.group_records() {
+        for record in self.cluster.catalog.group_records() {
             let group = GroupId::new(record.group_id);
             let Some(change) = record.change.as_ref().filter(|change| change.ready) else {
                 continue;
@@ -193,8 +193,8 @@ impl World {
             else {
                 continue;
             };
-            let asker = Asker::Change(format!("set the voters of {group} to {voters:?} unchecked"));
-            self.ask(leader, group, Ask::Change(voters), asker)?;
+            let asker = Requester::Change(format!("set the voters of {group} to {voters:?} unchecked"));
+            self.request(leader, group, Request::ChangeVoters(voters), asker)?;
         }
         Ok(())
     }

@@ -15,11 +15,11 @@ use mainstem::wire::v1::{DiscardPolicy, Limits};
 use pb::group_command::Op;
 use prost::Message as _;
 
-use super::ask::{Ask, AskResult};
-use super::invariants::{Verdict, broken};
+use super::ask::{Request, Response};
+use super::invariants::{Verdict, violation};
 use super::net::MS;
 use super::rng::Rng;
-use super::world::{Asker, Due, Planted, World};
+use super::world::{Requester, Event, Planted, World};
 
 /// Maximum number of batches that one entry examines.
 const BATCHES: u32 = 3;
@@ -84,7 +84,7 @@ fn batch(rng: &mut Rng) -> Bytes {
 }
 
 /// Returns a random operation on a shard.
-fn something(shard: ShardId, known: &mut Trimmed, now_us: u64, rng: &mut Rng) -> Op {
+fn random_op(shard: ShardId, known: &mut Trimmed, now_us: u64, rng: &mut Rng) -> Op {
     let purge = |filter: &str| pb::Purge {
         shard_id: shard.get(),
         filter: filter.into(),
@@ -132,14 +132,14 @@ fn something(shard: ShardId, known: &mut Trimmed, now_us: u64, rng: &mut Rng) ->
 
 impl World {
     /// Advances each shard and schedules the next step.
-    pub fn trim(&mut self) -> Verdict {
+    pub fn step_trims(&mut self) -> Verdict {
         let next = self.now + self.rng.range(2, 40) * MS;
-        self.at(next, Due::Trim);
+        self.at(next, Event::Trim);
         if self.quiet {
             return Ok(());
         }
         let now_us = 1_750_000_000_000_000 + self.now / 1_000;
-        for (group, _) in self.scene.groups.clone() {
+        for (group, _) in self.scenario.groups.clone() {
             let shard = shard_of(group);
             let owner = self.catalog.owners.get(&shard).copied().unwrap_or(group);
             let Some(leader) = self.leader(owner) else { continue };
@@ -149,7 +149,7 @@ impl World {
             }
             let op = match known.next.take() {
                 Some(next) => next,
-                None if self.made.contains(&shard) => something(shard, known, now_us, &mut self.rng),
+                None if self.shards.contains(&shard) => random_op(shard, known, now_us, &mut self.rng),
                 None => Op::CreateShard(pb::CreateShard {
                     shard_id: shard.get(),
                     config: Some(config(shard, &mut self.rng)),
@@ -157,7 +157,7 @@ impl World {
             };
             let command = pb::GroupCommand {
                 // At feature level 1, reading an uncached oldest batch counts against the limit.
-                feature_level: match self.scene.planted {
+                feature_level: match self.scenario.planted {
                     Some(Planted::CachedHeads) => 1,
                     Some(_) | None => FEATURE_LEVEL,
                 },
@@ -165,8 +165,8 @@ impl World {
             };
             // Set this first, because the response may arrive immediately.
             self.set_waiting(shard, true);
-            let ask = Ask::Propose(command.encode_to_vec().into());
-            if self.ask(leader, owner, ask, Asker::Trim(shard, group))?.is_none() {
+            let ask = Request::Propose(command.encode_to_vec().into());
+            if self.request(leader, owner, ask, Requester::Trim(shard, group))?.is_none() {
                 self.set_waiting(shard, false);
             }
         }
@@ -178,16 +178,16 @@ impl World {
     }
 
     /// Handles the response to an operation.
-    pub fn on_trim_reply(&mut self, shard: ShardId, group: GroupId, reply: &AskResult) -> Verdict {
+    pub fn on_trim_reply(&mut self, shard: ShardId, group: GroupId, reply: &Response) -> Verdict {
         self.set_waiting(shard, false);
         // Do not continue a removal whose outcome is unknown.
-        let AskResult::Applied(_, _, Applied::Command(outcome)) = reply else {
+        let Response::Applied(_, _, Applied::Command(outcome)) = reply else {
             return Ok(());
         };
         let known = self.trims.shards.entry(shard).or_default();
         match outcome {
             GroupOutcome::Created { .. } => {
-                self.made.insert(shard);
+                self.shards.insert(shard);
                 self.catalog.owners.entry(shard).or_insert(group);
             }
             GroupOutcome::Published(items) => {
@@ -209,7 +209,7 @@ impl World {
             | GroupOutcome::Updated(_)
             | GroupOutcome::Moved { .. }
             | GroupOutcome::NoShard => {}
-            other => return Err(broken("a response matches its request", format!("{other:?}"))),
+            other => return Err(violation("a response matches its request", format!("{other:?}"))),
         }
         self.trims.continued += u64::from(known.next.is_some());
         Ok(())

@@ -13,69 +13,69 @@ use mainstem::wire::internal as pb;
 use mainstem::wire::v1::StreamState;
 use pb::meta_command::Op;
 
-use super::invariants::{Invariants, Verdict, Violation, broken};
-use super::load::{Client, Kind, Late};
+use super::invariants::{Invariants, Verdict, Violation, violation};
+use super::load::{Client, Kind, StaleView};
 use super::net::{MS, NodeNo};
-use super::node::{Node, Standing};
+use super::node::{Node, NodeState};
 use super::plane::{facts, founder};
-use super::world::{Due, World};
+use super::world::{Event, World};
 
 /// Time allowed for bootstrapping the cluster.
-const FOUNDING: u64 = 60_000 * MS;
+const BOOTSTRAP_TIMEOUT: u64 = 60_000 * MS;
 /// Time for which a converged cluster must stay idle. Covers several rounds of every control loop.
-const REST: u64 = 4_000 * MS;
+const IDLE_PERIOD: u64 = 4_000 * MS;
 
 /// The simulation's view of a cluster with a real control plane.
 #[derive(Default)]
-pub struct Whole {
+pub struct ClusterState {
     /// The newest catalog that any node has applied.
-    pub truth: View,
+    pub catalog: View,
     revision: u64,
     /// The pending request of a joining node.
     joins: Option<pb::JoinNode>,
     /// Number of streams requested so far.
     pub streams: u64,
     /// Whether a command burst is running, which suspends the random commands.
-    pub rushing: bool,
+    pub in_burst: bool,
     /// Replicas that have failed permanently while their node kept running.
-    pub ended: BTreeSet<ReplicaId>,
+    pub failed: BTreeSet<ReplicaId>,
 }
 
 impl World {
     /// Returns all existing groups.
     pub fn groups(&self) -> Vec<GroupId> {
-        if !self.scene.whole {
-            return self.scene.groups.iter().map(|(group, _)| *group).collect();
+        if !self.scenario.control_plane {
+            return self.scenario.groups.iter().map(|(group, _)| *group).collect();
         }
-        let data = self.whole.truth.groups().into_iter().map(|place| place.group);
+        let data = self.cluster.catalog.groups().into_iter().map(|place| place.group);
         std::iter::once(GroupId::META).chain(data).collect()
     }
 
     /// Processes the catalog changes that a node has applied.
-    pub fn hear(&mut self, no: NodeNo) -> Verdict {
+    pub fn observe_catalog(&mut self, no: NodeNo) -> Verdict {
         let Some(plane) = self.nodes[no - 1].plane() else {
             return Ok(());
         };
         if let Some(failure) = plane.tasks.failures().borrow().as_ref() {
-            return Err(broken("no control plane task fails", format!("node {no}: {failure:?}")));
+            return Err(violation("no control plane task fails", format!("node {no}: {failure:?}")));
         }
         let steps = plane.picture.take_changes();
         for changes in steps {
-            self.heard(&changes)?;
+            self.on_catalog_changes(&changes)?;
         }
         Ok(())
     }
 
-    fn heard(&mut self, changes: &[MetaChange]) -> Verdict {
+    fn on_catalog_changes(&mut self, changes: &[MetaChange]) -> Verdict {
         let revision = changes.iter().find_map(|change| match change {
             MetaChange::Cluster(cluster) => Some(cluster.revision),
             _ => None,
         });
-        let Some(revision) = revision.filter(|revision| *revision > self.whole.revision) else {
+        let Some(revision) = revision.filter(|revision| *revision > self.cluster.revision) else {
             return Ok(());
         };
-        self.whole.revision = revision;
-        self.whole.truth.changed(changes);
+        self.cluster.revision = revision;
+        self.cluster.catalog.changed(changes);
         for change in changes {
             match change {
                 MetaChange::Node(node) => {
@@ -100,7 +100,7 @@ impl World {
                 _ => {}
             }
         }
-        let truth = &self.whole.truth;
+        let truth = &self.cluster.catalog;
         self.invariants.catalog.groups(|group| truth.group(group).is_some());
         Ok(())
     }
@@ -117,18 +117,18 @@ impl World {
             let (shard, group) = (ShardId::new(place.shard_id), GroupId::new(place.group_id));
             let former = self.catalog.owners.insert(shard, group);
             self.catalog.adoptions += u64::from(former.is_some_and(|former| former != group));
-            if stream.state() == StreamState::Active && self.made.insert(shard) {
+            if stream.state() == StreamState::Active && self.shards.insert(shard) {
                 self.note(format_args!("{shard} was created in {group}"));
                 let first = self.clients.len() as u64 * 10;
                 for kind in [Kind::Producer(first), Kind::Plain, Kind::Reader] {
                     self.clients
-                        .push(Client::new(kind, shard, group).of_revision(stream.revision));
-                    self.at(self.now, Due::Client(self.clients.len() - 1));
+                        .push(Client::new(kind, shard, group).with_revision(stream.revision));
+                    self.at(self.now, Event::Client(self.clients.len() - 1));
                 }
             }
-            if stream.state() == StreamState::Removed && self.made.remove(&shard) {
+            if stream.state() == StreamState::Removed && self.shards.remove(&shard) {
                 self.note(format_args!("{shard} is removed"));
-                let late = Late {
+                let late = StaleView {
                     stream_id: stream.stream_id.clone(),
                     name: stream.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default(),
                     is_replaced: false,
@@ -155,81 +155,81 @@ impl World {
     }
 
     /// For a client with a stale view, records whether another stream has taken its stream's name.
-    pub fn look_at_name(&mut self, at: usize) {
+    pub fn check_name_reuse(&mut self, at: usize) {
         let Some(late) = self.clients[at].late().cloned() else {
             return;
         };
-        let now = self.whole.truth.stream("default", &late.name);
+        let now = self.cluster.catalog.stream("default", &late.name);
         let is_replaced =
             now.is_some_and(|now| now.state == StreamState::Active && now.id.to_string() != late.stream_id);
-        self.clients[at].fall_behind(Late { is_replaced, ..late });
+        self.clients[at].fall_behind(StaleView { is_replaced, ..late });
     }
 
     /// Bootstraps the cluster on the first node and joins the others one at a time.
-    pub fn found(&mut self) -> Verdict {
-        self.note_cluster(1, &founder());
+    pub fn bootstrap(&mut self) -> Verdict {
+        self.store_hints(1, &founder());
         self.start(1)?;
-        let end = self.now + FOUNDING;
-        while self.nodes.iter().filter(|node| node.run.is_some()).count() < self.scene.nodes {
+        let end = self.now + BOOTSTRAP_TIMEOUT;
+        while self.nodes.iter().filter(|node| node.run.is_some()).count() < self.scenario.nodes {
             if self.now > end {
-                return Err(broken(
+                return Err(violation(
                     "the cluster bootstraps",
                     format!("{:?}", self.whole.truth.nodes()),
                 ));
             }
-            if self.whole.truth.cluster().is_some() {
-                self.enter()?;
+            if self.cluster.catalog.cluster().is_some() {
+                self.join_node()?;
             }
             self.run_until(self.now + 500 * MS)?;
-            self.see_to_nodes()?;
+            self.reconcile_nodes()?;
         }
         Ok(())
     }
 
     /// Stores a node's cluster hints before it starts, creating its store if necessary.
-    fn note_cluster(&mut self, no: NodeNo, hints: &ClusterHints) {
+    fn store_hints(&mut self, no: NodeNo, hints: &ClusterHints) {
         let node = self.node(no);
         drop(node.open().expect("a store can be opened"));
         hints.store(node.disk.dir()).expect("the cluster hints can be written");
     }
 
     /// Requests that a new node joins, or repeats the pending request.
-    pub fn enter(&mut self) -> Verdict {
-        if self.whole.joins.is_none() {
+    pub fn join_node(&mut self) -> Verdict {
+        if self.cluster.joins.is_none() {
             let no = self.nodes.len() + 1;
             let dir = self.nodes[0].disk.dir().with_file_name(format!("node-{no}"));
             let mut node = Node::new(no, dir);
-            node.standing = Standing::Outside;
+            node.state = NodeState::Joining;
             let store = node.open().expect("a new store can be made");
-            self.whole.joins = Some(facts(&store).join_node());
+            self.cluster.joins = Some(facts(&store).join_node());
             self.nodes.push(node);
         }
-        match self.whole.joins.clone() {
+        match self.cluster.joins.clone() {
             Some(join) => self.propose(format!("join n{}", join.node_id), Op::JoinNode(join)),
             None => Ok(()),
         }
     }
 
     /// Starts the nodes that have joined and stops those that were removed.
-    pub fn see_to_nodes(&mut self) -> Verdict {
-        for record in self.whole.truth.nodes() {
+    pub fn reconcile_nodes(&mut self) -> Verdict {
+        for record in self.cluster.catalog.nodes() {
             let no = record.node_id as NodeNo;
             let is_removed = record.state() == pb::NodeState::Removed;
             match self.nodes[no - 1].standing {
-                Standing::Outside => {
+                NodeState::Joining => {
                     let hints = self.hints(&record);
-                    self.note_cluster(no, &hints);
-                    self.whole.joins = None;
-                    self.node(no).standing = Standing::Member;
+                    self.store_hints(no, &hints);
+                    self.cluster.joins = None;
+                    self.node(no).state = NodeState::Member;
                     self.start(no)?;
                 }
                 // A removed node may keep running for a while.
-                Standing::Member if is_removed && (self.quiet || self.rng.one_in(3)) => {
+                NodeState::Member if is_removed && (self.quiet || self.rng.one_in(3)) => {
                     self.note(format_args!("n{no} was removed"));
                     self.crash(no, false)?;
-                    self.node(no).standing = Standing::Removed;
+                    self.node(no).state = NodeState::Removed;
                 }
-                Standing::Member | Standing::Removed => {}
+                NodeState::Member | NodeState::Removed => {}
             }
         }
         Ok(())
@@ -237,7 +237,7 @@ impl World {
 
     /// Returns the cluster hints for a joining node.
     fn hints(&self, node: &pb::NodeRecord) -> ClusterHints {
-        let others = self.whole.truth.nodes().into_iter();
+        let others = self.cluster.catalog.nodes().into_iter();
         let others = others.filter(|other| other.state() != pb::NodeState::Removed);
         ClusterHints {
             founder: false,
@@ -254,8 +254,8 @@ impl World {
     }
 
     /// Returns the reason why the cluster has not converged, if it has not.
-    pub fn unrest(&self) -> Option<String> {
-        let truth = &self.whole.truth;
+    pub fn pending_work(&self) -> Option<String> {
+        let truth = &self.cluster.catalog;
         for record in truth.nodes() {
             let node = &self.nodes[record.node_id as NodeNo - 1];
             if node.run.is_some() != (record.state() != pb::NodeState::Removed) {
@@ -280,7 +280,7 @@ impl World {
         let changing = truth
             .group_records()
             .into_iter()
-            .find(|record| !self.is_at_rest(record));
+            .find(|record| !self.is_group_stable(record));
         if let Some(record) = changing {
             return Some(brief(&record));
         }
@@ -290,10 +290,10 @@ impl World {
     }
 
     /// Returns whether the group has a leader and all its replicas are voters on distinct active nodes.
-    fn is_at_rest(&self, record: &pb::GroupRecord) -> bool {
+    fn is_group_stable(&self, record: &pb::GroupRecord) -> bool {
         let group = GroupId::new(record.group_id);
         let is_active = |node: &u64| {
-            let node = self.whole.truth.node(NodeId::new(*node));
+            let node = self.cluster.catalog.node(NodeId::new(*node));
             node.is_some_and(|node| node.state() == pb::NodeState::Active)
         };
         let nodes: BTreeSet<u64> = record.replicas.iter().map(|replica| replica.node_id).collect();
@@ -303,7 +303,7 @@ impl World {
         record.formed
             && record.change.is_none()
             && record.removed.is_empty()
-            && self.whole.truth.moves_of(group).is_empty()
+            && self.cluster.catalog.moves_of(group).is_empty()
             && nodes.len() == record.replicas.len()
             && nodes.iter().all(is_active)
             && leader.is_some_and(|leader| {
@@ -343,23 +343,23 @@ impl World {
     }
 
     /// Returns whether the cluster has converged and stays idle, with no catalog proposals and no leader changes.
-    pub fn rests(&mut self) -> Result<bool, Violation> {
-        if !self.scene.whole {
+    pub fn stays_converged(&mut self) -> Result<bool, Violation> {
+        if !self.scenario.control_plane {
             return Ok(true);
         }
-        if self.unrest().is_some() {
+        if self.pending_work().is_some() {
             return Ok(false);
         }
-        let picture = |world: &Self| {
+        let snapshot = |world: &Self| {
             let leaders = world.groups().into_iter().map(|group| (group, world.leader(group)));
             let leaders: Vec<_> = leaders.collect();
             let (_, meta) = leaders[0];
             let meta = meta.and_then(|no| world.nodes[no - 1].group(GroupId::META));
             (meta.map(|meta| meta.status()), leaders)
         };
-        let before = picture(self);
-        self.run_until(self.now + REST)?;
-        Ok(picture(self) == before && self.unrest().is_none())
+        let before = snapshot(self);
+        self.run_until(self.now + IDLE_PERIOD)?;
+        Ok(snapshot(self) == before && self.pending_work().is_none())
     }
 }
 

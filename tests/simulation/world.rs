@@ -13,28 +13,28 @@ use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, NodeId, ReplicaId, ShardId};
 use mainstem::raft::{Applied, LogRetention, StartMode};
 
-use super::ask::{self, Answers, Ask, AskResult};
+use super::ask::{self, Responses, Request, Response};
 use super::changes::Swap;
 use super::consumers::Consumers;
 use super::host;
-use super::invariants::{Invariants, Verdict, Violation, broken};
+use super::invariants::{Invariants, Verdict, Violation, violation};
 use super::load::{Client, Kind, Next, create_shard};
 use super::moves::Catalog;
 use super::net::{MS, Net, NodeNo};
-use super::node::{Node, Run, Standing, Wanted, founders, replica};
+use super::node::{Node, Run, NodeState, Assignment, founders, replica};
 pub use super::planted::Planted;
 use super::rng::Rng;
 use super::trace::Trace;
 use super::trims::Trims;
-use super::whole::Whole;
+use super::whole::ClusterState;
 
 /// The configuration of a simulation.
 #[derive(Debug, Clone)]
-pub struct Scene {
+pub struct Scenario {
     pub nodes: usize,
     /// Each group with the nodes of its initial voters.
     pub groups: Vec<(GroupId, Vec<NodeNo>)>,
-    pub keep: LogRetention,
+    pub retention: LogRetention,
     /// Duration of the fault injection phase.
     pub chaos: Duration,
     pub planted: Option<Planted>,
@@ -49,75 +49,75 @@ pub struct Scene {
     /// Enables fsync failures, which stop the node.
     pub failed_syncs: bool,
     /// Runs the real control plane, whose catalog determines the groups.
-    pub whole: bool,
+    pub control_plane: bool,
     /// Enables bursts of operator commands while a node is down. Requires `control_plane`.
-    pub rushes: bool,
+    pub admin_bursts: bool,
     /// Enables permanent replica failures on running nodes. Requires `control_plane`.
-    pub ends: bool,
+    pub replica_failures: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Due {
+pub enum Event {
     WriteDone(NodeNo, u64),
     Start(NodeNo),
     Resume(NodeNo),
     Flush(NodeNo),
     Client(usize),
     /// A request has timed out.
-    Late(u64),
-    Make(GroupId),
+    Timeout(u64),
+    CreateShard(GroupId),
     Fault,
     Change,
     Move,
     Trim,
     Consume,
-    Order,
+    Admin,
 }
 
 /// The recipient of a response.
 #[derive(Debug, Clone)]
-pub enum Asker {
+pub enum Requester {
     Client(usize),
     Shard(ShardId, GroupId),
     Change(String),
     /// The deletion of a removed replica's data.
-    Emptied(ReplicaId),
+    DeleteReplica(ReplicaId),
     /// A step of the shard move with this id.
     Move(ShardId, u64),
     /// The seal of an aborted move.
-    LateSeal(ShardId, u64),
+    StaleSeal(ShardId, u64),
     /// A node's confirmation that it has applied and flushed the seal of a move.
     Flush(ShardId, u64, NodeNo),
     /// An operation on the shard that this group originally owned.
     Trim(ShardId, GroupId),
     /// A consumer's client.
-    Claimer(usize),
+    Consumer(usize),
     /// A graceful shutdown. The node stops once it has transferred its leaderships.
     Stopping(NodeNo),
 }
 
 pub struct World {
-    pub scene: Scene,
+    pub scenario: Scenario,
     pub now: u64,
     pub rng: Rng,
     pub net: Net,
     pub nodes: Vec<Node>,
     pub places: BTreeMap<ReplicaId, NodeNo>,
-    pub due: BinaryHeap<Reverse<(u64, u64, Due)>>,
+    pub events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     pub trace: Trace,
     pub invariants: Invariants,
     pub clients: Vec<Client>,
     pub tokens: u64,
     /// When set, no new faults or client requests start.
     pub quiet: bool,
-    answers: Answers,
-    asked: BTreeMap<u64, (NodeNo, Asker)>,
-    numbers: u64,
+    responses: Responses,
+    in_flight: BTreeMap<u64, (NodeNo, Requester)>,
+    last_id: u64,
     pub slices: u64,
     /// Number of installed snapshots.
     pub snapshots: u64,
     /// The shards that exist.
-    pub made: BTreeSet<ShardId>,
+    pub shards: BTreeSet<ShardId>,
     pub catalog: Catalog,
     pub swaps: BTreeMap<GroupId, Swap>,
     /// For each group, the time before which no further change is requested.
@@ -125,8 +125,8 @@ pub struct World {
     /// Replicas that have left their group but whose data has not been deleted yet.
     pub former: BTreeMap<ReplicaId, (GroupId, NodeNo)>,
     /// Number of replicas added after the initial ones.
-    pub given: usize,
-    pub whole: Whole,
+    pub replicas_added: usize,
+    pub cluster: ClusterState,
     pub trims: Trims,
     pub consumers: Consumers,
 }
@@ -136,34 +136,34 @@ pub fn shard_of(group: GroupId) -> ShardId {
 }
 
 impl World {
-    pub fn new(seed: u64, scene: Scene, dir: &std::path::Path) -> Self {
+    pub fn new(seed: u64, scenario: Scenario, dir: &std::path::Path) -> Self {
         let mut nodes = Vec::new();
         let mut places = BTreeMap::new();
         // With a control plane, the other nodes join later.
-        for no in 1..=if scene.whole { 1 } else { scene.nodes } {
+        for no in 1..=if scenario.control_plane { 1 } else { scenario.nodes } {
             let path: PathBuf = dir.join(format!("node-{no}"));
             let mut node = Node::new(no, path);
-            for (group, voters) in &scene.groups {
+            for (group, voters) in &scenario.groups {
                 let replica = replica(*group, no);
                 let origin = if voters.contains(&no) {
                     StartMode::Bootstrap(founders(*group, voters))
-                } else if scene.planted == Some(Planted::LearnersCount) {
+                } else if scenario.planted == Some(Planted::LearnersCount) {
                     StartMode::Join
                 } else {
                     continue;
                 };
                 places.insert(replica, no);
-                node.wanted.push(Wanted {
+                node.assignments.push(Assignment {
                     group: *group,
                     replica,
-                    origin,
-                    gone: false,
+                    mode: origin,
+                    is_removed: false,
                 });
             }
             nodes.push(node);
         }
         let mut clients = Vec::new();
-        for (group, _) in &scene.groups {
+        for (group, _) in &scenario.groups {
             let shard = shard_of(*group);
             for n in 0..2 {
                 clients.push(Client::new(Kind::Producer(group.get() * 10 + n), shard, *group));
@@ -172,30 +172,30 @@ impl World {
             clients.push(Client::new(Kind::Reader, shard, *group));
         }
         Self {
-            scene,
+            scenario,
             now: 0,
             rng: Rng::new(seed, 1),
             net: Net::new(Rng::new(seed, 2)),
             nodes,
             places,
-            due: BinaryHeap::new(),
+            events: BinaryHeap::new(),
             trace: Trace::default(),
             invariants: Invariants::default(),
             clients,
             tokens: 0,
             quiet: false,
-            answers: Answers::default(),
-            asked: BTreeMap::new(),
-            numbers: 0,
+            responses: Responses::default(),
+            in_flight: BTreeMap::new(),
+            last_id: 0,
             slices: 0,
             snapshots: 0,
-            made: BTreeSet::new(),
+            shards: BTreeSet::new(),
             catalog: Catalog::default(),
             swaps: BTreeMap::new(),
             busy: BTreeMap::new(),
             former: BTreeMap::new(),
-            given: 0,
-            whole: Whole::default(),
+            replicas_added: 0,
+            cluster: ClusterState::default(),
             trims: Trims::default(),
             consumers: Consumers::default(),
         }
@@ -205,9 +205,9 @@ impl World {
         self.trace.note(self.now, what);
     }
 
-    pub fn at(&mut self, at: u64, due: Due) {
-        self.numbers += 1;
-        self.due.push(Reverse((at.max(self.now), self.numbers, due)));
+    pub fn at(&mut self, at: u64, due: Event) {
+        self.last_id += 1;
+        self.events.push(Reverse((at.max(self.now), self.last_id, due)));
     }
 
     pub fn node(&mut self, no: NodeNo) -> &mut Node {
@@ -216,23 +216,23 @@ impl World {
 
     /// Starts a node unless it is running or is not a member.
     pub fn start(&mut self, no: NodeNo) -> Verdict {
-        let (nodes, keep) = (self.scene.nodes, self.scene.keep);
+        let (nodes, keep) = (self.scenario.nodes, self.scenario.retention);
         let node = &mut self.nodes[no - 1];
-        if node.run.is_some() || node.standing != Standing::Member {
+        if node.run.is_some() || node.standing != NodeState::Member {
             return Ok(());
         }
         node.start(&self.net, nodes, &self.places, keep, &self.catalog.floors)
-            .map_err(|e| broken("a node restarts after a crash", format!("node {no}: {e}")))?;
+            .map_err(|e| violation("a node restarts after a crash", format!("node {no}: {e}")))?;
         let boot = node.boot;
         let mut flush = self.rng.range(300, 3_000) * MS;
-        if self.scene.planted == Some(Planted::LearnersCount) {
+        if self.scenario.planted == Some(Planted::LearnersCount) {
             // Delay the flush, so that the planted bug is read from the log.
             flush += 5_000 * MS;
         }
-        self.at(self.now + flush, Due::Flush(no));
+        self.at(self.now + flush, Event::Flush(no));
         self.note(format_args!("n{no} starts, boot {boot}"));
-        self.look_at_votes(no);
-        self.look_at_disk(no)?;
+        self.observe_votes(no);
+        self.observe_disk(no)?;
         self.slice(no)
     }
 
@@ -245,9 +245,9 @@ impl World {
             return Ok(());
         }
         if power {
-            self.net.darken(no);
+            self.net.power_off(no);
         }
-        self.net.leave(no);
+        self.net.close_listener(no);
         if let Some(run) = self.nodes[no - 1].run.take() {
             let node = &mut self.nodes[no - 1];
             let mark = node.disk.mark();
@@ -258,7 +258,7 @@ impl World {
                 store.commit_waiting();
             }
             let Some(store) = std::sync::Arc::into_inner(store) else {
-                return Err(broken("a stopped node releases its store", format!("node {no}")));
+                return Err(violation("a stopped node releases its store", format!("node {no}")));
             };
             drop(store);
             let what = node.disk.crash(&mark, power, &mut self.rng);
@@ -266,12 +266,12 @@ impl World {
             let cut = if half { ", with an interrupted write" } else { "" };
             self.note(format_args!("n{no} {how}{cut}: {what}"));
         }
-        let lost: Vec<u64> = (self.asked.iter())
+        let lost: Vec<u64> = (self.in_flight.iter())
             .filter(|(_, (at, _))| *at == no)
             .map(|(id, _)| *id)
             .collect();
         for id in lost {
-            self.on_reply(id, AskResult::Lost)?;
+            self.on_reply(id, Response::Lost)?;
         }
         Ok(())
     }
@@ -283,7 +283,7 @@ impl World {
                 let run = node.run.as_ref()?;
                 Some(run.deadline?.max(run.paused_until))
             });
-            let due = self.due.peek().map(|Reverse((at, ..))| *at);
+            let due = self.events.peek().map(|Reverse((at, ..))| *at);
             let next = timers.chain(due).chain(self.net.next_at()).min();
             let Some(next) = next.filter(|next| *next <= end) else {
                 self.now = self.now.max(end);
@@ -298,12 +298,12 @@ impl World {
 
     fn step(&mut self) -> Verdict {
         self.net.advance(self.now);
-        while let Some(Reverse((at, _, due))) = self.due.peek().copied() {
+        while let Some(Reverse((at, _, due))) = self.events.peek().copied() {
             if at > self.now {
                 break;
             }
-            self.due.pop();
-            self.happen(due)?;
+            self.events.pop();
+            self.handle(due)?;
         }
         let now = self.now;
         let timers = self.nodes.iter().filter(|node| {
@@ -316,7 +316,7 @@ impl World {
         while !ready.is_empty() {
             rounds += 1;
             if rounds > 10_000 {
-                return Err(broken("time advances", format!("nodes {ready:?} never become idle")));
+                return Err(violation("time advances", format!("nodes {ready:?} never become idle")));
             }
             let mut order: Vec<NodeNo> = std::mem::take(&mut ready).into_iter().collect();
             self.rng.shuffle(&mut order);
@@ -351,10 +351,10 @@ impl World {
         }
         let failures = std::mem::take(&mut *run.failures.lock());
         if let Some(failure) = failures.first() {
-            return Err(broken("a replica starts", format!("node {no}: {failure}")));
+            return Err(violation("a replica starts", format!("node {no}: {failure}")));
         }
         if let Some(poison) = run.store.poisoned().borrow().as_ref() {
-            return Err(broken("a store is not poisoned", format!("node {no}: {poison:?}")));
+            return Err(violation("a store is not poisoned", format!("node {no}: {poison:?}")));
         }
         if !run.writing && run.store.has_waiting() {
             run.writing = true;
@@ -365,47 +365,47 @@ impl World {
                 _ => self.rng.range(50, 500) * 1_000,
             };
             let boot = self.nodes[no - 1].boot;
-            self.at(now + takes, Due::WriteDone(no, boot));
+            self.at(now + takes, Event::WriteDone(no, boot));
         }
-        self.look(no)?;
-        self.hear(no)?;
-        let answers = std::mem::take(&mut *self.answers.lock());
-        for (id, reply) in answers {
+        self.observe(no)?;
+        self.observe_catalog(no)?;
+        let responses = std::mem::take(&mut *self.responses.lock());
+        for (id, reply) in responses {
             self.on_reply(id, reply)?;
         }
         Ok(())
     }
 
-    fn happen(&mut self, due: Due) -> Verdict {
-        match due {
-            Due::WriteDone(no, boot) => self.write_done(no, boot),
-            Due::Start(no) => self.start(no),
-            Due::Resume(no) => self.slice(no),
-            Due::Flush(no) => {
+    fn handle(&mut self, event: Event) -> Verdict {
+        match event {
+            Event::WriteDone(no, boot) => self.write_done(no, boot),
+            Event::Start(no) => self.start(no),
+            Event::Resume(no) => self.slice(no),
+            Event::Flush(no) => {
                 let node = &self.nodes[no - 1];
                 if let Some(run) = &node.run {
                     let entered = run.runtime.enter();
                     run.store
                         .state()
                         .flush()
-                        .map_err(|e| broken("state is flushed", e.to_string()))?;
+                        .map_err(|e| violation("state is flushed", e.to_string()))?;
                     drop(entered);
                     self.note(format_args!("n{no} has flushed"));
                     let at = self.now + self.rng.range(500, 4_000) * MS;
-                    self.at(at, Due::Flush(no));
+                    self.at(at, Event::Flush(no));
                     return self.slice(no);
                 }
                 Ok(())
             }
-            Due::Client(at) => self.client(at),
-            Due::Late(id) => self.on_reply(id, AskResult::Lost),
-            Due::Make(group) => self.make_shard(group),
-            Due::Fault => self.fault(),
-            Due::Change => self.change(),
-            Due::Move => self.move_shards(),
-            Due::Trim => self.trim(),
-            Due::Consume => self.consume(),
-            Due::Order => self.order(),
+            Event::Client(at) => self.client(at),
+            Event::Timeout(id) => self.on_reply(id, Response::Lost),
+            Event::CreateShard(group) => self.ensure_shard(group),
+            Event::Fault => self.fault(),
+            Event::Change => self.step_membership(),
+            Event::Move => self.move_shards(),
+            Event::Trim => self.step_trims(),
+            Event::Consume => self.step_consumers(),
+            Event::Admin => self.step_admin(),
         }
     }
 
@@ -418,7 +418,7 @@ impl World {
         let Some(run) = node.run.as_mut() else { return Ok(()) };
         if run.paused_until > now {
             let at = run.paused_until;
-            self.at(at, Due::WriteDone(no, boot));
+            self.at(at, Event::WriteDone(no, boot));
             return Ok(());
         }
         run.writing = false;
@@ -429,75 +429,75 @@ impl World {
         drop(entered);
         if fails && !host::fail_next_sync(false) {
             self.note(format_args!("a sync of n{no} fails"));
-            return self.end_and_start(no, false);
+            return self.crash_and_restart(no, false);
         }
         // With the planted skipped fsyncs, the test must catch the consequences instead of the missing votes.
-        if synced || self.scene.planted == Some(Planted::SkippedSync) {
-            self.look_at_votes(no);
-            self.look_at_disk(no)?;
+        if synced || self.scenario.planted == Some(Planted::SkippedSync) {
+            self.observe_votes(no);
+            self.observe_disk(no)?;
         }
         self.slice(no)
     }
 
     /// Sends a request to a node and returns its id. Returns `None` if the node is down or has no replica of the group.
-    pub fn ask(&mut self, no: NodeNo, group: GroupId, ask: Ask, asker: Asker) -> Result<Option<u64>, Violation> {
+    pub fn request(&mut self, no: NodeNo, group: GroupId, ask: Request, requester: Requester) -> Result<Option<u64>, Violation> {
         let node = &self.nodes[no - 1];
         let (Some(run), Some(found)) = (&node.run, node.group(group)) else {
             return Ok(None);
         };
-        self.numbers += 1;
-        let id = self.numbers;
-        let careless = self.scene.planted == Some(Planted::EarlyAck);
+        self.last_id += 1;
+        let id = self.last_id;
+        let acks_early = self.scenario.planted == Some(Planted::EarlyAck);
         let ask = match ask {
-            Ask::Propose(command) if careless && matches!(asker, Asker::Client(_)) => Ask::ProposeCarelessly(command),
+            Request::Propose(command) if acks_early && matches!(asker, Asker::Client(_)) => Request::ProposeWithEarlyAck(command),
             other => other,
         };
         run.runtime
-            .spawn(ask::serve(id, found, run.groups.clone(), ask, self.answers.clone()));
-        self.asked.insert(id, (no, asker));
-        self.at(self.now + 3_000 * MS, Due::Late(id));
+            .spawn(ask::serve(id, found, run.groups.clone(), ask, self.responses.clone()));
+        self.in_flight.insert(id, (no, requester));
+        self.at(self.now + 3_000 * MS, Event::Timeout(id));
         self.slice(no)?;
         Ok(Some(id))
     }
 
     /// Spawns `work` on a running node, without a timeout.
-    pub fn entrust<W>(&mut self, no: NodeNo, asker: Asker, work: impl FnOnce(&Run) -> W) -> Verdict
+    pub fn spawn_on<W>(&mut self, no: NodeNo, requester: Requester, work: impl FnOnce(&Run) -> W) -> Verdict
     where
-        W: Future<Output = AskResult> + Send + 'static,
+        W: Future<Output = Response> + Send + 'static,
     {
         let Some(run) = &self.nodes[no - 1].run else {
             return Ok(());
         };
-        self.numbers += 1;
-        let (id, work, answers) = (self.numbers, work(run), self.answers.clone());
+        self.last_id += 1;
+        let (id, work, answers) = (self.last_id, work(run), self.responses.clone());
         run.runtime.spawn(async move {
             let reply = work.await;
             answers.lock().push((id, reply));
         });
-        self.asked.insert(id, (no, asker));
+        self.in_flight.insert(id, (no, requester));
         self.slice(no)
     }
 
     /// Returns whether the replica's data is being deleted.
-    pub fn is_clearing(&self, old: ReplicaId) -> bool {
-        let of = |asker: &Asker| matches!(asker, Asker::Emptied(replica) if *replica == old);
-        self.asked.values().any(|(_, asker)| of(asker))
+    pub fn is_deleting(&self, old: ReplicaId) -> bool {
+        let is_deletion = |asker: &Requester| matches!(asker, Asker::Emptied(replica) if *replica == old);
+        self.in_flight.values().any(|(_, asker)| is_deletion(asker))
     }
 
     /// Delivers a response to its requester, unless the request has already timed out.
-    fn on_reply(&mut self, id: u64, reply: AskResult) -> Verdict {
-        let Some((no, asker)) = self.asked.remove(&id) else {
+    fn on_reply(&mut self, id: u64, reply: Response) -> Verdict {
+        let Some((no, asker)) = self.in_flight.remove(&id) else {
             return Ok(());
         };
         match asker {
-            Asker::Client(at) => {
+            Requester::Client(at) => {
                 let places = &self.places;
                 let client = &mut self.clients[at];
-                let before = self.invariants.acked_stays.count();
+                let before = self.invariants.durability.count();
                 let nodes = self.nodes.len();
                 let place = |r: ReplicaId| places.get(&r).copied();
                 let next = client.on_reply(&reply, place, nodes, &mut self.rng, &mut self.invariants)?;
-                if self.invariants.acked_stays.count() > before {
+                if self.invariants.durability.count() > before {
                     self.note(format_args!("c{at} acked by n{no}: {}", reply.brief()));
                 }
                 let wait = match next {
@@ -508,30 +508,30 @@ impl World {
                     }
                 };
                 // Slow each client down, because scenarios with a control plane have more clients.
-                let wait = if self.scene.whole { 8 * wait } else { wait };
-                self.at(self.now + wait, Due::Client(at));
+                let wait = if self.scenario.control_plane { 8 * wait } else { wait };
+                self.at(self.now + wait, Event::Client(at));
             }
-            Asker::Shard(shard, group) => {
+            Requester::Shard(shard, group) => {
                 if matches!(
                     reply,
                     AskResult::Applied(_, _, Applied::Command(GroupOutcome::Created { .. }))
                 ) {
-                    self.made.insert(shard);
+                    self.shards.insert(shard);
                     self.catalog.owners.entry(shard).or_insert(group);
                     self.note(format_args!("{shard} was created"));
                 } else {
-                    self.at(self.now + 20 * MS, Due::Make(group));
+                    self.at(self.now + 20 * MS, Event::CreateShard(group));
                 }
             }
-            Asker::Emptied(replica) => self.emptied(replica, &reply),
-            Asker::Move(shard, id) => self.on_move_reply(shard, id, &reply)?,
-            Asker::LateSeal(shard, id) => self.on_late_reply(shard, id, &reply)?,
-            Asker::Flush(shard, id, no) => self.on_flush_reply(shard, id, no, &reply),
-            Asker::Trim(shard, group) => self.on_trim_reply(shard, group, &reply)?,
-            Asker::Claimer(at) => self.on_claimer_reply(at, &reply)?,
-            Asker::Stopping(no) if reply == AskResult::Done => self.end_and_start(no, false)?,
-            Asker::Stopping(_) => {}
-            Asker::Change(what) => self.note(format_args!("{what}: {}", reply.brief())),
+            Requester::DeleteReplica(replica) => self.on_replica_deleted(replica, &reply),
+            Requester::Move(shard, id) => self.on_move_reply(shard, id, &reply)?,
+            Requester::StaleSeal(shard, id) => self.on_stale_seal_reply(shard, id, &reply)?,
+            Requester::Flush(shard, id, no) => self.on_flush_reply(shard, id, no, &reply),
+            Requester::Trim(shard, group) => self.on_trim_reply(shard, group, &reply)?,
+            Requester::Consumer(at) => self.on_consumer_response(at, &reply)?,
+            Requester::Stopping(no) if reply == Response::Done => self.crash_and_restart(no, false)?,
+            Requester::Stopping(_) => {}
+            Requester::Change(what) => self.note(format_args!("{what}: {}", reply.brief())),
         }
         Ok(())
     }
@@ -549,7 +549,7 @@ impl World {
     fn client(&mut self, at: usize) -> Verdict {
         let now_us = 1_750_000_000_000_000 + self.now / 1_000;
         let begin = !self.quiet;
-        self.look_at_name(at);
+        self.check_name_reuse(at);
         let client = &mut self.clients[at];
         if client.waiting.is_some() || client.retired {
             return Ok(());
@@ -557,32 +557,32 @@ impl World {
         let asked = client.ask(&mut self.tokens, &mut self.rng, &self.invariants, now_us, begin);
         let (target, group) = (client.target, client.group);
         let Some(ask) = asked else {
-            self.at(self.now + 100 * MS, Due::Client(at));
+            self.at(self.now + 100 * MS, Event::Client(at));
             return Ok(());
         };
         // Set this first, because the response may arrive immediately.
         self.clients[at].waiting = Some(0);
-        if self.ask(target, group, ask, Asker::Client(at))?.is_none() {
+        if self.request(target, group, ask, Requester::Client(at))?.is_none() {
             self.clients[at].waiting = None;
             self.clients[at].target = self.rng.range(1, self.nodes.len() as u64 + 1) as NodeNo;
-            if self.scene.whole {
+            if self.scenario.control_plane {
                 // The group may have been deleted.
                 self.look_up(at);
             }
             let wait = self.rng.range(1, 30) * MS;
-            self.at(self.now + wait, Due::Client(at));
+            self.at(self.now + wait, Event::Client(at));
         }
         Ok(())
     }
 
     /// Proposes the creation of the group's shard, and retries until it succeeds.
-    fn make_shard(&mut self, group: GroupId) -> Verdict {
+    fn ensure_shard(&mut self, group: GroupId) -> Verdict {
         let shard = shard_of(group);
         let leader = self.leader(group);
-        let target = leader.unwrap_or_else(|| self.rng.range(1, self.scene.nodes as u64 + 1) as NodeNo);
-        let ask = Ask::Propose(create_shard(shard));
-        if self.ask(target, group, ask, Asker::Shard(shard, group))?.is_none() {
-            self.at(self.now + 20 * MS, Due::Make(group));
+        let target = leader.unwrap_or_else(|| self.rng.range(1, self.scenario.nodes as u64 + 1) as NodeNo);
+        let ask = Request::Propose(create_shard(shard));
+        if self.request(target, group, ask, Requester::Shard(shard, group))?.is_none() {
+            self.at(self.now + 20 * MS, Event::CreateShard(group));
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mainstem::model::{GroupId, ReplicaId, Sequence, ShardId};
 
 use super::log_matching::Leader;
-use super::{Verdict, broken};
+use super::{Verdict, violation};
 
 const NAME: &str = "acknowledged messages are not lost";
 
@@ -27,13 +27,13 @@ pub struct Ack {
 }
 
 #[derive(Default)]
-pub struct AckedStays {
+pub struct Durability {
     acks: BTreeMap<u64, Ack>,
-    never: BTreeSet<u64>,
+    not_processed: BTreeSet<u64>,
     tails: BTreeMap<ShardId, Sequence>,
 }
 
-impl AckedStays {
+impl Durability {
     /// Records an acknowledged message.
     pub fn acked(&mut self, token: u64, ack: Ack) {
         if let Some(sequence) = ack.sequence {
@@ -45,7 +45,7 @@ impl AckedStays {
 
     /// Records a message that was reported as not processed and was not retried.
     pub fn did_not_happen(&mut self, token: u64) {
-        self.never.insert(token);
+        self.not_processed.insert(token);
     }
 
     pub fn count(&self) -> usize {
@@ -64,7 +64,7 @@ impl AckedStays {
             *tail = (*tail).max(seen);
             return Ok(());
         }
-        Err(broken(
+        Err(violation(
             "reads are linearizable",
             format!(
                 "{shard}: messages below {at_least} had been acknowledged or read, but the read saw the tail {seen}"
@@ -74,7 +74,7 @@ impl AckedStays {
 
     /// Checks that a new leader has every acknowledged entry. `term_of` returns the term of its entry at an index,
     /// [`PURGED`] if the entry was applied and purged, or `None` if there is none.
-    pub fn leads(
+    pub fn check_leader(
         &self,
         group: GroupId,
         replica: ReplicaId,
@@ -90,7 +90,7 @@ impl AckedStays {
             }
             let found = term_of(index);
             if found != Some(term) && found != Some(PURGED) {
-                return Err(broken(
+                return Err(violation(
                     NAME,
                     format!(
                         "{replica} leads {group} in term {in_term:?} without message {token}, acknowledged as #{index} of term \
@@ -103,12 +103,12 @@ impl AckedStays {
     }
 
     /// Checks a replica's final content. `found` maps each token to the sequences at which it is stored.
-    pub fn holds(&self, shard: ShardId, replica: ReplicaId, found: &BTreeMap<u64, Vec<Sequence>>) -> Verdict {
+    pub fn check_stored(&self, shard: ShardId, replica: ReplicaId, found: &BTreeMap<u64, Vec<Sequence>>) -> Verdict {
         let all = |token: &u64| found.get(token).map_or(&[][..], Vec::as_slice);
         for (token, ack) in self.acks.iter().filter(|(_, ack)| ack.shard == shard) {
             let at = all(token);
             if at.is_empty() || ack.sequence.is_some_and(|s| !at.contains(&s)) {
-                return Err(broken(
+                return Err(violation(
                     NAME,
                     format!(
                         "message {token} was acknowledged at {:?} of {shard}, {replica} has it at {at:?}",
@@ -118,14 +118,14 @@ impl AckedStays {
             }
         }
         if let Some((token, at)) = found.iter().find(|(_, at)| at.len() > 1) {
-            return Err(broken(
+            return Err(violation(
                 "a message is stored once",
                 format!("{replica} holds message {token} of {shard} at {at:?}"),
             ));
         }
-        match self.never.iter().find(|token| found.contains_key(token)) {
+        match self.not_processed.iter().find(|token| found.contains_key(token)) {
             None => Ok(()),
-            Some(token) => Err(broken(
+            Some(token) => Err(violation(
                 "an unprocessed message is not stored",
                 format!(
                     "message {token} of {shard} was reported as not processed, but {replica} has it at {:?}",
@@ -145,8 +145,8 @@ mod tests {
     const BY: ReplicaId = ReplicaId::new(701);
 
     /// Message 1 was acknowledged at sequence 5, as entry #9 of term (2, 701). Message 2 was not processed.
-    fn acked() -> AckedStays {
-        let mut checker = AckedStays::default();
+    fn acked() -> Durability {
+        let mut checker = Durability::default();
         let ack = Ack {
             group: GROUP,
             shard: SHARD,
@@ -159,11 +159,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_in_the_end_as_it_was_answered_is_caught() {
+    fn final_state_that_contradicts_acks_is_caught() {
         let holds = |found: &[(u64, &[u64])]| {
             let all = |at: &[u64]| at.iter().copied().map(Sequence::new).collect();
             let found = found.iter().map(|(token, at)| (*token, all(at))).collect();
-            acked().holds(SHARD, BY, &found)
+            acked().check_stored(SHARD, BY, &found)
         };
         assert_eq!(
             holds(&[(1, &[5]), (3, &[6])]),
@@ -181,8 +181,8 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_without_what_was_acknowledged_is_caught() {
-        let leads = |in_term, has| acked().leads(GROUP, BY, in_term, |index| if index == 9 { has } else { None });
+    fn leader_without_acknowledged_entry_is_caught() {
+        let leads = |in_term, has| acked().check_leader(GROUP, BY, in_term, |index| if index == 9 { has } else { None });
         assert_eq!(leads((3, 702), Some((2, 701))), Ok(()));
         assert_eq!(leads((3, 702), Some(PURGED)), Ok(()));
         assert!(leads((3, 702), None).is_err(), "the log is too short");
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_misses_what_was_acknowledged_or_read_is_caught() {
+    fn stale_read_is_caught() {
         let mut checker = acked();
         let before = checker.tail(SHARD);
         assert_eq!(before, Sequence::new(6));

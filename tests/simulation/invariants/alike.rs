@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use mainstem::model::{GroupId, ShardId};
 use mainstem::wire::internal as pb;
 
-use super::{Verdict, broken};
+use super::{Verdict, violation};
 
 pub const NAME: &str = "replicas apply entries identically";
 
 /// The first shard record observed for each (shard, group, applied index), and the node that had it.
 #[derive(Default)]
-pub struct Alike(BTreeMap<(ShardId, GroupId, u64), (pb::ShardRecord, String)>);
+pub struct Determinism(BTreeMap<(ShardId, GroupId, u64), (pb::ShardRecord, String)>);
 
-impl Alike {
+impl Determinism {
     /// Checks a shard's record on a node whose replica of `group` has applied the log up to `applied`.
-    pub fn holds(
+    pub fn check_record(
         &mut self,
         shard: ShardId,
         group: GroupId,
@@ -28,7 +28,7 @@ impl Alike {
         if first == record {
             return Ok(());
         }
-        Err(broken(
+        Err(violation(
             NAME,
             format!("{shard} after {group} #{applied}: {first_by} has {first:?}, {by} has {record:?}"),
         ))
@@ -36,14 +36,14 @@ impl Alike {
 }
 
 #[test]
-fn a_replica_that_has_removed_less_is_caught() {
+fn replica_that_removed_less_is_caught() {
     let (shard, group) = (ShardId::new(73), GroupId::new(7));
     let record = |floor| pb::ShardRecord {
         floor,
         tail: 9,
         ..pb::ShardRecord::default()
     };
-    let mut seen = Alike::default();
+    let mut seen = Determinism::default();
     assert_eq!(seen.holds(shard, group, 5, &record(3), "n1"), Ok(()));
     assert_eq!(seen.holds(shard, group, 6, &record(4), "n1"), Ok(()));
     assert_eq!(seen.holds(shard, group, 5, &record(3), "n2"), Ok(()));

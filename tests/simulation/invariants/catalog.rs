@@ -14,7 +14,7 @@ use mainstem::wire::internal as pb;
 
 use super::one_leader::Members;
 use super::seal_before_adopt::SealBeforeAdopt;
-use super::{Verdict, Violation, broken};
+use super::{Verdict, Violation, violation};
 use crate::net::NodeNo;
 
 pub const NAME: &str = "the catalog protects all data";
@@ -28,7 +28,7 @@ pub struct Catalog {
     replicas: BTreeMap<(GroupId, ReplicaId), u64>,
     removed: BTreeSet<ReplicaId>,
     /// Replicas that must be deleted before their replacement can start on the same node.
-    succeeded: BTreeSet<ReplicaId>,
+    replaced_in_place: BTreeSet<ReplicaId>,
     /// Removed replicas whose deletion has not been confirmed.
     leaving: BTreeMap<ReplicaId, (GroupId, u64)>,
     nodes_removed: BTreeSet<u64>,
@@ -56,10 +56,10 @@ impl Catalog {
     /// Checks a new version of a group's record.
     pub fn group(&mut self, record: &pb::GroupRecord) -> Verdict {
         let group = GroupId::new(record.group_id);
-        let wrong = |why: String| Err(broken(NAME, format!("{group}: {why}")));
-        self.succeeded.extend(succeeded(record));
+        let wrong = |why: String| Err(violation(NAME, format!("{group}: {why}")));
+        self.replaced_in_place.extend(replaced_in_place(record));
         let mut nodes = BTreeSet::new();
-        let stays = |replica: &&pb::ReplicaRecord| !self.succeeded.contains(&ReplicaId::new(replica.replica_id));
+        let stays = |replica: &&pb::ReplicaRecord| !self.replaced_in_place.contains(&ReplicaId::new(replica.replica_id));
         for replica in record.replicas.iter().chain(&record.removed).filter(stays) {
             if !nodes.insert(replica.node_id) {
                 return wrong(format!(
@@ -101,11 +101,11 @@ impl Catalog {
     }
 
     /// Records that only the groups for which `exists` returns `true` remain.
-    pub fn groups(&mut self, there: impl Fn(GroupId) -> bool) {
+    pub fn groups(&mut self, exists: impl Fn(GroupId) -> bool) {
         let known: BTreeSet<GroupId> = self.replicas.keys().map(|(group, _)| *group).collect();
         for group in known
             .into_iter()
-            .filter(|group| *group != GroupId::META && !there(*group))
+            .filter(|group| *group != GroupId::META && !exists(*group))
         {
             self.keep_only(group, |_| false);
             self.leaving.retain(|_, (of, _)| *of != group);
@@ -125,7 +125,7 @@ impl Catalog {
     pub fn stream(&mut self, record: &pb::StreamRecord, shards: &SealBeforeAdopt) -> Verdict {
         for place in &record.shards {
             let shard = ShardId::new(place.shard_id);
-            let wrong = |why: String| Err(broken(NAME, format!("{shard}: {why}")));
+            let wrong = |why: String| Err(violation(NAME, format!("{shard}: {why}")));
             let now = (record.stream_id.clone(), place.group_id);
             let Some(before) = self.owners.insert(shard, now.clone()).filter(|before| *before != now) else {
                 continue;
@@ -149,7 +149,7 @@ impl Catalog {
     ///
     /// `applied` returns the highest index that any replica of a group has applied, and `members` the membership at
     /// that index.
-    pub fn has(
+    pub fn check_disk(
         &mut self,
         node: NodeNo,
         logs: Logs,
@@ -163,8 +163,8 @@ impl Catalog {
             if now.is_some_and(|(owner, _)| *owner == replica) {
                 continue;
             }
-            let wrong = |why: String| Err(broken(NAME, format!("n{node} has removed {replica} of {group}: {why}")));
-            if !self.removed.contains(&replica) && !self.succeeded.contains(&replica) {
+            let wrong = |why: String| Err(violation(NAME, format!("n{node} has removed {replica} of {group}: {why}")));
+            if !self.removed.contains(&replica) && !self.replaced_in_place.contains(&replica) {
                 return wrong("the catalog has not approved this".into());
             }
             gone.push(replica);
@@ -193,7 +193,7 @@ impl Catalog {
 }
 
 /// Returns the replicas that the pending change replaces on the same node.
-fn succeeded(record: &pb::GroupRecord) -> impl Iterator<Item = ReplicaId> {
+fn replaced_in_place(record: &pb::GroupRecord) -> impl Iterator<Item = ReplicaId> {
     let change = record.change.clone().unwrap_or_default();
     let on = |ids: &[u64]| -> BTreeMap<u64, u64> {
         let of = record
@@ -241,7 +241,7 @@ mod tests {
             voters: vec![voters.iter().copied().map(ReplicaId::new).collect()],
         };
         checker
-            .has(node, log.into_iter().collect(), |_| 9, |_| Some(members.clone()))
+            .check_disk(node, log.into_iter().collect(), |_| 9, |_| Some(members.clone()))
             .map(drop)
     }
 
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_goes_without_the_word_of_the_catalog_is_caught() {
+    fn deletion_without_catalog_approval_is_caught() {
         let mut checker = replaced(9);
         assert!(has(&mut checker, 3, None, &[1, 2, 4]).is_err());
         let mut checker = replaced(9);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_goes_before_others_have_everything_is_caught() {
+    fn deletion_before_majority_has_all_entries_is_caught() {
         let mut checker = replaced(8);
         assert_eq!(checker.group(&record(&[1, 2, 4], &[3])), Ok(()));
         assert!(has(&mut checker, 3, None, &[1, 2, 4]).is_err());
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_is_said_to_be_gone_and_is_there_is_caught() {
+    fn premature_deletion_record_is_caught() {
         let gone = |node_removed: bool| {
             let mut checker = replaced(9);
             assert_eq!(checker.group(&record(&[1, 2, 4], &[3])), Ok(()));
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn two_replicas_on_a_node_are_caught() {
+    fn two_replicas_on_one_node_are_caught() {
         let check = |replicas: &[u64], removed: &[u64]| Catalog::default().group(&record(replicas, removed));
         assert_eq!(check(&[1, 2, 3], &[]), Ok(()));
         assert!(check(&[1, 2, 12], &[]).is_err());
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_on_the_same_node_comes_when_a_majority_has_everything() {
+    fn in_place_replacement_needs_a_complete_majority() {
         for (second, is_enough) in [(9, true), (5, false)] {
             let mut checker = Catalog::default();
             let replaced = pb::GroupRecord {
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_changes_its_owner_without_an_adoption_is_caught() {
+    fn owner_change_without_adoption_is_caught() {
         let stream = |id: &str, group_id| pb::StreamRecord {
             stream_id: id.into(),
             shards: vec![pb::ShardPlacement {

@@ -4,31 +4,31 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem::model::ShardId;
 
-use super::{Verdict, broken};
+use super::{Verdict, violation};
 
-pub const AGAIN: &str = "an acknowledged message is not redelivered";
-pub const SKIPPED: &str = "the ack floor covers only acknowledged messages";
+pub const NO_REDELIVERY: &str = "an acknowledged message is not redelivered";
+pub const NO_SKIP: &str = "the ack floor covers only acknowledged messages";
 
 #[derive(Default)]
-struct OfShard {
+struct ShardAcks {
     /// Sequences that clients have acknowledged, whether or not the ack arrived.
-    said: BTreeSet<u64>,
+    sent: BTreeSet<u64>,
     /// Every sequence below this one is in `sent`.
-    said_below: u64,
+    sent_below: u64,
     /// Time at which each ack was confirmed to the client.
     confirmed: BTreeMap<u64, u64>,
 }
 
 #[derive(Default)]
-pub struct Consumed(BTreeMap<ShardId, OfShard>);
+pub struct Consumed(BTreeMap<ShardId, ShardAcks>);
 
 impl Consumed {
-    pub fn said(&mut self, shard: ShardId, sequence: u64) {
-        let of_shard = self.0.entry(shard).or_default();
-        of_shard.said.insert(sequence);
-        let next = &mut of_shard.said_below;
+    pub fn ack_sent(&mut self, shard: ShardId, sequence: u64) {
+        let acks = self.0.entry(shard).or_default();
+        acks.said.insert(sequence);
+        let next = &mut acks.said_below;
         *next = (*next).max(1);
-        while of_shard.said.contains(next) {
+        while acks.said.contains(next) {
             *next += 1;
         }
     }
@@ -43,23 +43,23 @@ impl Consumed {
     }
 
     /// Checks a message that was delivered for a request made at `requested_at`.
-    pub fn delivered(&self, shard: ShardId, sequence: u64, asked_at: u64) -> Verdict {
+    pub fn delivered(&self, shard: ShardId, sequence: u64, requested_at: u64) -> Verdict {
         let confirmed = self
             .0
             .get(&shard)
             .and_then(|of_shard| of_shard.confirmed.get(&sequence));
         match confirmed {
-            Some(at) if *at < asked_at => Err(broken(AGAIN, format!("{sequence} of {shard}"))),
+            Some(at) if *at < requested_at => Err(violation(NO_REDELIVERY, format!("{sequence} of {shard}"))),
             Some(_) | None => Ok(()),
         }
     }
 
     /// Checks the ack floor that a replica reports.
-    pub fn done_below(&self, shard: ShardId, floor: u64) -> Verdict {
-        let said_below = self.0.get(&shard).map_or(1, |of_shard| of_shard.said_below.max(1));
-        match floor > said_below {
-            true => Err(broken(
-                SKIPPED,
+    pub fn check_ack_floor(&self, shard: ShardId, floor: u64) -> Verdict {
+        let sent_below = self.0.get(&shard).map_or(1, |of_shard| of_shard.said_below.max(1));
+        match floor > sent_below {
+            true => Err(violation(
+                NO_SKIP,
                 format!("{said_below} of {shard} was not acknowledged, but the ack floor is {floor}"),
             )),
             false => Ok(()),
@@ -68,7 +68,7 @@ impl Consumed {
 }
 
 #[test]
-fn repetitions_and_gaps_are_caught() {
+fn redeliveries_and_skips_are_caught() {
     let shard = ShardId::new(73);
     let mut seen = Consumed::default();
     assert_eq!(seen.done_below(shard, 1), Ok(()));

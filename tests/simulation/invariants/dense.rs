@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use mainstem::model::{ReplicaId, Sequence, ShardId, StoredBatch};
 
-use super::{Verdict, broken};
+use super::{Verdict, violation};
 
 #[derive(Default)]
 pub struct Dense(BTreeMap<(ShardId, Sequence), (StoredBatch, ReplicaId)>);
 
 impl Dense {
     /// Checks a batch that a replica exposes. `expected` is the next sequence that it should start at.
-    pub fn shows(&mut self, shard: ShardId, expected: Sequence, batch: &StoredBatch, by: ReplicaId) -> Verdict {
+    pub fn check_batch(&mut self, shard: ShardId, expected: Sequence, batch: &StoredBatch, by: ReplicaId) -> Verdict {
         if batch.base != expected {
-            return Err(broken(
+            return Err(violation(
                 "sequences are dense",
                 format!(
                     "{by} has a batch at {} of {shard}, but {expected} was expected",
@@ -25,7 +25,7 @@ impl Dense {
         if first == batch {
             return Ok(());
         }
-        Err(broken(
+        Err(violation(
             "sequences never change their content",
             format!(
                 "{shard} at {}: {first_by} showed {first:?}, {by} shows {batch:?}",

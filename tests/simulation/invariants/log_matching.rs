@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use mainstem::model::{GroupId, ReplicaId};
 
-use super::{Verdict, broken};
+use super::{Verdict, violation};
 
 /// A term in the sense of the Raft paper, which corresponds to openraft's leader id.
 pub type Leader = (u64, u64);
@@ -27,7 +27,7 @@ impl LogMatching {
         if first == term {
             return Ok(());
         }
-        Err(broken(
+        Err(violation(
             "one entry is applied at an index",
             format!("{group} #{index}: {first_by} applied that of term {first:?}, {by} that of term {term:?}"),
         ))
@@ -55,7 +55,7 @@ impl LogMatching {
         };
         match common[..=agree].iter().find(|(_, x, y)| x != y) {
             None => Ok(()),
-            Some((index, x, y)) => Err(broken(
+            Some((index, x, y)) => Err(violation(
                 "log matching",
                 format!(
                     "{group}: {} and {} agree at #{} but not at #{index}: terms {:?} and {:?}, digests {:x} and {:x}",
@@ -67,7 +67,7 @@ impl LogMatching {
 }
 
 #[test]
-fn logs_that_differ_where_they_must_not_are_caught() {
+fn mismatching_logs_are_caught() {
     let (group, one, other) = (GroupId::new(7), ReplicaId::new(701), ReplicaId::new(702));
     let log = |entries: &[(u64, Entry)]| entries.iter().copied().collect::<BTreeMap<u64, Entry>>();
     let (first, second) = ((1, 701), (2, 702));

@@ -25,7 +25,7 @@ impl std::fmt::Display for Violation {
 
 pub type Verdict = Result<(), Violation>;
 
-pub fn broken(invariant: &'static str, what: impl Into<String>) -> Violation {
+pub fn violation(invariant: &'static str, what: impl Into<String>) -> Violation {
     Violation {
         invariant,
         what: what.into(),
@@ -37,8 +37,8 @@ pub fn broken(invariant: &'static str, what: impl Into<String>) -> Violation {
 pub struct Invariants {
     pub one_leader: one_leader::OneLeader,
     pub log_matching: log_matching::LogMatching,
-    pub acked_stays: acked_stays::AckedStays,
-    pub alike: alike::Alike,
+    pub durability: acked_stays::Durability,
+    pub determinism: alike::Determinism,
     pub dense: dense::Dense,
     pub one_owner: one_owner::OneOwner,
     pub seal_before_adopt: seal_before_adopt::SealBeforeAdopt,

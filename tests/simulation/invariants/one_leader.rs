@@ -20,7 +20,7 @@ use mainstem::model::{GroupId, ReplicaId};
 use mainstem::wire::internal as pb;
 
 use super::log_matching::Leader;
-use super::{Verdict, broken};
+use super::{Verdict, violation};
 
 pub const NAME: &str = "every leader was elected";
 
@@ -87,12 +87,12 @@ impl OneLeader {
 
     /// Checks a replica that is first observed as the leader with this id. Its latest membership is at `index`, and
     /// `own` is that entry unless it has been purged.
-    pub fn leads(&mut self, group: GroupId, id: Leader, boot: u64, index: u64, own: Option<&Members>) -> Verdict {
+    pub fn check_leader(&mut self, group: GroupId, id: Leader, boot: u64, index: u64, own: Option<&Members>) -> Verdict {
         let latest = self.latest.entry(group).or_insert(id);
         *latest = id.max(*latest);
         let wrong = |why: String| {
             let replica = ReplicaId::new(id.1);
-            Err(broken(NAME, format!("{replica} leads {group} in term {}: {why}", id.0)))
+            Err(violation(NAME, format!("{replica} leads {group} in term {}: {why}", id.0)))
         };
         let Some(election) = self.elections.get(&(group, id)) else {
             return wrong("no replica has its vote on disk".into());
@@ -120,8 +120,8 @@ impl OneLeader {
             return Ok(());
         };
         let votes = &election.votes;
-        let lacks = |set: &&BTreeSet<ReplicaId>| 2 * set.intersection(votes).count() <= set.len();
-        match members.voters.iter().find(lacks) {
+        let has_no_majority = |set: &&BTreeSet<ReplicaId>| 2 * set.intersection(votes).count() <= set.len();
+        match members.voters.iter().find(has_no_majority) {
             None => Ok(()),
             Some(set) => wrong(format!("of the voters {set:?}, only {votes:?} stored its vote")),
         }
@@ -176,12 +176,12 @@ mod tests {
         }
 
         fn leads(&mut self, id: Leader) -> Verdict {
-            self.0.leads(GROUP, id, 1, 5, None)
+            self.0.check_leader(GROUP, id, 1, 5, None)
         }
     }
 
     #[test]
-    fn whoever_was_elected_leads() {
+    fn elected_leader_is_accepted() {
         let mut history = Elections::three().voted((4, 2), &[2, 3]).voted((4, 3), &[3, 1]);
         assert_eq!(history.leads((4, 2)), Ok(()));
         assert!(history.0.is_latest(GROUP, (4, 2)));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_without_a_majority_of_votes_is_caught() {
+    fn leader_without_majority_is_caught() {
         assert!(Elections::three().leads((4, 2)).is_err(), "no vote at all");
         assert!(
             Elections::three().voted((4, 2), &[2]).leads((4, 2)).is_err(),
@@ -206,25 +206,25 @@ mod tests {
             elsewhere.leads((4, 2)).is_err(),
             "votes for another candidate in the same term number"
         );
-        let mut heard = Elections::three().voted((4, 2), &[2]).stored((4, 2), true, &[1, 3]);
+        let mut followers = Elections::three().voted((4, 2), &[2]).stored((4, 2), true, &[1, 3]);
         assert!(heard.leads((4, 2)).is_err(), "votes learned from the leader");
     }
 
     #[test]
-    fn votes_of_those_who_do_not_vote_are_caught() {
+    fn votes_of_learners_are_caught() {
         let learners = || Elections::three().voted((4, 2), &[2, 4, 5]);
         assert!(learners().leads((4, 2)).is_err());
         let believed = members(5, &[&[1, 2, 3, 4, 5]]);
-        let led = learners().0.leads(GROUP, (4, 2), 1, 5, Some(&believed));
+        let led = learners().0.check_leader(GROUP, (4, 2), 1, 5, Some(&believed));
         assert!(led.is_err(), "the committed membership overrides the leader's copy");
     }
 
     #[test]
-    fn a_change_under_way_needs_both_majorities() {
+    fn joint_consensus_needs_both_majorities() {
         let joint = members(9, &[&[1, 2, 3], &[3, 4, 5]]);
         let led = |voters: &[u64]| {
             let mut history = Elections::three().voted((4, 3), voters);
-            history.0.leads(GROUP, (4, 3), 1, 9, Some(&joint))
+            history.0.check_leader(GROUP, (4, 3), 1, 9, Some(&joint))
         };
         assert!(led(&[1, 2, 3]).is_err(), "only the old majority");
         assert!(led(&[3, 4, 5]).is_err(), "only the new majority");
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_goes_by_former_members_is_caught() {
+    fn leader_with_outdated_membership_is_caught() {
         let after = members(9, &[&[3, 4, 5]]);
         let mut history = Elections::three();
         history.0.committed(GROUP, after.clone());
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_goes_on_after_a_restart_is_caught() {
+    fn leader_that_resumes_after_restart_is_caught() {
         let mut history = Elections::three().voted((4, 2), &[2, 3]);
         assert_eq!(history.leads((4, 2)), Ok(()));
         assert!(history.0.leads(GROUP, (4, 2), 2, 5, None).is_err());

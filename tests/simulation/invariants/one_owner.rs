@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem::model::ReplicaId;
 
-use super::{Verdict, broken};
+use super::{Verdict, violation};
 
 const NAME: &str = "a replica id has one owner";
 
@@ -18,7 +18,7 @@ impl OneOwner {
     /// Checks that a replica may run on this store.
     pub fn runs(&mut self, replica: ReplicaId, store: u128) -> Verdict {
         if self.gone.contains(&replica) {
-            return Err(broken(
+            return Err(violation(
                 NAME,
                 format!("{replica} was removed, and runs again on {store:032x}"),
             ));
@@ -27,20 +27,20 @@ impl OneOwner {
         if first == store {
             return Ok(());
         }
-        Err(broken(
+        Err(violation(
             NAME,
             format!("{replica} ran on store {first:032x} and runs on {store:032x}"),
         ))
     }
 
     /// Records that a replica's data, including its votes and acknowledgements, was deleted.
-    pub fn emptied(&mut self, replica: ReplicaId) {
+    pub fn record_deleted(&mut self, replica: ReplicaId) {
         self.gone.insert(replica);
     }
 }
 
 #[test]
-fn a_replica_id_that_runs_elsewhere_or_again_is_caught() {
+fn replica_id_reuse_is_caught() {
     let (a, b) = (ReplicaId::new(701), ReplicaId::new(702));
     let mut owners = OneOwner::default();
     assert_eq!(owners.runs(a, 1), Ok(()));

@@ -10,18 +10,18 @@ use mainstem::model::{GroupId, ReplicaId, Sequence, ShardId};
 use mainstem::wire::internal as pb;
 use pb::group_command::Op;
 
-use super::{Verdict, Violation, broken};
+use super::{Verdict, Violation, violation};
 
 const NAME: &str = "seal before adopt";
 
 /// The log range in which a group owns a shard, from the creating or adopting entry to the seal.
 #[derive(Debug, Clone)]
-struct Term {
+struct Ownership {
     group: GroupId,
     from: u64,
     until: Option<u64>,
     /// Ranges from a seal to the unseal that reverted it.
-    shut: Vec<(u64, u64)>,
+    sealed_ranges: Vec<(u64, u64)>,
 }
 
 /// A committed seal.
@@ -39,10 +39,10 @@ struct Seal {
 #[derive(Debug, Default)]
 struct Shard {
     /// Ownerships by the move that started them. Move 0 is the shard's creation.
-    terms: BTreeMap<u64, Term>,
+    ownerships: BTreeMap<u64, Ownership>,
     seals: BTreeMap<u64, Seal>,
     /// Moves up to this id were aborted.
-    given_up: u64,
+    aborted_upto: u64,
 }
 
 #[derive(Default)]
@@ -68,7 +68,7 @@ impl SealBeforeAdopt {
             // If the source group's local replica was removed, only the sealed shard remains and there is no applied
             // index.
             if has > 0 && has < seal.index {
-                return Err(broken(
+                return Err(violation(
                     NAME,
                     format!(
                         "{by} applied the adoption {group} #{index}, but its node has applied {from} only up to \
@@ -85,11 +85,11 @@ impl SealBeforeAdopt {
         *seen = index;
         match &command.op {
             Some(Op::CreateShard(create)) => {
-                let term = Term {
+                let term = Ownership {
                     group,
                     from: index,
                     until: None,
-                    shut: Vec::new(),
+                    sealed_ranges: Vec::new(),
                 };
                 let shard = self.shards.entry(ShardId::new(create.shard_id)).or_default();
                 shard.terms.entry(0).or_insert(term);
@@ -136,14 +136,14 @@ impl SealBeforeAdopt {
                 "{group} #{index} unseals {id}, which was adopted by move {}",
                 unseal.move_id
             );
-            return Err(broken(NAME, what));
+            return Err(violation(NAME, what));
         }
         shard.given_up = shard.given_up.max(unseal.move_id);
         let seal = shard.seals.get_mut(&unseal.move_id).filter(|seal| !seal.undone);
         if let Some(seal) = seal {
             seal.undone = true;
             let at = seal.index;
-            let sealed = |term: &&mut Term| term.group == group && term.until == Some(at);
+            let sealed = |term: &&mut Ownership| term.group == group && term.until == Some(at);
             if let Some(term) = shard.terms.values_mut().find(sealed) {
                 term.until = None;
                 term.shut.push((at, index));
@@ -154,7 +154,7 @@ impl SealBeforeAdopt {
 
     fn adopts(&mut self, group: GroupId, index: u64, adopt: &pb::AdoptShard) -> Verdict {
         let id = ShardId::new(adopt.shard_id);
-        let wrong = |why: String| Err(broken(NAME, format!("{group} #{index} adopts {id}: {why}")));
+        let wrong = |why: String| Err(violation(NAME, format!("{group} #{index} adopts {id}: {why}")));
         let Some(shard) = self.shards.get_mut(&id) else {
             return wrong("there is no such shard".into());
         };
@@ -179,11 +179,11 @@ impl SealBeforeAdopt {
         if let Some(open) = shard.terms.values().find(|term| term.until.is_none()) {
             return wrong(format!("it is open in {} since #{}", open.group, open.from));
         }
-        let term = Term {
+        let term = Ownership {
             group,
             from: index,
             until: None,
-            shut: Vec::new(),
+            sealed_ranges: Vec::new(),
         };
         shard.terms.insert(adopt.move_id, term);
         Ok(())
@@ -198,21 +198,21 @@ impl SealBeforeAdopt {
     /// Checks the tail in the response to a seal. `acked` is the tail of the messages acknowledged so far.
     pub fn sealed(&mut self, shard: ShardId, move_id: u64, tail: Sequence, acked: Sequence) -> Verdict {
         if tail < acked {
-            return Err(broken(
+            return Err(violation(
                 NAME,
                 format!("{shard} is sealed at {tail}, messages below {acked} were acknowledged"),
             ));
         }
-        self.rests_at(shard, move_id, tail, &"the response to the seal")
+        self.check_sealed_tail(shard, move_id, tail, &"the response to the seal")
     }
 
-    fn rests_at(&mut self, id: ShardId, move_id: u64, tail: Sequence, by: &dyn std::fmt::Display) -> Verdict {
+    fn check_sealed_tail(&mut self, id: ShardId, move_id: u64, tail: Sequence, by: &dyn std::fmt::Display) -> Verdict {
         let seal = self.seal(id, move_id, by)?;
         let first = *seal.tail.get_or_insert(tail);
         if first == tail {
             return Ok(());
         }
-        Err(broken(
+        Err(violation(
             NAME,
             format!("{id} was sealed at {first} in move {move_id}, but {by} reports {tail}"),
         ))
@@ -222,14 +222,14 @@ impl SealBeforeAdopt {
         let shard = self.shards.get_mut(&id);
         shard
             .and_then(|shard| shard.seals.get_mut(&move_id))
-            .ok_or_else(|| broken(NAME, format!("{by}: no seal of {id} for move {move_id} is committed")))
+            .ok_or_else(|| violation(NAME, format!("{by}: no seal of {id} for move {move_id} is committed")))
     }
 
     /// Checks a shard record that assigns the shard to `group`. `applied` is that group's applied index on the node.
-    pub fn holds(&mut self, id: ShardId, group: GroupId, record: &pb::ShardRecord, by: &str, applied: u64) -> Verdict {
+    pub fn check_record(&mut self, id: ShardId, group: GroupId, record: &pb::ShardRecord, by: &str, applied: u64) -> Verdict {
         let tail = Sequence::new(record.tail);
         let begun = record.origin.map_or(0, |origin| origin.move_id);
-        let wrong = |why: String| Err(broken(NAME, format!("{by} has {id} with {group}: {why}")));
+        let wrong = |why: String| Err(violation(NAME, format!("{by} has {id} with {group}: {why}")));
         let known = self.shards.get(&id).and_then(|shard| shard.terms.get(&begun)).cloned();
         let Some(term) = known.filter(|term| term.group == group) else {
             return wrong(format!("that group did not get it in move {begun}"));
@@ -246,7 +246,7 @@ impl SealBeforeAdopt {
                 if from != group {
                     return wrong(format!("move {} took it from {from}", seal.move_id));
                 }
-                self.rests_at(id, seal.move_id, tail, &by)
+                self.check_sealed_tail(id, seal.move_id, tail, &by)
             }
             (None, Some(sealed)) if applied >= sealed => wrong(format!("it is open, after its seal #{sealed}")),
             (None, _) => Ok(()),
@@ -256,17 +256,17 @@ impl SealBeforeAdopt {
     /// Checks that the group owned the shard at the entry that acknowledged a message.
     pub fn acked(&self, id: ShardId, group: GroupId, index: u64) -> Verdict {
         let terms = self.shards.get(&id).into_iter().flat_map(|shard| shard.terms.values());
-        let open = |term: &&Term| {
+        let open = |term: &&Ownership| {
             term.group == group
                 && term.from < index
                 && term.until.is_none_or(|until| index < until)
-                && !term.shut.iter().any(|(from, to)| (from..=to).contains(&&index))
+                && !term.sealed_ranges.iter().any(|(from, to)| (from..=to).contains(&&index))
         };
         if terms.clone().any(|term| open(&term)) {
             return Ok(());
         }
-        let terms: Vec<&Term> = terms.collect();
-        Err(broken(
+        let terms: Vec<&Ownership> = terms.collect();
+        Err(violation(
             NAME,
             format!("{group} accepted a message for {id} at #{index}, outside its ownerships {terms:?}"),
         ))
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_goes_there_and_back() {
+    fn shard_can_move_there_and_back() {
         let mut history = MoveHistory::adopted();
         assert_eq!(history.entry(B, 21, adopt(A, 1, 12, 5)), Ok(()), "a repeated adoption");
         assert_eq!(history.0.acked(SHARD, A, 9), Ok(()));
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_group_takes_after_its_seal_is_caught() {
+    fn write_after_seal_is_caught() {
         let mut history = MoveHistory::adopted();
         assert!(history.0.acked(SHARD, A, 11).is_err(), "after the seal");
         assert!(history.0.acked(SHARD, B, 19).is_err(), "before the adoption");
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn an_adoption_without_its_seal_is_caught() {
+    fn adoption_without_matching_seal_is_caught() {
         assert!(
             MoveHistory::created().entry(B, 20, adopt(A, 1, 10, 5)).is_err(),
             "no seal"
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_that_was_given_up_is_none() {
+    fn aborted_move_has_no_effect() {
         let unsealed = || {
             let mut history = MoveHistory::sealed();
             let unseal = pb::UnsealShard {
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_lost_on_the_way_is_caught() {
+    fn message_loss_during_move_is_caught() {
         let mut history = MoveHistory::created();
         assert_eq!(history.entry(A, 10, seal(B, 1)), Ok(()));
         let acked = Sequence::new(6);
