@@ -7,7 +7,7 @@ use rand::{Rng as _, SeedableRng as _};
 use crate::state::{open, q, s};
 
 #[test]
-fn shared_iterators_find_the_same_postings_as_single_lookups() {
+fn shared_iterators_match_single_lookups() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let state = store.state();

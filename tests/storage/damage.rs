@@ -29,9 +29,9 @@ pub fn open(dir: &Path) -> Result<Arc<Store>, OpenError> {
     Store::open(options(dir), None)
 }
 
-pub fn wait<T>(ask: impl FnOnce(Done) -> T) {
+pub fn wait<T>(submit: impl FnOnce(Done) -> T) {
     let (tx, rx) = std::sync::mpsc::channel();
-    ask(Box::new(move |r| tx.send(r).unwrap()));
+    submit(Box::new(move |r| tx.send(r).unwrap()));
     rx.recv_timeout(Duration::from_secs(30)).unwrap().unwrap();
 }
 
@@ -94,7 +94,7 @@ fn state_content(store: &Store) -> Result<Vec<String>, String> {
 }
 
 /// Creates a data directory with tables, blob files and several WAL files, and drops the store without closing it.
-fn make(dir: &Path) -> (LogContent, Vec<String>) {
+fn create_fixture(dir: &Path) -> (LogContent, Vec<String>) {
     {
         // Open the store twice, so that both runs leave WAL files.
         let store = open(dir).unwrap();
@@ -206,7 +206,7 @@ struct Tally {
     harmless: usize,
 }
 
-fn log_has_the_rest(store: &Store, log: &LogContent) -> bool {
+fn log_covers_unapplied_entries(store: &Store, log: &LogContent) -> bool {
     log.iter().all(|(group, (_, purged, _))| {
         let applied = store.state().applied(GroupId::new(*group)).unwrap();
         applied.map(|(index, _)| index.get()) >= *purged
@@ -214,7 +214,7 @@ fn log_has_the_rest(store: &Store, log: &LogContent) -> bool {
 }
 
 /// Opens a corrupted copy and asserts that any data it serves is what was written.
-fn judge(dir: &Path, want: &(LogContent, Vec<String>), tally: &mut Tally, case: &str) {
+fn verify_copy(dir: &Path, want: &(LogContent, Vec<String>), tally: &mut Tally, case: &str) {
     let data = || {
         let mut all = files(&dir.join("state"));
         all.retain(|file| file.extension().is_some_and(|kind| kind == "sst" || kind == "blob"));
@@ -238,7 +238,7 @@ fn judge(dir: &Path, want: &(LogContent, Vec<String>), tally: &mut Tally, case: 
         Ok(state) => {
             // A corrupt last manifest record is treated as a torn write. The state then reverts to the previous flush
             // and is replayed from the log.
-            let is_older = case.starts_with("state/MANIFEST") && log_has_the_rest(&store, &want.0);
+            let is_older = case.starts_with("state/MANIFEST") && log_covers_unapplied_entries(&store, &want.0);
             assert!(state == want.1 || is_older, "{case}: the state is not what was written");
             tally.harmless += 1;
         }
@@ -254,13 +254,13 @@ fn judge(dir: &Path, want: &(LogContent, Vec<String>), tally: &mut Tally, case: 
 }
 
 #[test]
-fn every_file_with_a_flipped_bit_cut_short_or_missing() {
+fn corruption_of_any_file_is_detected() {
     let seed = 11;
     println!("seed {seed}");
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().unwrap();
     let golden = dir.path().join("golden");
-    let want = make(&golden);
+    let want = create_fixture(&golden);
     let mut kinds: BTreeMap<String, Tally> = BTreeMap::new();
     let rounds: usize = std::env::var("STORAGE_DAMAGE_ROUNDS")
         .ok()
@@ -323,7 +323,7 @@ fn every_file_with_a_flipped_bit_cut_short_or_missing() {
                 file.set_len(at as u64).unwrap();
                 format!("{} cut from {length} to {at}", relative.display())
             };
-            judge(&work, &want, tally, &case);
+            verify_copy(&work, &want, tally, &case);
             fs::remove_dir_all(&work).unwrap();
         }
     }
@@ -381,7 +381,7 @@ pub fn last_index(dir: &Path) -> Result<Option<u64>, OpenError> {
 }
 
 #[test]
-fn a_write_whose_sync_never_returned_may_be_torn_in_any_way() {
+fn torn_unsynced_write_is_recovered() {
     let seed = 5;
     println!("seed {seed}");
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
@@ -438,7 +438,7 @@ fn a_write_whose_sync_never_returned_may_be_torn_in_any_way() {
 }
 
 #[test]
-fn damage_before_the_last_write_is_found_even_without_its_witness() {
+fn mid_log_corruption_is_detected_without_witness() {
     let seed = 6;
     println!("seed {seed}");
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
@@ -467,7 +467,7 @@ fn damage_before_the_last_write_is_found_even_without_its_witness() {
 }
 
 #[test]
-fn a_write_that_was_never_finished_is_cut_and_kept_aside() {
+fn incomplete_write_is_truncated_and_saved() {
     let dir = tempfile::tempdir().unwrap();
     let golden = dir.path().join("golden");
     let (_, begin) = with_last_write(&golden, 10);
@@ -490,7 +490,7 @@ fn a_write_that_was_never_finished_is_cut_and_kept_aside() {
 }
 
 #[test]
-fn a_write_that_vanished_whole_is_missed() {
+fn lost_write_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     let golden = dir.path().join("golden");
     let (older_witness, begin) = with_last_write(&golden, 10);
@@ -506,7 +506,7 @@ fn a_write_that_vanished_whole_is_missed() {
 }
 
 #[test]
-fn an_older_copy_of_the_log_is_refused() {
+fn stale_copy_of_log_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let golden = dir.path().join("golden");
     with_last_write(&golden, 10);
@@ -524,10 +524,10 @@ fn an_older_copy_of_the_log_is_refused() {
 }
 
 #[test]
-fn a_state_that_lost_what_the_log_has_purged_is_refused() {
+fn state_behind_purge_marker_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let golden = dir.path().join("golden");
-    make(&golden);
+    create_fixture(&golden);
     fs::remove_dir_all(golden.join("state")).unwrap();
     match open(&golden).map(|_| ()) {
         Err(OpenError::StateDamaged { .. }) => {}
@@ -545,7 +545,7 @@ fn a_state_that_lost_what_the_log_has_purged_is_refused() {
 
 /// RocksDB interprets a record's type before verifying its checksum, and would loop forever on this corruption.
 #[test]
-fn a_manifest_with_a_changed_kind_of_record_is_refused() {
+fn manifest_with_corrupt_record_type_is_rejected() {
     for area in ["log", "state"] {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());

@@ -17,9 +17,9 @@ use mainstem_harness::faults;
 const GROUP: GroupId = GroupId::new(7);
 
 /// A test directory. The fault library watches `data`, and `from` holds the snapshot sender's store.
-struct ExportPosition(PathBuf);
+struct TestDir(PathBuf);
 
-impl ExportPosition {
+impl TestDir {
     fn data(&self) -> PathBuf {
         self.0.join("data")
     }
@@ -29,7 +29,7 @@ impl ExportPosition {
     }
 
     fn command(&self, line: &str) {
-        let answer = faults::command(&self.0.join("socket"), line);
+        let response = faults::command(&self.0.join("socket"), line);
         assert!(matches!(answer, Some(Ok(_))), "{line}: {answer:?}");
     }
 
@@ -53,8 +53,8 @@ impl ExportPosition {
             .env("MAINSTEM_FAULTS_POWER", "1");
         let output = command.output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let said = text.lines().filter_map(|line| Some(line.split_once('@')?.1)).collect();
-        (output, said)
+        let result = text.lines().filter_map(|line| Some(line.split_once('@')?.1)).collect();
+        (output, result)
     }
 }
 
@@ -64,16 +64,16 @@ fn a_role() {
     let Ok(role) = std::env::var("STORAGE_ROLE") else {
         return;
     };
-    let place = ExportPosition(std::env::var("STORAGE_PLACE").unwrap().into());
+    let dir = TestDir(std::env::var("STORAGE_PLACE").unwrap().into());
     let fault = std::env::var("STORAGE_FAULT").unwrap();
-    let said = match role.as_str() {
-        "append" => append(&place, &fault),
-        "look" => look(&place, &fault),
-        "install" => install(&place, &fault),
-        "work" => work(&place, &fault),
+    let result = match role.as_str() {
+        "append" => append(&dir, &fault),
+        "look" => append_then_lose_power(&dir, &fault),
+        "install" => install(&dir, &fault),
+        "work" => work(&dir, &fault),
         "open" => {
-            place.command(&fault);
-            match open(&place.data()) {
+            dir.command(&fault);
+            match open(&dir.data()) {
                 Ok(_) => "opened".to_owned(),
                 Err(error) if error.is_damage() => format!("damaged: {error}"),
                 Err(_) => "not now".to_owned(),
@@ -85,7 +85,7 @@ fn a_role() {
 }
 
 /// Appends entries until a write fails.
-fn append(place: &ExportPosition, fault: &str) -> String {
+fn append(place: &TestDir, fault: &str) -> String {
     let store = open(&place.data()).unwrap();
     for n in 0..20 {
         if n == 10 {
@@ -107,7 +107,7 @@ fn last(store: &Store) -> u64 {
 }
 
 /// Prints the last index, appends one more entry, and then triggers a power failure.
-fn look(place: &ExportPosition, fault: &str) -> String {
+fn append_then_lose_power(place: &TestDir, fault: &str) -> String {
     let store = open(&place.data()).unwrap();
     let last = last(&store);
     println!("\n@{last}");
@@ -121,10 +121,10 @@ fn look(place: &ExportPosition, fault: &str) -> String {
 /// After a failed fsync, Linux marks the pages clean. The next start can read them, and must make them durable before
 /// relying on them.
 #[test]
-fn what_a_failed_sync_has_left_is_stored_before_it_counts() {
+fn data_from_failed_fsync_is_rewritten_on_open() {
     for seed in 0..6 {
         let dir = tempfile::tempdir().unwrap();
-        let place = ExportPosition(dir.path().canonicalize().unwrap());
+        let place = TestDir(dir.path().canonicalize().unwrap());
         drop(open(&place.data()).unwrap());
         let (output, said) = place.run("append", "fail-sync 1 1 EIO /log/");
         assert_eq!(said, "failed at 10", "{output:?}");
@@ -175,7 +175,7 @@ fn chunks(store: &Store) -> Vec<Bytes> {
 }
 
 /// Replaces the state in `data` with a snapshot from `from`.
-fn install(place: &ExportPosition, fault: &str) -> String {
+fn install(place: &TestDir, fault: &str) -> String {
     let (from, to) = (open(&place.from()).unwrap(), open(&place.data()).unwrap());
     let shards = from.state().view_group(GROUP, |view| Ok(view.shards().clone()));
     let mut all = chunks(&from).into_iter();
@@ -191,7 +191,7 @@ fn install(place: &ExportPosition, fault: &str) -> String {
 }
 
 /// Writes more than the buffers hold, until something fails. Returns the number of acknowledged entries.
-fn work(place: &ExportPosition, fault: &str) -> String {
+fn work(place: &TestDir, fault: &str) -> String {
     place.command(fault);
     let mut acknowledged = 0;
     if let Ok(store) = open(&place.data()) {
@@ -211,12 +211,12 @@ fn work(place: &ExportPosition, fault: &str) -> String {
 
 /// Whichever manifest fsync fails, the manifest must stay consistent with the files on disk.
 #[test]
-fn a_manifest_that_could_not_be_synced_shuts_nobody_out() {
+fn store_reopens_after_failed_manifest_fsync() {
     let mut failed = 0;
     for area in ["log", "state"] {
         for nth in 1..=5 {
             let dir = tempfile::tempdir().unwrap();
-            let place = ExportPosition(dir.path().canonicalize().unwrap());
+            let place = TestDir(dir.path().canonicalize().unwrap());
             drop(open(&place.data()).unwrap());
             let (output, said) = place.run("work", &format!("fail-sync {nth} 1 EIO /{area}/MANIFEST"));
             let acknowledged: u64 = said.parse().unwrap_or_else(|_| panic!("{output:?}"));
@@ -229,16 +229,16 @@ fn a_manifest_that_could_not_be_synced_shuts_nobody_out() {
     assert!(failed > 2, "only {failed} faults took effect");
 }
 
-fn is_begun(data: &Path) -> bool {
+fn install_started(data: &Path) -> bool {
     data.join("incoming").join(GROUP.to_string()).join("INSTALL").exists()
 }
 
 /// Fails each manifest write or fsync of a snapshot installation in turn. The next start must complete the
 /// installation, or fail with an I/O error rather than report corruption.
 #[test]
-fn an_install_is_finished_whatever_has_failed_in_it() {
+fn install_completes_after_any_manifest_failure() {
     let dir = tempfile::tempdir().unwrap();
-    let golden = ExportPosition(dir.path().canonicalize().unwrap().join("golden"));
+    let golden = TestDir(dir.path().canonicalize().unwrap().join("golden"));
     std::fs::create_dir_all(&golden.0).unwrap();
     let (from, to) = (open(&golden.from()).unwrap(), open(&golden.data()).unwrap());
     fill(&from, &[1, 2], 40);
@@ -250,16 +250,16 @@ fn an_install_is_finished_whatever_has_failed_in_it() {
         for nth in 1.. {
             assert!(nth < 40, "{kind}: the installation never succeeded");
             let case = format!("{kind} {nth}");
-            let place = ExportPosition(golden.0.with_file_name(format!("{kind}-{nth}")));
+            let place = TestDir(golden.0.with_file_name(format!("{kind}-{nth}")));
             copy_dir(&golden.0, &place.0);
             let (output, said) = place.run("install", &format!("{kind} {nth} 1 EIO /state/MANIFEST"));
             assert!(output.status.success(), "{case}: {output:?}");
-            if is_begun(&place.data()) {
+            if install_started(&place.data()) {
                 begun += 1;
                 let (output, said) = place.run("open", "fail-write 1 1000000 ENOSPC /state/");
                 assert_eq!(said, "not now", "{case}: {output:?}");
             }
-            let expected = if is_begun(&place.data()) || said == "installed" {
+            let expected = if install_started(&place.data()) || said == "installed" {
                 &after
             } else {
                 &before

@@ -21,9 +21,9 @@ fn open(dir: &std::path::Path) -> std::sync::Arc<Store> {
     Store::open(options(dir), None).unwrap()
 }
 
-fn wait<T>(ask: impl FnOnce(Done) -> T) -> Result<(), StorageError> {
+fn wait<T>(submit: impl FnOnce(Done) -> T) -> Result<(), StorageError> {
     let (tx, rx) = mpsc::channel();
-    ask(Box::new(move |r| tx.send(r).unwrap()));
+    submit(Box::new(move |r| tx.send(r).unwrap()));
     rx.recv_timeout(Duration::from_secs(30)).unwrap()
 }
 
@@ -52,7 +52,7 @@ fn texts(log: &LogDb, group: GroupId, from: u64, to: u64) -> Vec<String> {
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_a_drop_without_close() {
+fn acknowledged_writes_survive_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = open(dir.path());
@@ -82,7 +82,7 @@ fn what_was_acknowledged_is_there_after_a_drop_without_close() {
 }
 
 #[test]
-fn completions_come_in_order_for_each_group_under_load_from_many_threads() {
+fn completions_are_ordered_per_group() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let (tx, rx) = mpsc::channel();
@@ -121,7 +121,7 @@ fn completions_come_in_order_for_each_group_under_load_from_many_threads() {
 }
 
 #[test]
-fn purged_entries_are_gone_at_once_and_stay_gone() {
+fn purge_is_immediate_and_durable() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let log = store.log();
@@ -167,7 +167,7 @@ fn purged_entries_are_gone_at_once_and_stay_gone() {
 }
 
 #[test]
-fn truncated_entries_are_gone_at_once_and_can_be_written_again() {
+fn truncation_is_immediate_and_allows_rewrites() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let log = store.log();
@@ -189,7 +189,7 @@ fn truncated_entries_are_gone_at_once_and_can_be_written_again() {
 }
 
 #[test]
-fn an_append_with_a_gap_or_over_existing_entries_is_refused() {
+fn non_contiguous_append_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let log = store.log();
@@ -219,7 +219,7 @@ fn reads_are_bounded_by_bytes_but_never_empty() {
 }
 
 #[test]
-fn a_quarantined_group_is_kept_and_not_written() {
+fn quarantined_group_is_kept_and_read_only() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = open(dir.path());
@@ -238,7 +238,7 @@ fn a_quarantined_group_is_kept_and_not_written() {
 }
 
 #[test]
-fn a_group_that_was_cleared_starts_over() {
+fn cleared_group_starts_empty() {
     let dir = tempfile::tempdir().unwrap();
     let owner = |store: &Store| store.log().meta(g(5)).unwrap().owner;
     {
@@ -278,7 +278,7 @@ fn a_group_that_was_cleared_starts_over() {
 }
 
 #[test]
-fn after_close_requests_fail_as_closed() {
+fn requests_fail_after_close() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     store.close().unwrap();
@@ -289,7 +289,7 @@ fn after_close_requests_fail_as_closed() {
 }
 
 #[test]
-fn one_process_one_node_one_format() {
+fn open_checks_lock_node_and_format() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(options(dir.path()), Some(NodeId::new(4))).unwrap();
     match Store::open(options(dir.path()), None).map(|_| ()) {
@@ -321,7 +321,7 @@ fn one_process_one_node_one_format() {
 }
 
 #[test]
-fn a_folder_with_other_things_in_it_is_left_alone() {
+fn unrelated_directory_is_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("thesis.txt"), "mine").unwrap();
     match Store::open(options(dir.path()), None).map(|_| ()) {
@@ -336,7 +336,7 @@ fn a_folder_with_other_things_in_it_is_left_alone() {
 }
 
 #[test]
-fn making_a_store_may_be_cut_short() {
+fn interrupted_creation_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("INIT"), "being made\n").unwrap();
     std::fs::create_dir(dir.path().join("log")).unwrap();

@@ -27,7 +27,7 @@ fn with_message(dir: &Path, message: impl FnOnce() -> Vec<u8>) -> (Vec<u8>, u64)
 }
 
 /// Creates another store's WAL, with higher write numbers.
-fn of_another_store(dir: &Path) -> PathBuf {
+fn foreign_wal(dir: &Path) -> PathBuf {
     let store = open(dir).unwrap();
     for n in 0..100 {
         let entries = vec![(LogIndex::new(n), content(n, 700))];
@@ -37,7 +37,7 @@ fn of_another_store(dir: &Path) -> PathBuf {
 }
 
 /// Extracts a data directory written by the first release, and returns its WAL.
-fn of_the_first_version(dir: &Path) -> PathBuf {
+fn first_release_wal(dir: &Path) -> PathBuf {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data-v1.tar.gz");
     let done = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir).status();
     assert!(done.unwrap().success());
@@ -45,11 +45,11 @@ fn of_the_first_version(dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_torn_write_may_carry_a_log() {
+fn torn_write_containing_a_wal_is_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let place = |name: &str| dir.path().join(name);
-    let another = fs::read(of_another_store(&place("another"))).unwrap();
-    let first_version = fs::read(of_the_first_version(dir.path())).unwrap();
+    let another = fs::read(foreign_wal(&place("another"))).unwrap();
+    let first_version = fs::read(first_release_wal(dir.path())).unwrap();
     let own = place("own");
     for (name, message) in [("own", None), ("two", Some(another)), ("three", Some(first_version))] {
         let golden = place(name);
@@ -77,9 +77,9 @@ fn a_torn_write_may_carry_a_log() {
 
 /// A log that the first release started can be extended without conversion.
 #[test]
-fn a_log_of_the_first_version_stays_sound() {
+fn first_release_log_is_extended_and_verified() {
     let dir = tempfile::tempdir().unwrap();
-    of_the_first_version(dir.path());
+    first_release_wal(dir.path());
     let data = dir.path().join("data");
     let group = GroupId::new(1_000_000);
     for n in 0..3 {

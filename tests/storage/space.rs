@@ -8,7 +8,7 @@ use mainstem::storage::{Store, StoreOptions};
 use crate::state::{fill, g, open, options, q, s, state_bytes, write};
 
 #[test]
-fn trims_give_their_space_back_by_themselves() {
+fn trimmed_space_is_reclaimed_automatically() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(
         StoreOptions {
@@ -34,7 +34,7 @@ fn trims_give_their_space_back_by_themselves() {
 
 /// No later write triggers a compaction, as would be the case on a full disk.
 #[test]
-fn dropped_shards_give_their_space_back_by_themselves() {
+fn dropped_shard_space_is_reclaimed_automatically() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions {
         reclaim_interval: Duration::from_millis(50),
@@ -76,7 +76,7 @@ fn dropped_shards_give_their_space_back_by_themselves() {
 }
 
 #[test]
-fn little_space_is_reported_before_it_is_measured() {
+fn low_space_is_predicted_between_measurements() {
     let dir = tempfile::tempdir().unwrap();
     let free = open(dir.path()).space().free;
     assert!(free > 0);

@@ -68,7 +68,7 @@ pub(super) fn write(state: &StateDb, fill: impl FnOnce(&mut mainstem::storage::S
 }
 
 #[test]
-fn everything_put_is_read_back_small_and_large_flushed_or_not() {
+fn records_round_trip_before_and_after_flush() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let state = store.state();
@@ -177,7 +177,7 @@ fn everything_put_is_read_back_small_and_large_flushed_or_not() {
 }
 
 #[test]
-fn what_is_not_flushed_is_lost_whole_and_what_is_flushed_stays_whole() {
+fn crash_reverts_to_last_flush() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = open(dir.path());
@@ -282,7 +282,7 @@ pub(super) fn fill(state: &StateDb, shards: &[u64], batches: u64, bytes: usize) 
 }
 
 #[test]
-fn a_trim_hides_at_once_but_removes_only_when_it_is_durable() {
+fn trim_hides_immediately_and_deletes_once_durable() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = open(dir.path());
@@ -327,7 +327,7 @@ fn a_trim_hides_at_once_but_removes_only_when_it_is_durable() {
 }
 
 #[test]
-fn a_dropped_shard_is_gone_and_may_come_back_with_less() {
+fn dropped_shard_can_be_recreated_with_lower_floor() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let state = store.state();
@@ -379,7 +379,7 @@ pub(super) fn state_bytes(dir: &std::path::Path) -> u64 {
 }
 
 #[test]
-fn space_comes_back_when_one_blob_file_mixes_retentions() {
+fn blob_files_with_mixed_retention_are_collected() {
     for bytes in [20_000, 700] {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
@@ -421,7 +421,7 @@ fn space_comes_back_when_one_blob_file_mixes_retentions() {
 }
 
 #[test]
-fn files_of_one_retention_go_whole_without_rewriting() {
+fn expired_blob_files_are_deleted_without_rewriting() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions {
         // Disable garbage collection, which would rewrite the partly live files.

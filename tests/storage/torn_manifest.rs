@@ -23,7 +23,7 @@ fn flushed(dir: &std::path::Path, indexes: std::ops::RangeInclusive<u64>) -> Pat
     state.join(current.trim_end())
 }
 
-fn spoil(file: &PathBuf, at: impl Fn(usize) -> usize) {
+fn corrupt_byte(file: &PathBuf, at: impl Fn(usize) -> usize) {
     let mut bytes = fs::read(file).unwrap();
     let at = at(bytes.len());
     bytes[at] ^= 0x55;
@@ -31,11 +31,11 @@ fn spoil(file: &PathBuf, at: impl Fn(usize) -> usize) {
 }
 
 #[test]
-fn a_record_that_never_counted_shuts_nobody_out() {
+fn torn_last_record_is_truncated() {
     let dir = tempfile::tempdir().unwrap();
     // Flush too few times to trigger a compaction, which would delete files that the earlier records need.
     let manifest = flushed(dir.path(), 1..=3);
-    spoil(&manifest, |length| length - 1);
+    corrupt_byte(&manifest, |length| length - 1);
     let store = Store::open(StoreOptions::new(dir.path()), None).unwrap();
     let applied = store.state().durable_applied(GROUP);
     assert!(applied >= Some(LogIndex::new(2)), "all but the last flush: {applied:?}");
@@ -44,10 +44,10 @@ fn a_record_that_never_counted_shuts_nobody_out() {
 }
 
 #[test]
-fn a_record_with_whole_ones_behind_it_is_damage() {
+fn corrupt_middle_record_is_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let manifest = flushed(dir.path(), 1..=5);
-    spoil(&manifest, |length| length / 2);
+    corrupt_byte(&manifest, |length| length / 2);
     let refused = Store::open(StoreOptions::new(dir.path()), None).map(drop).unwrap_err();
     assert!(matches!(refused, OpenError::StateDamaged { .. }), "{refused}");
 }
