@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, FlushOptions, Options, WriteBatch, WriteOptions};
 
-use crate::contest::{PublishLoad, System, RunResult};
+use crate::contest::{PublishLoad, RunResult, System};
 use crate::lab::Lab;
 use crate::payload::Payloads;
 use crate::process::own_written_bytes;

@@ -11,7 +11,7 @@ use mainstem::client::proto::{Limits, StreamSpec};
 use mainstem::client::{Client, Message, Publisher, Start};
 use tokio::task::JoinSet;
 
-use crate::contest::{Meter, PublishLoad, System, RunResult, add_cpu};
+use crate::contest::{Meter, PublishLoad, RunResult, System, add_cpu};
 use crate::lab::Lab;
 use crate::node::Node;
 use crate::payload::{Payloads, Subjects};
@@ -76,7 +76,11 @@ impl Server {
                 ("--peer-listen", listen(ports[1])),
             ];
             let own = own.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
-            Node::new(lab, role.into_iter().chain(own).chain(extra_flags(n)).collect(), sync_ms)
+            Node::new(
+                lab,
+                role.into_iter().chain(own).chain(extra_flags(n)).collect(),
+                sync_ms,
+            )
         });
         let mut server = Self {
             nodes: nodes.collect::<Result<_>>()?,

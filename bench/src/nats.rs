@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
-use crate::contest::{Meter, PublishLoad, System, RunResult, add_cpu};
+use crate::contest::{Meter, PublishLoad, RunResult, System, add_cpu};
 use crate::lab::Lab;
 use crate::nats_regions::placement;
 use crate::payload::{Payloads, Subjects};

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::base::budget::{BytePermit, ResponsePermit};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
-use crate::service::{Input, ServiceError, Service};
+use crate::service::{Input, Service, ServiceError};
 use crate::wire::{CLUSTER_ID_HEADER, v1};
 
 use v1::cluster_service_server::{ClusterService, ClusterServiceServer};

@@ -33,8 +33,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use manual::ManualClock;
-pub use others::{ClockVerdict, Agreement, ClockSample};
-pub use past::{Corrections, Correction};
+pub use others::{Agreement, ClockSample, ClockVerdict};
+pub use past::{Correction, Corrections};
 use standstill::PauseDetector;
 pub use state::ClockState;
 pub use system::since_boot_us;
@@ -160,7 +160,9 @@ impl Calibration {
             ClockState::Agree { .. } => None,
             // The wall clock may have been wrong before the jump, including in earlier runs.
             ClockState::Jumped { .. } => Some(0),
-            ClockState::Unconfirmed { .. } => Some(self.corrections.suspected.map_or(self.began_us, |doubt| doubt.from_us)),
+            ClockState::Unconfirmed { .. } => {
+                Some(self.corrections.suspected.map_or(self.began_us, |doubt| doubt.from_us))
+            }
         };
         let too_early = state.behind_us().saturating_sub(self.verdict.ahead_us());
         let too_early = u64::try_from(too_early).ok().filter(|by| *by >= DISAGREEMENT_US_MAX);
@@ -540,7 +542,8 @@ impl Clock {
         }
         checked.apply_verdict(verdict, self.inner.source.monotonic_us());
         self.check_locked(&mut checked);
-        let agrees = |report: &PeerReading| report.time_us.abs_diff(checked.stamp_at(report.at_us)) < DISAGREEMENT_US_MAX;
+        let agrees =
+            |report: &PeerReading| report.time_us.abs_diff(checked.stamp_at(report.at_us)) < DISAGREEMENT_US_MAX;
         checked.is_vouched_for = members <= 1 || reports.iter().any(|report| report.confirmed && agrees(report));
         drop(checked);
         let is_sure = match verdict.agreement {

@@ -114,7 +114,9 @@ impl Tasks {
         let (id, token, failures) = (entry.id, inner.token.clone(), inner.failures.clone());
         let handle = inner.tracker.spawn(async move {
             let reason = match AssertUnwindSafe(task).catch_unwind().await {
-                Ok(()) if policy == ExitPolicy::Vital && !token.is_cancelled() => Some("exited unexpectedly".to_owned()),
+                Ok(()) if policy == ExitPolicy::Vital && !token.is_cancelled() => {
+                    Some("exited unexpectedly".to_owned())
+                }
                 Ok(()) => None,
                 Err(panic) => Some(format!("panicked: {}", panic_text(&*panic))),
             };

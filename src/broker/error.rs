@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
 use crate::machine::shard::WILDCARD_SUBJECTS_MAX;
-use crate::machine::{PurgeRejection, PublishRejection};
+use crate::machine::{PublishRejection, PurgeRejection};
 use crate::model::{GroupId, Sequence};
 use crate::raft::ProposeError;
 

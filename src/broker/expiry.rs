@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Broker;
-use crate::base::clock::{Expiry, Correction};
+use crate::base::clock::{Correction, Expiry};
 use crate::machine::GroupOutcome;
 use crate::model::TimeUs;
 use crate::raft::{Applied, Group, ShardHandle};
@@ -104,7 +104,12 @@ fn early(shift: Correction) -> pb::EarlyStamp {
 }
 
 /// Proposes one expiry. Returns `true` if more is due than one log entry may remove.
-async fn expire(group: &Group, shard: &ShardHandle, (expiry, may_age_out): (&Expiry, bool), feature_level: u32) -> bool {
+async fn expire(
+    group: &Group,
+    shard: &ShardHandle,
+    (expiry, may_age_out): (&Expiry, bool),
+    feature_level: u32,
+) -> bool {
     let (at, shard) = (shard.positions(), shard.shard);
     let op = pb::group_command::Op::Expire(pb::Expire {
         shard_id: shard.get(),

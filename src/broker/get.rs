@@ -303,7 +303,10 @@ impl Broker {
         filter: Option<FilterSet>,
         consistency: Consistency,
     ) -> Result<Option<FoundMessage>, ReadError> {
-        let reader = self.reader(access, from, filter).with_consistency(consistency).share_read_ahead(READ_AHEAD_DIVISOR);
+        let reader = self
+            .reader(access, from, filter)
+            .with_consistency(consistency)
+            .share_read_ahead(READ_AHEAD_DIVISOR);
         let found = self.next_of(reader).await?;
         Ok(found.map(|(sequence, append_time, record)| FoundMessage {
             shard: access.place.index,

@@ -25,7 +25,12 @@ pub(super) enum EntryOutcome {
 }
 
 /// Interprets the leader's response to a forwarded entry, and updates the router's leader hint.
-pub(super) fn forwarded_outcome(router: &Router, node: NodeId, group: GroupId, answer: Result<Bytes, CallError>) -> EntryOutcome {
+pub(super) fn forwarded_outcome(
+    router: &Router,
+    node: NodeId,
+    group: GroupId,
+    answer: Result<Bytes, CallError>,
+) -> EntryOutcome {
     let unknown = || EntryOutcome::All(ProposeError::Unknown { group }.into());
     let answer = match answer {
         Ok(answer) => answer,

@@ -60,7 +60,13 @@ fn start_from_positions(at: &Positions, n: u64) -> Option<Sequence> {
 }
 
 /// Scans backwards from `tail` until it has passed `n` messages or the timeout expires.
-fn scan_backwards(state: &StateDb, shard: ShardId, tail: Sequence, n: u64, timeout: Duration) -> Result<Sequence, ViewError> {
+fn scan_backwards(
+    state: &StateDb,
+    shard: ShardId,
+    tail: Sequence,
+    n: u64,
+    timeout: Duration,
+) -> Result<Sequence, ViewError> {
     let started = Instant::now();
     let (mut at, mut left) = (tail, n);
     while left > 0 {

@@ -124,7 +124,9 @@ impl Broker {
                 Err(BarrierError::NoQuorum { .. }) if !self.is_standalone() && started.elapsed() < READ_TIMEOUT => {
                     tokio::time::sleep(READ_RETRY_DELAY).await;
                 }
-                Err(error) => return Err(ReadError::Barrier(self.router().describe_barrier_error(group, &error)).into()),
+                Err(error) => {
+                    return Err(ReadError::Barrier(self.router().describe_barrier_error(group, &error)).into());
+                }
             }
         }
         if self.is_lagging(group) {
@@ -195,7 +197,9 @@ impl Broker {
                 match self.barrier_local(&shared, &group).await {
                     Ok(()) => return Ok(ShardSource::Local { shared, group }),
                     Err(LocalReadError::Failed(e)) => return Err(e),
-                    Err(LocalReadError::TryRemote) if self.is_standalone() => return Err(ReadError::ReplicaUnavailable),
+                    Err(LocalReadError::TryRemote) if self.is_standalone() => {
+                        return Err(ReadError::ReplicaUnavailable);
+                    }
                     Err(LocalReadError::TryRemote) => self.remote(shared.shard, group.id),
                 }
             }

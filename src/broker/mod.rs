@@ -330,7 +330,8 @@ impl Broker {
     fn leads_on_full_disk(&self, group: GroupId, space: &Space) -> bool {
         let leads = self.groups.get(group).is_some_and(|group| group.leads());
         let has_reserve = space.free > self.store.options().min_free_bytes / 2;
-        let awaits_transfer = has_reserve && space.low_for < FULL_DISK_TRANSFER_TIMEOUT && !self.router.others(group).is_empty();
+        let awaits_transfer =
+            has_reserve && space.low_for < FULL_DISK_TRANSFER_TIMEOUT && !self.router.others(group).is_empty();
         leads && !awaits_transfer
     }
 

@@ -13,7 +13,7 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::error::{PublishError, ReadError};
-use super::ingest::{Item, Outcome, ReplyTo, BatchOptions};
+use super::ingest::{BatchOptions, Item, Outcome, ReplyTo};
 use super::reader::{FILL_BYTES, damaged, storage};
 
 use super::relay_codec::{outcome_to_pb, positions_from_pb, positions_to_pb, stamp_to_pb};
@@ -240,7 +240,9 @@ fn local_shard(broker: &Broker, group: u64, shard: u64) -> Result<Option<LocalSh
     };
     match broker.groups().directory().get(shard) {
         // Also serve requests addressed to the group that owned the shard before a move.
-        Some(shared) if shared.group() == group.id || shared.came_from(group.id) => Ok(Some(LocalShard { group, shared })),
+        Some(shared) if shared.group() == group.id || shared.came_from(group.id) => {
+            Ok(Some(LocalShard { group, shared }))
+        }
         Some(_) | None => Err(rejected(format!("{shard} is not in the local replica of {}", group.id))),
     }
 }
@@ -267,7 +269,11 @@ async fn positions(broker: Arc<Broker>, payload: Bytes) -> CallResult {
             let wait = Duration::from_micros(call.wait_us);
             // The sender lives in `here`. On timeout, return the current positions.
             let _ = tokio::time::timeout(
-                if wait.is_zero() { POLL_INTERVAL_MAX } else { wait.min(POLL_INTERVAL_MAX) },
+                if wait.is_zero() {
+                    POLL_INTERVAL_MAX
+                } else {
+                    wait.min(POLL_INTERVAL_MAX)
+                },
                 watch.wait_for(|at| has_advanced(at, &known) || here.stays(&groups).is_err()),
             )
             .await;
@@ -316,7 +322,12 @@ async fn barrier(broker: Arc<Broker>, payload: Bytes) -> CallResult {
 }
 
 /// Waits until the local replica has caught up with the log index, tail and deletions that the caller has seen.
-async fn wait_caught_up(here: &LocalShard, applied: u64, tail: Sequence, (gone, purged): (u64, u64)) -> Result<(), CallFailure> {
+async fn wait_caught_up(
+    here: &LocalShard,
+    applied: u64,
+    tail: Sequence,
+    (gone, purged): (u64, u64),
+) -> Result<(), CallFailure> {
     let behind = || rejected(format!("the local replica of {} is lagging", here.group.id));
     if applied > 0 && !here.group.wait_applied(LogIndex::new(applied), CATCH_UP_TIMEOUT).await {
         return Err(behind());

@@ -3,7 +3,7 @@
 
 use super::error::{PublishError, Reachability};
 use super::ingest::Outcome;
-use crate::machine::{ExpiryDeadlines, Duplicate, DuplicateItem, ItemOutcome, PublishRejection, StoredItem};
+use crate::machine::{Duplicate, DuplicateItem, ExpiryDeadlines, ItemOutcome, PublishRejection, StoredItem};
 use crate::model::{GroupId, ProducerNumber, ReplicaId, Revision, Sequence, Term, TimeUs};
 use crate::raft::{Positions, ProposeError};
 use crate::wire::internal as pb;
@@ -299,7 +299,9 @@ pub(super) fn outcome_from_pb(group: GroupId, outcome: pb::RelayOutcome) -> Outc
             whole_duplicate: item.whole_duplicate,
             totals: item.totals,
         })),
-        Wire::Refused(refused) => rejection_from_pb(refused).map(ItemOutcome::Rejected).ok_or_else(unknown),
+        Wire::Refused(refused) => rejection_from_pb(refused)
+            .map(ItemOutcome::Rejected)
+            .ok_or_else(unknown),
         Wire::Failed(failed) => Err(failure_from_pb(group, failed)),
     }
 }

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::error::ReadError;
 use super::lookup::ensure_open;
 use super::relay_codec::{positions_from_pb, positions_to_pb};
-use super::route::{Target, READ_RETRY_DELAY, READ_TIMEOUT, Reply, Router};
+use super::route::{READ_RETRY_DELAY, READ_TIMEOUT, Reply, Router, Target};
 use crate::machine::Epochs;
 use crate::model::{GroupId, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::raft::transport::PeerMethod;
@@ -273,7 +273,14 @@ impl RemoteShard {
         let payload = call.encode_to_vec().into();
         let answer = self
             .router
-            .ask(group, Target::AnyReplica, PeerMethod::Fetch, payload, READ_TIMEOUT, parse)
+            .ask(
+                group,
+                Target::AnyReplica,
+                PeerMethod::Fetch,
+                payload,
+                READ_TIMEOUT,
+                parse,
+            )
             .await?;
         self.expired_marker.fetch_max(answer.expired_marker, Ordering::AcqRel);
         let epochs = Epochs::of(answer.epochs);
@@ -326,7 +333,14 @@ impl RemoteShard {
         };
         let payload = call.encode_to_vec().into();
         self.router
-            .ask(group, Target::AnyReplica, PeerMethod::Lookup, payload, READ_TIMEOUT, parse)
+            .ask(
+                group,
+                Target::AnyReplica,
+                PeerMethod::Lookup,
+                payload,
+                READ_TIMEOUT,
+                parse,
+            )
             .await
     }
 }

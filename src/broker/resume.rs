@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::Broker;
 use super::error::PublishError;
-use super::ingest::{Item, Outcome, QUERY_SEQUENCE, ReplyTo, BatchOptions};
+use super::ingest::{BatchOptions, Item, Outcome, QUERY_SEQUENCE, ReplyTo};
 use crate::base::RetryClass;
 use crate::control::view::StreamView;
 use crate::machine::{ItemOutcome, PublishRejection};
@@ -81,7 +81,11 @@ impl Broker {
         for _ in &shards {
             // Once one shard has responded, do not wait long for shards that have no leader.
             let is_enough = allow_partial && found.unanswered.len() < shards.len();
-            let timeout = if is_enough { REMAINING_SHARDS_TIMEOUT } else { Duration::MAX };
+            let timeout = if is_enough {
+                REMAINING_SHARDS_TIMEOUT
+            } else {
+                Duration::MAX
+            };
             let Ok(answer) = tokio::time::timeout(timeout, responses.recv()).await else {
                 break;
             };

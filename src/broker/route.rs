@@ -119,7 +119,13 @@ impl Router {
             match known.leader.and_then(|leader| self.node_of(group, leader)) {
                 Some(node) if node != peers.node() => return Route::Remote(node),
                 Some(_) => return Route::NoLeader,
-                None if known.since.elapsed().is_ok_and(|leaderless| leaderless < LEADERLESS_TIMEOUT) => return Route::NoLeader,
+                None if known
+                    .since
+                    .elapsed()
+                    .is_ok_and(|leaderless| leaderless < LEADERLESS_TIMEOUT) =>
+                {
+                    return Route::NoLeader;
+                }
                 None => {}
             }
         }
@@ -206,7 +212,9 @@ impl Router {
             return error.to_string();
         }
         let record = self.view.group_record(group);
-        let lost = record.map(|record| self.disconnected_voters(&record)).unwrap_or_default();
+        let lost = record
+            .map(|record| self.disconnected_voters(&record))
+            .unwrap_or_default();
         let mut lost: Vec<String> = lost.into_iter().map(|node| self.name(node)).collect();
         lost.sort_unstable();
         let lost = match lost.is_empty() {
@@ -249,7 +257,9 @@ impl Router {
             return self.reachability(group).filter(|reach| !reach.is_quorum());
         };
         // Called for each entry, so the common case consults only the local replica.
-        let silence = local.quorum_silence().filter(|silence| *silence >= DISCONNECTED_QUORUM_TIMEOUT)?;
+        let silence = local
+            .quorum_silence()
+            .filter(|silence| *silence >= DISCONNECTED_QUORUM_TIMEOUT)?;
         let reach = self.reachability(group)?;
         // Allow for the normal gap between heartbeats.
         let silent = QUORUM_TIMEOUT.max(local.heartbeat() * 4);

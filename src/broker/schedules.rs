@@ -37,7 +37,11 @@ pub(super) fn check_no_target(record: &RecordView<'_>) -> Result<(), PublishErro
 }
 
 /// Parses the schedule of a message. `own` is the subject under which the message is stored.
-pub(super) fn parse_schedule(stream: &StreamView, record: &RecordView<'_>, own: &str) -> Result<Option<Timing>, PublishError> {
+pub(super) fn parse_schedule(
+    stream: &StreamView,
+    record: &RecordView<'_>,
+    own: &str,
+) -> Result<Option<Timing>, PublishError> {
     let Some(value) = value_of(record.headers, SCHEDULE) else {
         return Ok(None);
     };

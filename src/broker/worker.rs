@@ -48,7 +48,7 @@ use self::given_up::UnknownOutcomes;
 use self::linger::Linger;
 use super::counts::BrokerMetrics;
 use super::error::PublishError;
-use super::hop::{EntryOutcome, call_failed, wait_for_route, forwarded_outcome};
+use super::hop::{EntryOutcome, call_failed, forwarded_outcome, wait_for_route};
 use super::ingest::{ClosedProducers, Item, ReplyTo, is_query};
 use super::route::{DISK_POLL_INTERVAL, Route, Router};
 use crate::base::RetryClass;
@@ -300,7 +300,9 @@ impl Worker {
 
     /// Returns `true` if the batch's producer must first resend an earlier batch.
     fn is_blocked(&self, waiting: &PendingBatch) -> bool {
-        waiting.stamp().is_some_and(|stamp| self.unknown_outcomes.is_blocked(stamp))
+        waiting
+            .stamp()
+            .is_some_and(|stamp| self.unknown_outcomes.is_blocked(stamp))
     }
 
     /// Prepares a batch for sending. If its outcome was unknown before, it may be stored regardless of this attempt.

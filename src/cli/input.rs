@@ -263,7 +263,10 @@ mod tests {
     fn bare_carriage_returns_are_detected() {
         let read = |input: &str, separator| {
             let mut records = Records::new(io::BufReader::with_capacity(3, input.as_bytes()), separator);
-            records.next().map(drop).map_err(|e| CarriageReturnLines::from_io_error(&e).unwrap())
+            records
+                .next()
+                .map(drop)
+                .map_err(|e| CarriageReturnLines::from_io_error(&e).unwrap())
         };
         let lines = || Separator::Bytes(b"\n".to_vec());
         assert_eq!(read("a\rb\rc", lines()).unwrap_err().returns, 2);

@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
-use super::signals::{StopSignal, Signals};
+use super::signals::{Signals, StopSignal};
 use super::units;
 use crate::client::{BucketSettings, Client, Lock};
 

@@ -26,7 +26,7 @@ use self::stop::StopWatcher;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::input::encoding::Input;
-use super::input::{Defaults, CarriageReturnLines, Records};
+use super::input::{CarriageReturnLines, Defaults, Records};
 use super::units::{self, show_count};
 use super::{output, suggest};
 use crate::client::{Client, Codec, Expect, Message, Publisher, RecordFields};
@@ -450,10 +450,12 @@ impl PubArgs {
                 marked = read;
             }
             let stop = |e: Failure| ledger.stopped_at(n, e);
-            let record = records.next().map_err(|e| match CarriageReturnLines::from_io_error(&e) {
-                Some(old) => Failure::usage(old.to_string()).hint(old.advice()),
-                None => stop(e.into()),
-            })?;
+            let record = records
+                .next()
+                .map_err(|e| match CarriageReturnLines::from_io_error(&e) {
+                    Some(old) => Failure::usage(old.to_string()).hint(old.advice()),
+                    None => stop(e.into()),
+                })?;
             let Some(record) = record else {
                 return Ok(n - 1);
             };

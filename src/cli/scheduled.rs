@@ -30,7 +30,10 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// Parses the schedule headers. Returns `None` if the message is not scheduled.
-    pub(super) fn from_headers<'a>(headers: impl Iterator<Item = (&'a str, &'a [u8])>, append_time_us: u64) -> Option<Self> {
+    pub(super) fn from_headers<'a>(
+        headers: impl Iterator<Item = (&'a str, &'a [u8])>,
+        append_time_us: u64,
+    ) -> Option<Self> {
         let (mut when, mut target) = (None, None);
         for (name, value) in headers {
             if name.eq_ignore_ascii_case(SCHEDULE) {

@@ -287,7 +287,11 @@ impl Connection {
         }
         {
             let mut learned = self.discovery.lock();
-            let wait = if learned.stale { DISCOVERY_RETRY_INTERVAL } else { DISCOVERY_INTERVAL };
+            let wait = if learned.stale {
+                DISCOVERY_RETRY_INTERVAL
+            } else {
+                DISCOVERY_INTERVAL
+            };
             if learned.at.is_some_and(|at| at.elapsed() < wait) {
                 return;
             }
@@ -339,7 +343,12 @@ impl Connection {
     }
 
     /// Makes a call with retries, without following redirects to linked clusters.
-    async fn call_with_retries<T, F, Fut>(&self, stream: Option<&str>, repeat: Idempotency, f: &mut F) -> Result<T, ClientError>
+    async fn call_with_retries<T, F, Fut>(
+        &self,
+        stream: Option<&str>,
+        repeat: Idempotency,
+        f: &mut F,
+    ) -> Result<T, ClientError>
     where
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,

@@ -137,7 +137,10 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
 type Replies<A> = Vec<oneshot::Sender<Result<A, ClientError>>>;
 
 /// Dequeues the calls for the next request. If the queue is empty, releases the in-flight slot and returns `None`.
-fn next_batch<Q, A>(calls: &Mutex<Calls<Q, A>>, (calls_max, bytes_max): (usize, usize)) -> Option<(Vec<Q>, Replies<A>)> {
+fn next_batch<Q, A>(
+    calls: &Mutex<Calls<Q, A>>,
+    (calls_max, bytes_max): (usize, usize),
+) -> Option<(Vec<Q>, Replies<A>)> {
     let mut calls = calls.lock();
     let (mut together, mut bytes) = (Vec::new(), 0);
     calls.drop_cancelled();

@@ -227,8 +227,14 @@ impl State {
             Fault::Break => return Reaction::Break,
             Fault::NoResponse => return Reaction::Nothing,
             Fault::Fail { reason, code, retry } => return Reaction::Respond(error(reason, code, retry)),
-            Fault::FailAndBreak { reason, code, retry } => return Reaction::RespondThenBreak(error(reason, code, retry)),
-            Fault::None | Fault::Reject { .. } | Fault::StoreAndBreak | Fault::GoAway | Fault::StoreWithUnknownOutcome => {}
+            Fault::FailAndBreak { reason, code, retry } => {
+                return Reaction::RespondThenBreak(error(reason, code, retry));
+            }
+            Fault::None
+            | Fault::Reject { .. }
+            | Fault::StoreAndBreak
+            | Fault::GoAway
+            | Fault::StoreWithUnknownOutcome => {}
         }
         if sequence <= known.last {
             let (bytes, answer) = known.answers.get(&sequence).expect("responses are cached");

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Control;
 use crate::base::alarms::AlarmKind;
-use crate::base::clock::{DISAGREEMENT_US_MAX, PeerReading, Correction, Agreement};
+use crate::base::clock::{Agreement, Correction, DISAGREEMENT_US_MAX, PeerReading};
 use crate::model::NodeId;
 use crate::raft::transport::{PeerMethod, Peers};
 use crate::wire::internal as pb;
@@ -90,7 +90,8 @@ impl Control {
                 until_us: stamp.until_us,
                 by_us: stamp.by_us,
             });
-            self.clock.add_peer_corrections(from.get(), report.node_id, shifts.collect());
+            self.clock
+                .add_peer_corrections(from.get(), report.node_id, shifts.collect());
         }
     }
 
@@ -192,7 +193,12 @@ impl Control {
     }
 
     /// Returns the text of the clock alarm, or `None` if no alarm is needed.
-    fn alarm_text(&self, standing: Agreement, samples: &BTreeMap<NodeId, PeerReading>, waited: Duration) -> Option<String> {
+    fn alarm_text(
+        &self,
+        standing: Agreement,
+        samples: &BTreeMap<NodeId, PeerReading>,
+        waited: Duration,
+    ) -> Option<String> {
         let difference = |node: &NodeId, reading: &PeerReading| {
             let record = self.view.node(*node);
             let name = record.map_or_else(|| node.to_string(), |record| record.name);

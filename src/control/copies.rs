@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::view::StreamView;
-use super::{AdminError, Control, unexpected_response, stream_of};
+use super::{AdminError, Control, stream_of, unexpected_response};
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::StreamId;
 use crate::wire::internal as pb;
@@ -61,7 +61,10 @@ impl Control {
         let outcome = self.propose_meta(request_id, Op::CreateStream(create)).await?;
         let existed = matches!(outcome, MetaOutcome::StreamExisted(_));
         let is_created = |stream: &StreamView| stream.state != v1::StreamState::Creating;
-        Ok((self.wait_for_outcome(&namespace, &name, outcome, is_created).await?, existed))
+        Ok((
+            self.wait_for_outcome(&namespace, &name, outcome, is_created).await?,
+            existed,
+        ))
     }
 
     /// Applies `decide` to the stream's latest copy state and commits the result, retrying on a revision conflict.

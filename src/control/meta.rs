@@ -73,7 +73,11 @@ impl Control {
                 RetryClass::CannotWork => return Err(error),
                 RetryClass::MayHaveHappened => {
                     may_have_happened = true;
-                    if repeats { IDEMPOTENT_RETRY_TIMEOUT } else { Duration::ZERO }
+                    if repeats {
+                        IDEMPOTENT_RETRY_TIMEOUT
+                    } else {
+                        Duration::ZERO
+                    }
                 }
                 RetryClass::DidNotHappen => LEADER_TIMEOUT,
             };
@@ -205,10 +209,7 @@ impl Control {
         }
     }
 
-    async fn enrich_and_propose(
-        &self,
-        mut command: pb::MetaCommand,
-    ) -> Result<(LogIndex, MetaOutcome), AdminError> {
+    async fn enrich_and_propose(&self, mut command: pb::MetaCommand) -> Result<(LogIndex, MetaOutcome), AdminError> {
         // Wait for a verified clock. A wrong timestamp would expire the catalog's time-limited records incorrectly.
         if self.view.cluster().is_some() {
             self.clock.settled().await;

@@ -27,9 +27,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::base::abbreviate_list;
 use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
-use crate::base::abbreviate_list;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{GroupId, Revision, Sequence, ShardId, StreamId};
 use crate::raft::transport::Peers;
@@ -37,7 +37,7 @@ use crate::raft::{Applied, Group, Groups, ProposeError};
 use crate::wire::{internal as pb, spec, v1};
 
 pub use error::AdminError;
-use executor::{Comparisons, AbsentShards, Liveness, GroupTaskState};
+use executor::{AbsentShards, Comparisons, GroupTaskState, Liveness};
 pub use peers::HintsKeeper;
 pub use start::{MetaStart, NodeIdentity};
 use view::{StreamView, View};
@@ -185,7 +185,10 @@ impl Control {
                         tracing::debug!(group = %group.id, %error, "leadership transfer failed");
                     }
                 });
-                let all = futures_util::StreamExt::buffer_unordered(futures_util::stream::iter(steps), MAX_CONCURRENT_TRANSFERS);
+                let all = futures_util::StreamExt::buffer_unordered(
+                    futures_util::stream::iter(steps),
+                    MAX_CONCURRENT_TRANSFERS,
+                );
                 futures_util::StreamExt::for_each(all, |()| std::future::ready(())).await;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -356,7 +359,9 @@ impl Control {
             Ok(update) => self.propose_update(&request_id, update).await?,
             // Validation may have failed because an earlier attempt of this request already took effect. The catalog
             // stores a change and its response atomically, so in that case the response is available.
-            Err(refused) => self.cached_update_outcome(&request_id, &namespace, &name)?.ok_or(refused)?,
+            Err(refused) => self
+                .cached_update_outcome(&request_id, &namespace, &name)?
+                .ok_or(refused)?,
         };
         let stream = self.wait_for_outcome(&namespace, &name, outcome, |_| true).await?;
         self.wait_for_shards(stream.id).await;
@@ -366,7 +371,10 @@ impl Control {
         behind.dedup();
         match behind.is_empty() {
             true => Ok(stream),
-            false => Err(shard_apply_timeout(&behind, "until they do, they use the previous settings")),
+            false => Err(shard_apply_timeout(
+                &behind,
+                "until they do, they use the previous settings",
+            )),
         }
     }
 

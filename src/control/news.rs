@@ -28,7 +28,9 @@ pub(super) async fn log_leaders(groups: Arc<Groups>, view: Arc<View>, token: Can
         if !record_event(&mut changes, first) {
             return;
         }
-        let gathered = tokio::time::timeout(BATCH_INTERVAL, async { while record_event(&mut changes, events.recv().await) {} });
+        let gathered = tokio::time::timeout(BATCH_INTERVAL, async {
+            while record_event(&mut changes, events.recv().await) {}
+        });
         if token.run_until_cancelled(gathered).await.is_none() {
             return;
         }

@@ -18,7 +18,7 @@ use self::create::{ViewFreshness, create};
 use super::Control;
 use super::meta::QUORUM_TIMEOUT;
 use super::view::{ShardPlace, StreamView};
-use crate::machine::meta::{epoch_mark, accepts_publishes};
+use crate::machine::meta::{accepts_publishes, epoch_mark};
 use crate::model::{GroupId, LogIndex, ReplicaId, Revision, ShardId, StreamId};
 use crate::raft::{Group, ProposeError, ShardHandle};
 use crate::wire::spec::shard_config;
@@ -222,7 +222,11 @@ async fn update_shards(
         if here >= stream.revision || !which(place) {
             continue;
         }
-        let Some(group) = control.groups.get(place.group).filter(|group| is_leader(control, group)) else {
+        let Some(group) = control
+            .groups
+            .get(place.group)
+            .filter(|group| is_leader(control, group))
+        else {
             continue;
         };
         control
@@ -268,7 +272,11 @@ async fn delete_removed_stream(control: &Control, stream: &StreamView) -> Result
         if local_revision(control, place.shard).is_none() {
             continue;
         }
-        let Some(group) = control.groups.get(place.group).filter(|group| is_leader(control, group)) else {
+        let Some(group) = control
+            .groups
+            .get(place.group)
+            .filter(|group| is_leader(control, group))
+        else {
             // The group's leader deletes the shard.
             all_dropped = false;
             continue;
@@ -306,7 +314,12 @@ async fn propose_forget(control: &Control, stream: &StreamView, dropped: bool, l
 
 /// Deletes shards whose stream was deleted from the catalog while their group was unavailable.
 async fn delete_orphaned_shards(control: &Control) {
-    for group in control.groups.all().into_iter().filter(|group| is_leader(control, group)) {
+    for group in control
+        .groups
+        .all()
+        .into_iter()
+        .filter(|group| is_leader(control, group))
+    {
         let record = control.view.group_record(group.id);
         let forgotten = record.iter().flat_map(|record| &record.forgotten_shards);
         let forgotten = forgotten.filter(|shard| local_revision(control, ShardId::new(**shard)).is_some());
@@ -384,7 +397,8 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
 /// If `among` is set, only those streams are checked.
 async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<StreamId>>) {
     let directory = control.groups.directory();
-    let left = |handle: &ShardHandle| handle.target().is_some() && is_moved_or_deleted(control, handle.shard, handle.group());
+    let left =
+        |handle: &ShardHandle| handle.target().is_some() && is_moved_or_deleted(control, handle.shard, handle.group());
     let handles = match among {
         None => directory.all(),
         Some(streams) => {

@@ -63,7 +63,11 @@ impl Control {
         op: &mut Op,
     ) -> Result<Option<MutexGuard<'_, ()>>, AdminError> {
         let (node, timeout, settle) = if let Op::RemoveNode(remove) = &*op {
-            (NodeId::new(remove.node_id), REQUIRED_CHANGE_TIMEOUT, OPTIONAL_CHANGE_TIMEOUT)
+            (
+                NodeId::new(remove.node_id),
+                REQUIRED_CHANGE_TIMEOUT,
+                OPTIONAL_CHANGE_TIMEOUT,
+            )
         } else if let Op::ReplaceMetaReplica(replace) = &*op {
             // The planner retries automatically.
             (NodeId::new(replace.node_id), Duration::ZERO, Duration::ZERO)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::clocks;
-use super::executor::{self, Comparisons, AbsentShards, Liveness, GroupTaskState};
+use super::executor::{self, AbsentShards, Comparisons, GroupTaskState, Liveness};
 use super::view::View;
 use super::{AdminError, Control, meta, reconcile, removed, version};
 use crate::base::alarms::Alarms;
@@ -18,7 +18,7 @@ use crate::machine::placement::voters_of;
 use crate::machine::{CLUSTER_VERSION, MetaOutcome};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
 use crate::raft::transport::Peers;
-use crate::raft::{Group, Groups, StartMode, ProposeError};
+use crate::raft::{Group, Groups, ProposeError, StartMode};
 use crate::wire::internal as pb;
 
 /// Timeout for a group to become ready at startup.
@@ -211,7 +211,10 @@ impl Control {
             // An error means that the replica has stopped, which is reported elsewhere.
             let _ = leader.wait_for(|view| view.leader.is_some()).await;
         }));
-        if tokio::time::timeout(LEADER_DISCOVERY_TIMEOUT, leaders_known).await.is_err() {
+        if tokio::time::timeout(LEADER_DISCOVERY_TIMEOUT, leaders_known)
+            .await
+            .is_err()
+        {
             tracing::warn!("some Raft groups on this node have no leader yet");
         }
         tasks.spawn_vital("cluster version", version::run(self.clone(), tasks.token()));

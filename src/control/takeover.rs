@@ -213,7 +213,12 @@ pub enum PromotionDecision {
 ///
 /// Only the epoch that directly follows `epoch` is granted. A delayed or duplicate request is therefore never granted
 /// twice, and a forced promotion always outranks the grant.
-pub fn on_promotion_request(own: &StreamCopy, cluster: &str, mark: u64, epoch: Option<WriterEpoch>) -> PromotionDecision {
+pub fn on_promotion_request(
+    own: &StreamCopy,
+    cluster: &str,
+    mark: u64,
+    epoch: Option<WriterEpoch>,
+) -> PromotionDecision {
     if let Some(granted) = own.granted.filter(|granted| granted.mark == mark) {
         return match is_later(own.epoch, Some(granted)) {
             true => PromotionDecision::Rejected(
@@ -225,11 +230,15 @@ pub fn on_promotion_request(own: &StreamCopy, cluster: &str, mark: u64, epoch: O
         };
     }
     if own.given_up.contains(&mark) {
-        return PromotionDecision::Rejected("the failover timed out, and the previous writer has resumed writing".into());
+        return PromotionDecision::Rejected(
+            "the failover timed out, and the previous writer has resumed writing".into(),
+        );
     }
     let is_other_epoch = order(epoch) != order(own.epoch);
     match own.role() {
-        CopyRole::Writer if own.detached => PromotionDecision::Rejected("the stream was detached in that cluster".into()),
+        CopyRole::Writer if own.detached => {
+            PromotionDecision::Rejected("the stream was detached in that cluster".into())
+        }
         CopyRole::Writer if is_other_epoch => PromotionDecision::EpochMismatch,
         CopyRole::HandingOver if own.hand_over == mark && is_other_epoch => PromotionDecision::EpochMismatch,
         CopyRole::Writer => PromotionDecision::Seal(Box::new(StreamCopy {
@@ -239,8 +248,12 @@ pub fn on_promotion_request(own: &StreamCopy, cluster: &str, mark: u64, epoch: O
             ..own.clone()
         })),
         CopyRole::HandingOver if own.hand_over == mark => PromotionDecision::Sealed,
-        CopyRole::HandingOver => PromotionDecision::Rejected(format!("a failover to cluster {:?} is in progress", own.cluster)),
-        CopyRole::Mirror | CopyRole::Fenced => PromotionDecision::Rejected(format!("cluster {:?} is the writer", own.cluster)),
+        CopyRole::HandingOver => {
+            PromotionDecision::Rejected(format!("a failover to cluster {:?} is in progress", own.cluster))
+        }
+        CopyRole::Mirror | CopyRole::Fenced => {
+            PromotionDecision::Rejected(format!("cluster {:?} is the writer", own.cluster))
+        }
         CopyRole::Aside => PromotionDecision::Rejected("it is a read-only stream of quarantined messages".into()),
     }
 }

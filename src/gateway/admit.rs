@@ -209,7 +209,12 @@ impl Gateway {
         }
     }
 
-    fn check_hello(&self, own: &pb::ClusterRecord, hello: &pb::GatewayHello, named: &CertifiedNames) -> Result<(), String> {
+    fn check_hello(
+        &self,
+        own: &pb::ClusterRecord,
+        hello: &pb::GatewayHello,
+        named: &CertifiedNames,
+    ) -> Result<(), String> {
         let (name, caller) = (&self.cluster_name, &hello.cluster_name);
         if own.cluster_id.is_empty() {
             return Err(format!("this node of {name:?} has not loaded its catalog yet"));

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::Gateway;
 use crate::base::reason;
-use crate::broker::copy::{ShardChunk, ChunkReader, stored_count};
+use crate::broker::copy::{ChunkReader, ShardChunk, stored_count};
 use crate::broker::error::ReadError;
 use crate::broker::lookup::Consistency;
 use crate::broker::{Broker, ShardAccess};

@@ -117,7 +117,11 @@ impl<'a> Distributor<'a> {
             return Ok(());
         }
         let via = format!("{before} {}", self.source);
-        let mut headers: Vec<_> = record.headers.into_iter().filter(|(name, _)| *name != VIA_HEADER).collect();
+        let mut headers: Vec<_> = record
+            .headers
+            .into_iter()
+            .filter(|(name, _)| *name != VIA_HEADER)
+            .collect();
         headers.push((VIA_HEADER, via.trim_start().as_bytes()));
         headers.extend(record.message_id.map(|id| (MESSAGE_ID_HEADER, id.as_bytes())));
         let fields = RecordFields {

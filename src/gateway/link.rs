@@ -359,11 +359,15 @@ impl Link {
                     state.learned = std::mem::take(&mut up.welcome.addresses);
                 }
             }
-            if tokio::time::timeout(HEALTH_CHECK_INTERVAL, self.broken.notified()).await.is_ok() {
+            if tokio::time::timeout(HEALTH_CHECK_INTERVAL, self.broken.notified())
+                .await
+                .is_ok()
+            {
                 return ConnectError::Down(format!("{}: cannot open another connection", up.address));
             }
             let first = self.addresses(gateway).into_iter().next();
-            if let Some(first) = first.filter(|first| *first != up.address && began.elapsed() >= PREFERRED_ADDRESS_DELAY)
+            if let Some(first) =
+                first.filter(|first| *first != up.address && began.elapsed() >= PREFERRED_ADDRESS_DELAY)
                 && let Ok(better) = self.connect(gateway, &first).await
                 && !better.welcome.cut_off
             {

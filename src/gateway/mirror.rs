@@ -121,7 +121,12 @@ impl Gateway {
         wanted
     }
 
-    fn sync_mirror_tasks(self: &Arc<Self>, wanted: BTreeMap<ShardId, Origin>, tasks: &Tasks, token: &CancellationToken) {
+    fn sync_mirror_tasks(
+        self: &Arc<Self>,
+        wanted: BTreeMap<ShardId, Origin>,
+        tasks: &Tasks,
+        token: &CancellationToken,
+    ) {
         let mut following = self.following.lock();
         following.retain(|shard, followed| {
             let stays = wanted.get(shard) == Some(&followed.origin);

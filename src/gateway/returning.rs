@@ -36,7 +36,10 @@ impl Gateway {
             !remote.paused && !remote.addresses.is_empty() && remote.rights.contains(&RemoteRight::TakeOver.into())
         };
         let remotes = self.cluster().remotes;
-        let asked = remotes.iter().filter(may_have).map(|remote| self.query_failovers(&remote.name));
+        let asked = remotes
+            .iter()
+            .filter(may_have)
+            .map(|remote| self.query_failovers(&remote.name));
         let _ = tokio::time::timeout(STARTUP_CHECK_TIMEOUT, join_all(asked)).await;
         self.startup_check_done.store(true, Ordering::Release);
     }

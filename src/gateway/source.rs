@@ -306,7 +306,11 @@ impl Gateway {
                 let next = positions(&self.broker, &reading.stream, &accesses, mark).await?;
                 let end = epochs.end(epoch.mark);
                 if end.is_none_or(|end| next.iter().any(|next| *next < end)) {
-                    unread = Some(Epoch { epoch, position_key: mark, next });
+                    unread = Some(Epoch {
+                        epoch,
+                        position_key: mark,
+                        next,
+                    });
                     break;
                 }
             }
@@ -331,7 +335,11 @@ impl Gateway {
     ) -> Result<Epochs, String> {
         let (stream, source) = (&*reading.stream, &reading.source);
         let transform = Transform::new(&source.filter, &source.subject).map_err(|error| error.to_string())?;
-        let Epoch { epoch, position_key: mark, mut next } = epoch;
+        let Epoch {
+            epoch,
+            position_key: mark,
+            mut next,
+        } = epoch;
         let mut at = next.iter().copied().min().unwrap_or_default().max(epoch.start);
         let mut feed = self.open_source(reading, id, shard, at).await?;
         loop {

@@ -140,7 +140,9 @@ impl Gateway {
         // Start at a random position, so that the timeout does not always skip the same streams.
         let (last, first) = copies.split_at(rand::random_range(0..=copies.len()));
         let all = futures_util::stream::iter(first.iter().chain(last));
-        let all = all.for_each_concurrent(MAX_CONCURRENT_APPLIES, |theirs| self.apply_remote_state(cluster, theirs));
+        let all = all.for_each_concurrent(MAX_CONCURRENT_APPLIES, |theirs| {
+            self.apply_remote_state(cluster, theirs)
+        });
         // The next exchange covers any that time out.
         let _ = tokio::time::timeout(APPLY_STATE_TIMEOUT, all).await;
     }
@@ -178,7 +180,8 @@ impl Gateway {
                 );
                 return;
             }
-            let hear = |own: &pb::StreamCopy| Ok::<_, String>(takeover::on_remote_state(own, cluster, theirs, may_follow));
+            let hear =
+                |own: &pb::StreamCopy| Ok::<_, String>(takeover::on_remote_state(own, cluster, theirs, may_follow));
             match self.control.change_copy(stream.id, hear).await {
                 Ok(_) if stops => {
                     tracing::warn!(stream = %stream.spec.name, cluster = next.cluster, "the stream has failed over to another cluster");
@@ -275,7 +278,9 @@ impl Gateway {
             let settings = self.control.follow_spec(stream, &spec, clusters).await;
             asked = match settings {
                 // The mirror has caught up with the sealed tails.
-                Ok(()) if self.wait_for_tails(stream, &sealed.ends).await => self.request_grant(stream, &copy, spec).await,
+                Ok(()) if self.wait_for_tails(stream, &sealed.ends).await => {
+                    self.request_grant(stream, &copy, spec).await
+                }
                 // The mirror is still catching up, or its settings have just changed. Retry in the next step.
                 Ok(()) | Err(AdminError::Refused(MetaRejection::RevisionMismatch { .. })) => return,
                 Err(AdminError::Refused(refusal)) => Ok(Some(HandOverResult::Refused(format!(
@@ -374,7 +379,9 @@ impl Gateway {
     /// Waits up to `STEP_TIMEOUT` for every shard to apply the stream's current role. Returns true if they do.
     async fn wait_for_role_applied(&self, stream: StreamId) -> bool {
         let view = self.control.view();
-        let stream = view.stream_when(stream, STEP_TIMEOUT, StreamView::is_copy_settled).await;
+        let stream = view
+            .stream_when(stream, STEP_TIMEOUT, StreamView::is_copy_settled)
+            .await;
         stream.is_some_and(|stream| stream.is_copy_settled())
     }
 
@@ -434,11 +441,14 @@ impl Gateway {
                     self.cluster_name
                 ));
             }
-            let seal = |own: &pb::StreamCopy| match takeover::on_promotion_request(own, caller, request.mark, request.epoch) {
-                PromotionDecision::Seal(copy) => Ok(Some(*copy)),
-                PromotionDecision::Sealed | PromotionDecision::EpochMismatch | PromotionDecision::Granted(_) => Ok(None),
-                PromotionDecision::Rejected(why) => Err(why),
-            };
+            let seal =
+                |own: &pb::StreamCopy| match takeover::on_promotion_request(own, caller, request.mark, request.epoch) {
+                    PromotionDecision::Seal(copy) => Ok(Some(*copy)),
+                    PromotionDecision::Sealed | PromotionDecision::EpochMismatch | PromotionDecision::Granted(_) => {
+                        Ok(None)
+                    }
+                    PromotionDecision::Rejected(why) => Err(why),
+                };
             if let Err(why) = self.control.change_copy(stream.id, seal).await? {
                 return refused(why);
             }
@@ -447,8 +457,12 @@ impl Gateway {
         match asked(&stream) {
             PromotionDecision::Granted(epoch) => answer(HandOverResult::Granted(epoch)),
             PromotionDecision::Rejected(why) => refused(why),
-            PromotionDecision::Seal(_) | PromotionDecision::EpochMismatch => answer(HandOverResult::Preparing(pb::Preparing {})),
-            PromotionDecision::Sealed if !self.wait_for_role_applied(stream.id).await => answer(HandOverResult::Preparing(pb::Preparing {})),
+            PromotionDecision::Seal(_) | PromotionDecision::EpochMismatch => {
+                answer(HandOverResult::Preparing(pb::Preparing {}))
+            }
+            PromotionDecision::Sealed if !self.wait_for_role_applied(stream.id).await => {
+                answer(HandOverResult::Preparing(pb::Preparing {}))
+            }
             PromotionDecision::Sealed => {
                 let unread = |why: String| ServiceError::new(reason::NOT_READY, why);
                 let ends = self.own_ends(&stream).await.map_err(unread)?;
@@ -456,7 +470,12 @@ impl Gateway {
                     let spec = Some(stream.spec.clone());
                     return answer(HandOverResult::Sealed(pb::SealedEnds { ends, spec }));
                 }
-                let grant = |own: &pb::StreamCopy| match takeover::on_promotion_request(own, caller, request.mark, request.epoch) {
+                let grant = |own: &pb::StreamCopy| match takeover::on_promotion_request(
+                    own,
+                    caller,
+                    request.mark,
+                    request.epoch,
+                ) {
                     // Nothing was written since the tails were read, because writing requires another change of the
                     // copy state.
                     PromotionDecision::Sealed => Ok(Some(takeover::grant(own).0)),
@@ -478,7 +497,11 @@ impl Gateway {
     }
 
     /// Aborts planned failovers that have not completed within `FAILOVER_TIMEOUT`, and resumes writing.
-    async fn abort_expired_failovers(&self, copies: &[Arc<StreamView>], sealed: &mut HashMap<(StreamId, u64), Instant>) {
+    async fn abort_expired_failovers(
+        &self,
+        copies: &[Arc<StreamView>],
+        sealed: &mut HashMap<(StreamId, u64), Instant>,
+    ) {
         let mut handing = HashMap::new();
         for stream in copies {
             let copy = stream

@@ -20,10 +20,10 @@ pub use filter_index::FilterIndex;
 pub use group::{GroupMachine, GroupOutcome, is_adoptable, waits_for};
 pub use meta::{LOST, MetaMachine, MetaOutcome, MetaRejection};
 pub use outcome::{
-    Duplicate, DuplicateItem, ExpireOutcome, ItemOutcome, MirrorOutcome, MirrorRejection, PurgeOutcome, PurgeRejection,
-    PublishRejection, StoredItem, UpdateOutcome,
+    Duplicate, DuplicateItem, ExpireOutcome, ItemOutcome, MirrorOutcome, MirrorRejection, PublishRejection,
+    PurgeOutcome, PurgeRejection, StoredItem, UpdateOutcome,
 };
-pub use shard::{AdoptFault, ExpiryDeadlines, Epochs, ShardMachine, Timing, batch_digest};
+pub use shard::{AdoptFault, Epochs, ExpiryDeadlines, ShardMachine, Timing, batch_digest};
 
 use port::ViewError;
 

@@ -228,9 +228,9 @@ impl PublishRejection {
             PublishRejection::LargerThanStream => reason::BATCH_LARGER_THAN_STREAM,
             PublishRejection::TooManyIds { .. } => reason::TOO_MANY_MESSAGE_IDS,
             PublishRejection::SubjectExpectationUnsupported => reason::SUBJECT_EXPECTATION_UNSUPPORTED,
-            PublishRejection::LastSequence { .. } | PublishRejection::SubjectLastSequence { .. } | PublishRejection::OneOfSubjects { .. } => {
-                reason::EXPECTATION_FAILED
-            }
+            PublishRejection::LastSequence { .. }
+            | PublishRejection::SubjectLastSequence { .. }
+            | PublishRejection::OneOfSubjects { .. } => reason::EXPECTATION_FAILED,
             PublishRejection::ProducerSequenceZero => reason::BAD_PRODUCER_SEQUENCE,
             PublishRejection::Fenced { .. } => reason::PRODUCER_FENCED,
             PublishRejection::OutOfOrder { .. } | PublishRejection::SourceAt { .. } => reason::OUT_OF_ORDER,
@@ -287,7 +287,9 @@ impl PublishRejection {
                 position,
                 divisible: false,
             } => Some((40, u64::from(position))),
-            PublishRejection::OneOfSubjects { index, actual } => Some((ONE_OF_SUBJECTS + u64::from(index), actual.get())),
+            PublishRejection::OneOfSubjects { index, actual } => {
+                Some((ONE_OF_SUBJECTS + u64::from(index), actual.get()))
+            }
             PublishRejection::SubjectFull { divisible: true, .. }
             | PublishRejection::RollupTooLarge { divisible: true, .. }
             | PublishRejection::CounterFull { divisible: true, .. }

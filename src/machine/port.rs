@@ -68,7 +68,13 @@ pub trait ShardView {
     }
 
     /// Returns the first entry at or after `(at, first)` in the timer index `kind`.
-    fn due_from(&self, shard: ShardId, kind: TimerKind, at: TimeUs, first: Sequence) -> Result<Option<TimerEntry>, ViewError>;
+    fn due_from(
+        &self,
+        shard: ShardId,
+        kind: TimerKind,
+        at: TimeUs,
+        first: Sequence,
+    ) -> Result<Option<TimerEntry>, ViewError>;
 
     /// Returns the last written state of a shard, regardless of which group owns it. A group reads another group's
     /// shard only to adopt it.

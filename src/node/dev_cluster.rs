@@ -478,7 +478,9 @@ async fn fetch_report(address: SocketAddr) -> Result<v1::GetReportResponse, Stri
             .map_err(|status| status.message().to_owned())
     };
     let late = |_| format!("{address} does not respond");
-    tokio::time::timeout(Duration::from_secs(5), request).await.map_err(late)?
+    tokio::time::timeout(Duration::from_secs(5), request)
+        .await
+        .map_err(late)?
 }
 
 /// Supervises the nodes until a signal arrives or all have exited.

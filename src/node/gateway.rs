@@ -103,8 +103,9 @@ pub fn serve(
         .into_axum_router()
         .layer(from_fn_with_state(gateway.clone(), admit));
     // If the handshake fails, the caller's cluster is unknown, so record its IP address instead.
-    let refused =
-        move |caller: IpAddr, reason: &str| gateway.note_refused(&caller.to_string(), &use_gateway_setting_names(reason.to_owned()));
+    let refused = move |caller: IpAddr, reason: &str| {
+        gateway.note_refused(&caller.to_string(), &use_gateway_setting_names(reason.to_owned()))
+    };
     let incoming = Incoming::new(Arc::new(listener), acceptor).reporting(refused).stream();
     let server = tune(Server::builder(), &config.limits)
         // Each mirrored shard uses one stream.

@@ -180,15 +180,22 @@ fn with_local_replica(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHin
 
 fn make_sole_voter(args: &RescueArgs, offline: &OfflineReplica, replica: ReplicaId) -> Result<(), String> {
     let store = open(&args.data_dir)?;
-    let made = rescue_command(&store, offline, replica)
-        .and_then(|note| offline.make_only_voter(&store, replica, note).map_err(|e| e.to_string()));
+    let made = rescue_command(&store, offline, replica).and_then(|note| {
+        offline
+            .make_only_voter(&store, replica, note)
+            .map_err(|e| e.to_string())
+    });
     store.close().map_err(|e| e.to_string())?;
     made
 }
 
 /// Builds the command that records the rescue in the catalog. Returns `None` at cluster version 1, whose nodes do not
 /// support it.
-fn rescue_command(store: &Store, offline: &OfflineReplica, replica: ReplicaId) -> Result<Option<pb::GroupCommand>, String> {
+fn rescue_command(
+    store: &Store,
+    offline: &OfflineReplica,
+    replica: ReplicaId,
+) -> Result<Option<pb::GroupCommand>, String> {
     let record = store.state().meta_record(MetaKind::Cluster, b"");
     let record = record.map_err(|e| e.to_string())?.unwrap_or_default();
     let cluster =

@@ -25,7 +25,7 @@ use crate::monitor::status::{DataStatus, SpaceStatus};
 use crate::monitor::{CopyReport, LinkReport, StatusSource};
 use crate::raft::transport::{PeerServer, Peers};
 use crate::raft::{Groups, GroupsOptions, LogRetention, RaftTimings, watch_disk_stall};
-use crate::service::{ServiceLimits, NodeInfo, Service};
+use crate::service::{NodeInfo, Service, ServiceLimits};
 use crate::storage::{ClockFile, ClusterHints, Identity, OpenError, Store, StoreOptions, load_past, store_past};
 
 /// Size of the cache of recent batches, which serves tail readers without disk reads.
@@ -211,7 +211,10 @@ impl RunningEngine {
             "store watch",
             watch_store(store.clone(), context.alarms.clone(), work.token()),
         );
-        work.spawn_vital("clock file", start_clock_file(&store, context.clock.clone(), work.token())?);
+        work.spawn_vital(
+            "clock file",
+            start_clock_file(&store, context.clock.clone(), work.token())?,
+        );
         work.spawn_vital("upkeep", groups.clone().upkeep(work.token()));
         work.spawn_vital("stuck disk", watch_disk_stall(groups.clone(), work.token()));
         // Start the broker before the groups, because peers may forward calls as soon as this node leads a group.

@@ -116,7 +116,10 @@ pub fn decode_entry(raw: Bytes) -> io::Result<Entry> {
 }
 
 pub fn entry_from_pb(entry: pb::LogEntry) -> io::Result<Entry> {
-    let id = entry.id.as_ref().ok_or_else(|| invalid_data("log entry", "missing log id"))?;
+    let id = entry
+        .id
+        .as_ref()
+        .ok_or_else(|| invalid_data("log entry", "missing log id"))?;
     let payload = match entry.payload {
         Some(pb::log_entry::Payload::Blank(_)) => EntryPayload::Blank,
         Some(pb::log_entry::Payload::Command(raw)) => EntryPayload::Normal(Proposal(raw)),

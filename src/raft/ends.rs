@@ -51,7 +51,10 @@ impl FailureRecord {
     }
 
     fn restart_delay(&self) -> Duration {
-        RESTART_DELAYS.get(self.count.saturating_sub(1)).copied().unwrap_or(FINAL_RESTART_DELAY)
+        RESTART_DELAYS
+            .get(self.count.saturating_sub(1))
+            .copied()
+            .unwrap_or(FINAL_RESTART_DELAY)
     }
 }
 

@@ -270,7 +270,9 @@ impl Group {
     ) -> Result<Self, ProposeError> {
         let stopped = |reason: String| ProposeError::Stopped { group: id, reason };
         if let Some(snapshot) = machine.installed() {
-            log.align_with_snapshot(snapshot).await.map_err(|e| stopped(e.to_string()))?;
+            log.align_with_snapshot(snapshot)
+                .await
+                .map_err(|e| stopped(e.to_string()))?;
         }
         log.set_owner(replica, machine.membership());
         machine.defer_blocked_entries().map_err(|e| stopped(e.to_string()))?;
@@ -389,7 +391,10 @@ impl Group {
                 group: self.id,
                 reason: e.to_string(),
             })?;
-        Ok(Pending { group: self.id, response })
+        Ok(Pending {
+            group: self.id,
+            response,
+        })
     }
 
     /// Proposes an operation that is applied under the rules of `feature_level`.
@@ -565,7 +570,10 @@ impl Group {
         if let Err(e) = self.raft.shutdown().await {
             tracing::warn!(group = %self.id, error = %e, "a task of the group did not shut down cleanly");
         }
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.stopped.cancelled()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.stopped.cancelled())
+            .await
+            .is_err()
+        {
             tracing::warn!(group = %self.id, "the group's state machine did not stop within {SHUTDOWN_TIMEOUT:?}");
         }
     }

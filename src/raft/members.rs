@@ -11,7 +11,7 @@ use openraft::{ChangeMembers, Instant as _, RaftMetrics};
 use tokio::sync::watch;
 
 use super::group::{Group, GroupStatus, leader_hint};
-use super::purge::{PeerProgress, FollowerProgress};
+use super::purge::{FollowerProgress, PeerProgress};
 use super::standing::{ReplicaReport, in_sync_replicas};
 use super::types::{Mainstem, RaftInstant};
 use crate::base::RetryClass;
@@ -253,8 +253,7 @@ impl Group {
                 .max(last)
                 .unwrap_or(0)
                 .saturating_sub(applied.unwrap_or(0)),
-            lag_bytes: self.log().lag(applied.map(LogIndex::new)).bytes
-                + if is_behind { hints.lacks_bytes } else { 0 },
+            lag_bytes: self.log().lag(applied.map(LogIndex::new)).bytes + if is_behind { hints.lacks_bytes } else { 0 },
         }
     }
 
@@ -433,7 +432,8 @@ impl Group {
         let majority_responded = |metrics: &Metrics| {
             let acks = metrics.heartbeat.as_ref();
             let ack = |id: &ReplicaId| acks.and_then(|acks| acks.get(&id.get()).copied().flatten());
-            let has_responded = |id: &&ReplicaId| **id == self.replica || ack(id).is_some_and(|sent| *sent >= called_at);
+            let has_responded =
+                |id: &&ReplicaId| **id == self.replica || ack(id).is_some_and(|sent| *sent >= called_at);
             voters.iter().filter(has_responded).count() * 2 > voters.len()
         };
         if self.raft().trigger().heartbeat().await.is_err() {

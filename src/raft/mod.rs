@@ -37,7 +37,7 @@ mod tests;
 
 pub use catalog::{MetaChange, MetaObserver};
 pub use coming::InFlightGuard;
-pub use group::{BarrierError, Group, GroupStatus, StartMode, Pending, ProposeError, RaftTimings};
+pub use group::{BarrierError, Group, GroupStatus, Pending, ProposeError, RaftTimings, StartMode};
 pub use lag_history::LogLag;
 pub use members::{ChangeError, Freshness, GroupReport, LeaderView, Members};
 pub use purge::LogRetention;

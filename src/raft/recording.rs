@@ -1,7 +1,7 @@
 //! Records the changes that an entry makes while it is applied.
 
 use super::catalog::MetaChange;
-use crate::machine::port::{TimerKind, Location, MetaKind, ShardSink};
+use crate::machine::port::{Location, MetaKind, ShardSink, TimerKind};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::storage::StateBatch;
 use crate::wire::internal as pb;

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::catalog::{CatalogPublisher, MetaObserver};
 use super::ends::{Failure, Failures};
 use super::founding::bootstrap_after_timeout;
-use super::group::{Group, StartMode, ProposeError, RaftTimings};
+use super::group::{Group, ProposeError, RaftTimings, StartMode};
 use super::group_metrics::GroupMetrics;
 use super::log_store::GroupLog;
 use super::purge::{LeaderHints, LogRetention};
@@ -247,12 +247,14 @@ impl Groups {
         if !self.log.meta(id)?.quarantined {
             self.run_log_op(|done| self.log.quarantine(id, done)).await?;
         }
-        let (state, directory, local_groups) = (self.context.state.clone(), self.directory().clone(), self.log.groups());
+        let (state, directory, local_groups) =
+            (self.context.state.clone(), self.directory().clone(), self.log.groups());
         let dropped = run_blocking(move || {
             // Keep a sealed shard for the local replica that will adopt it, which may not have applied the adoption
             // yet.
-            let should_drop =
-                |record: &[u8]| !ShardMachine::target_in(record).is_some_and(|candidate| local_groups.contains(&candidate));
+            let should_drop = |record: &[u8]| {
+                !ShardMachine::target_in(record).is_some_and(|candidate| local_groups.contains(&candidate))
+            };
             for (shard, ..) in state.shards()?.iter().filter(|(_, owner, _)| *owner == id) {
                 let _applying = directory.applying(*shard);
                 state.drop_shard_of(id, *shard, should_drop)?;
@@ -379,7 +381,9 @@ impl Groups {
         group.shutdown().await;
         // Wait for the replica's queued log writes, so that none lands after the log is reopened. This fails on a
         // quarantined log, which has no queued writes.
-        let _ = self.run_log_op(|done| self.log.set_owner(group.id, group.replica, done)).await;
+        let _ = self
+            .run_log_op(|done| self.log.set_owner(group.id, group.replica, done))
+            .await;
         group.has_stopped_writing()
     }
 

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::coming::InFlightPublishes;
 use super::consumer_statuses::ConsumerStatuses;
 use super::subscriptions::Subscriptions;
-use crate::machine::{ConsumerStatus, ExpiryDeadlines, Epochs, ShardMachine};
+use crate::machine::{ConsumerStatus, Epochs, ExpiryDeadlines, ShardMachine};
 use crate::model::{GroupId, Revision, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::wire::internal::SourceStamp;
 

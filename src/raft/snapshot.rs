@@ -14,7 +14,7 @@ use super::shard::ShardDirectory;
 use crate::base::blocking::{BlockingWorker, await_thread};
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, ShardId};
-use crate::storage::{Exported, ExportedShards, GroupView, Piece, StagedGroup, StateDb, StorageError, ExportRange};
+use crate::storage::{ExportRange, Exported, ExportedShards, GroupView, Piece, StagedGroup, StateDb, StorageError};
 
 /// Capacity of the queue between the chunk reader and the sender or writer.
 const CHUNK_QUEUE_LEN: usize = 4;

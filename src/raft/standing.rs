@@ -47,7 +47,11 @@ impl ReplicaReport {
     pub fn keeps_up(&self) -> bool {
         let lag = &self.log_lag;
         let is_small = lag.bytes <= LAG_BYTES_LIMIT || lag.time <= LAG_TIME_LIMIT;
-        self.matched.is_some() && !self.is_receiving_snapshot && !lag.predates_history && is_small && lag.time <= STALL_TIMEOUT
+        self.matched.is_some()
+            && !self.is_receiving_snapshot
+            && !lag.predates_history
+            && is_small
+            && lag.time <= STALL_TIMEOUT
     }
 }
 

@@ -28,7 +28,7 @@ use super::codec;
 use super::load;
 use super::log_store::GroupLog;
 use super::purge::PurgeHold;
-use super::recording::{RecordingSink, EntryChanges, shard_of};
+use super::recording::{EntryChanges, RecordingSink, shard_of};
 use super::shard::{Positions, RecentBudget, ShardDirectory, ShardHandle};
 use super::snapshot::{Content, GroupSnapshot, PinnedView};
 use super::types::{Applied, LogId, Mainstem, StoredMembership};

@@ -49,7 +49,8 @@ pub async fn watch_disk_stall(groups: Arc<Groups>, token: CancellationToken) {
         if written.is_none() || written != before {
             last_progress = Instant::now();
         }
-        let is_stalled = last_progress.elapsed() >= STALL_TIMEOUT || led.iter().any(|group| group.log().unsynced_for() >= STALL_TIMEOUT);
+        let is_stalled = last_progress.elapsed() >= STALL_TIMEOUT
+            || led.iter().any(|group| group.log().unsynced_for() >= STALL_TIMEOUT);
         // Require two consecutive checks, because a process that was paused has not synced anything either.
         stalled_checks = if is_stalled { stalled_checks + 1 } else { 0 };
         groups.is_stuck.store(stalled_checks >= 2, Ordering::Relaxed);

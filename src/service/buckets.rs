@@ -1,6 +1,6 @@
 //! Server-side defaults of key-value buckets.
 
-use super::{ServiceError, Service};
+use super::{Service, ServiceError};
 use crate::base::reason;
 use crate::broker::buckets::{needs_marker_policy, set_marker_policy};
 use crate::broker::namespace_or_default;

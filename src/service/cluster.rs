@@ -7,10 +7,10 @@ use tokio::sync::{broadcast, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::streams::check_request_id;
-use super::{SessionStream, ServiceError, Service, SessionKind, drained};
+use super::{Service, ServiceError, SessionKind, SessionStream, drained};
 use crate::base::reason;
 use crate::broker::namespace_or_default;
-use crate::control::operations::{ReportQuery, DEFAULT_TIMEOUT, TIMEOUT_MAX, Target};
+use crate::control::operations::{DEFAULT_TIMEOUT, ReportQuery, TIMEOUT_MAX, Target};
 use crate::control::reports::Watcher;
 use crate::model::GroupId;
 use crate::model::limits::PAGE_SIZE_MAX;
@@ -56,13 +56,20 @@ fn no_target() -> ServiceError {
 
 /// Compares the cluster state at each interval and sends the differences, until the client disconnects or the node
 /// stops.
-async fn watch(service: Arc<Service>, interval: Duration, output: mpsc::Sender<Result<v1::ClusterEvent, ServiceError>>) {
+async fn watch(
+    service: Arc<Service>,
+    interval: Duration,
+    output: mpsc::Sender<Result<v1::ClusterEvent, ServiceError>>,
+) {
     let mut draining = service.draining.clone();
     let mut changes = service.broker.view().watch();
     let mut local = service.operations.groups().events();
     let mut watcher = Watcher::default();
     let poll = async {
-        service.operations.events(&mut watcher, interval.min(DEFAULT_TIMEOUT)).await;
+        service
+            .operations
+            .events(&mut watcher, interval.min(DEFAULT_TIMEOUT))
+            .await;
         let first = v1::ClusterEvent {
             time_us: service.broker.clock().now_us(),
             text: "watching".to_owned(),
@@ -92,7 +99,11 @@ async fn watch(service: Arc<Service>, interval: Duration, output: mpsc::Sender<R
             }
             changes.borrow_and_update();
             local = local.resubscribe();
-            for event in service.operations.events(&mut watcher, interval.min(DEFAULT_TIMEOUT)).await {
+            for event in service
+                .operations
+                .events(&mut watcher, interval.min(DEFAULT_TIMEOUT))
+                .await
+            {
                 if output.send(Ok(event)).await.is_err() {
                     return;
                 }

@@ -55,7 +55,8 @@ impl TailCheck {
 
     /// Returns `true` if a recent check succeeded, so that a reader at the tail has caught up.
     pub(super) fn is_confirmed(&self) -> bool {
-        self.consistency == Consistency::Local || self.confirmed.is_some_and(|at| at.elapsed() <= CONFIRMATION_AGE_LIMIT)
+        self.consistency == Consistency::Local
+            || self.confirmed.is_some_and(|at| at.elapsed() <= CONFIRMATION_AGE_LIMIT)
     }
 
     /// Consumes the confirmation after a "caught up" frame was sent. The next frame needs a new one.

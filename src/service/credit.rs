@@ -49,10 +49,12 @@ impl Credit {
         self.left.bytes = self.left.bytes.saturating_add(more.bytes);
         self.peak.messages = self.peak.messages.max(self.left.messages);
         self.peak.bytes = self.peak.bytes.max(self.left.bytes);
-        let is_enough = self.left.messages >= self.peak.messages / RESUME_DIVISOR && self.left.bytes >= self.peak.bytes / RESUME_DIVISOR;
+        let is_enough = self.left.messages >= self.peak.messages / RESUME_DIVISOR
+            && self.left.bytes >= self.peak.bytes / RESUME_DIVISOR;
         if self.is_scarce && !self.is_used_up() {
             self.is_scarce = !is_enough;
-            self.coalesce_until.get_or_insert_with(|| Instant::now() + COALESCE_DELAY);
+            self.coalesce_until
+                .get_or_insert_with(|| Instant::now() + COALESCE_DELAY);
         }
     }
 

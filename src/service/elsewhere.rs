@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::{Input, ServiceError, Service};
+use super::{Input, Service, ServiceError};
 use crate::base::reason;
 use crate::broker::error::ReadError;
 use crate::broker::lookup::Consistency;

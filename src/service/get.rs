@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::outgoing::RESPONSE_BYTES_MAX;
 use super::read::{consistency_of, filters_of, message_of};
-use super::{ServiceError, Service};
+use super::{Service, ServiceError};
 use crate::base::budget::BytePermit;
 use crate::base::{RetryClass, reason};
 use crate::broker::ShardAccess;
@@ -71,7 +71,10 @@ impl Service {
     }
 
     /// Reads several messages. Hold the returned permit until the response has been sent.
-    pub async fn get_many(&self, request: v1::GetManyRequest) -> Result<(v1::GetManyResponse, BytePermit), ServiceError> {
+    pub async fn get_many(
+        &self,
+        request: v1::GetManyRequest,
+    ) -> Result<(v1::GetManyResponse, BytePermit), ServiceError> {
         self.ensure_accepting()?;
         if request.messages.is_empty() || request.messages.len() > GET_MANY_MAX {
             let what = format!("messages: 1 to {GET_MANY_MAX}, not {}", request.messages.len());

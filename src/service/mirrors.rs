@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::streams::check_request_id;
-use super::{ServiceError, Service};
+use super::{Service, ServiceError};
 use crate::base::reason;
 use crate::broker::namespace_or_default;
 use crate::control::copies::localize_sources;
@@ -38,7 +38,10 @@ fn role_of(copy: &pb::StreamCopy) -> v1::MirrorRole {
 }
 
 impl Service {
-    pub async fn create_mirror(&self, request: v1::CreateMirrorRequest) -> Result<v1::CreateMirrorResponse, ServiceError> {
+    pub async fn create_mirror(
+        &self,
+        request: v1::CreateMirrorRequest,
+    ) -> Result<v1::CreateMirrorResponse, ServiceError> {
         self.ensure_accepting_changes()?;
         let request_id = check_request_id(request.request_id)?;
         let namespace = namespace_or_default(&request.namespace);
@@ -288,7 +291,10 @@ impl Service {
         })
     }
 
-    pub async fn rejoin_mirror(&self, request: v1::RejoinMirrorRequest) -> Result<v1::RejoinMirrorResponse, ServiceError> {
+    pub async fn rejoin_mirror(
+        &self,
+        request: v1::RejoinMirrorRequest,
+    ) -> Result<v1::RejoinMirrorResponse, ServiceError> {
         self.ensure_accepting_changes()?;
         let cannot = |why: String| failed(format!("stream {:?} cannot rejoin: {why}", request.name));
         self.control.catch_up().await.map_err(ServiceError::from)?;
@@ -334,7 +340,10 @@ impl Service {
         })
     }
 
-    pub async fn detach_mirror(&self, request: v1::DetachMirrorRequest) -> Result<v1::DetachMirrorResponse, ServiceError> {
+    pub async fn detach_mirror(
+        &self,
+        request: v1::DetachMirrorRequest,
+    ) -> Result<v1::DetachMirrorResponse, ServiceError> {
         self.ensure_accepting_changes()?;
         let stream = self.stream(&request.namespace, &request.name).await?;
         let token = rand::random_range(1..=u64::MAX);

@@ -134,7 +134,13 @@ pub(super) fn outgoing<T>(memory: ByteBudget, permit: SessionPermit) -> (Sender<
         memory,
         session_bytes: Arc::new(Semaphore::new(SESSION_BYTES as usize)),
     };
-    (sender, Frames { shared, _permit: permit })
+    (
+        sender,
+        Frames {
+            shared,
+            _permit: permit,
+        },
+    )
 }
 
 impl<T> Sender<T> {
@@ -180,7 +186,10 @@ impl<T> Sender<T> {
     /// Resizes a permit to the actual size of the frame, which is usually smaller. A frame with a single large message
     /// waits for more memory.
     pub(super) async fn fit(&self, permit: FramePermit, bytes: usize) -> Result<FramePermit, Disconnected> {
-        let FramePermit { mut node, session: mut own } = permit;
+        let FramePermit {
+            mut node,
+            session: mut own,
+        } = permit;
         let size = u32::try_from(bytes).unwrap_or(u32::MAX).min(SESSION_BYTES);
         let held = u32::try_from(own.num_permits()).unwrap_or(u32::MAX);
         if size < held {

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Input, SessionStream, ServiceError, Service, SessionKind, publish_session};
+use super::{Input, Service, ServiceError, SessionKind, SessionStream, publish_session};
 use crate::base::RetryClass;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::counting::increments;
 use crate::broker::error::PublishError;
-use crate::broker::ingest::{Ingest, Item, Outcome, ReplyTo, Reservation, BatchOptions, work};
-use crate::broker::renaming::{transform_expectation, transform_batch, slot_of};
+use crate::broker::ingest::{BatchOptions, Ingest, Item, Outcome, ReplyTo, Reservation, work};
+use crate::broker::renaming::{slot_of, transform_batch, transform_expectation};
 use crate::broker::validate::{check_subject, validate_batch};
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};

@@ -17,14 +17,14 @@ use super::acks::{for_duplicates, for_stored};
 use super::begun::{ProducerUsage, consumes_sequence};
 use super::claims::Claim;
 use super::publish::has_new_expectations;
-use super::{STALE_VIEW_REASONS, Input, ServiceError, Service};
+use super::{Input, STALE_VIEW_REASONS, Service, ServiceError};
 use crate::base::RetryClass;
 use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::counting::increments;
 use crate::broker::error::{PublishError, StreamError};
-use crate::broker::ingest::{Item, Outcome, ReplyTo, BatchOptions, work};
-use crate::broker::renaming::{transform_expectation, transform_batch};
+use crate::broker::ingest::{BatchOptions, Item, Outcome, ReplyTo, work};
+use crate::broker::renaming::{transform_batch, transform_expectation};
 use crate::broker::validate::{is_larger_than_stream, validate_batch};
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
@@ -354,11 +354,12 @@ impl Session {
                 "producer sequences start at 1 for each shard",
             ));
         }
-        let renamed = transform_batch(&self.stream, &batch.batch).map_err(|error| match batch.divisible && has_several {
-            // The transform made the batch too large. Ask the client to split it.
-            true => PublishError::Refused(machine::PublishRejection::StreamFull),
-            false => error,
-        });
+        let renamed =
+            transform_batch(&self.stream, &batch.batch).map_err(|error| match batch.divisible && has_several {
+                // The transform made the batch too large. Ask the client to split it.
+                true => PublishError::Refused(machine::PublishRejection::StreamFull),
+                false => error,
+            });
         let renamed = renamed?;
         let stored = renamed.as_ref().unwrap_or(&batch.batch);
         let is_too_much_work = || work::is_excessive(&self.stream.spec, stored, instructions.as_ref());

@@ -8,8 +8,8 @@ use prost::{Message, length_delimiter_len};
 use tokio::time::Instant;
 
 use super::confirm::CONFIRMATION_AGE_LIMIT;
-use super::outgoing::{RESPONSE_BYTES_MAX, Frames, outgoing};
-use super::{Input, ServiceError, Service, SessionKind, read_session};
+use super::outgoing::{Frames, RESPONSE_BYTES_MAX, outgoing};
+use super::{Input, Service, ServiceError, SessionKind, read_session};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::ReadError;
@@ -35,7 +35,10 @@ const SHARD_OVERHEAD: usize = 128;
 
 impl Service {
     /// Reads a page of messages. Hold the returned permit until the response has been sent.
-    pub async fn fetch(&self, request: v1::FetchRequest) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
+    pub async fn fetch(
+        &self,
+        request: v1::FetchRequest,
+    ) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
         self.ensure_accepting()?;
         let mut retries = 0;
         loop {
@@ -216,7 +219,10 @@ impl Service {
         Ok(())
     }
 
-    async fn fetch_page(&self, request: v1::FetchRequest) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
+    async fn fetch_page(
+        &self,
+        request: v1::FetchRequest,
+    ) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
         let broker = &self.broker;
         let messages_max = match request.max_messages {
             0 => FETCH_MESSAGES,
@@ -267,7 +273,8 @@ impl Service {
             if memory.is_none() && readers.iter().any(|(_, r)| r.has_more()) {
                 memory = Some(self.reserve_memory(bytes_max)?);
             }
-            page.fill(broker, &mut readers, Instant::now() + FETCH_SCAN_LIMIT).await?;
+            page.fill(broker, &mut readers, Instant::now() + FETCH_SCAN_LIMIT)
+                .await?;
             for (_, reader) in &mut readers {
                 reader.sync_tail().await;
             }
@@ -391,7 +398,8 @@ impl Page {
         until: Instant,
     ) -> Result<(), ServiceError> {
         let mut at_tail = 0;
-        while at_tail < readers.len() && self.messages.len() < self.messages_max && self.bytes_left > 0 && !self.is_full {
+        while at_tail < readers.len() && self.messages.len() < self.messages_max && self.bytes_left > 0 && !self.is_full
+        {
             let Some((place, reader)) = readers.first_mut() else {
                 break;
             };

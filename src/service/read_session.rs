@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use super::confirm::TailCheck;
 use super::credit::Credit;
 use super::outgoing::{self, Disconnected, FramePermit};
-use super::read::{resolve_start, consistency_of, filters_of, unverified_epoch};
-use super::{Input, ServiceError, Service, unless_drained};
+use super::read::{consistency_of, filters_of, resolve_start, unverified_epoch};
+use super::{Input, Service, ServiceError, unless_drained};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::ShardAccess;
@@ -146,7 +146,10 @@ async fn open(
         let stream = service
             .stream_to_read(&open.namespace, &open.stream, consistency)
             .await?;
-        let mut accesses = service.broker.shards_of(&stream, &open.shards).map_err(ServiceError::from)?;
+        let mut accesses = service
+            .broker
+            .shards_of(&stream, &open.shards)
+            .map_err(ServiceError::from)?;
         match resolve_start(service, &stream, &mut accesses, open.start.clone(), consistency).await {
             Ok(starts) => break (stream, accesses, starts),
             Err(refusal) => service.refresh_view_or_fail(refusal, &mut retries).await?,

@@ -1,7 +1,7 @@
 //! Administration of links to other clusters.
 
 use super::streams::check_request_id;
-use super::{ServiceError, Service};
+use super::{Service, ServiceError};
 use crate::base::reason;
 use crate::wire::v1;
 
@@ -16,7 +16,10 @@ impl Service {
         Ok(v1::SetRemoteResponse { remote: Some(remote) })
     }
 
-    pub async fn remove_remote(&self, request: v1::RemoveRemoteRequest) -> Result<v1::RemoveRemoteResponse, ServiceError> {
+    pub async fn remove_remote(
+        &self,
+        request: v1::RemoveRemoteRequest,
+    ) -> Result<v1::RemoveRemoteResponse, ServiceError> {
         self.ensure_accepting_changes()?;
         let id = check_request_id(request.request_id)?;
         self.operations.remove_remote(request.name, id).await?;

@@ -1,6 +1,6 @@
 //! Server information and feature checks.
 
-use super::{ServiceError, Service};
+use super::{Service, ServiceError};
 use crate::base::reason;
 use crate::model::limits::LIMITS;
 use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, v1};

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use prost::{Message, length_delimiter_len};
 
 use super::outgoing::RESPONSE_BYTES_MAX;
-use super::{ServiceError, Service};
+use super::{Service, ServiceError};
 use crate::base::reason;
 use crate::broker::error::PublishError;
 use crate::broker::lookup::Consistency;
@@ -27,7 +27,10 @@ const PAGE_OVERHEAD: usize = 1 << 10;
 impl Service {
     /// Returns the shards to purge, each with its tail after a read barrier. The barrier detects a stale view of the
     /// stream's name. Messages after the tail are kept, however late the purge is applied.
-    async fn shards_to_purge(&self, request: &v1::PurgeStreamRequest) -> Result<Vec<(ShardAccess, Sequence)>, ServiceError> {
+    async fn shards_to_purge(
+        &self,
+        request: &v1::PurgeStreamRequest,
+    ) -> Result<Vec<(ShardAccess, Sequence)>, ServiceError> {
         let broker = &self.broker;
         let pauses = broker.clock().standstills();
         let mut retries = 0;
@@ -133,7 +136,11 @@ fn fitting<M: Message>(messages: &[M], bytes_max: usize) -> usize {
     messages.iter().take_while(fits).count().max(1)
 }
 
-fn stream_of(stream: &StreamView, cluster: &ClusterState<'_>, groups: &HashMap<GroupId, v1::GroupReport>) -> v1::Stream {
+fn stream_of(
+    stream: &StreamView,
+    cluster: &ClusterState<'_>,
+    groups: &HashMap<GroupId, v1::GroupReport>,
+) -> v1::Stream {
     let shards = stream.shards.iter().map(|place| {
         let mut shard = v1::Shard {
             index: place.index,
@@ -201,7 +208,10 @@ fn replica_of(replica: &v1::ReplicaReport) -> v1::Replica {
 }
 
 impl Service {
-    pub async fn create_stream(&self, request: v1::CreateStreamRequest) -> Result<v1::CreateStreamResponse, ServiceError> {
+    pub async fn create_stream(
+        &self,
+        request: v1::CreateStreamRequest,
+    ) -> Result<v1::CreateStreamResponse, ServiceError> {
         self.ensure_accepting_changes()?;
         let spec = request
             .spec
@@ -267,7 +277,10 @@ impl Service {
         Ok(self.page(&mut page, size, |s| s.spec.name.clone()).await)
     }
 
-    pub async fn update_stream(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, ServiceError> {
+    pub async fn update_stream(
+        &self,
+        request: v1::UpdateStreamRequest,
+    ) -> Result<v1::UpdateStreamResponse, ServiceError> {
         self.ensure_accepting_changes()?;
         let spec = request
             .spec
@@ -288,7 +301,10 @@ impl Service {
         })
     }
 
-    pub async fn delete_stream(&self, request: v1::DeleteStreamRequest) -> Result<v1::DeleteStreamResponse, ServiceError> {
+    pub async fn delete_stream(
+        &self,
+        request: v1::DeleteStreamRequest,
+    ) -> Result<v1::DeleteStreamResponse, ServiceError> {
         self.ensure_accepting_changes()?;
         let stream = self
             .control
@@ -353,7 +369,9 @@ impl Service {
         let mut purged = 0;
         for (done, (access, tail)) in shards.iter().enumerate() {
             let shard = access.place.shard;
-            let purge = upto.for_shard(shard, &request.filter, *tail).map_err(ServiceError::from)?;
+            let purge = upto
+                .for_shard(shard, &request.filter, *tail)
+                .map_err(ServiceError::from)?;
             let purging = self.broker.purge_at_leader(access, purge);
             let result = purging.await.map_err(|error| self.purge_error(access, error));
             purged += result.map_err(|refusal| match done {

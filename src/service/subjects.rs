@@ -3,7 +3,7 @@
 use futures_util::future::try_join_all;
 
 use super::read::{consistency_of, filters_of};
-use super::{ServiceError, Service};
+use super::{Service, ServiceError};
 use crate::model::limits::PAGE_SIZE_MAX;
 use crate::wire::v1;
 
@@ -11,7 +11,10 @@ use crate::wire::v1;
 const PER_SHARD_MIN: u32 = 16;
 
 impl Service {
-    pub async fn list_subjects(&self, request: v1::ListSubjectsRequest) -> Result<v1::ListSubjectsResponse, ServiceError> {
+    pub async fn list_subjects(
+        &self,
+        request: v1::ListSubjectsRequest,
+    ) -> Result<v1::ListSubjectsResponse, ServiceError> {
         self.ensure_accepting()?;
         let mut retries = 0;
         loop {
@@ -22,7 +25,10 @@ impl Service {
         }
     }
 
-    async fn page_of_subjects(&self, request: v1::ListSubjectsRequest) -> Result<v1::ListSubjectsResponse, ServiceError> {
+    async fn page_of_subjects(
+        &self,
+        request: v1::ListSubjectsRequest,
+    ) -> Result<v1::ListSubjectsResponse, ServiceError> {
         let consistency = consistency_of(request.consistency)?;
         let filters = match filters_of(&request.filters)? {
             Some(_) => request.filters,

@@ -55,7 +55,9 @@ pub fn last_time_us(dir: &Path) -> Option<u64> {
             return None;
         }
     };
-    let found = read_slots(&file).ok().and_then(|notes| notes.into_iter().flatten().max());
+    let found = read_slots(&file)
+        .ok()
+        .and_then(|notes| notes.into_iter().flatten().max());
     if found.is_none() {
         tracing::warn!("cannot read the clock file; trusting the wall clock");
     }

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use super::identity::{self, TextFault};
-use crate::base::clock::{Corrections, Correction};
+use crate::base::clock::{Correction, Corrections};
 
 const NAME: &str = "clock-past";
 

@@ -22,10 +22,10 @@ use super::error::StorageError;
 use super::keys::{self, Key};
 use super::log::{LogInner, LogState, LogStates};
 use super::metric_names as names;
-use super::queue::{Done, Op, Queue, Request, CommitBatch};
+use super::queue::{CommitBatch, Done, Op, Queue, Request};
 use super::record::{frame, frame_into};
 use super::shared::Shared;
-use super::witness::{WriteMark, Witness};
+use super::witness::{Witness, WriteMark};
 use crate::model::{GroupId, LogIndex, ReplicaId};
 
 /// Size of a RocksDB write batch header: sequence (8) and count (4). RocksDB fills it in later.
@@ -287,7 +287,9 @@ impl Committer {
         let mut plan = self.plans.get(&group).copied().unwrap_or_default();
         let rejected = match request.op {
             Op::Truncate(_) => Change::TruncationRejected,
-            Op::Append(_) | Op::Vote(_) | Op::Purge(..) | Op::Quarantine | Op::Clear(_) | Op::SetOwner(_) => Change::Rejected,
+            Op::Append(_) | Op::Vote(_) | Op::Purge(..) | Op::Quarantine | Op::Clear(_) | Op::SetOwner(_) => {
+                Change::Rejected
+            }
         };
         let planned = if plan.quarantined && !matches!(request.op, Op::Clear(_)) {
             Err(StorageError::Quarantined(group))

@@ -138,7 +138,10 @@ pub(super) fn create(opts: &StoreOptions, node_id: NodeId, cache: &Cache) -> Res
     };
     drop(engine::open_log(&dir.join(Area::Log.as_str()), opts, cache, true).map_err(engine_error)?);
     let floors = Arc::new(DurableFloors::default());
-    drop(engine::open_state(&dir.join(Area::State.as_str()), opts, cache, &floors, OpenMode::Create).map_err(engine_error)?);
+    drop(
+        engine::open_state(&dir.join(Area::State.as_str()), opts, cache, &floors, OpenMode::Create)
+            .map_err(engine_error)?,
+    );
     Witness::create(dir, identity.store_id).map_err(io)?;
     identity::write_atomically(dir, IDENTITY_FILE, &identity.to_text()).map_err(io)?;
     remove_init_marker(dir)?;

@@ -136,7 +136,9 @@ fn open_state_once(
     let string = "avoid_flush_during_shutdown=true;force_consistency_checks=true";
     let mut db = base_options(match how {
         OpenMode::Create | OpenMode::Open => string,
-        OpenMode::BestEffort => "avoid_flush_during_shutdown=true;force_consistency_checks=true;best_efforts_recovery=true",
+        OpenMode::BestEffort => {
+            "avoid_flush_during_shutdown=true;force_consistency_checks=true;best_efforts_recovery=true"
+        }
     })?;
     db.create_if_missing(how == OpenMode::Create);
     db.create_missing_column_families(how == OpenMode::Create);

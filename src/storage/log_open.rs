@@ -17,7 +17,7 @@ use super::options::StoreOptions;
 use super::record::{corrupt, take_u64, unframe};
 use super::shared::read_error;
 use super::wal_check::{self, Expected, WalFault};
-use super::witness::{WriteMark, WITNESS_FILE};
+use super::witness::{WITNESS_FILE, WriteMark};
 use crate::model::{GroupId, LogIndex, ReplicaId};
 
 /// A log that has passed verification.

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::{Area, OpenError};
 use super::store::ASIDE_DIR;
-use super::wal_check::{BLOCK, InvalidTail, FIRST, HEADER, LAST, MIDDLE, WHOLE, truncate_tail, parse};
+use super::wal_check::{BLOCK, FIRST, HEADER, InvalidTail, LAST, MIDDLE, WHOLE, parse, truncate_tail};
 
 /// The record types that RocksDB uses in recycled files.
 const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];

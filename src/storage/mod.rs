@@ -73,7 +73,7 @@ pub use state_compare::Comparison;
 pub use state_export::{Exported, ExportedShards, GroupView};
 pub use state_get::Lookups;
 pub use state_match::NextMatch;
-pub use state_pieces::{Digest, ExportPosition, PIECE_BYTES, Piece, ExportRange, merge_ranges};
+pub use state_pieces::{Digest, ExportPosition, ExportRange, PIECE_BYTES, Piece, merge_ranges};
 pub use state_read::BatchScan;
 pub use state_select::Selected;
 pub use state_stage::{Finish, Received, StageError, StagedGroup, Staging};

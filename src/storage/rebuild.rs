@@ -201,7 +201,8 @@ fn old_data(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
     all.retain(|entry| {
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        ![LOCK_FILE, REBUILD_FILE, IDENTITY_FILE, "lost+found"].contains(&&*name) && !name.starts_with(QUARANTINE_PREFIX)
+        ![LOCK_FILE, REBUILD_FILE, IDENTITY_FILE, "lost+found"].contains(&&*name)
+            && !name.starts_with(QUARANTINE_PREFIX)
     });
     Ok(all)
 }

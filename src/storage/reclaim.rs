@@ -126,8 +126,11 @@ impl Reclaim {
             measure(&self.log, &self.state, meter);
             // When space is low, delete staged snapshot data instead of keeping it for reuse.
             self.is_low = self.state.space().low;
-            self.state
-                .sweep_incoming(if self.is_low { Duration::ZERO } else { STAGED_IDLE_TIMEOUT });
+            self.state.sweep_incoming(if self.is_low {
+                Duration::ZERO
+            } else {
+                STAGED_IDLE_TIMEOUT
+            });
             if self.upkeep.wait(self.opts.reclaim_interval) {
                 return;
             }

@@ -111,7 +111,9 @@ impl StateDb {
     /// could never learn of deletions. Two snapshots can be received concurrently, and half of `min_free_bytes` remains for
     /// the log.
     pub fn catch_up_bytes(&self) -> std::io::Result<u64> {
-        Ok(self.available_bytes()?.max(self.free()?.saturating_sub(self.reserve()) / 2))
+        Ok(self
+            .available_bytes()?
+            .max(self.free()?.saturating_sub(self.reserve()) / 2))
     }
 
     /// Returns the free space that snapshots must leave for the log.

@@ -14,7 +14,7 @@ use super::envelope;
 use super::keys::{self, Key};
 use super::state::StateDb;
 use super::state_read::decode_posting;
-use crate::machine::port::{TimerKind, TimerEntry, Posting, ShardState, ShardView, ViewError};
+use crate::machine::port::{Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 
 /// The shared iterator is not bounded to one subject, so a seek could run into the tombstones of any number of other
@@ -141,7 +141,13 @@ impl ShardView for ApplyView<'_> {
         self.db.subject_after(shard, prefix, after)
     }
 
-    fn due_from(&self, shard: ShardId, what: TimerKind, at: TimeUs, first: Sequence) -> Result<Option<TimerEntry>, ViewError> {
+    fn due_from(
+        &self,
+        shard: ShardId,
+        what: TimerKind,
+        at: TimeUs,
+        first: Sequence,
+    ) -> Result<Option<TimerEntry>, ViewError> {
         self.db.due_from(shard, what, at, first)
     }
 

@@ -8,7 +8,7 @@ use super::keys::{self, Key, KeyRange};
 use super::offsets;
 use super::record::frame_into;
 use super::state::StateDb;
-use crate::machine::port::{TimerKind, Location, MetaKind, ShardSink};
+use crate::machine::port::{Location, MetaKind, ShardSink, TimerKind};
 use crate::model::{GroupId, LogIndex, Sequence, ShardId, StoredBatch, TimeUs};
 
 /// A change to the in-memory state, applied in order once the batch has been written.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::staged_file::{CheckedPiece, TableOptions, digests};
 use super::state_export::{ExportedShards, Visited};
-use super::state_pieces::{Digest, Family, Piece, ExportRange, put_record, merge_ranges};
+use super::state_pieces::{Digest, ExportRange, Family, Piece, merge_ranges, put_record};
 use super::state_stage::{StageError, Staging};
 use crate::model::ShardId;
 
@@ -148,7 +148,8 @@ where
     /// Ends the current piece and starts the next.
     fn advance(&mut self) -> Result<(), StageError> {
         if let Some(piece) = self.current.take() {
-            let same = !self.mismatch && self.data.len() as u64 == piece.bytes && Digest::of(&self.data) == piece.digest;
+            let same =
+                !self.mismatch && self.data.len() as u64 == piece.bytes && Digest::of(&self.data) == piece.digest;
             if same {
                 (self.take)(&piece, Bytes::copy_from_slice(&self.data))?;
             }

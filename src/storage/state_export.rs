@@ -18,7 +18,7 @@ use super::keys::{self, Key, KeyRange};
 use super::record::{corrupt, take_u64, unframe};
 use super::shared::read_error;
 use super::state::StateDb;
-use super::state_pieces::{Chunk, Chunker, Digest, Family, Piece, ExportRange};
+use super::state_pieces::{Chunk, Chunker, Digest, ExportRange, Family, Piece};
 use super::state_stage::StageError;
 use crate::model::{GroupId, LogIndex, Sequence, ShardId};
 

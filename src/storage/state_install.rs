@@ -31,7 +31,7 @@ use super::keys::KeyRange;
 use super::staged_file::{hex, unhex};
 use super::state::StateDb;
 use super::state_export::ExportedShards;
-use super::state_pieces::{ExportPosition, Family, ExportRange};
+use super::state_pieces::{ExportPosition, ExportRange, Family};
 use super::state_stage::{INCOMING_DIR, INSTALL_FILE, StagedGroup, remove_dir};
 use crate::machine::port::ShardSink as _;
 use crate::model::{GroupId, LogIndex, Sequence, ShardId};

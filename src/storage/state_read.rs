@@ -12,7 +12,7 @@ use super::offsets;
 use super::record::{corrupt, take_u64, unframe};
 use super::shared::read_error;
 use super::state::StateDb;
-use crate::machine::port::{TimerKind, TimerEntry, MetaKind, Posting, ShardState, ShardView, ViewError};
+use crate::machine::port::{MetaKind, Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 
 /// Number of bytes that a `BatchScan` reads at a time.
@@ -472,7 +472,13 @@ impl ShardView for StateDb {
         self.view(self.find_subject_after(shard, prefix, after))
     }
 
-    fn due_from(&self, shard: ShardId, what: TimerKind, at: TimeUs, first: Sequence) -> Result<Option<TimerEntry>, ViewError> {
+    fn due_from(
+        &self,
+        shard: ShardId,
+        what: TimerKind,
+        at: TimeUs,
+        first: Sequence,
+    ) -> Result<Option<TimerEntry>, ViewError> {
         let (_, to) = match what {
             TimerKind::Expiry => keys::due_of(shard),
             TimerKind::Delivery => keys::waiting_of(shard),

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 
 use super::identity;
-use super::staged_file::{CheckedPiece, TOC_SUFFIX, StagedFile, TableOptions, TableWriter, is_intact};
+use super::staged_file::{CheckedPiece, StagedFile, TOC_SUFFIX, TableOptions, TableWriter, is_intact};
 use super::state::StateDb;
 use super::state_export::ExportedShards;
 use super::state_pieces::{ExportPosition, ExportRange, intersect_ranges, merge_ranges};

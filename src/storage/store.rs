@@ -24,7 +24,7 @@ use super::state::StateDb;
 use super::state_open;
 use super::upkeep::{self, StopSignal};
 use super::wal_check::Expected;
-use super::witness::{WriteMark, WITNESS_FILE, Witness, WitnessFault};
+use super::witness::{WITNESS_FILE, Witness, WitnessFault, WriteMark};
 use crate::model::NodeId;
 
 /// Directory in which truncated file tails are kept for inspection.

@@ -1,7 +1,7 @@
 //! Stream restrictions: sealing, `deny_delete`, `deny_purge`, `discard_new_per_subject`, the first sequence, and atomic
 //! batches.
 
-use mainstem::machine::{GroupOutcome, ItemOutcome, PurgeRejection, PublishRejection, UpdateOutcome};
+use mainstem::machine::{GroupOutcome, ItemOutcome, PublishRejection, PurgeRejection, UpdateOutcome};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};

@@ -1,6 +1,6 @@
 //! Indexing the status reports of a large cluster takes a single pass.
 
-use mainstem::control::reports::{NodeReports, ClusterState};
+use mainstem::control::reports::{ClusterState, NodeReports};
 use mainstem::model::{GroupId, NodeId};
 use mainstem::wire::internal::v1 as pb;
 

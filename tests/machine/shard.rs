@@ -910,7 +910,7 @@ fn inconsistent_records_fail_to_load() {
 #[ignore = "benchmark that prints timings"]
 fn publish_apply_benchmark() {
     struct NullSink;
-    use mainstem::machine::port::{TimerKind, MetaKind};
+    use mainstem::machine::port::{MetaKind, TimerKind};
     use mainstem::model::{GroupId, ShardId, StoredBatch};
     impl ShardSink for NullSink {
         fn put_batch(&mut self, _: ShardId, batch: &StoredBatch) {

@@ -1,6 +1,9 @@
 //! How a cluster's copy of a stream changes role in response to other clusters' states and to operator commands.
 
-use mainstem::control::takeover::{PromotionDecision, accept_grant, on_promotion_request, copy_state, detach, follow, force_promotion, on_remote_state, rejoin};
+use mainstem::control::takeover::{
+    PromotionDecision, accept_grant, copy_state, detach, follow, force_promotion, on_promotion_request,
+    on_remote_state, rejoin,
+};
 use mainstem::wire::internal::v1::{CopyRole, StreamCopy, WriterEpoch};
 
 fn granted(number: u64, mark: u64) -> Option<WriterEpoch> {

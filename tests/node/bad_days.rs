@@ -626,7 +626,10 @@ async fn clock_jump_of_one_year_expires_nothing() {
     .await;
     for offset in [format!("{year_us}"), format!("-{year_us}")] {
         node.faults(&format!("clock-offset-us {offset}"));
-        until("the alarm", async || has_alarm(&api.info().await.unwrap(), "clock_jump")).await;
+        until("the alarm", async || {
+            has_alarm(&api.info().await.unwrap(), "clock_jump")
+        })
+        .await;
         // Sleep through every periodic task. There is no event to wait for, because nothing should happen.
         tokio::time::sleep(Duration::from_secs(3)).await;
         check(&api.read_all("s").await.unwrap(), 100, 0, 100);
@@ -682,7 +685,10 @@ async fn restart_with_wrong_clock_expires_nothing() {
         node.options = Options::faulty().run(&format!("clock-offset-us {offset}"));
         node.restart().await;
         let api = node.api().await;
-        until("the alarm", async || has_alarm(&api.info().await.unwrap(), "clock_jump")).await;
+        until("the alarm", async || {
+            has_alarm(&api.info().await.unwrap(), "clock_jump")
+        })
+        .await;
         assert!(
             node.log().contains("--accept-clock"),
             "the log names the next step:\n{}",
@@ -757,7 +763,10 @@ async fn accepting_clock_expires_only_old_messages() {
         node.restart().await;
         let api = node.api().await;
         if !accepts {
-            until("the alarm", async || has_alarm(&api.info().await.unwrap(), "clock_jump")).await;
+            until("the alarm", async || {
+                has_alarm(&api.info().await.unwrap(), "clock_jump")
+            })
+            .await;
             publish(&api, 2, 100).await.unwrap();
         }
     }

@@ -11,7 +11,7 @@ use mainstem::machine::{FEATURE_LEVEL, GroupOutcome, ItemOutcome};
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
 use mainstem::model::{GroupId, LogIndex, NodeId, ReplicaId, Sequence, ShardId};
 use mainstem::raft::transport::{PeerConfig, PeerIdentity, PeerMap, PeerServer, Peers};
-use mainstem::raft::{Applied, Group, Groups, GroupsOptions, LogRetention, StartMode, ProposeError, RaftTimings};
+use mainstem::raft::{Applied, Group, Groups, GroupsOptions, LogRetention, ProposeError, RaftTimings, StartMode};
 use mainstem::storage::{Done, Store, StoreOptions};
 use mainstem::wire::internal as pb;
 use prost::Message;

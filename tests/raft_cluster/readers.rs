@@ -14,7 +14,7 @@ use mainstem::wire::internal::{self as pb, group_command::Op};
 use parking_lot::Mutex;
 
 use super::lab::*;
-use super::relay::{OUTSIDER, DataPlane, shutdown, start_cluster, retry_read};
+use super::relay::{DataPlane, OUTSIDER, retry_read, shutdown, start_cluster};
 use super::retained::{ReceivedEvent, Retained, check};
 
 const SUBJECTS: [&str; 3] = ["a", "b", "c"];
@@ -159,7 +159,12 @@ async fn read(
 }
 
 /// Takes one step. Returns `Break` at the tail.
-async fn read_step(reader: &mut ShardReader, credit: u64, since: u64, events: &mut Vec<ReceivedEvent>) -> ControlFlow<()> {
+async fn read_step(
+    reader: &mut ShardReader,
+    credit: u64,
+    since: u64,
+    events: &mut Vec<ReceivedEvent>,
+) -> ControlFlow<()> {
     match reader.step(credit, 1 << 20).await {
         Ok(Step::Deliver(delivery)) => {
             for (sequence, record) in delivery.records().unwrap() {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mainstem::base::{Alarms, ByteBudget, Clock, RetryClass, Tasks};
 use mainstem::broker::error::{PublishError, ReadError};
 use mainstem::broker::get::MessageSelector;
-use mainstem::broker::ingest::{Item, Outcome, ReplyTo, BatchOptions};
+use mainstem::broker::ingest::{BatchOptions, Item, Outcome, ReplyTo};
 use mainstem::broker::lookup::{Consistency, Start};
 use mainstem::broker::reader::Step;
 use mainstem::broker::{Broker, ShardAccess};
@@ -367,8 +367,8 @@ async fn session(plane: &DataPlane, producer: u64, count: u64) -> Vec<u64> {
             completed += 1;
             match outcome {
                 Ok(ItemOutcome::Stored(stored)) if first_failure.is_none() => sequences.push(stored.first.get()),
-                Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { .. } | PublishRejection::UnknownProducer)) if first_failure.is_some() => {
-                }
+                Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { .. } | PublishRejection::UnknownProducer))
+                    if first_failure.is_some() => {}
                 Err(e) => {
                     println!("producer {producer}, number {tag}: {e}");
                     assert_ne!(e.retry_class(), RetryClass::CannotWork, "{e}");

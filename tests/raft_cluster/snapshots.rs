@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstem::raft::transport::{PeerConfig, SnapshotPhase, SnapshotProgress, SnapshotDirection};
+use mainstem::raft::transport::{PeerConfig, SnapshotDirection, SnapshotPhase, SnapshotProgress};
 use mainstem::raft::{LogRetention, StartMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -232,7 +232,9 @@ async fn new_sender_resumes_interrupted_transfer() {
     incoming_is_empty(&lab, behind).await;
     lab.restart(leader, GROUP).await;
     lab.converge(GROUP).await;
-    tokio::time::timeout(Duration::from_secs(60), lab.shutdown()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), lab.shutdown())
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

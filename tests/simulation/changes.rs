@@ -10,7 +10,7 @@ use super::ask::{self, Request, Response};
 use super::invariants::Verdict;
 use super::net::{MS, NodeNo};
 use super::node::{Assignment, replica};
-use super::world::{Requester, Event, World};
+use super::world::{Event, Requester, World};
 
 /// A replica that is joining a group, and the replica that it replaces.
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +43,9 @@ impl World {
         }
         self.node(no).assignments.retain(|w| w.replica != old);
         self.note(format_args!("n{no} deletes the data of {old}"));
-        self.spawn_on(no, Requester::DeleteReplica(old), |run| ask::delete_replica(run.groups.clone(), group))
+        self.spawn_on(no, Requester::DeleteReplica(old), |run| {
+            ask::delete_replica(run.groups.clone(), group)
+        })
     }
 
     /// Handles a completed deletion. Sometimes the node later tries to restart the replica, as it would with a stale
@@ -102,7 +104,9 @@ impl World {
         } else if lag.is_some_and(|lag| lag <= LAG_MAX) {
             let candidate = members.voters.iter().find(|r| **r != swap.old).copied();
             match candidate {
-                Some(candidate) if leader.replica == swap.old && !self.rng.one_in(4) => Request::TransferLeadership(candidate),
+                Some(candidate) if leader.replica == swap.old && !self.rng.one_in(4) => {
+                    Request::TransferLeadership(candidate)
+                }
                 _ => {
                     let wanted: BTreeSet<ReplicaId> = members
                         .voters

@@ -17,7 +17,7 @@ use super::ask::{Request, Response};
 use super::invariants::{Verdict, violation};
 use super::load::command;
 use super::net::{MS, NodeNo};
-use super::world::{Requester, Event, Planted, World, shard_of};
+use super::world::{Event, Planted, Requester, World, shard_of};
 
 const CONSUMER: u64 = 1;
 const CLIENTS: usize = 2;

@@ -69,7 +69,8 @@ impl World {
             return false;
         };
         let found = node.group(group).filter(|found| found.replica == voter);
-        let is_offline = node.run.is_none() && node.standing == NodeState::Member && !self.cluster.failed.contains(&voter);
+        let is_offline =
+            node.run.is_none() && node.standing == NodeState::Member && !self.cluster.failed.contains(&voter);
         found.is_some_and(|found| found.fault().is_none()) || is_offline
     }
 }

@@ -13,7 +13,7 @@ use super::ask::{Request, Response};
 use super::invariants::{Verdict, violation};
 use super::load::command;
 use super::net::{MS, NodeNo};
-use super::world::{Requester, Event, World};
+use super::world::{Event, Requester, World};
 
 /// A model of the catalog's records of shards and moves.
 #[derive(Debug, Default)]
@@ -128,8 +128,13 @@ impl World {
             return Ok(());
         };
         self.note(format_args!("n{no} receives a stale seal: {shard} move {}", moving.id));
-        self.request(no, moving.from, seal(shard, &moving), Requester::StaleSeal(shard, moving.id))
-            .map(drop)
+        self.request(
+            no,
+            moving.from,
+            seal(shard, &moving),
+            Requester::StaleSeal(shard, moving.id),
+        )
+        .map(drop)
     }
 
     /// Checks that a stale seal had no effect.
@@ -233,7 +238,11 @@ impl World {
                 }
                 (moving.from, seal(shard, &moving))
             }
-            Step::Flushing { seal, pending: lacks, until } => return self.decide(shard, moving, seal, lacks, until),
+            Step::Flushing {
+                seal,
+                pending: lacks,
+                until,
+            } => return self.decide(shard, moving, seal, lacks, until),
             // A leader with a stale catalog seals the shard again.
             Step::Aborted if self.rng.one_in(3) => (moving.from, seal(shard, &moving)),
             Step::Aborted => (moving.from, unseal(shard, &moving)),
@@ -270,7 +279,8 @@ impl World {
             "n{no} receives: {shard} move {}, {:?}",
             moving.id, moving.step
         ));
-        self.request(no, by, request, Requester::Move(shard, moving.id)).map(drop)
+        self.request(no, by, request, Requester::Move(shard, moving.id))
+            .map(drop)
     }
 
     /// Returns whether a running replica of the group still has its last seal or adoption in its log.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mainstem::model::{GroupId, LogIndex, NodeId, ReplicaId, Sequence, ShardId, Term};
 use mainstem::raft::transport::{PeerConfig, PeerIdentity, PeerMap, PeerServer, Peers};
-use mainstem::raft::{Group, Groups, GroupsOptions, LogRetention, MetaChange, MetaObserver, StartMode, RaftTimings};
+use mainstem::raft::{Group, Groups, GroupsOptions, LogRetention, MetaChange, MetaObserver, RaftTimings, StartMode};
 use mainstem::storage::{OpenError, Store, StoreOptions};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -15,7 +15,7 @@ use super::disk::Disk;
 use super::host::UntilIdle;
 use super::net::{Dialer, Net, NodeNo, address};
 use super::observe::LogItem;
-use super::plane::{CLUSTER, Member, ControlPlane};
+use super::plane::{CLUSTER, ControlPlane, Member};
 
 struct NoObserver;
 

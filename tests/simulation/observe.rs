@@ -30,7 +30,10 @@ impl World {
         let mut notes = Vec::new();
         let is_unexpected = |fault: &(_, _, _)| !self.cluster.failed.contains(&fault.1);
         if let Some(fault) = run.groups.faults().into_iter().find(is_unexpected) {
-            return Err(violation("no replica fails unexpectedly", format!("node {no}: {fault:?}")));
+            return Err(violation(
+                "no replica fails unexpectedly",
+                format!("node {no}: {fault:?}"),
+            ));
         }
         let store_id = run.store.identity().store_id;
         for group in run.groups.all() {
@@ -128,7 +131,8 @@ impl World {
                 let record = pb::ShardRecord::decode(record).expect("a record can be read");
                 let applied = state.applied_index(group).map_or(0, LogIndex::get);
                 let (held, by) = (&mut self.invariants, format!("node {no}"));
-                held.seal_before_adopt.check_record(shard, group, &record, &by, applied)?;
+                held.seal_before_adopt
+                    .check_record(shard, group, &record, &by, applied)?;
                 held.determinism.check_record(shard, group, applied, &record, &by)?;
             }
         }
@@ -154,7 +158,9 @@ impl World {
                 *next = first.min(positions.floor);
             }
             for batch in found {
-                self.invariants.dense.check_batch(shard.shard, *next, &batch, group.replica)?;
+                self.invariants
+                    .dense
+                    .check_batch(shard.shard, *next, &batch, group.replica)?;
                 *next = batch.end();
             }
             if *next < positions.tail {
@@ -302,7 +308,9 @@ impl World {
                 }
                 for shared in run.groups.directory().all().into_iter().filter(|s| s.group() == group) {
                     let found = tokens(&run.store, shared.shard);
-                    self.invariants.durability.check_stored(shared.shard, *replica, &found)?;
+                    self.invariants
+                        .durability
+                        .check_stored(shared.shard, *replica, &found)?;
                     held.insert(shared.shard);
                 }
             }

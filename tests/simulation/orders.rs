@@ -17,7 +17,7 @@ use prost::Message as _;
 use super::ask::{self, Response};
 use super::invariants::Verdict;
 use super::net::{MS, NodeNo};
-use super::world::{Requester, Event, Planted, World};
+use super::world::{Event, Planted, Requester, World};
 
 /// Maximum number of streams at a time.
 const STREAMS_MAX: usize = 3;

@@ -16,7 +16,7 @@ use super::ask::Request;
 use super::invariants::{Verdict, violation};
 use super::net::{MS, NodeNo};
 use super::orders::reply_of;
-use super::world::{Requester, Planted, World};
+use super::world::{Planted, Requester, World};
 
 pub const NAME: &str = "a group with a surviving quorum stays available";
 pub const ROUNDS: u64 = 2;
@@ -174,7 +174,8 @@ impl World {
             return Ok(());
         };
         let ask = Request::Propose(command.encode_to_vec().into());
-        self.request(leader, GroupId::META, ask, Requester::Change(what)).map(drop)
+        self.request(leader, GroupId::META, ask, Requester::Change(what))
+            .map(drop)
     }
 
     /// Planted bug: leaders apply pending changes without checking which replicas respond.

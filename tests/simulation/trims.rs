@@ -19,7 +19,7 @@ use super::ask::{Request, Response};
 use super::invariants::{Verdict, violation};
 use super::net::MS;
 use super::rng::Rng;
-use super::world::{Requester, Event, Planted, World};
+use super::world::{Event, Planted, Requester, World};
 
 /// Maximum number of batches that one entry examines.
 const BATCHES: u32 = 3;
@@ -166,7 +166,10 @@ impl World {
             // Set this first, because the response may arrive immediately.
             self.set_waiting(shard, true);
             let ask = Request::Propose(command.encode_to_vec().into());
-            if self.request(leader, owner, ask, Requester::Trim(shard, group))?.is_none() {
+            if self
+                .request(leader, owner, ask, Requester::Trim(shard, group))?
+                .is_none()
+            {
                 self.set_waiting(shard, false);
             }
         }

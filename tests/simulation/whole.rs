@@ -57,7 +57,10 @@ impl World {
             return Ok(());
         };
         if let Some(failure) = plane.tasks.failures().borrow().as_ref() {
-            return Err(violation("no control plane task fails", format!("node {no}: {failure:?}")));
+            return Err(violation(
+                "no control plane task fails",
+                format!("node {no}: {failure:?}"),
+            ));
         }
         let steps = plane.picture.take_changes();
         for changes in steps {

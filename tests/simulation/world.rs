@@ -13,7 +13,7 @@ use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, NodeId, ReplicaId, ShardId};
 use mainstem::raft::{Applied, LogRetention, StartMode};
 
-use super::ask::{self, Responses, Request, Response};
+use super::ask::{self, Request, Response, Responses};
 use super::changes::Swap;
 use super::consumers::Consumers;
 use super::host;
@@ -21,7 +21,7 @@ use super::invariants::{Invariants, Verdict, Violation, violation};
 use super::load::{Client, Kind, Next, create_shard};
 use super::moves::Catalog;
 use super::net::{MS, Net, NodeNo};
-use super::node::{Node, Run, NodeState, Assignment, founders, replica};
+use super::node::{Assignment, Node, NodeState, Run, founders, replica};
 pub use super::planted::Planted;
 use super::rng::Rng;
 use super::trace::Trace;
@@ -440,7 +440,13 @@ impl World {
     }
 
     /// Sends a request to a node and returns its id. Returns `None` if the node is down or has no replica of the group.
-    pub fn request(&mut self, no: NodeNo, group: GroupId, ask: Request, requester: Requester) -> Result<Option<u64>, Violation> {
+    pub fn request(
+        &mut self,
+        no: NodeNo,
+        group: GroupId,
+        ask: Request,
+        requester: Requester,
+    ) -> Result<Option<u64>, Violation> {
         let node = &self.nodes[no - 1];
         let (Some(run), Some(found)) = (&node.run, node.group(group)) else {
             return Ok(None);
@@ -449,7 +455,9 @@ impl World {
         let id = self.last_id;
         let acks_early = self.scenario.planted == Some(Planted::EarlyAck);
         let ask = match ask {
-            Request::Propose(command) if acks_early && matches!(asker, Asker::Client(_)) => Request::ProposeWithEarlyAck(command),
+            Request::Propose(command) if acks_early && matches!(asker, Asker::Client(_)) => {
+                Request::ProposeWithEarlyAck(command)
+            }
             other => other,
         };
         run.runtime
@@ -581,7 +589,10 @@ impl World {
         let leader = self.leader(group);
         let target = leader.unwrap_or_else(|| self.rng.range(1, self.scenario.nodes as u64 + 1) as NodeNo);
         let ask = Request::Propose(create_shard(shard));
-        if self.request(target, group, ask, Requester::Shard(shard, group))?.is_none() {
+        if self
+            .request(target, group, ask, Requester::Shard(shard, group))?
+            .is_none()
+        {
             self.at(self.now + 20 * MS, Event::CreateShard(group));
         }
         Ok(())

@@ -71,7 +71,12 @@ async fn consume(server: &Server, name: &str, messages: u64) -> Result<f64> {
     let begin = Instant::now();
     let mut clients = JoinSet::new();
     for _ in 0..CLIENTS {
-        clients.spawn(run_client(server.client().await?, name.to_owned(), done.clone(), messages));
+        clients.spawn(run_client(
+            server.client().await?,
+            name.to_owned(),
+            done.clone(),
+            messages,
+        ));
     }
     while let Some(ended) = clients.join_next().await {
         ended??;

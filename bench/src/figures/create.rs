@@ -35,7 +35,8 @@ async fn create(client: &Client, name: String, dedicated: bool) -> Result<f64> {
 pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (pooled, dedicated) = if lab.quick { (20, 3) } else { (200, 20) };
     let nats_missing = unavailable_reason(lab, false);
-    let (mut warm, mut first, mut dedicated_medians, mut nats_medians) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut warm, mut first, mut dedicated_medians, mut nats_medians) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 0..lab.rounds {
         settle(lab.scratch()).await?;
         let server = Server::cluster(lab, NODES, None).await?;
@@ -81,7 +82,14 @@ pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.note("in an existing pool group; median of each round's streams");
     rows.push(&format!("{name}/first"), "ms", &first, None, bar, stretch);
     rows.note("the first stream of a new cluster");
-    rows.push(&format!("{name}/dedicated"), "ms", &dedicated_medians, None, bar, stretch);
+    rows.push(
+        &format!("{name}/dedicated"),
+        "ms",
+        &dedicated_medians,
+        None,
+        bar,
+        stretch,
+    );
     rows.note("in a new dedicated group; median of each round's streams");
     Ok(rows.done())
 }

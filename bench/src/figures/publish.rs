@@ -99,7 +99,12 @@ impl Comparison {
 /// Runs the load and returns one row per comparison.
 async fn compare(lab: &Lab, name: &str, load: &PublishLoad, comparisons: &[Comparison]) -> Result<Vec<Row>> {
     let mut systems: Vec<&dyn System> = vec![&Mainstem];
-    systems.extend(comparisons.iter().filter(|r| r.missing.is_none()).map(|r| &*r.contestant));
+    systems.extend(
+        comparisons
+            .iter()
+            .filter(|r| r.missing.is_none())
+            .map(|r| &*r.contestant),
+    );
     let outcome = alternate(lab, load, &systems).await?;
     let rates_of = |system: &str| {
         let which = systems.iter().position(|c| c.name() == system);

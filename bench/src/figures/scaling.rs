@@ -59,8 +59,8 @@ async fn cpu_ms(server: &Server, workload: impl Future<Output = Result<()>>) -> 
 
 fn push_stall(rows: &mut Rows, name: &str, stalls: &[f64]) {
     let longest = stalls.iter().copied().fold(0.0, f64::max);
-    let bar = Some(Goal::ValueAtMost(STALL_MAX_MS));
-    rows.push(&format!("{name}/stall"), "ms", &[longest], None, bar, None);
+    let goal = Some(Goal::ValueAtMost(STALL_MAX_MS));
+    rows.push(&format!("{name}/stall"), "ms", &[longest], None, goal, None);
     rows.note("longest publish latency of an unrelated stream");
 }
 
@@ -150,8 +150,8 @@ pub async fn fan_out(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("consumers", consumers);
     push_ratio(&mut rows, name, &many, ("one consumer", &one), 3.0);
-    let bar = Some(Goal::ValueAtMost(4.0));
-    rows.push(&format!("{name}/entries"), "entries", &entries, None, bar, None);
+    let goal = Some(Goal::ValueAtMost(4.0));
+    rows.push(&format!("{name}/entries"), "entries", &entries, None, goal, None);
     push_stall(&mut rows, name, &stalls);
     Ok(rows.done())
 }
@@ -229,11 +229,11 @@ pub async fn message_ids(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let run = publish_paced(lab, duration, true).await?;
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("seconds", duration.as_secs());
-    let bar = Some(Bar::ValueAtLeast(50_000.0));
-    rows.push(name, "msg/s", &[run.messages_per_second], None, bar, None);
+    let goal = Some(Goal::ValueAtLeast(50_000.0));
+    rows.push(name, "msg/s", &[run.messages_per_second], None, goal, None);
     rows.note("offered at 51,000 a second; ids up to 110 s old were detected as duplicates");
-    let (extra, bar) = (run.growth_mib - baseline.growth_mib, Some(Goal::ValueBelow(256.0)));
-    rows.push(&format!("{name}/memory"), "MiB", &[extra], None, bar, None);
+    let (extra, goal) = (run.growth_mib - baseline.growth_mib, Some(Goal::ValueBelow(256.0)));
+    rows.push(&format!("{name}/memory"), "MiB", &[extra], None, goal, None);
     rows.note("peak resident memory above that of the same workload without ids");
     rows.push(&format!("{name}/total"), "MiB", &[run.growth_mib], None, None, None);
     rows.note("peak resident memory above the idle server's");

@@ -169,7 +169,9 @@ mod tests {
 
     fn judged(before: ClockVerdict, members: usize, voices: &[ClockSample]) -> (Agreement, bool) {
         let ClockVerdict {
-            agreement: standing, confirmed, ..
+            agreement: standing,
+            confirmed,
+            ..
         } = before.update(members, voices);
         (standing, confirmed)
     }

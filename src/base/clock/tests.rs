@@ -111,7 +111,10 @@ fn accepting_wall_clock_preserves_real_age() {
         // Restart once with the wall clock still distrusted, then again with the operator accepting it.
         let (mut past, last_us) = (clock.corrections(), stamp);
         hands.advance(Duration::from_secs(5));
-        past = hands.resume(last_us, Duration::from_secs(3_600)).with_corrections(past).corrections();
+        past = hands
+            .resume(last_us, Duration::from_secs(3_600))
+            .with_corrections(past)
+            .corrections();
         let clock = hands.clock().with_corrections(past);
         assert!(!gone(&clock, stamp, HOUR_US), "down {was_down}");
         assert_eq!(

@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 use super::backlog::first_unclaimed;
 use super::keys::KeyReader;
 use super::matches::Matches;
-use super::ranks::{Priorities, Load};
-use super::supply::{RECHECK_INTERVAL, Pace, Supply};
+use super::ranks::{Load, Priorities};
+use super::supply::{Pace, RECHECK_INTERVAL, Supply};
 use crate::base::clock::Clock;
 use crate::broker::Broker;
 use crate::control::view::View;
@@ -224,7 +224,8 @@ impl Dispatcher {
         let now = Instant::now();
         let sessions = waiting.iter().filter_map(|call| call.consume.claim.as_ref());
         self.last_seen.extend(sessions.map(|claim| (claim.session, now)));
-        self.last_seen.retain(|_, seen| now.duration_since(*seen) <= SESSION_TIMEOUT);
+        self.last_seen
+            .retain(|_, seen| now.duration_since(*seen) <= SESSION_TIMEOUT);
         Some(())
     }
 

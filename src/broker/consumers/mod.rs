@@ -37,7 +37,7 @@ use self::report::consumer_reports;
 use self::supply::Pace;
 use super::error::ReadError;
 use super::relay::{CallResult, encoded, malformed, rejected};
-use super::route::{Target, READ_RETRY_DELAY, Reply};
+use super::route::{READ_RETRY_DELAY, Reply, Target};
 use super::{Broker, ShardAccess};
 use crate::base::RetryClass;
 use crate::machine::GroupOutcome;
@@ -102,7 +102,10 @@ impl Broker {
                     Ok(answered) => answered.map_err(|failure| ReadError::Unreachable(failure.message)),
                     Err(_) => Err(ReadError::Unreachable(format!("{group} does not respond"))),
                 },
-                false => self.forward_consumer_request(group, call, left, &mut may_have_run).await,
+                false => {
+                    self.forward_consumer_request(group, call, left, &mut may_have_run)
+                        .await
+                }
             };
             may_have_applied |= is_change && (may_have_run || response.is_err());
             match response {
@@ -113,12 +116,15 @@ impl Broker {
                 Err(error) if left.is_zero() => return Err(failed(error, may_have_applied)),
                 Ok(Answered::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
                 // The count would omit dead letters that an earlier attempt already settled.
-                Ok(Answered::Consumed(consumed)) if may_have_applied && consumed.settled < dead_letter_count(&request) => {
+                Ok(Answered::Consumed(consumed))
+                    if may_have_applied && consumed.settled < dead_letter_count(&request) =>
+                {
                     return Err(ReadError::Unknown("the leader's first response was lost".into()));
                 }
                 // The first attempt may have succeeded before the conflicting change.
                 Ok(Answered::Set(set))
-                    if may_have_applied && matches!(set.conflict, Some(pb::relay_consumer_set::Conflict::Revision(_))) =>
+                    if may_have_applied
+                        && matches!(set.conflict, Some(pb::relay_consumer_set::Conflict::Revision(_))) =>
                 {
                     return Err(ReadError::Unknown("the leader's first response was lost".into()));
                 }
@@ -215,7 +221,12 @@ impl Broker {
         }
     }
 
-    async fn change_consumer(&self, group: &Group, consumer: u64, op: pb::group_command::Op) -> Result<Answered, ProposeError> {
+    async fn change_consumer(
+        &self,
+        group: &Group,
+        consumer: u64,
+        op: pb::group_command::Op,
+    ) -> Result<Answered, ProposeError> {
         let (_, applied) = group.execute(self.view().feature_level(), op).await?;
         self.dispatchers.changes.notify(consumer);
         let not_here = ProposeError::NotLeader {
@@ -316,7 +327,8 @@ pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
 /// Returns the number of dead letters that a request drops or replays.
 fn dead_letter_count(what: &What) -> u64 {
     let What::Consume(consume) = what else { return 0 };
-    let is_dead_letter_op = |it: &&pb::Settled| matches!(it.kind(), pb::SettledKind::Dropped | pb::SettledKind::Revived);
+    let is_dead_letter_op =
+        |it: &&pb::Settled| matches!(it.kind(), pb::SettledKind::Dropped | pb::SettledKind::Revived);
     let ranges = consume
         .settled
         .iter()

@@ -158,8 +158,7 @@ impl Priorities {
         }
         let (mut peers, mut unserved) = (0, 0);
         for (id, known) in &self.sessions {
-            if *id != session && known.standing.priority == priority && known.is_waiting(now) && known.wants(load) > 0
-            {
+            if *id != session && known.standing.priority == priority && known.is_waiting(now) && known.wants(load) > 0 {
                 peers += 1;
                 unserved += u64::from(known.claims == 0);
             }

@@ -57,7 +57,12 @@ pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLoo
 
 /// Builds the report of one consumer. A list omits the start positions, because a page can have a thousand consumers
 /// with a thousand shards each.
-fn consumer_report(shared: &ShardHandle, status: &ConsumerStatus, at: &Positions, is_list: bool) -> pb::ConsumerFigures {
+fn consumer_report(
+    shared: &ShardHandle,
+    status: &ConsumerStatus,
+    at: &Positions,
+    is_list: bool,
+) -> pb::ConsumerFigures {
     let mut consumer = status.consumer.clone();
     if is_list {
         consumer.starts.clear();

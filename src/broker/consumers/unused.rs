@@ -83,7 +83,9 @@ impl Broker {
 
     /// Returns `true` if this node leads the shard and the shard has exactly this consumer record.
     pub fn has_consumer(&self, shard: ShardId, consumer: &pb::ConsumerRecord) -> bool {
-        let status = self.confirmed_local_leader(shard).and_then(|shared| shared.consumer(consumer.id));
+        let status = self
+            .confirmed_local_leader(shard)
+            .and_then(|shared| shared.consumer(consumer.id));
         status.is_some_and(|status| status.consumer == *consumer)
     }
 

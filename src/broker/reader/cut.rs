@@ -1,6 +1,6 @@
 //! Slices a batch to the records that a reader requested.
 
-use super::{Prefetched, Delivery, ShardReader, damaged};
+use super::{Delivery, Prefetched, ShardReader, damaged};
 use crate::broker::error::ReadError;
 use crate::model::Sequence;
 use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES};

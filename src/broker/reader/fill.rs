@@ -1,6 +1,6 @@
 //! Fills a reader's read-ahead from memory, the state database or another node.
 
-use super::{Prefetched, FILL_BYTES_MIN, Scan, ShardReader, Source, storage};
+use super::{FILL_BYTES_MIN, Prefetched, Scan, ShardReader, Source, storage};
 use crate::broker::error::ReadError;
 use crate::model::Sequence;
 

@@ -18,7 +18,9 @@ impl ShardReader {
     /// Checks that the messages already read are still part of this shard's history. `tail` is a recent tail of the
     /// shard.
     pub(super) async fn check_history(&mut self, tail: Sequence) -> Result<(), ReadError> {
-        let Some(token) = self.unverified_epoch else { return Ok(()) };
+        let Some(token) = self.unverified_epoch else {
+            return Ok(());
+        };
         // These epochs cover at least everything below the tail.
         let epochs = match &self.source {
             Source::Local { shared, .. } => shared.epochs().0,

@@ -316,7 +316,10 @@ async fn get_many_stops_at_byte_limit() {
     let stream = lab.broker.stream("", "s").unwrap();
     let access = lab.broker.shard(&stream, 0).unwrap();
     // The first selector uses the fast path and the second uses a reader. The message has two bytes.
-    for one in [MessageSelector::Sequence(Sequence::FIRST), MessageSelector::Next(Sequence::FIRST, None)] {
+    for one in [
+        MessageSelector::Sequence(Sequence::FIRST),
+        MessageSelector::Next(Sequence::FIRST, None),
+    ] {
         for (room, count) in [(0, 1), (9, 5), (1 << 20, 100)] {
             let wanted = vec![one.clone(); 100].into();
             let found = lab.broker.get_many(&stream, &access, wanted, room, Consistency::Local);

@@ -74,7 +74,10 @@ impl Plan {
 /// Returns the highest sequence of a delete marker that has expired in the local replica, or 0. It is written
 /// atomically with the expiry, so it covers every gap that was read before this call.
 pub(in crate::broker) fn expired_marker(state: &StateDb, shard: ShardId) -> Result<u64, ReadError> {
-    let (_, record) = state.shard_record(shard).map_err(storage)?.ok_or_else(replica_unavailable)?;
+    let (_, record) = state
+        .shard_record(shard)
+        .map_err(storage)?
+        .ok_or_else(replica_unavailable)?;
     Ok(pb::ShardRecord::decode(record).map_err(damaged)?.expired_marker)
 }
 

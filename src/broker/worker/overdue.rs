@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::{InFlight, NO_QUORUM_TIMEOUT, RELAY_TIMEOUT, PendingBatch, Worker};
+use super::{InFlight, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, Worker};
 use crate::wire::internal as pb;
 
 impl Worker {
@@ -61,7 +61,11 @@ impl Worker {
         let (mut late, failed): (VecDeque<_>, VecDeque<_>) =
             std::mem::take(&mut self.failed).into_iter().partition(is_late);
         self.failed = failed;
-        for entry in self.in_flight.iter_mut().filter(|f| f.since.elapsed() >= NO_QUORUM_TIMEOUT) {
+        for entry in self
+            .in_flight
+            .iter_mut()
+            .filter(|f| f.since.elapsed() >= NO_QUORUM_TIMEOUT)
+        {
             late.extend(entry.take_out(|_| true));
         }
         let (queued, again): (VecDeque<_>, VecDeque<_>) =

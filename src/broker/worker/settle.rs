@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, RETRY_DELAY_MIN, RELAY_TIMEOUT, PendingBatch, Worker};
+use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, RETRY_DELAY_MIN, Worker};
 use crate::base::RetryClass;
 use crate::broker::error::{PublishError, Reachability};
 use crate::broker::ingest::{Outcome, send_outcome};
@@ -102,11 +102,13 @@ impl Worker {
         };
         let outcome = match outcome {
             // A rejection of the last attempt may say nothing about earlier attempts.
-            Ok(ItemOutcome::Rejected(refusal)) if waiting.uncertain => match finality(refusal, waiting.may_be_in_transit) {
-                Finality::Final => Ok(ItemOutcome::Rejected(refusal)),
-                Finality::Provisional => Err(PublishError::Undecided(refusal)),
-                Finality::Inconclusive => unknown(),
-            },
+            Ok(ItemOutcome::Rejected(refusal)) if waiting.uncertain => {
+                match finality(refusal, waiting.may_be_in_transit) {
+                    Finality::Final => Ok(ItemOutcome::Rejected(refusal)),
+                    Finality::Provisional => Err(PublishError::Undecided(refusal)),
+                    Finality::Inconclusive => unknown(),
+                }
+            }
             Err(_) if waiting.uncertain => unknown(),
             // Report the lost quorum if this node knows of it. A forwarding node retries `NotLeader`, but cannot see
             // this node's quorum state.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::{json, is_transient};
+use super::{is_transient, json};
 use crate::cli::failure::Failure;
 use crate::cli::output::{self, Format, FormatArg};
 use crate::cli::units::{self, show_age_us, show_time_ms};

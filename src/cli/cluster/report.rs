@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{json, is_transient, show};
+use super::{is_transient, json, show};
 use crate::cli::failure::Failure;
 use crate::cli::output::{self, Format, FormatArg};
 use crate::cli::units;

@@ -21,7 +21,7 @@ use super::units::{self, show_count, show_time_us};
 use crate::client::model::limits::ACK_PENDING_DEFAULT;
 use crate::client::proto::{AckPolicy, Consumer, ConsumerSharing, ConsumerSpec};
 use crate::client::{Client, StoredMessage};
-use source::{Outcome, Source, Received};
+use source::{Outcome, Received, Source};
 
 /// Maximum number of messages per fetch.
 const PAGE: u32 = 100;
@@ -261,7 +261,12 @@ impl ConsumeArgs {
         format!("{} messages, {what}", show_count(done.messages))
     }
 
-    async fn consume(&self, source: &mut Source<'_>, spec: &ConsumerSpec, done: &mut ConsumeStats) -> Result<(), Failure> {
+    async fn consume(
+        &self,
+        source: &mut Source<'_>,
+        spec: &ConsumerSpec,
+        done: &mut ConsumeStats,
+    ) -> Result<(), Failure> {
         let mut out = BufWriter::new(io::stdout());
         let mut signals = Signals::watch()?;
         let bounds_retries = !self.follow && spec.max_deliver == 0;
@@ -362,7 +367,11 @@ impl ConsumeArgs {
                 message.shard, message.sequence
             ));
         }
-        Ok(if status.success() { Outcome::Done } else { Outcome::Failed })
+        Ok(if status.success() {
+            Outcome::Done
+        } else {
+            Outcome::Failed
+        })
     }
 
     fn print(&self, out: &mut impl io::Write, message: &StoredMessage, attempt: u32) -> Result<(), Failure> {

@@ -20,11 +20,23 @@ impl Encoding {
     fn from_prefix(begin: &[u8]) -> Self {
         match begin {
             [0xef, 0xbb, 0xbf, ..] => Encoding::Utf8(3),
-            [0xff, 0xfe, ..] => Encoding::Utf16 { big_endian: false, bom_len: 2 },
-            [0xfe, 0xff, ..] => Encoding::Utf16 { big_endian: true, bom_len: 2 },
+            [0xff, 0xfe, ..] => Encoding::Utf16 {
+                big_endian: false,
+                bom_len: 2,
+            },
+            [0xfe, 0xff, ..] => Encoding::Utf16 {
+                big_endian: true,
+                bom_len: 2,
+            },
             // JSON starts with an ASCII character, and contains no zero character.
-            [1..=255, 0, ..] => Encoding::Utf16 { big_endian: false, bom_len: 0 },
-            [0, 1..=255, ..] => Encoding::Utf16 { big_endian: true, bom_len: 0 },
+            [1..=255, 0, ..] => Encoding::Utf16 {
+                big_endian: false,
+                bom_len: 0,
+            },
+            [0, 1..=255, ..] => Encoding::Utf16 {
+                big_endian: true,
+                bom_len: 0,
+            },
             _ => Encoding::Utf8(0),
         }
     }
@@ -52,7 +64,10 @@ pub(in crate::cli) fn detect_text(mut input: Input) -> io::Result<(Encoding, Inp
     let (encoding, input) = detect(input)?;
     let encoding = match (encoding, wide) {
         (Encoding::Utf8(3) | Encoding::Utf16 { bom_len: 2, .. }, _) => encoding,
-        (_, Some(is_big)) => Encoding::Utf16 { big_endian: is_big, bom_len: 0 },
+        (_, Some(is_big)) => Encoding::Utf16 {
+            big_endian: is_big,
+            bom_len: 0,
+        },
         (_, None) => Encoding::Utf8(0),
     };
     Ok((encoding, input))
@@ -82,7 +97,9 @@ pub(in crate::cli) fn json(input: Input) -> io::Result<Input> {
     io::copy(&mut (&mut input).take(mark as u64), &mut io::sink())?;
     Ok(match encoding {
         Encoding::Utf8(_) => input,
-        Encoding::Utf16 { big_endian: is_big, .. } => Box::new(BufReader::with_capacity(1 << 16, Decoder::new(input, is_big))),
+        Encoding::Utf16 { big_endian: is_big, .. } => {
+            Box::new(BufReader::with_capacity(1 << 16, Decoder::new(input, is_big)))
+        }
     })
 }
 

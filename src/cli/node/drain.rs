@@ -104,10 +104,12 @@ impl DrainArgs {
                     progress
                 }
                 // No server can respond during a leader election, but the drain continues.
-                Err(e) if e.is_unavailable() && last_answer.elapsed() < self.within.unwrap_or(UNAVAILABLE_TIMEOUT) => Progress {
-                    left: format!("waiting for the cluster: {}", e.message),
-                    ..Progress::default()
-                },
+                Err(e) if e.is_unavailable() && last_answer.elapsed() < self.within.unwrap_or(UNAVAILABLE_TIMEOUT) => {
+                    Progress {
+                        left: format!("waiting for the cluster: {}", e.message),
+                        ..Progress::default()
+                    }
+                }
                 Err(e) => return Err(e.into()),
             };
             let text = format!("{}{}", progress.left, progress.waits);

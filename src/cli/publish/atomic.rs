@@ -79,10 +79,12 @@ impl PubArgs {
         let mut templates = Templates::from_args(self);
         let mut messages = Vec::new();
         loop {
-            let record = records.next().map_err(|e| match CarriageReturnLines::from_io_error(&e) {
-                Some(old) => Failure::usage(old.to_string()).hint(old.advice()),
-                None => e.into(),
-            })?;
+            let record = records
+                .next()
+                .map_err(|e| match CarriageReturnLines::from_io_error(&e) {
+                    Some(old) => Failure::usage(old.to_string()).hint(old.advice()),
+                    None => e.into(),
+                })?;
             let Some(record) = record else { return Ok(messages) };
             if self.jsonl && record.iter().all(u8::is_ascii_whitespace) {
                 continue;

@@ -333,7 +333,9 @@ impl Ledger {
 
     /// Returns the failure of the import if a message that the publisher accepted was not acknowledged.
     pub(super) fn failure(&self, taken: u64) -> Option<Failure> {
-        self.lost.lock().failure(&self.numbers.lock(), taken, &self.republish_advice())
+        self.lost
+            .lock()
+            .failure(&self.numbers.lock(), taken, &self.republish_advice())
     }
 
     pub(super) fn record_batch(&self, report: &BatchReport<'_>) {

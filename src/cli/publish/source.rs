@@ -57,7 +57,11 @@ impl PubArgs {
         let sample = &sample[..sample.len().min(SAMPLE_BYTES)];
         let (is_binary, is_document) = (sample.contains(&0), is_multiline_json(sample));
         let (encoding, mut input) = encoding::detect_text(input)?;
-        if let Encoding::Utf16 { big_endian: is_big, bom_len: mark } = encoding {
+        if let Encoding::Utf16 {
+            big_endian: is_big,
+            bom_len: mark,
+        } = encoding
+        {
             let name = match (mark, is_big) {
                 (0, false) => "UTF-16LE",
                 (0, true) => "UTF-16BE",

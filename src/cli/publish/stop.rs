@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::ledger::Ledger;
 use crate::cli::failure::{Exit, Failure};
-use crate::cli::signals::{StopSignal, Signals};
+use crate::cli::signals::{Signals, StopSignal};
 use crate::cli::units::show_duration_us;
 use crate::client::{ClientError, Publisher};
 

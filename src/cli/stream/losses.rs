@@ -34,7 +34,8 @@ impl Losses {
         };
         let mut gone = 0;
         for shard in &stream.shards {
-            let excess = Some(excess_messages(shard, &after)).filter(|excess| *excess > excess_messages(shard, &before));
+            let excess =
+                Some(excess_messages(shard, &after)).filter(|excess| *excess > excess_messages(shard, &before));
             let expired = match younger_than {
                 Some(time_us) => expired(client, &edit.spec.name, shard, time_us).await.ok()?,
                 None => 0,

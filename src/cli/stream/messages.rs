@@ -157,7 +157,11 @@ fn table(messages: &[StoredMessage]) -> output::Table {
 }
 
 /// Returns an explanation if none of the filters can match any subject of the stream.
-pub(in crate::cli) async fn explain_unmatched_filters(client: &Client, name: &str, filters: &[String]) -> Option<String> {
+pub(in crate::cli) async fn explain_unmatched_filters(
+    client: &Client,
+    name: &str,
+    filters: &[String],
+) -> Option<String> {
     if filters.is_empty() {
         return None;
     }

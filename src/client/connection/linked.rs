@@ -8,7 +8,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Response, Status};
 
 use super::strangers::Destination;
-use super::{Channel, Connection, LEADERS_MAX, DISCOVERY_INTERVAL, Idempotency};
+use super::{Channel, Connection, DISCOVERY_INTERVAL, Idempotency, LEADERS_MAX};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::{LINKED_CLUSTERS, v1};

@@ -81,7 +81,9 @@ pub(crate) struct Inbox<T> {
 
 impl<T> fmt::Debug for Inbox<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inbox").field("due", &self.waiting_since).finish_non_exhaustive()
+        f.debug_struct("Inbox")
+            .field("due", &self.waiting_since)
+            .finish_non_exhaustive()
     }
 }
 

@@ -22,7 +22,10 @@ impl Transport {
     /// The timeout prevents a deadlock: nothing is read during a send, and the server may be waiting for the client to
     /// read.
     pub async fn send(&self, frame: Out) -> bool {
-        self.requests.send_timeout(request(frame), SESSION_STALL_TIMEOUT).await.is_ok()
+        self.requests
+            .send_timeout(request(frame), SESSION_STALL_TIMEOUT)
+            .await
+            .is_ok()
     }
 }
 

@@ -11,12 +11,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::buffer::PrefetchBuffer;
-use super::line::{Transport, SentAcks, request};
+use super::line::{SentAcks, Transport, request};
 use super::outbox::{Command, Outbox};
 use super::{Delivered, DeliveryOptions};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::silence::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
-use crate::connection::{Backoff, Connection, Inbox, Idempotency, should_retry};
+use crate::connection::{Backoff, Connection, Idempotency, Inbox, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::reader::MessageBatch;
@@ -499,7 +499,8 @@ impl Session {
     /// so resending such an ack would return the new delivery.
     fn forget_unused(&mut self, delivered: &[Delivered]) {
         let has_come = |ack: &v1::Ack| {
-            delivered.binary_search_by_key(&(ack.shard, ack.sequence), Delivered::position)
+            delivered
+                .binary_search_by_key(&(ack.shard, ack.sequence), Delivered::position)
                 .is_ok()
         };
         for sent in self.sent.iter_mut().filter(|sent| sent.has_unused) {

@@ -276,7 +276,10 @@ impl Flight {
             // A rejection would consume this batch's sequence, so later batches would be stored.
             entry.is_probe |= lane.strict && (!divisible || self.has_counters);
             // For any later sequence, a server that has expired the producer returns an error instead.
-            if entry.sequence == 1 && entry.uncertain && entry.sent_at.is_some_and(|at| now.since(at) >= FIRST_BATCH_RETRY_LIMIT) {
+            if entry.sequence == 1
+                && entry.uncertain
+                && entry.sent_at.is_some_and(|at| now.since(at) >= FIRST_BATCH_RETRY_LIMIT)
+            {
                 return Err(producer_expired());
             }
             entry.sent_at.get_or_insert(now);
@@ -317,7 +320,11 @@ impl Flight {
     }
 
     /// Handles a batch error. Retryable batches are resent, and permanent failures are returned in order.
-    pub(super) fn rejected(&mut self, error: &v1::BatchError, now: Instant) -> Result<(Vec<Completed>, NextStep), ClientError> {
+    pub(super) fn rejected(
+        &mut self,
+        error: &v1::BatchError,
+        now: Instant,
+    ) -> Result<(Vec<Completed>, NextStep), ClientError> {
         let found = ClientError::from_batch_error(error);
         let found_retry = found.retry;
         // `UNKNOWN_PRODUCER` means that this attempt was not stored. Attempts from earlier sessions that got no
@@ -337,7 +344,13 @@ impl Flight {
     }
 
     /// Records the response to a sent batch.
-    fn record_response(&mut self, shard: u32, sequence: u64, state: State, uncertain: bool) -> Result<&mut Lane, ClientError> {
+    fn record_response(
+        &mut self,
+        shard: u32,
+        sequence: u64,
+        state: State,
+        uncertain: bool,
+    ) -> Result<&mut Lane, ClientError> {
         let stray = || {
             ClientError::bad_response(format!(
                 "the server responded to batch {sequence} of shard {shard}, which was not sent"
@@ -503,7 +516,9 @@ impl Lane {
 
     fn schedule_resend(&mut self, now: Instant) {
         if self.has_rejected {
-            let pause = RESEND_DELAY_MIN.saturating_mul(1 << self.rejections.min(8)).min(RESEND_DELAY_MAX);
+            let pause = RESEND_DELAY_MIN
+                .saturating_mul(1 << self.rejections.min(8))
+                .min(RESEND_DELAY_MAX);
             self.rejections += 1;
             self.resend_at = Some(now + pause);
         }

@@ -422,7 +422,10 @@ impl Publisher {
     pub async fn send_fields(&self, fields: &RecordFields<'_>) -> Result<(), ClientError> {
         if !self.fits(fields) {
             let alone = v1::Expectation::default();
-            return self.publish_isolated(|| self.push(fields, Some(&alone))).await.map(drop);
+            return self
+                .publish_isolated(|| self.push(fields, Some(&alone)))
+                .await
+                .map(drop);
         }
         yield_if_needed().await;
         while self.queue.push(fields, None, false)?.is_none() {

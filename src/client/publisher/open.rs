@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::session::Producer;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
-use crate::connection::{Backoff, Connection, Inbox, Idempotency, should_retry};
+use crate::connection::{Backoff, Connection, Idempotency, Inbox, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};

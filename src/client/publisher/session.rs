@@ -8,10 +8,10 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tonic::Code;
 
-use super::flight::{Flight, Completed, NextStep};
+use super::flight::{Completed, Flight, NextStep};
 use super::leaders::Leaders;
 use super::moment::Moment;
-use super::open::{Transport, go_away_error, connection_lost, open};
+use super::open::{Transport, connection_lost, go_away_error, open};
 use super::queue::Queue;
 use super::ticket::BatchReceipt;
 use super::waiting::StallState;

@@ -41,8 +41,9 @@ impl MessageBatch {
     /// Parses a frame, verifying the batch's checksums and that the sequences are consistent.
     pub(crate) fn parse(frame: v1::ReadBatch) -> Result<Self, ClientError> {
         let at = (frame.shard, frame.base_sequence);
-        let bad =
-            |what: String| ClientError::bad_response(format!("the batch at sequence {} of shard {} {what}", at.1, at.0));
+        let bad = |what: String| {
+            ClientError::bad_response(format!("the batch at sequence {} of shard {} {what}", at.1, at.0))
+        };
         let view = BatchView::parse(frame.batch).map_err(|e| bad(format!("is damaged: {e}")))?;
         let ascending = |list: &[u32]| list.windows(2).all(|w| w[0] < w[1]);
         let layout = if frame.sequence_offsets.is_empty() {

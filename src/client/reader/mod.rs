@@ -25,7 +25,7 @@ use settings::ReaderConfig;
 
 use super::config::GRPC_MESSAGE_BYTES_MAX;
 use super::connection::silence::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
-use super::connection::{Backoff, Connection, Inbox, Idempotency, should_retry};
+use super::connection::{Backoff, Connection, Idempotency, Inbox, should_retry};
 use super::error::{ClientError, RetryClass, reason};
 use super::message::StoredMessage;
 use crate::wire::v1::read_service_client::ReadServiceClient;
@@ -249,7 +249,8 @@ impl Reader {
                 continue;
             };
             let address = line.address;
-            let frame = tokio::time::timeout(SESSION_STALL_TIMEOUT, line.frames.message(Some(READER_PROBE_DELAY))).await;
+            let frame =
+                tokio::time::timeout(SESSION_STALL_TIMEOUT, line.frames.message(Some(READER_PROBE_DELAY))).await;
             let frame = match frame.unwrap_or_else(|_| Err(session_stalled())) {
                 Ok(Some(answer)) => {
                     self.empty_sessions = 0;
@@ -419,7 +420,11 @@ impl Reader {
             }
             let pause = backoff.next();
             let is_unreachable = error.is_connection_failure() || error.reason == "CLUSTER_UNREACHABLE";
-            let retry_for = if is_unreachable { unreachable_limit } else { self.retry_for() };
+            let retry_for = if is_unreachable {
+                unreachable_limit
+            } else {
+                self.retry_for()
+            };
             if started.elapsed() + pause >= retry_for {
                 return Err(error);
             }

@@ -49,7 +49,10 @@ impl PartialBatch {
     }
 
     fn next_sequence(&self) -> u64 {
-        self.remaining.as_slice().first().map_or(self.batch.end(), |m| m.sequence)
+        self.remaining
+            .as_slice()
+            .first()
+            .map_or(self.batch.end(), |m| m.sequence)
     }
 
     /// Returns the remaining messages as a batch.

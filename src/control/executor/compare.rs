@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::TRANSFER_TIMEOUT;
-use crate::base::alarms::AlarmKind;
 use crate::base::abbreviate_list;
+use crate::base::alarms::AlarmKind;
 use crate::control::Control;
 use crate::machine::GroupOutcome;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId};
@@ -234,7 +234,10 @@ impl Control {
                 self.with_comparison(group.id, |known| known.undecided = true);
             }
             Verdict::Diverged(odd) => {
-                let (what, named) = (describe_divergent_shards(&compared, &answers), odd.iter().map(ReplicaId::to_string));
+                let (what, named) = (
+                    describe_divergent_shards(&compared, &answers),
+                    odd.iter().map(ReplicaId::to_string),
+                );
                 let named = named.collect::<Vec<_>>().join(", ");
                 tracing::error!(group = %group.id, shards = what, replicas = named, "replicas have diverged from the majority");
                 self.with_comparison(group.id, again);
@@ -246,7 +249,13 @@ impl Control {
 
     /// Rebuilds one diverged replica. Later comparisons handle any others. A diverged leader transfers leadership
     /// instead.
-    async fn rebuild_diverged(&self, group: &Group, record: &pb::GroupRecord, diverged: &BTreeSet<ReplicaId>, index: LogIndex) {
+    async fn rebuild_diverged(
+        &self,
+        group: &Group,
+        record: &pb::GroupRecord,
+        diverged: &BTreeSet<ReplicaId>,
+        index: LogIndex,
+    ) {
         let is_odd = |replica: &&pb::ReplicaRecord| diverged.contains(&ReplicaId::new(replica.replica_id));
         let (bad, good): (Vec<_>, Vec<_>) = record.replicas.iter().partition(is_odd);
         if diverged.contains(&group.replica) {
@@ -371,7 +380,10 @@ impl Control {
         };
         let node = NodeId::new(replica.node_id);
         let Some(peers) = self.peers.as_ref().filter(|_| node != self.facts.node) else {
-            return tokio::time::timeout(timeout, self.handle_compare_step(&call)).await.ok().flatten();
+            return tokio::time::timeout(timeout, self.handle_compare_step(&call))
+                .await
+                .ok()
+                .flatten();
         };
         let ping = pb::NodePing {
             compare: Some(call),
@@ -467,7 +479,10 @@ mod tests {
             }
         }
         assert_eq!(rounds, 3);
-        let seen: BTreeSet<u64> = comparison.digests_by_replica[&ReplicaId::new(1)].iter().copied().collect();
+        let seen: BTreeSet<u64> = comparison.digests_by_replica[&ReplicaId::new(1)]
+            .iter()
+            .copied()
+            .collect();
         assert_eq!(seen.len(), 40);
     }
 }

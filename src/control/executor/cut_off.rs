@@ -28,7 +28,11 @@ const RECENT_CONTACT_LIMIT: Duration = Duration::from_secs(3);
 
 /// Checks for a partition periodically and transfers leadership if there is one. Runs until cancelled.
 pub async fn watch_for_partition(control: Arc<Control>, token: CancellationToken) {
-    while token.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
+    while token
+        .run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL))
+        .await
+        .is_some()
+    {
         if let Some(peers) = control.peers.as_ref().filter(|_| control.is_cut_off()) {
             token.run_until_cancelled(control.hand_over_to_hearing(peers)).await;
         }

@@ -264,7 +264,11 @@ fn next_data_task(
 }
 
 /// Returns the next task for the catalog leader.
-fn next_catalog_task(wanted: &pb::MetaMembership, members: &Members, current: &BTreeSet<ReplicaId>) -> Option<GroupTask> {
+fn next_catalog_task(
+    wanted: &pb::MetaMembership,
+    members: &Members,
+    current: &BTreeSet<ReplicaId>,
+) -> Option<GroupTask> {
     if !members.committed || wanted.voters.is_empty() {
         return None;
     }

@@ -105,7 +105,11 @@ impl Control {
         if self.view.feature_level() < 2 {
             return Vec::new();
         }
-        let mut ended: BTreeSet<u64> = self.permanently_failed_replicas().into_iter().map(ReplicaId::get).collect();
+        let mut ended: BTreeSet<u64> = self
+            .permanently_failed_replicas()
+            .into_iter()
+            .map(ReplicaId::get)
+            .collect();
         ended.extend(self.liveness.inner.lock().failed_replicas.values().flatten());
         ended.into_iter().collect()
     }

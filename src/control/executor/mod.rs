@@ -287,8 +287,9 @@ impl Control {
             }
             let all = |set: &std::collections::HashSet<ShardId>| stream.shards.iter().all(|p| set.contains(&p.shard));
             // A group that has permanently lost its quorum cannot delete its shards, so treat them as deleted.
-            let is_gone =
-                |p: &ShardPlace| observed.deleted_shards.contains(&p.shard) || self.is_lost(p.group, &Default::default());
+            let is_gone = |p: &ShardPlace| {
+                observed.deleted_shards.contains(&p.shard) || self.is_lost(p.group, &Default::default())
+            };
             // Corrupt data may become readable again, so record these shards for later cleanup.
             let is_left = |p: &&ShardPlace| !is_gone(p);
             let may_leave = self.view.feature_level() >= 2;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::duties::{GroupTask, ABORT_TIMEOUT, POLL_INTERVAL};
+use super::duties::{ABORT_TIMEOUT, GroupTask, POLL_INTERVAL};
 use crate::base::blocking::run_blocking;
 use crate::control::Control;
 use crate::control::view::MovingShard;
@@ -69,8 +69,13 @@ impl Control {
                 (MoveStep::Planned, true) if self.can_adopt(to) => Some(GroupTask::Seal(on)),
                 // Replicas cannot be replaced during a shard move, so the target group may never become ready. Abort
                 // after a timeout.
-                (MoveStep::Planned, true) if self.orders.record_blocked((group.id, on.moving.move_id), ABORT_TIMEOUT) => {
-                    Some(GroupTask::AbortMove(on, format!("{to} has not formed or has no leader")))
+                (MoveStep::Planned, true)
+                    if self.orders.record_blocked((group.id, on.moving.move_id), ABORT_TIMEOUT) =>
+                {
+                    Some(GroupTask::AbortMove(
+                        on,
+                        format!("{to} has not formed or has no leader"),
+                    ))
                 }
                 (MoveStep::Sealed, false) => Some(GroupTask::Adopt(on)),
                 (
@@ -209,7 +214,8 @@ impl Control {
             .await?;
         match applied {
             Applied::Command(GroupOutcome::Unsealed | GroupOutcome::NoShard) => {
-                self.finish_move_abort(on, "the source group has unsealed the shard").await;
+                self.finish_move_abort(on, "the source group has unsealed the shard")
+                    .await;
             }
             other @ (Applied::Done | Applied::Command(_)) => {
                 tracing::error!(shard = %on.shard, group = %group.id, ?other, "cannot unseal the shard")

@@ -59,7 +59,11 @@ impl Control {
             return pb::NodePong::default();
         }
         let mut pong = pb::NodePong {
-            damaged: self.permanently_failed_replicas().into_iter().map(ReplicaId::get).collect(),
+            damaged: self
+                .permanently_failed_replicas()
+                .into_iter()
+                .map(ReplicaId::get)
+                .collect(),
             unrecoverable: self.unrecoverable().into_iter().map(ReplicaId::get).collect(),
             stopping: self.is_stopping() || self.peers.as_ref().is_some_and(|peers| peers.is_isolated()),
             ..pb::NodePong::default()
@@ -160,7 +164,9 @@ impl Control {
     /// Returns the local replicas that can never contribute to a quorum again, because a restart cannot repair them or
     /// they are stranded.
     fn unrecoverable(&self) -> Vec<ReplicaId> {
-        self.local_replicas_where(|group, replica| self.groups.is_unrecoverable(group, replica) || self.is_stranded(group))
+        self.local_replicas_where(|group, replica| {
+            self.groups.is_unrecoverable(group, replica) || self.is_stranded(group)
+        })
     }
 
     /// Returns true if the local replica's log contains a voter change whose new voters were removed with their nodes.

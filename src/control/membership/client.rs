@@ -225,7 +225,11 @@ impl<'a> Rounds<'a> {
         let others = answers
             .iter()
             .any(|(_, answer)| matches!(answer, ProbeResult::Outside(_)));
-        let pause = self.pause.min(if others { MAX_BOOTSTRAP_RETRY_DELAY } else { MAX_RETRY_DELAY });
+        let pause = self.pause.min(if others {
+            MAX_BOOTSTRAP_RETRY_DELAY
+        } else {
+            MAX_RETRY_DELAY
+        });
         if self.stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
             return Err(self.stopped());
         }

@@ -90,7 +90,11 @@ fn decide(number: u64, announced: bool, answers: &[ProbeResult]) -> Verdict {
 impl Joining {
     /// Joins a cluster through any of the addresses. Returns `None` if no cluster exists and this node must found it.
     /// Waits for as long as any address is unresponsive.
-    pub async fn run_or_found(&self, seeker: &UnjoinedNode, stop: &CancellationToken) -> Result<Option<Joined>, JoinError> {
+    pub async fn run_or_found(
+        &self,
+        seeker: &UnjoinedNode,
+        stop: &CancellationToken,
+    ) -> Result<Option<Joined>, JoinError> {
         let mut rounds = Rounds::new(self, stop, true);
         let mut logged = String::new();
         loop {

@@ -258,10 +258,14 @@ impl Inner {
                 true,
             ),
             // Retryable: the node is admitted once the other node is renamed or removed.
-            Err(AdminError::Refused(refusal @ MetaRejection::NodeNameTaken { .. })) => rejection(refusal.to_string(), true),
+            Err(AdminError::Refused(refusal @ MetaRejection::NodeNameTaken { .. })) => {
+                rejection(refusal.to_string(), true)
+            }
             // Retryable, so that the process does not exit. Repeated restarts would raise its incarnation until it
             // appeared to be a newer start of the other node.
-            Err(AdminError::Refused(refusal @ MetaRejection::StoreTaken { .. })) => rejection(refusal.to_string(), true),
+            Err(AdminError::Refused(refusal @ MetaRejection::StoreTaken { .. })) => {
+                rejection(refusal.to_string(), true)
+            }
             Err(AdminError::Refused(refusal)) => rejection(refusal.to_string(), false),
             Err(error) => rejection(error.to_string(), true),
         }

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::reports::service::{METHODS, ReportService};
-use super::reports::{NodeReports, ReportCollector, GroupBytes, ClusterState, Reporter, meta_record};
+use super::reports::{ClusterState, GroupBytes, NodeReports, ReportCollector, Reporter, meta_record};
 use super::view::{ShardPlace, StreamView, View};
 use super::{Control, news};
 use crate::base::alarms::Alarms;

@@ -6,12 +6,12 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::status::{node_state, settings_report};
-use super::{Operations, OperationError, DEFAULT_TIMEOUT};
+use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::base::RetryClass;
 use crate::control::AdminError;
 use crate::control::placement::{Settings, Step, plan};
 use crate::control::reports::service::{MAX_TRANSFER_TIMEOUT, transfer_leadership};
-use crate::control::reports::{NodeReports, ClusterState};
+use crate::control::reports::{ClusterState, NodeReports};
 use crate::machine::MetaOutcome;
 use crate::model::{GroupId, NodeId, ReplicaId, TimeUs};
 use crate::raft::transport::PeerMethod;
@@ -124,7 +124,12 @@ impl Operations {
                 };
                 let payload = call.encode_to_vec().into();
                 let answer = peers
-                    .call(leader, PeerMethod::GroupAdmin, payload, TRANSFER_TIMEOUT + DEFAULT_TIMEOUT)
+                    .call(
+                        leader,
+                        PeerMethod::GroupAdmin,
+                        payload,
+                        TRANSFER_TIMEOUT + DEFAULT_TIMEOUT,
+                    )
                     .await?;
                 pb::GroupAdminAnswer::decode(answer).map_err(|e| OperationError::TransferFailed {
                     message: format!("cannot decode the leader's response: {e}"),
@@ -243,7 +248,12 @@ impl Operations {
 
     /// Drains a node: moves its replicas, or only its leadership, to other nodes. The node receives no new replicas or
     /// leadership.
-    pub async fn drain_node(&self, node: &str, leaders_only: bool, request_id: String) -> Result<v1::Node, OperationError> {
+    pub async fn drain_node(
+        &self,
+        node: &str,
+        leaders_only: bool,
+        request_id: String,
+    ) -> Result<v1::Node, OperationError> {
         let node_id = self.find_node(node)?.node_id;
         let drain = pb::DrainNode { node_id, leaders_only };
         self.change_node(request_id, Op::DrainNode(drain)).await

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::{Operations, OperationError, DEFAULT_TIMEOUT, orders::outcome_error};
+use super::{DEFAULT_TIMEOUT, OperationError, Operations, orders::outcome_error};
 use crate::control::view::StreamView;
 use crate::control::{AdminError, Control};
 use crate::machine::MetaOutcome;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::status::is_live;
-use super::{Operations, OperationError};
+use super::{OperationError, Operations};
 use crate::control::reports::problems::PROBLEMS_MAX;
-use crate::control::reports::{NodeReports, ClusterState, replication};
+use crate::control::reports::{ClusterState, NodeReports, replication};
 use crate::control::view::{ShardPlace, StreamView};
 use crate::model::GroupId;
 use crate::wire::{internal as pb, v1};
@@ -165,7 +165,12 @@ impl Operations {
 
     /// Reports only the shards of a page and their groups. The cost depends on the page size, not on the size of the
     /// cluster.
-    async fn report_page_only(&self, page: &Page<'_>, moving: &HashSet<u64>, timeout: Duration) -> v1::GetReportResponse {
+    async fn report_page_only(
+        &self,
+        page: &Page<'_>,
+        moving: &HashSet<u64>,
+        timeout: Duration,
+    ) -> v1::GetReportResponse {
         let on_page = page.groups();
         let call = pb::NodeReportCall {
             no_groups: on_page.is_empty(),

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{NodeNames, Operations, DEFAULT_TIMEOUT};
+use super::{DEFAULT_TIMEOUT, NodeNames, Operations};
 use crate::control::reports::events::StatusSnapshot;
 use crate::control::reports::problems::{is_unhealthy, problems};
-use crate::control::reports::{NodeReports, ClusterState, Watcher};
+use crate::control::reports::{ClusterState, NodeReports, Watcher};
 use crate::control::version;
 use crate::control::view::{MovingShard, StreamView};
 use crate::machine::placement::Settings;
@@ -54,7 +54,9 @@ impl Operations {
         let last_response = |node| self.gatherer.heard_us(node);
         let name = |node| names.get(node);
         let records = records.into_iter();
-        records.map(|record| picture.group(&record, &name, &last_response)).collect()
+        records
+            .map(|record| picture.group(&record, &name, &last_response))
+            .collect()
     }
 
     pub(super) fn meta_report(&self, picture: &ClusterState<'_>, names: &NodeNames) -> v1::GroupReport {
@@ -196,7 +198,12 @@ impl Operations {
         found.map(|n| NodeId::new(n.node_id)).collect()
     }
 
-    pub(super) fn problems(&self, gathered: &NodeReports, groups: &[&v1::GroupReport], names: &NodeNames) -> Vec<v1::Problem> {
+    pub(super) fn problems(
+        &self,
+        gathered: &NodeReports,
+        groups: &[&v1::GroupReport],
+        names: &NodeNames,
+    ) -> Vec<v1::Problem> {
         let wrong: HashSet<u64> = groups.iter().filter(|g| is_unhealthy(g)).map(|g| g.group_id).collect();
         let shards = match wrong.is_empty() {
             true => BTreeMap::new(),

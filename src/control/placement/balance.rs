@@ -92,14 +92,7 @@ impl Planner<'_> {
             if health.blocker().is_some() {
                 continue;
             }
-            self.change(
-                &health,
-                vec![node],
-                vec![replica.id],
-                ChangeReason::Balance,
-                why,
-                None,
-            );
+            self.change(&health, vec![node], vec![replica.id], ChangeReason::Balance, why, None);
             self.busy.insert(group.id);
         }
     }

@@ -307,7 +307,11 @@ impl Planner<'_> {
         let (fate, reason, cause) = if health.count(VoterStatus::Drained) > 0 {
             (VoterStatus::Drained, ChangeReason::Drain, "is drained")
         } else if health.count(VoterStatus::OutOfSpace) > 0 {
-            (VoterStatus::OutOfSpace, ChangeReason::Move, "has no space for a snapshot")
+            (
+                VoterStatus::OutOfSpace,
+                ChangeReason::Move,
+                "has no space for a snapshot",
+            )
         } else if health.count(VoterStatus::Misplaced) > 0 {
             (
                 VoterStatus::Misplaced,

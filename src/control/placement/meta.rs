@@ -107,7 +107,11 @@ impl Planner<'_> {
         let candidate = replicas
             .iter()
             .find(|(node, id)| self.may_lead(**node) && report.voters.contains(id) && report.current.contains(id));
-        let (group, candidate, why) = (GroupId::META, candidate.map(|(_, to)| *to), self.leader_eviction_reason(node));
+        let (group, candidate, why) = (
+            GroupId::META,
+            candidate.map(|(_, to)| *to),
+            self.leader_eviction_reason(node),
+        );
         let Some(to) = candidate else {
             if self.in_maintenance(node) && report.voters.len() > 1 {
                 self.no_candidate(group, why);

@@ -46,7 +46,11 @@ impl ViewFreshness {
 }
 
 /// Creates the stream's shards in the groups that this node leads.
-pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut ViewFreshness) -> Result<Progress, ProposeError> {
+pub(super) async fn create(
+    control: &Control,
+    stream: &StreamView,
+    terms: &mut ViewFreshness,
+) -> Result<Progress, ProposeError> {
     let mut all_here = true;
     let mut done = Progress::Idle;
     for place in &stream.shards {

@@ -112,7 +112,12 @@ impl ReportCollector {
         gathered
     }
 
-    async fn request_report(&self, node: NodeId, payload: bytes::Bytes, timeout: Duration) -> Result<pb::NodeReport, String> {
+    async fn request_report(
+        &self,
+        node: NodeId,
+        payload: bytes::Bytes,
+        timeout: Duration,
+    ) -> Result<pb::NodeReport, String> {
         let Some(peers) = self.reporter.groups.peers() else {
             return Err("this node has no peer listener and cannot contact other nodes".into());
         };

@@ -22,7 +22,7 @@ use crate::storage::Store;
 use crate::wire::internal as pb;
 
 pub use events::Watcher;
-pub use gather::{NodeReports, ReportCollector, PROBE_INTERVAL};
+pub use gather::{NodeReports, PROBE_INTERVAL, ReportCollector};
 pub use group_bytes::GroupBytes;
 pub use picture::{ClusterState, meta_record};
 

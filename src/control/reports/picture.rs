@@ -327,7 +327,9 @@ fn bytes_left(replica: &v1::ReplicaReport) -> Option<u64> {
 
 /// Returns true if the leader reports the follower as caught up.
 pub(super) fn is_current(leader: &pb::GroupState, follower: &pb::FollowerState) -> bool {
-    let answers = follower.ack_ago_us.is_some_and(|ago| ago <= micros(FOLLOWER_ACK_TIMEOUT));
+    let answers = follower
+        .ack_ago_us
+        .is_some_and(|ago| ago <= micros(FOLLOWER_ACK_TIMEOUT));
     match leader.current.is_empty() {
         true => answers && follower.lag <= UNREPORTED_LAG_MAX,
         false => leader.current.contains(&follower.replica_id),

@@ -173,7 +173,10 @@ impl EmptyGroups {
     fn problems(&self) -> Vec<(ProblemKind, String, &'static str)> {
         let mut found = Vec::new();
         if !self.unavailable.is_empty() {
-            let (count, groups) = (self.unavailable.len(), abbreviate_list(self.unavailable.iter(), NAMED_MAX));
+            let (count, groups) = (
+                self.unavailable.len(),
+                abbreviate_list(self.unavailable.iter(), NAMED_MAX),
+            );
             found.push((
                 ProblemKind::NoQuorum,
                 format!("{count} groups without shards have no leader or no quorum: {groups}"),
@@ -181,7 +184,10 @@ impl EmptyGroups {
             ));
         }
         if !self.under_replicated.is_empty() {
-            let (count, groups) = (self.under_replicated.len(), abbreviate_list(self.under_replicated.iter(), NAMED_MAX));
+            let (count, groups) = (
+                self.under_replicated.len(),
+                abbreviate_list(self.under_replicated.iter(), NAMED_MAX),
+            );
             found.push((
                 ProblemKind::UnderReplicated,
                 format!("{count} groups without shards are under-replicated: {groups}"),

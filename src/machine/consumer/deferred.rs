@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::runs::Run;
-use super::{READ_AHEAD_MAX, ConsumerState};
+use super::{ConsumerState, READ_AHEAD_MAX};
 use crate::wire::internal::v1 as pb;
 
 /// Each of the 4,096 keys can always have this many waiting messages tracked.

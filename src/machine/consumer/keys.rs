@@ -113,11 +113,7 @@ impl Keys {
 
     /// Returns the first sequences of up to `max` waiting runs of `key`.
     pub fn waiting(&self, key: u16, max: usize) -> Vec<u64> {
-        let waiting = self
-            .by_key
-            .get(&key)
-            .into_iter()
-            .flat_map(|state| state.waiting.keys());
+        let waiting = self.by_key.get(&key).into_iter().flat_map(|state| state.waiting.keys());
         waiting.copied().take(max).collect()
     }
 }

@@ -491,7 +491,13 @@ impl ConsumerState {
     }
 
     /// Applies the acks of a command and then its claims. `floor` and `tail` are the shard's current bounds.
-    pub fn consume(&mut self, level: u32, consume: &pb::Consume, floor: Sequence, tail: Sequence) -> (Consumed, Finished) {
+    pub fn consume(
+        &mut self,
+        level: u32,
+        consume: &pb::Consume,
+        floor: Sequence,
+        tail: Sequence,
+    ) -> (Consumed, Finished) {
         if level >= 3 {
             self.level = self.level.max(level);
         }

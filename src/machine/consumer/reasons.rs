@@ -61,7 +61,10 @@ impl Reasons {
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
         for sequence in std::mem::take(&mut self.changed) {
             let reason = self.all.get(&sequence);
-            write(REASON_PART_BIT | sequence, reason.map(|reason| reason.as_bytes().to_vec()));
+            write(
+                REASON_PART_BIT | sequence,
+                reason.map(|reason| reason.as_bytes().to_vec()),
+            );
         }
     }
 }

@@ -266,7 +266,9 @@ impl Runs {
         match run.state {
             RunState::Held { due, .. } if is_present => self.held.insert((due, first)),
             RunState::Held { due, .. } => self.held.remove(&(due, first)),
-            RunState::Waiting { from } if run.key == 0 && is_present => self.waiting.insert((run.is_new(), from, first)),
+            RunState::Waiting { from } if run.key == 0 && is_present => {
+                self.waiting.insert((run.is_new(), from, first))
+            }
             RunState::Waiting { from } => self.waiting.remove(&(run.is_new(), from, first)),
             RunState::Dead => false,
         };

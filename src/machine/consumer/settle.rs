@@ -39,7 +39,13 @@ impl ConsumerState {
         count
     }
 
-    fn settle_range(&mut self, settled: &pb::Settled, kind: SettledKind, range: Range<u64>, done: &mut Finished) -> u64 {
+    fn settle_range(
+        &mut self,
+        settled: &pb::Settled,
+        kind: SettledKind,
+        range: Range<u64>,
+        done: &mut Finished,
+    ) -> u64 {
         let mut count = 0;
         let (time, max_deliver) = (self.time, self.deliveries_max());
         let tracks_losses = self.tracks_losses();

@@ -31,7 +31,7 @@ use crate::model::{Filter, GroupId, NodeId, Revision, ShardId, StreamId};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::{StreamSpec, StreamState};
 
-pub use copies::{epoch_mark, accepts_publishes};
+pub use copies::{accepts_publishes, epoch_mark};
 pub use loosened::shards_behind;
 pub use outcome::{LOST, MetaOutcome, MetaRejection};
 pub use remotes::{addresses_to_keep, normalise_remote};

@@ -185,7 +185,10 @@ impl MetaMachine {
 
     pub(super) fn shard_sealed(&mut self, sink: &mut dyn ShardSink, sealed: &pb::ShardSealed) -> Outcome {
         let (stream, at, mut moving) = self.moving(&sealed.stream_id, sealed.shard_id, sealed.move_id)?;
-        let seal = sealed.seal.as_ref().ok_or_else(|| bad_change("the report contains no seal"))?;
+        let seal = sealed
+            .seal
+            .as_ref()
+            .ok_or_else(|| bad_change("the report contains no seal"))?;
         match moving.step() {
             MoveStep::Planned => {}
             MoveStep::GivenUp => {
@@ -195,7 +198,10 @@ impl MetaMachine {
                 return Ok(MetaOutcome::ShardMoving(Arc::new(stream)));
             }
             MoveStep::Sealed | MoveStep::Adopted | MoveStep::Unspecified => {
-                return Err(bad_change(format!("shard {} already has a different seal", sealed.shard_id)));
+                return Err(bad_change(format!(
+                    "shard {} already has a different seal",
+                    sealed.shard_id
+                )));
             }
         }
         moving.step = MoveStep::Sealed as i32;

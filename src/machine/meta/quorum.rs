@@ -104,7 +104,11 @@ impl MetaMachine {
 
     /// Checks that each group with data keeps a quorum without the node's replica, unless the request accepts data
     /// loss.
-    pub(super) fn check_replica_removal(&self, node: &pb::NodeRecord, remove: &pb::RemoveNode) -> Result<(), MetaRejection> {
+    pub(super) fn check_replica_removal(
+        &self,
+        node: &pb::NodeRecord,
+        remove: &pb::RemoveNode,
+    ) -> Result<(), MetaRejection> {
         let mut held = 0;
         let used = match remove.force && !remove.accept_loss {
             true => self.shards_in_use(|stream| is_live(stream) || (remove.keep_removed && !stream.doomed)),

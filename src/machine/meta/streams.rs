@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::place::Unavailable;
-use super::{LOST, MetaMachine, MetaOutcome, MetaRejection, filters_of, id_of, is_live, spec_of, accepts_publishes};
+use super::{LOST, MetaMachine, MetaOutcome, MetaRejection, accepts_publishes, filters_of, id_of, is_live, spec_of};
 use crate::machine::placement::wanted_replicas;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::limits::STREAMS_MAX;
@@ -148,7 +148,8 @@ impl MetaMachine {
             return Ok(MetaOutcome::StreamUpdated(stream));
         }
         // A mirror accepts any change that its origin made.
-        if let Some(fault) = spec::permanent_setting_error(old, new).filter(|_| accepts_publishes(stream.copy.as_ref())) {
+        if let Some(fault) = spec::permanent_setting_error(old, new).filter(|_| accepts_publishes(stream.copy.as_ref()))
+        {
             let why = fault.to_string();
             return Err(MetaRejection::BadSpec { why });
         }
@@ -280,7 +281,11 @@ impl MetaMachine {
 
     /// Finds the removed stream with the given id, or the most recently removed stream with the given name. From
     /// cluster version 2, a stream that can be restored takes precedence.
-    fn find_removed(&self, time_us: u64, undelete: &pb::UndeleteStream) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
+    fn find_removed(
+        &self,
+        time_us: u64,
+        undelete: &pb::UndeleteStream,
+    ) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
         let not_found = || MetaRejection::NotFound {
             name: undelete.name.clone(),
         };

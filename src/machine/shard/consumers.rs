@@ -235,7 +235,11 @@ impl ShardMachine {
     }
 
     /// Returns the messages in `range` that a matching consumer has finished. The result may contain a message twice.
-    pub(super) fn finished_by_any(&self, view: &dyn ShardView, range: Range<u64>) -> Result<Vec<Range<u64>>, ViewError> {
+    pub(super) fn finished_by_any(
+        &self,
+        view: &dyn ShardView,
+        range: Range<u64>,
+    ) -> Result<Vec<Range<u64>>, ViewError> {
         let unfiltered = self.consumers.unfiltered();
         let mut done: Vec<_> = unfiltered.flat_map(|state| state.done_of(range.clone())).collect();
         if self.consumers.has_filtered() {
@@ -398,7 +402,10 @@ impl ShardMachine {
 
 /// Returns the offsets and sizes of the messages to delete from the first affected batch, provided that all of them are
 /// in `known`.
-fn located_in_first_batch(left: &[Range<Sequence>], known: &[MessageLocation]) -> Option<(MessageLocation, Vec<(u32, u32)>)> {
+fn located_in_first_batch(
+    left: &[Range<Sequence>],
+    known: &[MessageLocation],
+) -> Option<(MessageLocation, Vec<(u32, u32)>)> {
     let start = left.first()?.start;
     let known = &known[known.partition_point(|last| last.sequence < start)..];
     let first = known.first()?;

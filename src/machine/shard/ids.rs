@@ -214,7 +214,8 @@ impl IdWindow {
     /// `rewrite`.
     pub fn purge(&mut self, gone: &[Sequence], rewrite: impl FnMut(Sequence, &[u8])) {
         let mut ranges = Vec::new();
-        gone.iter().for_each(|sequence| push_sequence(&mut ranges, sequence.get()));
+        gone.iter()
+            .for_each(|sequence| push_sequence(&mut ranges, sequence.get()));
         self.purge_ranges(&ranges, rewrite);
     }
 

@@ -205,7 +205,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::machine::port::{TimerKind, TimerEntry, ShardState};
+    use crate::machine::port::{ShardState, TimerEntry, TimerKind};
     use crate::model::{StoredBatch, TimeUs};
 
     /// A subject that keeps one message. Each of the first `changes` lookups triggers a new message that replaces it.

@@ -80,7 +80,8 @@ impl LastMessageCache {
     }
 
     fn put(&mut self, subject: &str, last: MessageLocation) {
-        let is_full = PROCESS_SUBJECTS.load(Ordering::Relaxed) >= PROCESS_SUBJECTS_MAX && self.recent.len() >= SUBJECTS_MIN;
+        let is_full =
+            PROCESS_SUBJECTS.load(Ordering::Relaxed) >= PROCESS_SUBJECTS_MAX && self.recent.len() >= SUBJECTS_MIN;
         if is_full || self.recent.len() >= SUBJECTS_MAX {
             let recent = std::mem::take(&mut self.recent);
             let before = std::mem::replace(&mut self.earlier, recent);

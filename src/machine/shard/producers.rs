@@ -244,7 +244,14 @@ impl Producers {
 
     /// Records a batch that the origin of a mirror has stored. Skipped sequences were rejected at the origin or held
     /// only duplicates, so their responses are unknown here.
-    pub fn follow(&mut self, stamp: &pb::ProducerStamp, time: TimeUs, response: BatchResponse, digest: Digest, max: u32) {
+    pub fn follow(
+        &mut self,
+        stamp: &pb::ProducerStamp,
+        time: TimeUs,
+        response: BatchResponse,
+        digest: Digest,
+        max: u32,
+    ) {
         let id = stamp.producer_id;
         while !self.known.contains_key(&id) && self.known.len() >= max.max(1) as usize {
             self.forget_oldest();
@@ -301,8 +308,9 @@ impl Producers {
     /// An attempt of the producer's first batch may still be in flight and would then be stored twice, so a producer is
     /// kept for a minimum time. That time is longer for an open producer, which may still retry the batch.
     fn evict_one(&mut self, now: TimeUs, limits: ProducerLimits) -> bool {
-        let is_over =
-            |&(time, _): &(TimeUs, u64)| time.plus_us(CLOSED_EVICTION_DELAY_US.min(limits.idle_us / PRODUCER_IDLE_PARTS / 2)) <= now;
+        let is_over = |&(time, _): &(TimeUs, u64)| {
+            time.plus_us(CLOSED_EVICTION_DELAY_US.min(limits.idle_us / PRODUCER_IDLE_PARTS / 2)) <= now
+        };
         let closed = self.closed.first().copied().filter(is_over);
         let is_idle = |&(time, _): &(TimeUs, u64)| time.plus_us(limits.idle_us / PRODUCER_IDLE_PARTS) <= limits.slowest;
         let idle = || self.by_time.first().copied().filter(is_idle);

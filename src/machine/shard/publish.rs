@@ -285,7 +285,8 @@ impl ShardMachine {
             },
         };
         if let Some(response) = response {
-            self.producers.record_response(stamp.producer_id, self.stamped, response, digest);
+            self.producers
+                .record_response(stamp.producer_id, self.stamped, response, digest);
         }
         Ok(outcome)
     }
@@ -325,7 +326,9 @@ impl ShardMachine {
         let is_other = item.stream_revision > revision || (item.divisible && item.stream_revision < revision);
         let checked = checked.map_err(|refusal| {
             let is_limit = matches!(refusal, Refusal::MessageTooLarge { .. } | Refusal::TooManyIds { .. });
-            match entry.level >= 2 && is_other && (is_limit || (item.divisible && refusal == PublishRejection::LargerThanStream))
+            match entry.level >= 2
+                && is_other
+                && (is_limit || (item.divisible && refusal == PublishRejection::LargerThanStream))
             {
                 true => PublishRejection::StreamChanged {
                     revision: self.revision.get(),
@@ -353,7 +356,12 @@ impl ShardMachine {
     }
 
     /// Scans each record once for its size, subject group and message id.
-    fn scan(&mut self, item: &pb::PublishItem, scratch: &mut Scratch, fresh_before: usize) -> Result<ScannedItem, PublishRejection> {
+    fn scan(
+        &mut self,
+        item: &pb::PublishItem,
+        scratch: &mut Scratch,
+        fresh_before: usize,
+    ) -> Result<ScannedItem, PublishRejection> {
         let view = BatchView::trusted(item.batch.clone()).map_err(|_| PublishRejection::BadBatch)?;
         let mut duplicates = Vec::new();
         let mut duplicate_bytes = 0;
@@ -372,7 +380,10 @@ impl ShardMachine {
             if u64::from(brief.size) > max {
                 return Err(PublishRejection::MessageTooLarge { max });
             }
-            let group = scratch.subjects.group(brief.subject).map_err(|_| PublishRejection::BadBatch)?;
+            let group = scratch
+                .subjects
+                .group(brief.subject)
+                .map_err(|_| PublishRejection::BadBatch)?;
             scratch.groups.push(group);
             scratch.sizes.push(brief.size);
             if with_ids && let Some(id) = brief.message_id {

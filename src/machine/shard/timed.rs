@@ -13,7 +13,7 @@ use super::markers::ExpiredMarkers;
 use super::quota::SubjectQuota;
 use super::trim::{Rule, Trimmed, WorkBudget};
 use super::waiting::{OWN_REVISION, split};
-use crate::machine::port::{TimerKind, ShardSink, ShardView, ViewError};
+use crate::machine::port::{ShardSink, ShardView, TimerKind, ViewError};
 use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordFields, RecordView};
 use crate::model::{Sequence, StoredBatch, TimeUs, instruction};
 use crate::wire::internal::v1 as pb;
@@ -127,7 +127,8 @@ impl ShardMachine {
 
     /// Returns the next TTL deadline, if TTL expiry is active.
     pub(super) fn due_by_ttl(&self) -> Option<TimeUs> {
-        self.next_ttl_deadline.filter(|_| self.config.allow_ttl && !self.config.sealed)
+        self.next_ttl_deadline
+            .filter(|_| self.config.allow_ttl && !self.config.sealed)
     }
 
     /// Deletes messages whose TTL has expired, and adds their subjects to `emptied`. Returns true if more are due than
@@ -317,7 +318,11 @@ impl ShardMachine {
     }
 
     /// Builds a delete marker for each subject in `emptied` that needs one.
-    pub(super) fn markers(&self, view: &dyn ShardView, emptied: ExpiredSubjects) -> Result<Vec<pb::PublishItem>, ViewError> {
+    pub(super) fn markers(
+        &self,
+        view: &dyn ShardView,
+        emptied: ExpiredSubjects,
+    ) -> Result<Vec<pb::PublishItem>, ViewError> {
         let ttl_us = self.config.delete_marker_ttl_us;
         if ttl_us == 0 || self.config.closed {
             return Ok(Vec::new());

@@ -11,7 +11,11 @@ use crate::wire::v1::RetentionPolicy;
 
 impl ShardMachine {
     /// Starts a cleanup scan if the stream has interest retention.
-    pub(super) fn clean_up_if_interest(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
+    pub(super) fn clean_up_if_interest(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+    ) -> Result<(), ViewError> {
         match self.config.retention() {
             RetentionPolicy::Interest => self.start_cleanup(view, sink),
             RetentionPolicy::Unspecified | RetentionPolicy::Limits | RetentionPolicy::WorkQueue => Ok(()),

@@ -12,9 +12,9 @@ use super::ShardMachine;
 use super::last::newest_of_subject;
 use super::quota::SubjectQuota;
 use super::subjects::Subjects;
-use super::timed::{Postings, add_runs, stamp_correction, push_sequence, runs_of};
+use super::timed::{Postings, add_runs, push_sequence, runs_of, stamp_correction};
 use super::trim::WorkBudget;
-use crate::machine::port::{TimerKind, ShardSink, ShardView, ViewError};
+use crate::machine::port::{ShardSink, ShardView, TimerKind, ViewError};
 use crate::model::batch::{BatchBuilder, BatchView, BuildError, Codec, RecordFields, RecordView};
 use crate::model::schedule::{TARGET, is_of_schedule, value_of, waits};
 use crate::model::{OF_SCHEDULE, ProducerNumber, Sequence, StoredBatch, TimeUs};
@@ -231,7 +231,13 @@ impl ShardMachine {
             posting: posting.get(),
             schedule: Some(wait.with(runs_of(ranges))),
         };
-        sink.put_due(self.shard, TimerKind::Delivery, at, first, Some(&record.encode_to_vec()));
+        sink.put_due(
+            self.shard,
+            TimerKind::Delivery,
+            at,
+            first,
+            Some(&record.encode_to_vec()),
+        );
         self.next_delivery = Some(self.next_delivery.map_or(at, |next| next.min(at)));
     }
 
@@ -423,17 +429,22 @@ impl ShardMachine {
         }
         // Read each batch once, even if it holds many of these messages.
         let ranges: Vec<_> = before.keys().map(|sequence| single(*sequence)).collect();
-        self.each_record(view, &ranges, &mut WorkBudget::unlimited(&self.config), |sequence, record| {
-            let target = value_of(record.headers, TARGET);
-            let is_named = target.is_some_and(|target| target != record.subject.as_bytes());
-            if !is_named || !waits(record.headers) {
-                return;
-            }
-            gone.push(single(sequence.get()));
-            if let Some(Some((subject, posting))) = before.get(&sequence.get()) {
-                sink.drop_posting(self.shard, subject, *posting);
-            }
-        })?;
+        self.each_record(
+            view,
+            &ranges,
+            &mut WorkBudget::unlimited(&self.config),
+            |sequence, record| {
+                let target = value_of(record.headers, TARGET);
+                let is_named = target.is_some_and(|target| target != record.subject.as_bytes());
+                if !is_named || !waits(record.headers) {
+                    return;
+                }
+                gone.push(single(sequence.get()));
+                if let Some(Some((subject, posting))) = before.get(&sequence.get()) {
+                    sink.drop_posting(self.shard, subject, *posting);
+                }
+            },
+        )?;
         self.delete_ranges(view, sink, gone)
     }
 
@@ -454,11 +465,16 @@ impl ShardMachine {
             .into_iter()
             .map(|range| range.start.max(floor)..range.end.min(tail));
         let ranges: Vec<_> = ranges.filter(|range| !range.is_empty()).collect();
-        self.each_record(view, &ranges, &mut WorkBudget::unlimited(&self.config), |sequence, record| {
-            if !waits(record.headers) {
-                push_sequence(&mut done, sequence.get());
-            }
-        })?;
+        self.each_record(
+            view,
+            &ranges,
+            &mut WorkBudget::unlimited(&self.config),
+            |sequence, record| {
+                if !waits(record.headers) {
+                    push_sequence(&mut done, sequence.get());
+                }
+            },
+        )?;
         Ok(done)
     }
 

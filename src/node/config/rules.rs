@@ -89,7 +89,8 @@ fn listeners(config: &Config, errors: &mut Vec<String>) {
 fn cluster(config: &Config, errors: &mut Vec<String>) {
     let (cluster, listen, tls) = (&config.cluster, &config.listen, &config.tls);
     if tls.peer_ca.is_some() && tls.cert.is_none() {
-        errors.push("tls.peer_ca is set but tls.cert and tls.key are not: TLS between nodes needs a certificate".into());
+        errors
+            .push("tls.peer_ca is set but tls.cert and tls.key are not: TLS between nodes needs a certificate".into());
     }
     for (key, advertised) in [
         ("listen.advertise_client", &listen.advertise_client),

@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use super::Config;
-use super::human::{SettingValue, Kind};
+use super::human::{Kind, SettingValue};
 use crate::machine::placement::Settings;
 
 /// The definition of one setting.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use super::tour::append_examples;
-use super::{POLL_INTERVAL, Member, START_TIMEOUT, Started};
+use super::{Member, POLL_INTERVAL, START_TIMEOUT, Started};
 use crate::node::config::DevArgs;
 use crate::node::say::print_error;
 use crate::wire::v1;

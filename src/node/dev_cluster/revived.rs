@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use super::{POLL_INTERVAL, Member, STOP_TIMEOUT};
+use super::{Member, POLL_INTERVAL, STOP_TIMEOUT};
 use crate::node::say::print_error;
 
 #[derive(Debug)]

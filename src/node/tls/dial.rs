@@ -82,7 +82,11 @@ pub async fn dial_cluster(certificates: &Certificates, address: &str, uri: &str)
     }
 }
 
-async fn handshake_boxed(certificates: &Certificates, address: &str, stream: TcpStream) -> io::Result<Box<dyn PeerStream>> {
+async fn handshake_boxed(
+    certificates: &Certificates,
+    address: &str,
+    stream: TcpStream,
+) -> io::Result<Box<dyn PeerStream>> {
     Ok(Box::new(handshake(certificates, address, stream).await?))
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use openraft::RaftSnapshotBuilder;
 use parking_lot::Mutex;
 
-use super::{Snapshot, SnapshotMeta, flush, advance_snapshot};
+use super::{Snapshot, SnapshotMeta, advance_snapshot, flush};
 use crate::raft::snapshot::GroupSnapshot;
 use crate::raft::types::Mainstem;
 use crate::storage::StateDb;

@@ -272,7 +272,11 @@ where
             Ok(place) => self.send(append, bytes, place),
             Err(_) => {
                 let place = Box::pin(session.budget.clone().acquire_many_owned(permits));
-                self.queued = Some(QueuedRequest { append, bytes, permit: place });
+                self.queued = Some(QueuedRequest {
+                    append,
+                    bytes,
+                    permit: place,
+                });
                 Ok(())
             }
         }

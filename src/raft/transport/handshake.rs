@@ -374,7 +374,10 @@ mod tests {
         };
         match second.proof(called.0, called.1, Some(proof)) {
             Ok((other, accepted)) => (ClientHandshake::accepted(Some(accepted)).map(|()| peer), Ok(other)),
-            Err(refusal) => (ClientHandshake::accepted(Some(rejection(&refusal))).map(|()| peer), Err(refusal)),
+            Err(refusal) => (
+                ClientHandshake::accepted(Some(rejection(&refusal))).map(|()| peer),
+                Err(refusal),
+            ),
         }
     }
 

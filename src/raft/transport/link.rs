@@ -22,7 +22,7 @@ use super::map::PeerMap;
 use super::outbox::Outbox;
 use super::service::Services;
 use super::session::Session;
-use super::snapshot_progress::{SnapshotProgress, SnapshotDirection, Transfers};
+use super::snapshot_progress::{SnapshotDirection, SnapshotProgress, Transfers};
 use crate::base::{Tasks, error_chain};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::model::{GroupId, NodeId, ReplicaId};
@@ -315,7 +315,9 @@ impl PeersInner {
                     tracing::info!(%node, address, reason, "the session with a peer ended");
                     // A peer that still has an inbound session is alive, even if something at its address refuses
                     // connections.
-                    if self.refuses_connections(&address).await && self.inbound.has_left(node, INBOUND_CLOSE_TIMEOUT).await {
+                    if self.refuses_connections(&address).await
+                        && self.inbound.has_left(node, INBOUND_CLOSE_TIMEOUT).await
+                    {
                         // There may be no listener.
                         let _ = self.exits.send(node);
                     }
@@ -348,7 +350,11 @@ impl PeersInner {
                     false
                 }
             };
-            let wait = if refused { self.config.rejected_retry_delay } else { pause };
+            let wait = if refused {
+                self.config.rejected_retry_delay
+            } else {
+                pause
+            };
             pause = (pause * 2).min(self.config.reconnect_max);
             let jitter = rand::rng().random_range(0.0..0.5);
             let mut changes = self.map.watch();

@@ -33,8 +33,8 @@ pub use known_peers::{KnownPeer, NoMemory, PeerMemory};
 pub use link::{LinkReport, Peers};
 pub use map::PeerMap;
 pub use server::PeerServer;
-pub use service::{CallError, CallFailure, PendingCall, PeerMethod, PeerService};
-pub use snapshot_progress::{SnapshotPhase, SnapshotProgress, SnapshotDirection};
+pub use service::{CallError, CallFailure, PeerMethod, PeerService, PendingCall};
+pub use snapshot_progress::{SnapshotDirection, SnapshotPhase, SnapshotProgress};
 
 pub(super) use append::VOTE_DELAY;
 pub(super) use dispatch::{RaftHandle, Replicas};

@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::dispatch::{Dispatch, Replicas};
-use super::handshake::{ServerHandshake, HandshakeError, rejection};
+use super::handshake::{HandshakeError, ServerHandshake, rejection};
 use super::known_peers::KnownPeer;
 use super::link::{FRAME_BYTES_LIMIT, Peers, PeersInner, describe};
 use super::outbox::Outbox;

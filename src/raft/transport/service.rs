@@ -123,7 +123,9 @@ impl Peers {
         if node == self.0.config.identity.node {
             let work = self.0.services.serve(node, method.into(), payload, millis(timeout));
             let answer = work.map(move |answer| decode_response(node, Some(answer)));
-            return Ok(PendingCall { response: answer.boxed() });
+            return Ok(PendingCall {
+                response: answer.boxed(),
+            });
         }
         let session = self.session_with(node, timeout).await.map_err(CallError::not_sent)?;
         let permits = tokio::time::timeout_at(deadline, session.permits(payload.len()))
@@ -147,7 +149,9 @@ impl Peers {
                 ))),
             }
         };
-        Ok(PendingCall { response: answer.boxed() })
+        Ok(PendingCall {
+            response: answer.boxed(),
+        })
     }
 
     /// Registers `service` for `methods` until [`shutdown`](Self::shutdown). Calls of unregistered methods are

@@ -256,7 +256,10 @@ impl Transfers {
         let took = self.running.lock().values().find(is_it).map(|r| r.begun.elapsed());
         rejected.insert(
             group,
-            (bytes, Instant::now() + took.unwrap_or_default() * COMPARISON_BACKOFF_FACTOR),
+            (
+                bytes,
+                Instant::now() + took.unwrap_or_default() * COMPARISON_BACKOFF_FACTOR,
+            ),
         );
         Err(format!(
             "not enough disk space: the snapshot needs {bytes} bytes, but only {room} are available"
@@ -285,7 +288,13 @@ impl Transfers {
         rejected.keys().copied().collect()
     }
 
-    pub fn begin(&self, direction: SnapshotDirection, group: GroupId, to: ReplicaId, total_bytes: u64) -> TransferGuard<'_> {
+    pub fn begin(
+        &self,
+        direction: SnapshotDirection,
+        group: GroupId,
+        to: ReplicaId,
+        total_bytes: u64,
+    ) -> TransferGuard<'_> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let bytes = match direction {
             SnapshotDirection::Sent => names::RAFT_SNAPSHOT_SENT_BYTES_TOTAL,

@@ -15,10 +15,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::dispatch::{RaftHandle, Replicas as _};
-use super::handshake::{ServerHandshake, HandshakeError, rejection};
+use super::handshake::{HandshakeError, ServerHandshake, rejection};
 use super::link::describe;
 use super::server::{PeerServer, ServerInner};
-use super::snapshot_progress::{Transfer, SnapshotPhase, SnapshotDirection};
+use super::snapshot_progress::{SnapshotDirection, SnapshotPhase, Transfer};
 use super::snapshot_send::{KEEPALIVE_INTERVAL, ROUNDS_MAX};
 use crate::base::blocking::{BlockingWorker, run_blocking};
 use crate::base::metric_names as names;
@@ -27,7 +27,7 @@ use crate::raft::Groups;
 use crate::raft::codec::{log_id_from_pb, stored_membership_from_pb, vote_from_pb, vote_to_pb};
 use crate::raft::snapshot::GroupSnapshot;
 use crate::storage::{
-    Comparison, Digest, ExportPosition, Finish, Floors, Piece, StageError, StagedGroup, Staging, ExportRange,
+    Comparison, Digest, ExportPosition, ExportRange, Finish, Floors, Piece, StageError, StagedGroup, Staging,
 };
 use crate::wire::internal as pb;
 use pb::snapshot_frame::Kind;
@@ -118,7 +118,11 @@ impl ServerInner {
         let _ = respond(&responder, last).await;
     }
 
-    async fn transfer(self: &Arc<Self>, inbound: &mut Frames, responder: &Responder) -> Result<pb::SnapshotDone, String> {
+    async fn transfer(
+        self: &Arc<Self>,
+        inbound: &mut Frames,
+        responder: &Responder,
+    ) -> Result<pb::SnapshotDone, String> {
         let config = &self.peers.config;
         let stall = config.snapshot_stall_timeout;
         tokio::time::timeout(config.handshake_timeout, self.greet(inbound, responder))
@@ -234,7 +238,13 @@ impl ServerInner {
             }
             running.set_totals(compared.wanted_bytes, compared.reused_bytes);
             metrics::counter!(names::RAFT_SNAPSHOT_REUSED_BYTES_TOTAL).increment(compared.reused_bytes);
-            request_ranges(responder, &compared.wanted, compared.wanted_bytes, compared.reused_bytes).await?;
+            request_ranges(
+                responder,
+                &compared.wanted,
+                compared.wanted_bytes,
+                compared.reused_bytes,
+            )
+            .await?;
             wanted = compared.wanted;
         }
         let mut number = 0;
@@ -399,7 +409,12 @@ async fn compare_pieces(
 }
 
 /// Requests key ranges from the sender.
-async fn request_ranges(responder: &Responder, stretches: &[ExportRange], wanted_bytes: u64, reused_bytes: u64) -> Result<(), String> {
+async fn request_ranges(
+    responder: &Responder,
+    stretches: &[ExportRange],
+    wanted_bytes: u64,
+    reused_bytes: u64,
+) -> Result<(), String> {
     let mut parts = stretches.chunks(RANGES_PER_FRAME).peekable();
     loop {
         let part = parts.next().unwrap_or_default();

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::handshake::{ClientHandshake, rejection};
 use super::link::{FRAME_BYTES_LIMIT, Peers, describe};
 use super::network::PeerConnection;
-use super::snapshot_progress::{RateLimiter, Transfer, SnapshotPhase, SnapshotDirection};
+use super::snapshot_progress::{RateLimiter, SnapshotDirection, SnapshotPhase, Transfer};
 use crate::base::blocking::await_thread;
 use crate::base::metric_names as names;
 use crate::model::ReplicaId;
@@ -113,7 +113,10 @@ impl PeerConnection {
             bytes,
         };
         let peers = self.peers()?;
-        let listed = peers.0.transfers.begin(SnapshotDirection::Sent, self.group, self.to, bytes);
+        let listed = peers
+            .0
+            .transfers
+            .begin(SnapshotDirection::Sent, self.group, self.to, bytes);
         let done = tokio::select! {
             biased;
             done = self.deliver(peers, &pin, last, offer, &listed.running) => Some(done),
@@ -207,7 +210,9 @@ impl PeerConnection {
                 Ok(None) => return Err(SendError::View),
                 Ok(Some(None)) => break,
                 Ok(Some(Some(piece))) => {
-                    sender.pace(&peers.0.transfers.sent, piece.bytes / DIGEST_COST_DIVISOR).await?;
+                    sender
+                        .pace(&peers.0.transfers.sent, piece.bytes / DIGEST_COST_DIVISOR)
+                        .await?;
                     message.pieces.push(pb::SnapshotPiece {
                         from: piece.from.encode(),
                         bytes: piece.bytes,
@@ -224,7 +229,12 @@ impl PeerConnection {
         Ok(sender.push(Kind::Pieces(message)).await?)
     }
 
-    async fn receive_wanted_ranges(&self, stall: Duration, inbound: &mut Frames, running: &Transfer) -> Result<Vec<ExportRange>, SendError> {
+    async fn receive_wanted_ranges(
+        &self,
+        stall: Duration,
+        inbound: &mut Frames,
+        running: &Transfer,
+    ) -> Result<Vec<ExportRange>, SendError> {
         let Kind::Wanted(first) = next_response(stall, inbound).await? else {
             return Err("unexpected response".to_string().into());
         };

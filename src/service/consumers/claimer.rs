@@ -422,7 +422,10 @@ impl Claimer {
                 }
                 // The replica has not yet applied all the messages that the leader assigned.
                 Step::AtTail(_) => {
-                    if tokio::time::timeout(CATCH_UP_TIMEOUT, self.reader.wait_for_message()).await.is_err() {
+                    if tokio::time::timeout(CATCH_UP_TIMEOUT, self.reader.wait_for_message())
+                        .await
+                        .is_err()
+                    {
                         self.reader.switch_replica().await?;
                     }
                 }

@@ -8,7 +8,7 @@ use futures_util::future::{select_all, try_join_all};
 use prost::{Message, length_delimiter_len};
 use tokio::time::Instant;
 
-use super::claimer::{Claimer, ClaimError, ClaimedBatch, ack_wait};
+use super::claimer::{ClaimError, ClaimedBatch, Claimer, ack_wait};
 use super::{ResolvedConsumer, not_found};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
@@ -18,7 +18,7 @@ use crate::broker::error::ReadError;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
 use crate::service::read::message_of;
-use crate::service::{ServiceError, Service};
+use crate::service::{Service, ServiceError};
 use crate::wire::consumer_spec::retry_delay_us;
 use crate::wire::internal as pb;
 use crate::wire::settled::{CALL_WEIGHT_MAX, weight};
@@ -36,7 +36,10 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 const OVERHEAD: usize = 1 << 10;
 
 /// Validates a client's acks, and groups them by shard in the form that the leaders accept.
-pub(super) fn acks_by_shard(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap<u32, Vec<pb::Settled>>, ServiceError> {
+pub(super) fn acks_by_shard(
+    acks: Vec<v1::Ack>,
+    shards: usize,
+) -> Result<BTreeMap<u32, Vec<pb::Settled>>, ServiceError> {
     let mut by_shard: BTreeMap<u32, Vec<pb::Settled>> = BTreeMap::new();
     for ack in acks {
         let bad = |why: String| Err(ServiceError::new(reason::BAD_REQUEST, why));
@@ -339,7 +342,9 @@ impl Service {
                 }
                 return Err(refusal);
             }
-            self.broker.metrics().read(response.deliveries.len() as u64, bytes as u64);
+            self.broker
+                .metrics()
+                .read(response.deliveries.len() as u64, bytes as u64);
         }
         // Acknowledge last, because the request must not fail afterwards.
         for (claimer, delivered) in claimers.iter_mut().zip(delivered) {

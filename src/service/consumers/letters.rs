@@ -18,7 +18,7 @@ use crate::model::Sequence;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
 use crate::service::read::message_of;
-use crate::service::{ServiceError, Service};
+use crate::service::{Service, ServiceError};
 use crate::wire::internal as pb;
 use crate::wire::v1;
 use pb::SettledKind;
@@ -33,7 +33,12 @@ const LETTER_OVERHEAD: usize = DEAD_REASON_BYTES_MAX + 64;
 
 impl Service {
     /// Returns one page of a shard's dead letters at or after `from`, with the reasons that clients gave.
-    async fn dead_letters(&self, known: &ResolvedConsumer, access: &ShardAccess, from: u64) -> Result<pb::RelayConsumers, ServiceError> {
+    async fn dead_letters(
+        &self,
+        known: &ResolvedConsumer,
+        access: &ShardAccess,
+        from: u64,
+    ) -> Result<pb::RelayConsumers, ServiceError> {
         let look = pb::RelayConsumerLook {
             name: known.spec().name,
             max: 1,

@@ -18,9 +18,9 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
-use self::start::{check_within_tail, check_start, check_start_time};
+use self::start::{check_start, check_start_time, check_within_tail};
 use super::read::resolve_start;
-use super::{ServiceError, Service};
+use super::{Service, ServiceError};
 use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::consumers::key_of;
@@ -82,7 +82,11 @@ fn not_settled(silent: &[u32]) -> ServiceError {
 }
 
 impl Service {
-    async fn query_consumers(&self, access: &ShardAccess, look: pb::RelayConsumerLook) -> Result<pb::RelayConsumers, ServiceError> {
+    async fn query_consumers(
+        &self,
+        access: &ShardAccess,
+        look: pb::RelayConsumerLook,
+    ) -> Result<pb::RelayConsumers, ServiceError> {
         match self.broker.ask_consumer(access, What::Look(look)).await? {
             Answered::Consumers(consumers) => Ok(consumers),
             Answered::NoConsumer(_) => Err(ReadError::Removed.into()),
@@ -99,7 +103,9 @@ impl Service {
             max: 1,
             ..pb::RelayConsumerLook::default()
         };
-        let found = self.query_consumers(shards.first().ok_or_else(unexpected)?, look).await?;
+        let found = self
+            .query_consumers(shards.first().ok_or_else(unexpected)?, look)
+            .await?;
         Ok(!found.consumers.is_empty())
     }
 
@@ -114,7 +120,10 @@ impl Service {
         loop {
             let stream = self.stream(namespace, stream).await?;
             let shards = self.broker.shards_of(&stream, &[])?;
-            match self.query_consumers(shards.first().ok_or_else(unexpected)?, look.clone()).await {
+            match self
+                .query_consumers(shards.first().ok_or_else(unexpected)?, look.clone())
+                .await
+            {
                 Ok(found) => return Ok((stream, shards, found.consumers)),
                 Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
             }
@@ -138,7 +147,11 @@ impl Service {
     }
 
     /// Writes a consumer's record to one shard.
-    async fn set_in_shard(&self, access: &ShardAccess, consumer: &pb::ConsumerRecord) -> Result<Option<Conflict>, ServiceError> {
+    async fn set_in_shard(
+        &self,
+        access: &ShardAccess,
+        consumer: &pb::ConsumerRecord,
+    ) -> Result<Option<Conflict>, ServiceError> {
         let spec = consumer.spec.clone().unwrap_or_default();
         let next = consumer.starts.get(access.place.index as usize);
         let next = next.copied().unwrap_or_default();
@@ -188,7 +201,9 @@ impl Service {
             ids: vec![id],
             ..pb::RelayConsumerLook::default()
         };
-        let found = self.query_consumers(first.first().ok_or_else(unexpected)?, look).await?;
+        let found = self
+            .query_consumers(first.first().ok_or_else(unexpected)?, look)
+            .await?;
         Ok(found.missing.contains(&id))
     }
 
@@ -327,7 +342,8 @@ impl Service {
         self.ensure_accepting_changes()?;
         self.require_version_2("a consumer")?;
         let spec = request.spec.unwrap_or_default();
-        let spec = consumer_spec::normalise(&spec).map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
+        let spec =
+            consumer_spec::normalise(&spec).map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
         let (stream, mut shards, found) = self
             .query_first_shard((&spec.namespace, &spec.stream), query_by_name(&spec.name))
             .await?;
@@ -408,7 +424,13 @@ impl Service {
         let (_, shards, first) = self
             .query_first_shard((&request.namespace, &request.stream), look.clone())
             .await?;
-        let pages = join_all(shards.iter().skip(1).map(|access| self.query_consumers(access, look.clone()))).await;
+        let pages = join_all(
+            shards
+                .iter()
+                .skip(1)
+                .map(|access| self.query_consumers(access, look.clone())),
+        )
+        .await;
         let others: Vec<_> = pages
             .into_iter()
             .map(|page| page.map(|page| page.consumers).unwrap_or_default())
@@ -565,7 +587,9 @@ fn conflict_error(conflict: Conflict) -> ServiceError {
                 one consumer"
             ),
         ),
-        Conflict::TooMany(_) => ServiceError::new(reason::LIMIT_REACHED, "the stream has reached its limit of consumers"),
+        Conflict::TooMany(_) => {
+            ServiceError::new(reason::LIMIT_REACHED, "the stream has reached its limit of consumers")
+        }
         Conflict::Removed(_) => ServiceError::new(reason::CONSUMER_NOT_FOUND, "the consumer was deleted concurrently"),
     }
 }

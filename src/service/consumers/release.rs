@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 
 use super::unexpected;
 use crate::base::reason;
-use crate::service::{ServiceError, Service};
+use crate::service::{Service, ServiceError};
 use crate::wire::internal as pb;
 use crate::wire::v1::{self, ConsumerSharing};
 use pb::SettledKind;

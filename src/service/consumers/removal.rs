@@ -11,7 +11,7 @@ use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::control::view::StreamView;
 use crate::model::ShardId;
-use crate::service::{ServiceError, Service};
+use crate::service::{Service, ServiceError};
 use crate::wire::internal as pb;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
@@ -55,7 +55,11 @@ impl Service {
     /// Deletes inactive consumers and reconciles shards periodically, until `token` is cancelled.
     pub async fn remove_unused_consumers(self: Arc<Self>, token: CancellationToken) {
         let mut checks = 0;
-        while token.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
+        while token
+            .run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL))
+            .await
+            .is_some()
+        {
             for (shard, consumer) in self.broker.unused_consumers() {
                 if let Some(stream) = self.broker.view().stream_of_first_shard(shard) {
                     self.remove_if_unused(&stream, &consumer).await;

@@ -17,13 +17,13 @@ use tokio::sync::{Mutex, mpsc, watch};
 use self::isolation::Isolation;
 use self::returned::ShardState;
 use super::ResolvedConsumer;
-use super::claimer::{Claimer, ClaimError};
+use super::claimer::{ClaimError, Claimer};
 use super::fetch::acks_by_shard;
 use super::flow::{Confirmations, Credit};
 use crate::base::{RetryClass, reason};
 use crate::broker::error::ReadError;
 use crate::service::outgoing::{self, Frames, outgoing};
-use crate::service::{Input, ServiceError, Service, SessionKind};
+use crate::service::{Input, Service, ServiceError, SessionKind};
 use crate::wire::internal as pb;
 use crate::wire::settled::{ENTRY_WEIGHT, weight};
 use crate::wire::v1::consume_session_request::Frame as In;
@@ -190,7 +190,11 @@ impl Session {
         }
     }
 
-    async fn handle_acks(&self, acks: v1::ConsumeAcks, senders: &[mpsc::Sender<ShardAcks>]) -> Result<(), ServiceError> {
+    async fn handle_acks(
+        &self,
+        acks: v1::ConsumeAcks,
+        senders: &[mpsc::Sender<ShardAcks>],
+    ) -> Result<(), ServiceError> {
         if acks.stop {
             self.credit.stop();
             // Wait for sends in progress, so that no message follows the confirmation of `stop`.
@@ -304,7 +308,12 @@ impl Session {
                         self.confirm_frames(&tickets).await;
                         break self.confirmations.confirm_shard(access.place.index, number);
                     }
-                    Ok(_) => return self.consumer.shard_claim_error(access.place.index, ClaimError::NoConsumer).into(),
+                    Ok(_) => {
+                        return self
+                            .consumer
+                            .shard_claim_error(access.place.index, ClaimError::NoConsumer)
+                            .into();
+                    }
                     // Acks are idempotent, so they can be retried here or in the client's next session.
                     Err(error) if error.retry_class() == RetryClass::DidNotHappen => {
                         failed_calls += 1;
@@ -333,7 +342,8 @@ impl Session {
                 }),
             };
             let is_required = matches!(frame, Out::Nodes(_));
-            if (is_required || self.output.has_capacity()) && self.output.send(Ok(response(frame)), None).await.is_err() {
+            if (is_required || self.output.has_capacity()) && self.output.send(Ok(response(frame)), None).await.is_err()
+            {
                 return End::Disconnected;
             }
             if self.output.is_stalled() {

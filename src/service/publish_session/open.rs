@@ -9,7 +9,7 @@ use crate::base::reason;
 use crate::broker::UsedSequences;
 use crate::model::limits::BATCH_BYTES_MAX;
 use crate::service::begun::ProducerUsage;
-use crate::service::{Input, OPEN_TIMEOUT, ServiceError, Service};
+use crate::service::{Input, OPEN_TIMEOUT, Service, ServiceError};
 use crate::wire::v1;
 
 /// Time that a new session waits to catch up with the catalog before it uses this node's current view.
@@ -31,7 +31,10 @@ pub(super) async fn open(
         }
     };
     let Some(In::Open(open)) = first.frame else {
-        return Err(ServiceError::new(reason::NO_OPEN, "a session's first frame must be `open`"));
+        return Err(ServiceError::new(
+            reason::NO_OPEN,
+            "a session's first frame must be `open`",
+        ));
     };
     if open.producer_id == Some(0) {
         return Err(ServiceError::new(

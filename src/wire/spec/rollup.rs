@@ -29,10 +29,7 @@ pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
              max_per_subject, or a stream without sources",
         ),
     ];
-    match conflicts
-        .into_iter()
-        .find(|(applies, _)| spec.allow_rollup && *applies)
-    {
+    match conflicts.into_iter().find(|(applies, _)| spec.allow_rollup && *applies) {
         Some((_, why)) => Err(SpecError::new("allow_rollup", why)),
         None => Ok(()),
     }
@@ -40,7 +37,7 @@ pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{apply_mask, permanent_setting_error, newer_settings, normalise, shard_config};
+    use super::super::{apply_mask, newer_settings, normalise, permanent_setting_error, shard_config};
     use crate::wire::v1::partitioning::By;
     use crate::wire::v1::{ByKey, DiscardPolicy, Limits, StreamSource, StreamSpec};
 

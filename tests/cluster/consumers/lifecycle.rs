@@ -10,7 +10,7 @@ use mainstem::client::proto::consumer_service_client::ConsumerServiceClient;
 use mainstem::client::proto::{self, Ack, AckKind, AckPolicy, ConsumerSharing, ConsumerSpec};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::delivery::{node_with_stream, long_ack_wait, take};
+use super::delivery::{long_ack_wait, node_with_stream, take};
 use super::{client_of, number, publish, says, stream};
 use crate::harness::{Cluster, Options, until};
 

@@ -7,7 +7,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::random::{name_of, streams};
-use super::replace::{Victims, wait_for_recovery, replace};
+use super::replace::{Victims, replace, wait_for_recovery};
 use super::verify;
 use crate::harness::damage::{Part, flip_bit, flip_blob_bit};
 use crate::harness::{Cluster, Crowd, History, Options, copy_dir, seed, until};

@@ -13,7 +13,7 @@ use mainstem::wire::v1;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::replace::{Victims, wait_for_recovery, replace};
+use super::replace::{Victims, replace, wait_for_recovery};
 use super::schedule::{Schedule, Step};
 use super::verify;
 use super::workers::Workers;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use mainstem::wire::v1::{self, LinkState};
 
 use super::{
-    ORDERS, catches_up, create, create_mirror, links_are, publish_bulk, read, two_regions_with_wan, wait_for_output, wait_for,
+    ORDERS, catches_up, create, create_mirror, links_are, publish_bulk, read, two_regions_with_wan, wait_for,
+    wait_for_output,
 };
 use crate::gateways::{Region, link_named, spec};
 use crate::harness::batch::Record;

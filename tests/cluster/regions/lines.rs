@@ -7,8 +7,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    Wan, Mirrored, ORDERS, create, create_mirror, eventually, follows, grows, has_role, links_are, publish_bulk,
-    status, two_shards, two_regions_with_wan, wait_for,
+    Mirrored, ORDERS, Wan, create, create_mirror, eventually, follows, grows, has_role, links_are, publish_bulk,
+    status, two_regions_with_wan, two_shards, wait_for,
 };
 use crate::gateways::spec;
 use crate::harness::net::{Flow, Link};

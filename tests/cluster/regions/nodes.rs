@@ -4,7 +4,8 @@ use mainstem::client::{Client, ClientConfig};
 use mainstem::wire::v1;
 
 use super::{
-    Mirrored, ORDERS, create, create_mirror, describe, wait_until_equal, follows, links, two_shards, wait_for_output, wait_for,
+    Mirrored, ORDERS, create, create_mirror, describe, follows, links, two_shards, wait_for, wait_for_output,
+    wait_until_equal,
 };
 use crate::harness::net::own_address;
 use crate::harness::{Cluster, Node, Options, cli, seed};

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use mainstem::wire::v1::{LinkState, MirrorRole};
 
 use super::{
-    Wan, ORDERS, catches_up, create, create_mirror, wait_until_equal, follows, grows, has_role, links_are, publish_bulk,
-    read, rejoin, two_shards, two_regions_with_wan, wait_for_output,
+    ORDERS, Wan, catches_up, create, create_mirror, follows, grows, has_role, links_are, publish_bulk, read, rejoin,
+    two_regions_with_wan, two_shards, wait_for_output, wait_until_equal,
 };
 use crate::gateways::{Region, link, spec};
 use crate::harness::batch::Record;

@@ -8,8 +8,8 @@ use tonic::Streaming;
 use tonic::transport::Endpoint;
 
 use super::{
-    ORDERS, catches_up, create, create_mirror, describe, wait_until_equal, eventually, has_role, links, publish,
-    publish_bulk, read, rejoin, status, wait_for_output, wait_for,
+    ORDERS, catches_up, create, create_mirror, describe, eventually, has_role, links, publish, publish_bulk, read,
+    rejoin, status, wait_for, wait_for_output, wait_until_equal,
 };
 use crate::gateways::{Region, link_named, spec};
 use crate::harness::api::Event;

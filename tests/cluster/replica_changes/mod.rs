@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flow::{Workload, Seen, client, publish};
+use flow::{Seen, Workload, client, publish};
 use mainstem::client::proto::{GetReportResponse, NodeState, ReplicaState, StreamSpec};
 use mainstem::client::{Client, Target};
 use mainstem::wire::v1;
@@ -337,7 +337,10 @@ async fn replicas_of_a_lost_node_are_rebuilt() {
     let client = client(&cluster);
     create(&client, "pooled", 2, 3, false).await;
     create(&client, "own", 1, 3, true).await;
-    let flows = [Workload::start(&cluster, "pooled", 0), Workload::start(&cluster, "own", 0)];
+    let flows = [
+        Workload::start(&cluster, "pooled", 0),
+        Workload::start(&cluster, "own", 0),
+    ];
     for flow in &flows {
         flow.wait_for_progress(50).await;
     }

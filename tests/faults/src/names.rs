@@ -95,7 +95,9 @@ impl Names {
                         return true;
                     }
                     match &mut op.what {
-                        DirChange::Renamed { replaced: kept, .. } | DirChange::Removed { kept } => gone.extend(kept.take()),
+                        DirChange::Renamed { replaced: kept, .. } | DirChange::Removed { kept } => {
+                            gone.extend(kept.take())
+                        }
                         DirChange::Made | DirChange::MadeDir | DirChange::RemovedDir => {}
                     }
                     false

@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use libc::{c_int, stat};
 
 use crate::layer::Journal;
-use crate::names::{Names, DirChange};
+use crate::names::{DirChange, Names};
 use crate::{config, paths, power, real};
 
 /// Device and inode.

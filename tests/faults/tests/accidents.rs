@@ -207,11 +207,16 @@ fn verdict(dir: &Path, acknowledged: &Acknowledged) -> (Vec<String>, bool) {
     let current = fs::read_to_string(dir.join("data/CURRENT")).unwrap_or_default();
     if acknowledged.current > 0 {
         match current.parse::<u64>() {
-            Ok(v) if current.len() == 100 && (v == acknowledged.current || v == acknowledged.current + 1) => lost |= v == acknowledged.current,
+            Ok(v) if current.len() == 100 && (v == acknowledged.current || v == acknowledged.current + 1) => {
+                lost |= v == acknowledged.current
+            }
             _ => wrong.push(format!("CURRENT: {current:?} after {}", said.current)),
         }
     }
-    lost |= acknowledged.gone.iter().any(|g| dir.join(format!("data/log-{g}")).exists());
+    lost |= acknowledged
+        .gone
+        .iter()
+        .any(|g| dir.join(format!("data/log-{g}")).exists());
     (wrong, lost)
 }
 

@@ -77,7 +77,11 @@ impl Client {
     }
 
     /// Runs a session with a token that is cancelled after `length`, or when the workload stops.
-    async fn timed_session<S: Future>(&self, length: Duration, session: impl FnOnce(CancellationToken) -> S) -> S::Output {
+    async fn timed_session<S: Future>(
+        &self,
+        length: Duration,
+        session: impl FnOnce(CancellationToken) -> S,
+    ) -> S::Output {
         let turn = self.stop.child_token();
         let turn_over = async {
             tokio::time::sleep(length).await;

@@ -251,7 +251,11 @@ impl Producer {
     /// Handles a rejected batch by draining the responses to later batches and starting over as a new producer.
     ///
     /// In a cluster, a resuming producer instead keeps its state and resends the batch, if the error is retryable.
-    async fn handle_rejection(&mut self, first: v1::BatchError, session: &mut super::api::Session) -> Result<(), Failure> {
+    async fn handle_rejection(
+        &mut self,
+        first: v1::BatchError,
+        session: &mut super::api::Session,
+    ) -> Result<(), Failure> {
         let failure = Failure::from(first.clone());
         let forgotten = ["UNKNOWN_PRODUCER", "ANSWER_FORGOTTEN"].contains(&failure.reason.as_str());
         if self.resumes && self.manner.cluster && failure.retry != "cannot_work" && !forgotten {

@@ -475,7 +475,11 @@ impl Node {
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
-        response.split_once("\r\n\r\n").expect("a head and a body").1.to_string()
+        response
+            .split_once("\r\n\r\n")
+            .expect("a head and a body")
+            .1
+            .to_string()
     }
 
     /// Returns the value of a series, such as `base_budget_used_bytes{budget="read"}`, or 0 if it does not exist yet.

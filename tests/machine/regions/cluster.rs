@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstem::machine::meta::{epoch_mark, accepts_publishes};
+use mainstem::machine::meta::{accepts_publishes, epoch_mark};
 use mainstem::machine::{MetaMachine, MetaOutcome};
 use mainstem::model::StreamId;
 use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};

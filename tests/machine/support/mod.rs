@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstem::machine::ShardMachine;
 use mainstem::machine::port::{
-    TimerKind, TimerEntry, Location, MetaKind, Posting, ShardSink, ShardState, ShardView, ViewError,
+    Location, MetaKind, Posting, ShardSink, ShardState, ShardView, TimerEntry, TimerKind, ViewError,
 };
 use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields, RecordView};
 use mainstem::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
@@ -186,7 +186,13 @@ impl ShardView for Store {
         }))
     }
 
-    fn due_from(&self, _: ShardId, what: TimerKind, at: TimeUs, first: Sequence) -> Result<Option<TimerEntry>, ViewError> {
+    fn due_from(
+        &self,
+        _: ShardId,
+        what: TimerKind,
+        at: TimeUs,
+        first: Sequence,
+    ) -> Result<Option<TimerEntry>, ViewError> {
         let state = self.0.borrow();
         let found = state.due.range((what, at, first)..).next();
         let found = found.filter(|((of, ..), _)| *of == what);

@@ -182,7 +182,8 @@ mod tests {
 
     #[test]
     fn leader_without_acknowledged_entry_is_caught() {
-        let leads = |in_term, has| acked().check_leader(GROUP, BY, in_term, |index| if index == 9 { has } else { None });
+        let leads =
+            |in_term, has| acked().check_leader(GROUP, BY, in_term, |index| if index == 9 { has } else { None });
         assert_eq!(leads((3, 702), Some((2, 701))), Ok(()));
         assert_eq!(leads((3, 702), Some(PURGED)), Ok(()));
         assert!(leads((3, 702), None).is_err(), "the log is too short");

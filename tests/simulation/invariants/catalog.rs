@@ -59,7 +59,8 @@ impl Catalog {
         let wrong = |why: String| Err(violation(NAME, format!("{group}: {why}")));
         self.replaced_in_place.extend(replaced_in_place(record));
         let mut nodes = BTreeSet::new();
-        let stays = |replica: &&pb::ReplicaRecord| !self.replaced_in_place.contains(&ReplicaId::new(replica.replica_id));
+        let stays =
+            |replica: &&pb::ReplicaRecord| !self.replaced_in_place.contains(&ReplicaId::new(replica.replica_id));
         for replica in record.replicas.iter().chain(&record.removed).filter(stays) {
             if !nodes.insert(replica.node_id) {
                 return wrong(format!(
@@ -163,7 +164,12 @@ impl Catalog {
             if now.is_some_and(|(owner, _)| *owner == replica) {
                 continue;
             }
-            let wrong = |why: String| Err(violation(NAME, format!("n{node} has removed {replica} of {group}: {why}")));
+            let wrong = |why: String| {
+                Err(violation(
+                    NAME,
+                    format!("n{node} has removed {replica} of {group}: {why}"),
+                ))
+            };
             if !self.removed.contains(&replica) && !self.replaced_in_place.contains(&replica) {
                 return wrong("the catalog has not approved this".into());
             }

@@ -87,12 +87,22 @@ impl OneLeader {
 
     /// Checks a replica that is first observed as the leader with this id. Its latest membership is at `index`, and
     /// `own` is that entry unless it has been purged.
-    pub fn check_leader(&mut self, group: GroupId, id: Leader, boot: u64, index: u64, own: Option<&Members>) -> Verdict {
+    pub fn check_leader(
+        &mut self,
+        group: GroupId,
+        id: Leader,
+        boot: u64,
+        index: u64,
+        own: Option<&Members>,
+    ) -> Verdict {
         let latest = self.latest.entry(group).or_insert(id);
         *latest = id.max(*latest);
         let wrong = |why: String| {
             let replica = ReplicaId::new(id.1);
-            Err(violation(NAME, format!("{replica} leads {group} in term {}: {why}", id.0)))
+            Err(violation(
+                NAME,
+                format!("{replica} leads {group} in term {}: {why}", id.0),
+            ))
         };
         let Some(election) = self.elections.get(&(group, id)) else {
             return wrong("no replica has its vote on disk".into());

@@ -226,7 +226,14 @@ impl SealBeforeAdopt {
     }
 
     /// Checks a shard record that assigns the shard to `group`. `applied` is that group's applied index on the node.
-    pub fn check_record(&mut self, id: ShardId, group: GroupId, record: &pb::ShardRecord, by: &str, applied: u64) -> Verdict {
+    pub fn check_record(
+        &mut self,
+        id: ShardId,
+        group: GroupId,
+        record: &pb::ShardRecord,
+        by: &str,
+        applied: u64,
+    ) -> Verdict {
         let tail = Sequence::new(record.tail);
         let begun = record.origin.map_or(0, |origin| origin.move_id);
         let wrong = |why: String| Err(violation(NAME, format!("{by} has {id} with {group}: {why}")));
@@ -260,7 +267,10 @@ impl SealBeforeAdopt {
             term.group == group
                 && term.from < index
                 && term.until.is_none_or(|until| index < until)
-                && !term.sealed_ranges.iter().any(|(from, to)| (from..=to).contains(&&index))
+                && !term
+                    .sealed_ranges
+                    .iter()
+                    .any(|(from, to)| (from..=to).contains(&&index))
         };
         if terms.clone().any(|term| open(&term)) {
             return Ok(());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 
 use super::{ACKS_MAX, In, Session};
-use crate::consumer::line::{ACK_RESEND_LIMIT, Transport, SLOW_ACK_LIMIT, SentAcks};
+use crate::consumer::line::{ACK_RESEND_LIMIT, SLOW_ACK_LIMIT, SentAcks, Transport};
 use crate::consumer::outbox::{Command, Outbox};
 use crate::error::ClientError;
 use crate::wire::v1;
@@ -36,7 +36,8 @@ impl Session {
 
     /// Stops resending acks that several sessions have failed to confirm.
     pub(super) fn abandon_old_acks(&mut self, outbox: &Outbox) {
-        let is_hopeless = |sent: &SentAcks| sent.resends >= ACK_RESEND_LIMIT.0 && sent.since.elapsed() >= ACK_RESEND_LIMIT.1;
+        let is_hopeless =
+            |sent: &SentAcks| sent.resends >= ACK_RESEND_LIMIT.0 && sent.since.elapsed() >= ACK_RESEND_LIMIT.1;
         while self.sent.front().is_some_and(is_hopeless)
             && let Some(sent) = self.sent.pop_front()
         {

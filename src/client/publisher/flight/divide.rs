@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{EncodedBatch, Entry, Completed, Lane, State};
+use super::{Completed, EncodedBatch, Entry, Lane, State};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::BatchView;
 use crate::model::batch::BatchHeader;

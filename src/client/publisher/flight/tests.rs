@@ -84,7 +84,9 @@ fn rejected_attempts_do_not_start_retry_limit() {
     let mut flight = flight();
     let begun = Moment::now();
     let refused = |flight: &mut Flight, retry| {
-        flight.rejected(&rejection(1, "NO_QUORUM", retry), Instant::now()).unwrap();
+        flight
+            .rejected(&rejection(1, "NO_QUORUM", retry), Instant::now())
+            .unwrap();
         flight.rewind_due(Instant::now() + HOUR);
     };
     flight.admit(batch(b"x"), Instant::now());

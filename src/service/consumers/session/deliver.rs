@@ -7,13 +7,13 @@ use prost::Message;
 use tokio::sync::Mutex;
 
 use super::isolation::Permit;
-use super::{CHANGED, End, OUT_OF_REACH, Out, RETRY_DELAY, Session, TAKEN_AWAY, FAILED_CALLS_MAX, response};
+use super::{CHANGED, End, FAILED_CALLS_MAX, OUT_OF_REACH, Out, RETRY_DELAY, Session, TAKEN_AWAY, response};
 use crate::base::RetryClass;
 use crate::broker::consumers::{key_of, silence_timeout};
 use crate::broker::error::ReadError;
 use crate::broker::reader::Delivery;
 use crate::machine::consumer::ack_wait_us;
-use crate::service::consumers::claimer::{Claimer, ClaimError};
+use crate::service::consumers::claimer::{ClaimError, Claimer};
 use crate::service::consumers::headers_only::without_payloads;
 use crate::service::read_session::frame_of;
 use crate::wire::consumer_spec::retry_delay_us;
@@ -42,7 +42,9 @@ impl Session {
             self.grant_back(credit.messages);
             match end {
                 Ok(end) => return end,
-                Err(ClaimError::Read(_)) if claimer.unheard >= FAILED_CALLS_MAX && !self.other_addresses().is_empty() => {
+                Err(ClaimError::Read(_))
+                    if claimer.unheard >= FAILED_CALLS_MAX && !self.other_addresses().is_empty() =>
+                {
                     return End::GoAway(OUT_OF_REACH);
                 }
                 // The other shards continue while this one has no leader.
@@ -198,7 +200,8 @@ impl Session {
         future: impl Future<Output = T>,
     ) -> Result<Result<T, End>, ClaimError> {
         let mut future = Box::pin(future);
-        let interval = silence_timeout(&self.spec).map_or(KEEPALIVE_INTERVAL, |timeout| KEEPALIVE_INTERVAL.min(timeout / 2));
+        let interval =
+            silence_timeout(&self.spec).map_or(KEEPALIVE_INTERVAL, |timeout| KEEPALIVE_INTERVAL.min(timeout / 2));
         // Report the exhausted credit immediately, because lower priorities are waiting for that.
         let mut pause = if claimer.last_response.has_ranks {
             Duration::ZERO

@@ -2,7 +2,7 @@
 
 use super::{End, In, ResolvedConsumer};
 use crate::base::reason;
-use crate::service::{Input, OPEN_TIMEOUT, ServiceError, Service};
+use crate::service::{Input, OPEN_TIMEOUT, Service, ServiceError};
 use crate::wire::v1;
 
 /// Maximum length of the name that a client reports for itself.

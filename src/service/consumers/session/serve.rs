@@ -7,9 +7,9 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, timeout};
 
 use super::isolation::Isolation;
-use super::{QUEUED_ACKS_MAX, Answered, CHANGED, End, Out, Session, What, response};
+use super::{Answered, CHANGED, End, Out, QUEUED_ACKS_MAX, Session, What, response};
 use crate::broker::error::ReadError;
-use crate::service::consumers::claimer::{Claimer, ClaimError};
+use crate::service::consumers::claimer::{ClaimError, Claimer};
 use crate::service::{Input, drained};
 use crate::wire::internal::{self as pb, SettledKind};
 use crate::wire::v1::{self, ConsumerSharing};
