@@ -2,20 +2,18 @@
 //!
 //! Run them with `make bench` or `make bench FIGURE=name`. See `bench/README.md`.
 
-mod contest;
-mod figures;
+mod benchmarks;
+mod compare;
 mod lab;
-mod limit;
+mod load;
 mod mainstem;
 mod nats;
-mod nats_consumers;
-mod nats_regions;
 mod node;
 mod payload;
 mod process;
 mod regions;
 mod report;
-mod turns;
+mod storage_limit;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -87,7 +85,7 @@ pub fn main() -> ExitCode {
 /// Returns `false` if a benchmark could not be run.
 fn run(args: Args) -> Result<bool> {
     if args.list {
-        for benchmark in figures::ALL {
+        for benchmark in benchmarks::ALL {
             println!("{:<20} {}", figure.name, figure.about);
         }
         return Ok(true);
@@ -96,7 +94,7 @@ fn run(args: Args) -> Result<bool> {
         println!("{}", lab::sync_latency(&dir)?.as_secs_f64() * 1e6);
         return Ok(true);
     }
-    let chosen = figures::choose(&args.figure)?;
+    let chosen = benchmarks::choose(&args.figure)?;
     let report = match args.report {
         Some(path) => path,
         None => lab::binaries_dir()?
@@ -133,7 +131,7 @@ fn run(args: Args) -> Result<bool> {
     })
 }
 
-async fn measure(lab: &Lab, chosen: &[&figures::Benchmark], report: &std::path::Path) -> Result<bool> {
+async fn measure(lab: &Lab, chosen: &[&benchmarks::Benchmark], report: &std::path::Path) -> Result<bool> {
     let mut rows = Vec::new();
     let mut failed = Vec::new();
     for benchmark in chosen {

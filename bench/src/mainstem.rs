@@ -11,8 +11,8 @@ use mainstem::client::proto::{Limits, StreamSpec};
 use mainstem::client::{Client, Message, Publisher, Start};
 use tokio::task::JoinSet;
 
-use crate::contest::{Meter, PublishLoad, RunResult, System, add_cpu};
 use crate::lab::Lab;
+use crate::load::{Meter, PublishLoad, RunResult, System, add_cpu};
 use crate::node::Node;
 use crate::payload::{Payloads, Subjects};
 use crate::process::{Exit, Process, free_ports};

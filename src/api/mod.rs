@@ -1,7 +1,7 @@
 //! The gRPC frontend. Translates requests into calls to [`Service`], and results into responses and statuses.
 
-pub mod library;
 mod status;
+pub mod transport_errors;
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -14,16 +14,16 @@
 //!
 //! See `docs/internals/time.md`.
 
+#[cfg(test)]
+mod cluster_tests;
+mod corrections;
 mod manual;
-mod others;
-mod past;
-mod standstill;
+mod pause;
 mod state;
 mod system;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod together;
+mod verdict;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -32,12 +32,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub use corrections::{Correction, Corrections};
 pub use manual::ManualClock;
-pub use others::{Agreement, ClockSample, ClockVerdict};
-pub use past::{Correction, Corrections};
-use standstill::PauseDetector;
+use pause::PauseDetector;
 pub use state::ClockState;
 pub use system::since_boot_us;
+pub use verdict::{Agreement, ClockSample, ClockVerdict};
 
 /// Difference at which two clocks are considered to disagree, which suspends expiry. Applies to the wall and monotonic
 /// clocks of one node, and to the clocks of different nodes.

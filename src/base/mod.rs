@@ -1,6 +1,7 @@
 //! Utilities shared by every layer of the server: task supervision, bounded queues, memory budgets, the clock, alarms,
 //! error reasons and metric names.
 
+mod abbreviate;
 pub mod alarms;
 pub mod blocking;
 pub mod budget;
@@ -11,9 +12,9 @@ pub mod metric_names;
 pub mod net;
 pub mod principal;
 pub mod reason;
-mod some_of;
 pub mod tasks;
 
+pub use abbreviate::abbreviate_list;
 pub use alarms::{Alarm, AlarmKind, Alarms};
 pub use budget::{ByteBudget, BytePermit};
 pub use clock::{Clock, ManualClock};
@@ -22,5 +23,4 @@ pub use mailbox::mailbox;
 pub use mainstem_client::retry::{self, RetryClass};
 pub use principal::Principal;
 pub use reason::Reason;
-pub use some_of::abbreviate_list;
 pub use tasks::Tasks;

@@ -1,32 +1,15 @@
 //! The data plane. Routes requests to shards, proposes publishes to the Raft log, and serves reads and consumers.
 
-pub mod buckets;
-pub mod consumers;
-pub mod copy;
-pub mod counting;
-pub mod counts;
+mod admin;
+pub mod consume;
 pub mod error;
-mod expiry;
-pub mod get;
-mod hop;
-pub mod ingest;
-pub mod instructions;
-mod last;
-pub mod lookup;
-mod purge;
-pub mod reader;
+pub mod metrics;
+pub mod mirror;
+pub mod publish;
+pub mod read;
 mod relay;
-mod relay_codec;
-mod remote;
-pub mod renaming;
-mod replacing;
-mod resume;
-mod route;
-mod schedules;
-pub mod subjects;
-pub mod validate;
+mod router;
 mod wildcard;
-mod worker;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -45,15 +28,15 @@ use crate::raft::{Group, Groups, Positions, ShardHandle};
 use crate::storage::{Space, Store};
 use crate::wire::v1;
 
-use counts::BrokerMetrics;
 use error::{PublishError, ReadError, StreamError};
-use ingest::{Ingest, Item};
+use metrics::BrokerMetrics;
+use publish::ingest::{Ingest, Item};
+pub use publish::resume::UsedSequences;
+pub use publish::validate::message_bytes_max;
+pub use read::remote::RemoteShard;
 use relay::Relay;
-pub use remote::RemoteShard;
-pub use resume::UsedSequences;
-pub(crate) use route::READ_TIMEOUT;
-use route::Router;
-pub use validate::message_bytes_max;
+pub(crate) use router::READ_TIMEOUT;
+use router::Router;
 
 /// Time that a leader with a full disk keeps accepting publishes while it waits for a leadership transfer.
 const FULL_DISK_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,7 +91,7 @@ pub struct Broker {
     ingests: Mutex<HashMap<ShardId, Ingest>>,
     /// Shards without a local replica that have readers on this node.
     remotes: Mutex<HashMap<ShardId, Weak<RemoteShard>>>,
-    dispatchers: consumers::Dispatchers,
+    dispatchers: consume::Dispatchers,
     /// Shards whose local replica has corrupt data.
     damaged: Mutex<HashSet<ShardId>>,
     /// Groups with a lagging local replica, and the log index that it must apply before it serves reads again.
@@ -144,7 +127,7 @@ impl Broker {
             metrics: Arc::default(),
             ingests: Mutex::default(),
             remotes: Mutex::default(),
-            dispatchers: consumers::Dispatchers::default(),
+            dispatchers: consume::Dispatchers::default(),
             damaged: Mutex::default(),
             lagging: Mutex::default(),
         });
@@ -161,7 +144,7 @@ impl Broker {
         F: Future<Output = bool> + Send + 'static,
     {
         let Some(broker) = self.this.upgrade() else { return };
-        let expiry = expiry::run(broker, catch_up, self.tasks.token());
+        let expiry = admin::expiry::run(broker, catch_up, self.tasks.token());
         self.tasks.spawn_vital("expiry", expiry);
     }
 
@@ -267,7 +250,7 @@ impl Broker {
         remotes.retain(|_, remote| remote.strong_count() > 0);
         let remote = RemoteShard::new(shard, group, self.router.clone());
         remotes.insert(shard, Arc::downgrade(&remote));
-        let follow = remote::follow(Arc::downgrade(&remote), self.router.clone(), self.tasks.token());
+        let follow = read::remote::follow(Arc::downgrade(&remote), self.router.clone(), self.tasks.token());
         self.tasks.spawn(format!("follow {shard}"), follow);
         remote
     }

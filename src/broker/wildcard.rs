@@ -3,7 +3,7 @@
 
 use super::Broker;
 use super::error::PublishError;
-use super::validate::check_expectation;
+use super::publish::validate::check_expectation;
 use crate::control::view::StreamView;
 use crate::machine::shard::wildcard_filter;
 use crate::model::limits::PUBLISH_MESSAGES_MAX;

@@ -6,7 +6,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::failure::Failure;
-use super::{equivalents, suggest};
+use super::{nats_hints, suggest};
 
 /// Arguments for which an empty value has a meaning of its own, or is checked elsewhere.
 const MAY_BE_EMPTY: &[&str] = &[
@@ -49,7 +49,7 @@ pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
                 command = subcommand;
             }
         }
-        if let Some(advice) = equivalents::advice(&path, &unknown) {
+        if let Some(advice) = nats_hints::advice(&path, &unknown) {
             let command = [&["mainstem"], &path[..]].concat().join(" ");
             return Failure::usage(format!("`{command}` has no `{unknown}`"))
                 .hint(advice)

@@ -4,7 +4,7 @@ use super::Client;
 use super::error::ClientError;
 use super::message::Message;
 use super::publisher::PubAck;
-use super::repeat::Idempotency;
+use crate::idempotency::Idempotency;
 use crate::wire::v1;
 
 /// Preconditions of an atomic publish. If any of them fails, nothing is stored.

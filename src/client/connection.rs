@@ -4,9 +4,9 @@
 //! node accepts any request, so the client uses one address until it fails. If a response identifies the leader of a
 //! stream, requests for that stream go to the leader for as long as it is reachable.
 
+mod identity;
 mod linked;
-pub(crate) mod silence;
-mod strangers;
+pub(crate) mod liveness;
 mod version;
 
 use std::collections::HashMap;
@@ -22,12 +22,12 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport;
 use tonic::{Response, Status};
 
-pub(crate) use self::silence::Inbox;
-use self::silence::with_liveness_check;
-pub(crate) use self::strangers::Channel;
+pub(crate) use self::identity::Channel;
+pub(crate) use self::liveness::Inbox;
+use self::liveness::with_liveness_check;
 use super::config::ClientConfig;
 use super::error::{ClientError, RetryClass, reason};
-pub(crate) use super::repeat::{Idempotency, should_retry};
+pub(crate) use crate::idempotency::{Idempotency, should_retry};
 use crate::wire::v1;
 use crate::wire::v1::server_service_client::ServerServiceClient;
 
@@ -577,7 +577,10 @@ mod tests {
         });
         call.await.expect("the second server responds");
         let took = begun.elapsed();
-        assert!(took >= 2 * silence::SILENT && took < Duration::from_secs(5), "{took:?}");
+        assert!(
+            took >= 2 * super::liveness::SILENT && took < Duration::from_secs(5),
+            "{took:?}"
+        );
     }
 
     #[tokio::test]

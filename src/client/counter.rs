@@ -6,7 +6,7 @@ use super::Client;
 use super::error::ClientError;
 use super::message::Message;
 use super::reason;
-use super::repeat::Idempotency;
+use crate::idempotency::Idempotency;
 use crate::model::counter::{INCREMENT, increment_of};
 use crate::model::transform::Transform;
 use crate::wire::v1;

@@ -17,13 +17,13 @@ pub use settings::BucketSettings;
 pub use watch::{Watch, WatchEvent, WatchFrom};
 
 use super::error::{ClientError, RetryClass, reason};
-use super::gather::Coalescer;
 use super::message::{Expect, Message, StoredMessage};
 use super::proto::get_request::By;
 use super::publisher::{Moment, PubAck};
 use super::reader::{Reader, Start};
-use super::repeat::Idempotency;
 use super::{Client, Purge, proto};
+use crate::coalescer::Coalescer;
+use crate::idempotency::Idempotency;
 use crate::model::instruction::{KV_OPERATION, MARKER_REASON, TTL, span_us};
 use crate::model::rollup::Rollup;
 

@@ -26,13 +26,14 @@
 mod admin;
 mod atomic;
 mod cluster;
+mod coalescer;
 mod config;
 mod connection;
 mod consumer;
 mod counter;
 mod error;
-mod gather;
 mod get;
+mod idempotency;
 mod kv;
 mod links;
 mod lock;
@@ -41,7 +42,6 @@ mod message;
 pub mod model;
 mod publisher;
 mod reader;
-mod repeat;
 #[doc(hidden)]
 pub mod retry;
 mod settings;

@@ -2,7 +2,7 @@
 //!
 //! It serves one in-memory stream over a real gRPC connection, and injects faults on request.
 
-mod one_key;
+mod mock_key;
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use crate::wire::v1::server_service_server::{ServerService, ServerServiceServer}
 use crate::wire::v1::{publish_session_request as pub_in, publish_session_response as pub_out};
 use crate::wire::v1::{read_session_request as read_in, read_session_response as read_out};
 
-pub(crate) use one_key::{KeyFault, MockKey};
+pub(crate) use mock_key::{KeyFault, MockKey};
 
 type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 

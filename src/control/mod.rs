@@ -1,25 +1,25 @@
 //! The control plane: access to the catalog (the metadata Raft group, `GroupId::META`), this node's view of the
 //! catalog, and the background tasks that make the node and the cluster match it.
 
-mod answers;
+mod catalog;
 mod clocks;
-pub mod copies;
 mod encode;
 mod error;
+mod eviction;
 mod executor;
+pub mod failover;
+mod hints;
+mod leader_log;
 pub mod membership;
-mod meta;
-mod news;
+pub mod mirrors;
 pub mod operations;
-mod peers;
 pub mod placement;
 mod reconcile;
 mod removal;
-mod removed;
 pub mod reports;
-mod rescued;
+mod request_cache;
+mod rescue;
 mod start;
-pub mod takeover;
 mod version;
 pub mod view;
 
@@ -38,7 +38,7 @@ use crate::wire::{internal as pb, spec, v1};
 
 pub use error::AdminError;
 use executor::{AbsentShards, Comparisons, GroupTaskState, Liveness};
-pub use peers::HintsKeeper;
+pub use hints::HintsKeeper;
 pub use start::{MetaStart, NodeIdentity};
 use view::{StreamView, View};
 

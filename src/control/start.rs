@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::clocks;
 use super::executor::{self, AbsentShards, Comparisons, GroupTaskState, Liveness};
 use super::view::View;
-use super::{AdminError, Control, meta, reconcile, removed, version};
+use super::{AdminError, Control, catalog, eviction, reconcile, version};
 use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
 use crate::base::tasks::Tasks;
@@ -155,12 +155,12 @@ impl Control {
     }
 
     async fn start_with_peers(self: &Arc<Self>, start: MetaStart, tasks: &Tasks) -> Result<(), AdminError> {
-        meta::serve(self, &start.peers);
+        catalog::serve(self, &start.peers);
         tasks.spawn_vital(
             "clocks",
             clocks::compare(self.clone(), start.peers.clone(), tasks.token()),
         );
-        let watch = removed::watch(self.clone(), start.peers.clone(), tasks.token());
+        let watch = eviction::watch(self.clone(), start.peers.clone(), tasks.token());
         tasks.spawn("removal", watch);
         // The hints file may name an older replica than the one on disk.
         let replica = self.groups.owner(GroupId::META).unwrap_or(start.replica);

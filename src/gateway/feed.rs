@@ -11,9 +11,9 @@ use tonic::Status;
 
 use super::Gateway;
 use crate::base::reason;
-use crate::broker::copy::{ChunkReader, ShardChunk, stored_count};
 use crate::broker::error::ReadError;
-use crate::broker::lookup::Consistency;
+use crate::broker::mirror::{ChunkReader, ShardChunk, stored_count};
+use crate::broker::read::lookup::Consistency;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::machine::Epochs;

@@ -4,21 +4,20 @@
 //! serves requests from their nodes within the rights that they have been granted. Only requests that are addressed to
 //! a remote cluster ever wait for it.
 
-mod admit;
-mod answer;
+mod body;
+mod failover;
 mod feed;
-mod gather;
+mod forward;
+mod in_flight;
+mod inbound;
 mod link;
 mod liveness;
 mod mirror;
 mod names;
-mod pass;
 mod retention;
 mod retry;
-mod returning;
 mod source;
-mod takeover;
-mod under_way;
+mod startup_check;
 mod version;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -42,11 +41,11 @@ use crate::raft::transport::PeerStream;
 use crate::wire::v1::stream_service_client::StreamServiceClient;
 use crate::wire::{internal as pb, v1};
 
-pub use admit::{CLUSTER_URI, LinkService, admit};
+pub use forward::forward;
+pub use inbound::{CLUSTER_URI, LinkService, admit};
 use link::Link;
 use mirror::MirrorTasks;
 use names::KnownNames;
-pub use pass::forward;
 use source::SourceTasks;
 
 /// Maximum number of rejected callers that a node remembers for its status report.
@@ -82,7 +81,7 @@ pub struct Gateway {
     /// For each pending promotion, the token of the last request that may have been granted.
     granting: Mutex<HashMap<StreamId, u64>>,
     names: KnownNames,
-    uncommitted_failovers: returning::UncommittedFailovers,
+    uncommitted_failovers: startup_check::UncommittedFailovers,
     /// Set once [`check_failovers_at_start`](Self::check_failovers_at_start) has finished.
     startup_check_done: AtomicBool,
 }

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Gateway;
-use super::under_way::InFlightCalls;
+use super::in_flight::InFlightCalls;
 use crate::wire::{internal as pb, v1};
 
 /// Interval at which linked clusters are polled for changes.

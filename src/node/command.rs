@@ -7,11 +7,12 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::config::{Config, DevArgs, Effective, ServerArgs, table};
+use super::console::{print_error, print_line};
 use super::ports::Ports;
 use super::run::{Exit, run};
-use super::say::{print_error, print_line};
-use super::scratch::{self, TemporaryDir};
 use super::signals::{self, StopSignals};
+use super::temp_dir;
+use super::temp_dir::TemporaryDir;
 use super::{dev_cluster, logging, start};
 use crate::base::Tasks;
 
@@ -218,7 +219,7 @@ fn watch_signals(
         signals.next().await;
         print_error("received a second signal: exiting immediately");
         if let Some(scratch) = dev.and_then(|dev| dev.scratch) {
-            scratch::remove(&scratch);
+            temp_dir::remove(&scratch);
         }
         std::process::exit(Exit::Failed as i32);
     });

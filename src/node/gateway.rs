@@ -23,7 +23,7 @@ use crate::base::{Alarms, Tasks, error_chain, metric_names as names};
 use crate::control::Control;
 use crate::control::operations::Links as _;
 use crate::control::view::{StreamView, View};
-use crate::gateway::{CLUSTER_URI, Dial, Gateway, LinkService, admit, forward};
+use crate::gateway::{CLUSTER_URI, Dial, Gateway, LinkService, forward, inbound};
 use crate::model::StreamId;
 use crate::monitor::{CopyReport, LinkReport};
 use crate::raft::transport::PeerStream;

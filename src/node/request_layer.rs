@@ -17,7 +17,7 @@ use tracing::Instrument;
 
 use super::accept::Caller;
 use super::tls;
-use crate::api::library;
+use crate::api::transport_errors;
 use crate::base::Principal;
 use crate::base::budget::ResponsePermit;
 use crate::base::metric_names as names;
@@ -200,7 +200,7 @@ where
                     () = deadline => ServiceError::expired().into_status().into_http(),
                 },
             };
-            library::add_error_details(response.headers_mut());
+            transport_errors::add_error_details(response.headers_mut());
             observed.record_latency();
             if let Some(code) = code_of(response.headers()) {
                 observed.end(code);
@@ -278,7 +278,7 @@ impl HttpBody for ObservedBody {
         match &mut polled {
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(trailers) = frame.trailers_mut() {
-                    library::add_error_details(trailers);
+                    transport_errors::add_error_details(trailers);
                     if let Some(code) = code_of(trailers) {
                         self.observed.end(code);
                     }

@@ -9,8 +9,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::Args;
 use prost::Message as _;
 
+use super::console::{print_error, print_line};
 use super::run::Exit;
-use super::say::{print_error, print_line};
 use crate::machine::port::MetaKind;
 use crate::model::node_name::{self, Known};
 use crate::model::{GroupId, NodeId, ReplicaId};

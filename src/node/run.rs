@@ -13,13 +13,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster::{PEER_CONNECTIONS_MAX, PeerListener};
 use super::config::{Addresses, Config};
+use super::console::print_error;
 use super::engine::{Context, Engine, StartError};
 use super::gateway::{self, GatewayListener};
 use super::health::Health;
 use super::listener::{ClientListener, cannot_listen};
 use super::ports::{Ports, PortsFile};
 use super::rebuild;
-use super::say::print_error;
 use super::tls::{self, Certificates};
 use crate::base::net::BoundedListener;
 use crate::base::{AlarmKind, Alarms, ByteBudget, Clock, Tasks, clock};

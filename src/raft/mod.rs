@@ -2,50 +2,30 @@
 //!
 //! This is the only module that depends on openraft. See `docs/internals/replication.md`.
 
-mod catalog;
-mod checked;
 mod codec;
-mod coming;
-mod consumer_statuses;
-mod ends;
-mod founding;
 mod group;
-mod group_metrics;
-mod lag_history;
-mod laggards;
-mod load;
-mod log_store;
-mod members;
-mod purge;
-mod recording;
+mod log;
 mod registry;
 mod rescue;
-mod rounds;
 mod shard;
-mod snapshot;
-mod standing;
 mod state_machine;
-mod stuck;
-mod subscriptions;
-mod succession;
 pub mod transport;
 mod types;
-mod watch;
 
 #[cfg(test)]
 mod tests;
 
-pub use catalog::{MetaChange, MetaObserver};
-pub use coming::InFlightGuard;
+pub use group::in_sync::{ReplicaReport, in_sync_replicas};
+pub use group::membership::{ChangeError, Freshness, GroupReport, LeaderView, Members};
 pub use group::{BarrierError, Group, GroupStatus, Pending, ProposeError, RaftTimings, StartMode};
-pub use lag_history::LogLag;
-pub use members::{ChangeError, Freshness, GroupReport, LeaderView, Members};
-pub use purge::LogRetention;
+pub use log::lag_history::LogLag;
+pub use log::purge::LogRetention;
+pub use registry::disk_stall::watch_disk_stall;
+pub use registry::watcher::GroupEvent;
 pub use registry::{Groups, GroupsOptions};
 pub use rescue::OfflineReplica;
+pub use shard::in_flight::InFlightGuard;
+pub use shard::subscriptions::{Subscription, Subscriptions};
 pub use shard::{Positions, ShardDirectory, ShardHandle};
-pub use standing::{ReplicaReport, in_sync_replicas};
-pub use stuck::watch_disk_stall;
-pub use subscriptions::{Subscription, Subscriptions};
+pub use state_machine::catalog::{MetaChange, MetaObserver};
 pub use types::Applied;
-pub use watch::GroupEvent;

@@ -13,7 +13,7 @@ use openraft::impls::EmptyNode;
 use prost::Message;
 
 use super::codec::{self, AppliedMarker};
-use super::log_store::GroupLog;
+use super::log::GroupLog;
 use super::types::{Entry, LeaderId, LogId, Membership, Proposal, Vote};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::storage::{Done, StorageError, Store};

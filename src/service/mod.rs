@@ -4,29 +4,15 @@
 //! A protocol frontend only translates its requests into calls to [`Service`], and the results back. This layer decides
 //! admission: shutdown, session limit, memory and disk space.
 
-mod acks;
-mod begun;
-mod brief;
-mod buckets;
-mod claims;
-mod cluster;
-mod confirm;
-mod consumers;
-mod credit;
-mod elsewhere;
-mod get;
+mod admin;
+mod consume;
+mod error;
 mod input;
-mod mirrors;
 mod outgoing;
 mod publish;
-mod publish_session;
 mod read;
-mod read_session;
-mod refusal;
-mod remotes;
-mod server;
-mod streams;
-mod subjects;
+mod regions;
+mod truncate;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -51,10 +37,10 @@ use crate::control::view::{ShardPlace, StreamView};
 use crate::model::NodeId;
 use crate::wire::{internal as pb, v1};
 
-pub use brief::{VALUE_BYTES, truncate_message};
+pub use error::ServiceError;
 pub use input::Input;
 pub use outgoing::Frames;
-pub use refusal::ServiceError;
+pub use truncate::{VALUE_BYTES, truncate_message};
 
 /// Time that a client has to send the first frame of a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -120,7 +106,7 @@ pub struct Service {
     pub read_memory: ByteBudget,
     pub node_info: NodeInfo,
     sessions: Arc<AtomicUsize>,
-    claims: Arc<claims::Claims>,
+    claims: Arc<publish::claims::Claims>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -39,11 +39,11 @@ use rocksdb::{
 };
 
 use super::error::Area;
-use super::floors::{DurableFloors, FloorTable};
+use super::format::offsets;
+use super::format::record::unframe;
 use super::keys::Key;
-use super::offsets;
 use super::options::StoreOptions;
-use super::record::unframe;
+use super::state::floors::{DurableFloors, FloorTable};
 
 /// The column family of `state/` that holds batches.
 pub const BATCHES: &str = "batches";

@@ -21,18 +21,18 @@ use std::time::{Duration, Instant};
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, Range, ReadOptions};
 
+use super::background::StopSignal;
 use super::engine;
-use super::envelope;
 use super::error::StorageError;
+use super::format::envelope;
 use super::keys;
 use super::log::LogDb;
+use super::log::wal_check::wal_files;
 use super::metric_names as names;
 use super::options::StoreOptions;
+use super::snapshot::stage::STAGED_IDLE_TIMEOUT;
 use super::space::SpaceMeter;
 use super::state::StateDb;
-use super::state_stage::STAGED_IDLE_TIMEOUT;
-use super::upkeep::StopSignal;
-use super::wal_check::wal_files;
 use crate::model::{Sequence, ShardId};
 
 /// Maximum number of shards to compact individually. Larger sets are compacted as a single range.

@@ -8,23 +8,25 @@ use parking_lot::Mutex;
 use rocksdb::Cache;
 use tokio::sync::watch;
 
-use super::committer::Committer;
-use super::create;
+use super::background;
+use super::background::StopSignal;
+use super::datadir::create;
+use super::datadir::identity;
+use super::datadir::identity::{IDENTITY_FILE, Identity};
+use super::datadir::lock::DirLock;
 use super::error::{OpenError, Poison, StorageError};
-use super::identity::{self, IDENTITY_FILE, Identity};
-use super::lock::DirLock;
+use super::log::committer::Committer;
+use super::log::open;
+use super::log::queue::Queue;
+use super::log::wal_check::Expected;
+use super::log::witness::{WITNESS_FILE, Witness, WitnessFault, WriteMark};
 use super::log::{LogDb, LogInner};
-use super::log_open;
 use super::options::StoreOptions;
-use super::queue::Queue;
 use super::reclaim::Reclaim;
 use super::shared::{DamageReport, Shared};
 use super::space::{Space, SpaceMeter};
 use super::state::StateDb;
-use super::state_open;
-use super::upkeep::{self, StopSignal};
-use super::wal_check::Expected;
-use super::witness::{WITNESS_FILE, Witness, WitnessFault, WriteMark};
+use super::state::open as state_open;
 use crate::model::NodeId;
 
 /// Directory in which truncated file tails are kept for inspection.
@@ -60,7 +62,7 @@ impl Store {
         };
         create::make_dir(&opts.dir).map_err(|e| io("creating the directory", e))?;
         let lock = Arc::new(DirLock::take(&opts.dir)?);
-        super::manifest_check::check(&opts.dir)?;
+        super::datadir::manifest_check::check(&opts.dir)?;
         let cache = Cache::new_lru_cache(opts.block_cache_bytes);
         let mut identity = match create::read_identity(&opts.dir)? {
             Some(identity) => identity,
@@ -95,7 +97,7 @@ impl Store {
             store_id: identity.store_id,
             witness: contents.mark,
         };
-        let opened = log_open::open(&opts, &cache, expected)?;
+        let opened = open::open(&opts, &cache, expected)?;
         let meter = Arc::new(SpaceMeter::default());
         meter
             .measure(&opts.dir, &shared)
@@ -174,13 +176,13 @@ impl Store {
         spawn("log-committer", Box::new(move || Committer::run(&committer, &queue)))?;
         spawn(
             "state-flusher",
-            Box::new(move || upkeep::run_flusher(&state, flush_interval, flush_min)),
+            Box::new(move || background::run_flusher(&state, flush_interval, flush_min)),
         )?;
         spawn("reclaim", Box::new(move || reclaim.run(&meter)))?;
         let log_db = self.log.0.db.clone();
         spawn(
             "space",
-            Box::new(move || upkeep::run_space(&log_db, &space_meter, &shared, &opts, &space_upkeep)),
+            Box::new(move || background::run_space(&log_db, &space_meter, &shared, &opts, &space_upkeep)),
         )
     }
 
@@ -378,7 +380,7 @@ mod tests {
         assert!(matches!(append(1), Err(StorageError::Poisoned(_))));
         // A request that was already queued is not written either.
         let (tx, rx) = mpsc::channel();
-        let op = super::super::queue::Op::Vote(Bytes::new());
+        let op = crate::storage::log::queue::Op::Vote(Bytes::new());
         let done = Box::new(move |r| tx.send(r).expect("waited for"));
         store.log.0.queue.push(GroupId::new(1), op, done);
         assert!(matches!(rx.recv().expect("an answer"), Err(StorageError::Poisoned(_))));

@@ -1,7 +1,7 @@
 //! Validates stream specs, fills in their defaults, and compares them.
 
+mod constraints;
 mod ids;
-mod lasting;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -21,8 +21,8 @@ use crate::model::limits::{
 use crate::model::partition;
 use crate::model::transform::Transform;
 
+pub use constraints::{changes_rules, permanent_setting_error, transform_text};
 pub use ids::{for_level, ids_max, keeping_ids_max};
-pub use lasting::{changes_rules, permanent_setting_error, transform_text};
 pub use mainstem_client::wire::newer_settings;
 
 /// The namespace used when a request specifies none.
@@ -200,13 +200,13 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
             first => first,
         },
         counters: spec.counters,
-        transform: lasting::normalise_transform(spec.transform.as_ref())?,
+        transform: constraints::normalise_transform(spec.transform.as_ref())?,
         allow_ttl: spec.allow_ttl,
         delete_marker_ttl_us: spec.delete_marker_ttl_us,
         allow_rollup: spec.allow_rollup,
         allow_schedules: spec.allow_schedules,
     };
-    lasting::check_combinations(&spec)?;
+    constraints::check_combinations(&spec)?;
     Ok(spec)
 }
 

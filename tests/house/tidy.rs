@@ -30,10 +30,10 @@ const LINES_MAX: usize = 600;
 /// Files that may be longer, each with its reason.
 const LONG_FILES: &[(&str, &str)] = &[
     (
-        "tests/node/bad_days.rs",
+        "tests/node/server/faults.rs",
         "one bad day after the other, each a story of its own",
     ),
-    ("tests/node/bad_input.rs", "one table of refusals"),
+    ("tests/node/api/validation.rs", "one table of refusals"),
     ("tests/machine/shard.rs", "one model and the histories held against it"),
 ];
 
@@ -44,7 +44,7 @@ const SPAWNS: &[(&str, &str)] = &[
         "one task per publisher; its handle is joined by `close` and aborted on drop",
     ),
     (
-        "src/client/connection/silence.rs",
+        "src/client/connection/liveness.rs",
         "one question to a silent server; it ends by itself after 3 s",
     ),
     (
@@ -52,7 +52,7 @@ const SPAWNS: &[(&str, &str)] = &[
         "one task per consumer; it ends with the consumer and its messages, and is joined by `close`",
     ),
     (
-        "src/client/gather.rs",
+        "src/client/coalescer.rs",
         "at most 16 senders for each kind of call; they end when nobody waits any more",
     ),
     (
@@ -70,7 +70,7 @@ struct Source {
     path: String,
     /// The module right below `src`.
     module: String,
-    /// How many modules deep it is; `src/storage/mod.rs` is 1, `src/storage/log.rs` is 2.
+    /// How many modules deep it is; `src/storage/mod.rs` is 1, `src/storage/log/mod.rs` is 2.
     depth: usize,
     /// Lines with their numbers, without comments.
     code: Vec<(usize, String)>,

@@ -1,34 +1,15 @@
 //! Tests of the deterministic components: the shard and catalog state machines, and the placement planner.
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 
-mod bounded_work;
-mod cluster;
-mod consumer_acks;
-mod consumer_pace;
+mod catalog;
 mod consumers;
-mod counters;
-mod filter_index;
-mod guards;
-mod handed_out;
-mod message_ids;
-mod meta;
 mod mirror;
 mod moves;
-mod per_subject;
 mod placement;
-mod pools;
-mod producers;
+mod publish;
 mod regions;
-mod removal;
-mod reports;
-mod rescued;
-mod reuse;
-mod rollup;
+mod retention;
 mod schedules;
 mod scripts;
 mod shard;
 mod support;
-mod takeover;
-mod timed;
-mod unneeded;
-mod world;

@@ -1,8 +1,16 @@
 //! Tests of the command line against a real server.
 
-mod consuming;
+pub(super) mod arguments;
+pub(super) mod consume;
+mod consume_safety;
 mod edits;
+pub(super) mod input;
+pub(super) mod kv;
 mod publishing;
+pub(super) mod schedules;
+pub(super) mod streams;
+pub(super) mod terminal;
+pub(super) mod views;
 
 use std::io::{BufRead, BufReader, Read, Write as _};
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! The Rust client against a real server that is killed, drained and disconnected.
 
-mod bucket_commands;
 mod buckets;
 mod calls;
+pub(super) mod python_example;
 mod released_api;
 
 use std::collections::HashMap;

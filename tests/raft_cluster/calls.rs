@@ -13,8 +13,8 @@ use mainstem::raft::transport::{CallFailure, PeerMethod, PeerService};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::lab::*;
 use super::net::Proxy;
+use crate::cluster::*;
 
 /// Echoes each payload once it gets a permit, and records the order in which calls arrive.
 struct Echo {

@@ -15,7 +15,7 @@ use mainstem::storage::ClusterHints;
 use mainstem::wire::internal as pb;
 use pb::meta_command::Op;
 
-use super::lab::*;
+use crate::cluster::*;
 
 const META: GroupId = GroupId::META;
 

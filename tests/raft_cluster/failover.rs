@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use mainstem::raft::{GroupEvent, RaftTimings};
 
-use super::lab::*;
 use super::net::Proxy;
+use crate::cluster::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_converge_and_survive_leader_failure() {

@@ -6,8 +6,8 @@ use mainstem::model::NodeId;
 use mainstem::raft::LogRetention;
 use mainstem::raft::transport::PeerConfig;
 
-use super::lab::*;
 use super::net::Proxy;
+use crate::cluster::*;
 
 const REQUESTS_BYTES: usize = 4 << 20;
 

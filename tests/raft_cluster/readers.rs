@@ -3,8 +3,8 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use mainstem::broker::lookup::{Consistency, Start};
-use mainstem::broker::reader::{ShardReader, Step};
+use mainstem::broker::read::lookup::{Consistency, Start};
+use mainstem::broker::read::reader::{ShardReader, Step};
 use mainstem::machine::{GroupOutcome, ItemOutcome};
 use mainstem::model::Sequence;
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
@@ -13,9 +13,9 @@ use mainstem::raft::Applied;
 use mainstem::wire::internal::{self as pb, group_command::Op};
 use parking_lot::Mutex;
 
-use super::lab::*;
 use super::relay::{DataPlane, OUTSIDER, retry_read, shutdown, start_cluster};
 use super::retained::{ReceivedEvent, Retained, check};
+use crate::cluster::*;
 
 const SUBJECTS: [&str; 3] = ["a", "b", "c"];
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstem::raft::StartMode;
 
-use super::lab::*;
+use crate::cluster::*;
 
 const MIB: f64 = 1_048_576.0;
 const BATCH_BYTES: usize = 64 << 10;

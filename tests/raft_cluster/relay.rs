@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mainstem::base::{Alarms, ByteBudget, Clock, RetryClass, Tasks};
 use mainstem::broker::error::{PublishError, ReadError};
-use mainstem::broker::get::MessageSelector;
-use mainstem::broker::ingest::{BatchOptions, Item, Outcome, ReplyTo};
-use mainstem::broker::lookup::{Consistency, Start};
-use mainstem::broker::reader::Step;
+use mainstem::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo};
+use mainstem::broker::read::get::MessageSelector;
+use mainstem::broker::read::lookup::{Consistency, Start};
+use mainstem::broker::read::reader::Step;
 use mainstem::broker::{Broker, ShardAccess};
 use mainstem::control::view::{StreamView, View};
 use mainstem::machine::{CLUSTER_VERSION, ItemOutcome, PublishRejection};
@@ -21,7 +21,7 @@ use mainstem::raft::{MetaChange, MetaObserver};
 use mainstem::wire::{internal as pb, v1};
 use tokio::sync::mpsc;
 
-use super::lab::*;
+use crate::cluster::*;
 
 /// Number of nodes with a replica.
 const VOTERS: u64 = 3;

@@ -7,7 +7,7 @@ use mainstem::raft::{LogRetention, StartMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::lab::*;
+use crate::cluster::*;
 
 /// Returns settings that retain no log for lagging replicas.
 pub fn no_retention() -> Settings {

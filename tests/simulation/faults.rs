@@ -1,8 +1,8 @@
 //! Random fault injection.
 
 use super::invariants::Verdict;
-use super::net::{MS, NodeNo};
 use super::world::{Event, World};
+use crate::env::net::{MS, NodeNo};
 
 impl World {
     /// Injects one fault and schedules the next.

@@ -8,34 +8,25 @@
 //! prints a digest of each trace for comparison between runs.
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 
-mod ask;
-mod changes;
-mod consumers;
-mod disk;
-mod ends;
+mod cluster;
+mod control_plane;
+mod env;
 mod faults;
-mod host;
 mod invariants;
-mod load;
-mod moves;
-mod net;
 mod node;
 mod observe;
-mod orders;
-mod plane;
 mod planted;
+mod requests;
 mod rng;
 mod run;
-mod rush;
 mod trace;
-mod trims;
-mod whole;
+mod workload;
 mod world;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use invariants::{alike, catalog, consumed, one_leader};
+use invariants::{catalog, consumed, determinism, one_leader};
 use mainstem::model::GroupId;
 use mainstem::raft::LogRetention;
 use parking_lot::Mutex;
@@ -401,7 +392,7 @@ fn early_ack_is_caught() {
 
 #[test]
 fn cache_dependent_removal_is_caught() {
-    assert_caught("cached_heads", Some(alike::NAME));
+    assert_caught("cached_heads", Some(determinism::NAME));
 }
 
 #[test]
@@ -423,11 +414,11 @@ fn replica_deletion_without_catalog_approval_is_caught() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn node_removal_without_voter_check_is_caught() {
-    assert_caught("blind_removals", Some(rush::NAME));
+    assert_caught("blind_removals", Some(workload::admin_burst::NAME));
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn membership_change_without_liveness_check_is_caught() {
-    assert_caught("hasty_changes", Some(rush::NAME));
+    assert_caught("hasty_changes", Some(workload::admin_burst::NAME));
 }

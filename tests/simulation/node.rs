@@ -11,11 +11,11 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::disk::Disk;
-use super::host::UntilIdle;
-use super::net::{Dialer, Net, NodeNo, address};
 use super::observe::LogItem;
-use super::plane::{CLUSTER, ControlPlane, Member};
+use crate::control_plane::{CLUSTER, ControlPlane, Member};
+use crate::env::disk::Disk;
+use crate::env::host::UntilIdle;
+use crate::env::net::{Dialer, Net, NodeNo, address};
 
 struct NoObserver;
 

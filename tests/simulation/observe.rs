@@ -10,14 +10,14 @@ use mainstem::wire::internal as pb;
 use openraft::{EntryPayload, RaftLogReader as _};
 use prost::Message as _;
 
-use super::invariants::acked_stays::PURGED;
 use super::invariants::log_matching::Entry;
 use super::invariants::one_leader::Members;
 use super::invariants::{Invariants, Verdict, violation};
-use super::load::token_of;
-use super::net::NodeNo;
 use super::node::ObservedStatus;
 use super::world::{Planted, World};
+use crate::env::net::NodeNo;
+use crate::invariants::durability::PURGED;
+use crate::workload::clients::token_of;
 
 impl World {
     /// Checks every replica of a node.

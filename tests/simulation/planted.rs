@@ -4,11 +4,11 @@ use mainstem::model::{GroupId, LogIndex, ReplicaId};
 use mainstem::wire::internal as pb;
 use prost::Message as _;
 
-use super::ask::Request;
 use super::invariants::Verdict;
-use super::net::{MS, NodeNo};
 use super::node::replica;
 use super::world::{Requester, World};
+use crate::env::net::{MS, NodeNo};
+use crate::requests::Request;
 
 /// A bug that the simulation must catch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The seeded generator behind the simulation's own random choices.
 
-use super::host::mix;
+use crate::env::host::mix;
 
 #[derive(Debug, Clone)]
 pub struct Rng(u64);

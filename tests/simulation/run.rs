@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::host;
 use super::invariants::{Verdict, Violation, violation};
-use super::load::all_idle;
-use super::net::MS;
-use super::rush::ROUNDS;
 use super::world::{Event, Planted, Scenario, World};
+use crate::env::host;
+use crate::env::net::MS;
+use crate::workload::admin_burst::ROUNDS;
+use crate::workload::clients::all_idle;
 
 /// The result of a simulation.
 pub struct Outcome {

@@ -13,20 +13,21 @@ use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, NodeId, ReplicaId, ShardId};
 use mainstem::raft::{Applied, LogRetention, StartMode};
 
-use super::ask::{self, Request, Response, Responses};
-use super::changes::Swap;
-use super::consumers::Consumers;
-use super::host;
 use super::invariants::{Invariants, Verdict, Violation, violation};
-use super::load::{Client, Kind, Next, create_shard};
-use super::moves::Catalog;
-use super::net::{MS, Net, NodeNo};
 use super::node::{Assignment, Node, NodeState, Run, founders, replica};
 pub use super::planted::Planted;
 use super::rng::Rng;
 use super::trace::Trace;
-use super::trims::Trims;
-use super::whole::ClusterState;
+use crate::cluster::ClusterState;
+use crate::env::host;
+use crate::env::net::{MS, Net, NodeNo};
+use crate::requests;
+use crate::requests::{Request, Response, Responses};
+use crate::workload::clients::{Client, Kind, Next, create_shard};
+use crate::workload::consumers::Consumers;
+use crate::workload::membership::Swap;
+use crate::workload::shard_moves::Catalog;
+use crate::workload::trims::Trims;
 
 /// The configuration of a simulation.
 #[derive(Debug, Clone)]
@@ -460,8 +461,13 @@ impl World {
             }
             other => other,
         };
-        run.runtime
-            .spawn(ask::serve(id, found, run.groups.clone(), ask, self.responses.clone()));
+        run.runtime.spawn(requests::serve(
+            id,
+            found,
+            run.groups.clone(),
+            ask,
+            self.responses.clone(),
+        ));
         self.in_flight.insert(id, (no, requester));
         self.at(self.now + 3_000 * MS, Event::Timeout(id));
         self.slice(no)?;

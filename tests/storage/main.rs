@@ -3,10 +3,10 @@
 
 mod apply_view;
 mod damage;
+mod embedded_wal;
 mod failed_syncs;
+mod ingest_benchmark;
 mod log;
-mod logs_in_messages;
-mod rate;
 mod space;
 mod state;
 mod torn_manifest;

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::{find_member, print_result};
-use crate::cli::copying::{self, ProgressPrinter};
+use crate::cli::copy_progress;
+use crate::cli::copy_progress::ProgressPrinter;
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::output::{self, FormatArg};
 use crate::cli::units::{self, show_age_us, show_count, show_size};
@@ -198,7 +199,7 @@ impl Progress {
             return Self::default();
         }
         let held = report.groups.iter().filter(|g| has_replica(g, node.node_id));
-        let copying = copying::remaining_bytes_text(held.clone());
+        let copying = copy_progress::remaining_bytes_text(held.clone());
         let held: HashSet<u64> = held.map(|g| g.group_id).collect();
         let is_held = |group: Option<u64>| group.is_some_and(|id| held.contains(&id));
         let planned: Vec<_> = plan.actions.iter().filter(|a| is_held(a.group_id)).collect();

@@ -10,10 +10,10 @@ mod recreate;
 mod removal;
 mod report;
 mod roles;
+mod schedule;
 mod show;
 mod spec;
 mod subjects;
-mod timed;
 mod warnings;
 
 use std::time::Duration;

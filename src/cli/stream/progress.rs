@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cli::copying::{self, ProgressPrinter};
+use crate::cli::copy_progress;
+use crate::cli::copy_progress::ProgressPrinter;
 use crate::cli::failure::{Exit, Failure};
 use crate::client::Client;
 use crate::client::proto::{GetReportResponse, GroupReport, PlanResponse, ReplicaState, ShardReport};
@@ -40,7 +41,7 @@ impl Progress {
         }
         progress.waits.dedup();
         let holds_stream = |g: &&GroupReport| report.shards.iter().any(|s| s.group_id == g.group_id);
-        progress.copying = copying::remaining_bytes_text(report.groups.iter().filter(holds_stream));
+        progress.copying = copy_progress::remaining_bytes_text(report.groups.iter().filter(holds_stream));
         progress
     }
 

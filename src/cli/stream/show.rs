@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::roles::Roles;
-use super::timed;
+use super::schedule;
 use crate::cli::cluster::{last_quorum_ack, led_for, quorum};
 use crate::cli::output::{self, Table};
 use crate::cli::units::{show_count, show_duration_us, show_lag, show_size, show_time_us};
@@ -116,7 +116,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         RetentionPolicy::Interest => Some("interest: until all consumers have acknowledged"),
         RetentionPolicy::WorkQueue => Some("work queue: until one consumer has acknowledged"),
     };
-    let timed = timed::pairs(&spec);
+    let timed = schedule::pairs(&spec);
     let mut pairs = vec![
         ("name", spec.name),
         ("namespace", spec.namespace),

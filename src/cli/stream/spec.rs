@@ -8,7 +8,7 @@ use clap::Args;
 use super::edit::{Edit, Metadata};
 use super::micros;
 use super::recreate::ImmutableSettings;
-use super::timed::ScheduleSettings;
+use super::schedule::ScheduleSettings;
 use crate::cli::failure::Failure;
 use crate::cli::output::{Format, FormatArg};
 use crate::cli::units::{self, Subjects};

@@ -7,7 +7,7 @@ use std::time::Instant;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Response, Status};
 
-use super::strangers::Destination;
+use super::identity::Destination;
 use super::{Channel, Connection, DISCOVERY_INTERVAL, Idempotency, LEADERS_MAX};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;

@@ -3,9 +3,9 @@
 mod admin;
 mod buffer;
 mod keys;
-mod line;
 mod outbox;
 mod session;
+mod transport;
 
 use std::pin::Pin;
 use std::sync::Arc;

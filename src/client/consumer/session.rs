@@ -1,6 +1,6 @@
 //! The background task of a consumer. It reopens sessions as needed and tracks unconfirmed acks.
 
-mod settling;
+mod acks;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::buffer::PrefetchBuffer;
-use super::line::{SentAcks, Transport, request};
 use super::outbox::{Command, Outbox};
+use super::transport::{SentAcks, Transport, request};
 use super::{Delivered, DeliveryOptions};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
-use crate::connection::silence::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
+use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
 use crate::connection::{Backoff, Connection, Idempotency, Inbox, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};

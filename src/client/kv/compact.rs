@@ -13,11 +13,11 @@ use tonic::Code;
 use super::{Bucket, is_delete_marker, next_retained};
 use crate::atomic::Expectations;
 use crate::error::{ClientError, reason};
+use crate::idempotency::Idempotency;
 use crate::message::{Message, StoredMessage};
 use crate::model::instruction::KV_OPERATION;
 use crate::model::limits::PUBLISH_MESSAGES_MAX;
 use crate::model::rollup::Rollup;
-use crate::repeat::Idempotency;
 use crate::wire::v1::{self, get_request::By};
 
 const PURGED: &str = "PURGE";

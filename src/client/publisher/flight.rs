@@ -9,8 +9,8 @@
 //! The server expires a producer's state after an idle hour. The shard's sequences then restart under the same epoch,
 //! because the application assigns epochs and a higher one may already belong to this publisher's successor.
 
-mod divide;
 mod resume;
+mod split;
 #[cfg(test)]
 mod tests;
 

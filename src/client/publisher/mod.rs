@@ -4,15 +4,15 @@ mod flight;
 mod leaders;
 mod moment;
 mod open;
+mod partitioner;
 mod queue;
 mod rules;
 mod session;
-mod split;
+mod stall;
 mod ticket;
-mod waiting;
 
 #[cfg(test)]
-mod ended_tests;
+mod shutdown_tests;
 #[cfg(test)]
 mod tests;
 
@@ -23,17 +23,17 @@ use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, JoinHandle};
 
 pub(crate) use moment::Moment;
+pub use stall::WaitReport;
 pub use ticket::{BatchReceipt, PendingAck, PubAck};
-pub use waiting::WaitReport;
 
 use self::flight::Flight;
 use self::leaders::Leaders;
 use self::open::open_retrying;
+use self::partitioner::Partitioner;
 use self::queue::{Queue, Queued, Sizes};
 use self::rules::Rules;
 use self::session::{Identity, Producer, Session};
-use self::split::Partitioner;
-use self::waiting::StallState;
+use self::stall::StallState;
 use super::config::FOREVER;
 use super::connection::Connection;
 use super::error::{ClientError, RetryClass, reason};

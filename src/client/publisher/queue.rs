@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::flight::EncodedBatch;
-use super::split::Partitioner;
+use super::partitioner::Partitioner;
 use super::ticket::{Ticket, closed_error};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::message::Message;

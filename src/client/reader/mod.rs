@@ -2,7 +2,7 @@
 //! connection failure.
 
 mod batch;
-mod partly;
+mod partial;
 mod settings;
 
 #[cfg(test)]
@@ -20,14 +20,14 @@ use tonic::Code;
 pub use batch::{MessageBatch, Messages};
 pub use settings::{ReaderBuilder, Start};
 
-use partly::PartialBatch;
+use partial::PartialBatch;
 use settings::ReaderConfig;
 
 use super::config::GRPC_MESSAGE_BYTES_MAX;
-use super::connection::silence::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
 use super::connection::{Backoff, Connection, Idempotency, Inbox, should_retry};
 use super::error::{ClientError, RetryClass, reason};
 use super::message::StoredMessage;
+use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
 use crate::wire::v1::read_service_client::ReadServiceClient;
 use crate::wire::v1::{self, read_session_request as request, read_session_response as response};
 

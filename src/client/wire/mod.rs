@@ -2,10 +2,10 @@
 
 mod code;
 mod convert_partition;
-mod newer;
+mod version;
 
 pub use code::code_name;
-pub use newer::{VERSION_2, VERSION_3, newer_settings};
+pub use version::{VERSION_2, VERSION_3, newer_settings};
 
 #[allow(clippy::all, clippy::pedantic, missing_docs)]
 pub mod v1 {

@@ -4,12 +4,12 @@
 //! requests leadership transfers. On every node, the leaders of Raft groups then perform the membership changes and
 //! shard moves that the catalog records.
 
-mod compare;
-mod cut_off;
-mod duties;
+mod consistency;
+mod group_tasks;
 mod liveness;
-mod moves;
-mod pong;
+mod partition;
+mod ping;
+mod shard_moves;
 mod voters;
 
 use std::collections::BTreeSet;
@@ -20,14 +20,14 @@ use futures_util::future::join_all;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
-pub(super) use compare::Comparisons;
-pub(super) use cut_off::watch_for_partition;
-pub(super) use duties::{GroupTaskState, run_group_tasks};
+pub(super) use consistency::Comparisons;
+pub(super) use group_tasks::{GroupTaskState, run_group_tasks};
 pub(super) use liveness::Liveness;
-pub(super) use pong::AbsentShards;
+pub(super) use partition::watch_for_partition;
+pub(super) use ping::AbsentShards;
 
 use super::Control;
-use super::meta::QUORUM_TIMEOUT;
+use super::catalog::QUORUM_TIMEOUT;
 use super::placement::{Action, GroupReport, MetaReport, NodeReport, Reports, Step, plan};
 use super::view::{ShardPlace, StreamView};
 use crate::machine::MetaOutcome;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::duties::{ABORT_TIMEOUT, GroupTask, POLL_INTERVAL, ids};
+use super::group_tasks::{ABORT_TIMEOUT, GroupTask, POLL_INTERVAL, ids};
 use crate::control::Control;
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::{ChangeError, Group};

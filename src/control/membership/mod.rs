@@ -6,13 +6,13 @@
 //! Nodes that are not in a cluster yet also respond to join requests. That lets them detect that no cluster exists and
 //! choose one node to found it.
 
+mod bootstrap;
 mod client;
-mod founding;
 mod proof;
 mod server;
 
+pub use bootstrap::UnjoinedNode;
 pub use client::{JoinError, JoinIdentity, Joined, Joining};
-pub use founding::UnjoinedNode;
 pub use server::{JoinServer, NoPeer};
 
 /// Version of the join protocol.

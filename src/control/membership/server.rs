@@ -8,7 +8,7 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::founding::UnjoinedNode;
+use super::bootstrap::UnjoinedNode;
 use super::proof::{self, Role, Transcript};
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
 use crate::control::{AdminError, Control, unexpected_response};

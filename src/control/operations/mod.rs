@@ -1,8 +1,8 @@
 //! The operator API of the cluster: reports, events, links, and commands such as drain and remove. Any node can serve
 //! it.
 
+mod commands;
 mod error;
-mod orders;
 mod remotes;
 mod report;
 mod status;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::reports::service::{METHODS, ReportService};
 use super::reports::{ClusterState, GroupBytes, NodeReports, ReportCollector, Reporter, meta_record};
 use super::view::{ShardPlace, StreamView, View};
-use super::{Control, news};
+use super::{Control, leader_log};
 use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
 use crate::base::tasks::Tasks;
@@ -24,8 +24,8 @@ use crate::raft::Groups;
 use crate::storage::Store;
 use crate::wire::{internal as pb, v1};
 
+pub use commands::Target;
 pub use error::OperationError;
-pub use orders::Target;
 pub use remotes::Links;
 pub use report::ReportQuery;
 
@@ -79,7 +79,7 @@ impl Operations {
         if let Some(peers) = reporter.groups.peers() {
             peers.serve_calls(METHODS, Arc::new(ReportService(reporter.clone())));
             tasks.spawn_vital("node probe", gatherer.clone().look(tasks.token()));
-            let log_leaders = news::log_leaders(reporter.groups.clone(), reporter.view.clone(), tasks.token());
+            let log_leaders = leader_log::log_leaders(reporter.groups.clone(), reporter.view.clone(), tasks.token());
             tasks.spawn("leader log", log_leaders);
         }
         Arc::new(Self {

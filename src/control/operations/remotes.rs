@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::{DEFAULT_TIMEOUT, OperationError, Operations, orders::outcome_error};
+use super::commands::outcome_error;
+use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::control::view::StreamView;
 use crate::control::{AdminError, Control};
 use crate::machine::MetaOutcome;

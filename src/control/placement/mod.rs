@@ -10,9 +10,9 @@
 
 mod action;
 mod balance;
+mod catalog;
 mod groups;
 mod leaders;
-mod meta;
 mod moves;
 mod report;
 

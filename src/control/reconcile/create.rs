@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{IDLE_INTERVAL, Progress, config_of, is_leader, local_revision};
 use crate::control::Control;
-use crate::control::meta::QUORUM_TIMEOUT;
+use crate::control::catalog::QUORUM_TIMEOUT;
 use crate::control::start::START_TIMEOUT;
 use crate::control::view::StreamView;
 use crate::model::{GroupId, Term};

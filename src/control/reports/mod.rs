@@ -1,9 +1,9 @@
 //! Node reports, and the cluster state, problems and events that are derived from them.
 
+mod cluster_state;
+mod collect;
 pub(super) mod events;
-mod gather;
 mod group_bytes;
-mod picture;
 pub(super) mod problems;
 pub(super) mod replication;
 pub(super) mod service;
@@ -21,10 +21,10 @@ use crate::raft::{Group, Groups, in_sync_replicas};
 use crate::storage::Store;
 use crate::wire::internal as pb;
 
+pub use cluster_state::{ClusterState, meta_record};
+pub use collect::{NodeReports, PROBE_INTERVAL, ReportCollector};
 pub use events::Watcher;
-pub use gather::{NodeReports, PROBE_INTERVAL, ReportCollector};
 pub use group_bytes::GroupBytes;
-pub use picture::{ClusterState, meta_record};
 
 /// A follower counts towards the quorum if it has responded to its leader within this time.
 pub const FOLLOWER_ACK_TIMEOUT: Duration = Duration::from_secs(3);

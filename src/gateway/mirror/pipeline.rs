@@ -10,7 +10,7 @@ use tokio::sync::SemaphorePermit;
 
 use super::Origin;
 use super::store::next_entry;
-use crate::broker::copy::PendingMirror;
+use crate::broker::mirror::PendingMirror;
 use crate::gateway::Gateway;
 use crate::machine::MirrorOutcome;
 use crate::raft::{Group, ShardHandle};

@@ -4,7 +4,7 @@ use std::iter::Peekable;
 use std::sync::Arc;
 
 use super::{ENTRY_BYTES, Origin};
-use crate::broker::instructions::for_accepted_batch;
+use crate::broker::publish::instructions::for_accepted_batch;
 use crate::control::view::StreamView;
 use crate::gateway::Gateway;
 use crate::machine::{MirrorOutcome, MirrorRejection};

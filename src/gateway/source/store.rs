@@ -6,11 +6,11 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::base::RetryClass;
-use crate::broker::ingest::{BatchOptions, Item, ReplyTo};
-use crate::broker::instructions::for_accepted_batch;
+use crate::broker::publish::ingest::{BatchOptions, Item, ReplyTo};
+use crate::broker::publish::instructions::for_accepted_batch;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
-use crate::gateway::gather::{Skipped, SourceBatch};
+use crate::gateway::source::distributor::{Skipped, SourceBatch};
 use crate::machine::{ItemOutcome, PublishRejection};
 use crate::model::BatchView;
 use crate::wire::internal::SourceStamp;

@@ -5,15 +5,15 @@
 mod copies;
 mod dedicated;
 mod groups;
-mod loosened;
 mod moves;
 mod nodes;
 mod outcome;
 mod place;
 mod quorum;
+mod relaxed_limits;
 mod remotes;
 mod requests;
-mod rescued;
+mod rescue;
 mod reuse;
 mod streams;
 mod subjects;
@@ -32,8 +32,8 @@ use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::{StreamSpec, StreamState};
 
 pub use copies::{accepts_publishes, epoch_mark};
-pub use loosened::shards_behind;
 pub use outcome::{LOST, MetaOutcome, MetaRejection};
+pub use relaxed_limits::shards_behind;
 pub use remotes::{addresses_to_keep, normalise_remote};
 use requests::Requests;
 pub use requests::{remembered, remembered_outcome};

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use super::ShardMachine;
-use super::last::newest_of_subject;
-use super::subjects::Subjects;
+use super::lookup::history::newest_of_subject;
+use super::publish::subjects::Subjects;
 use crate::machine::outcome::{Duplicate, PurgeOutcome, PurgeRejection};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;

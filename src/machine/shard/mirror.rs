@@ -9,10 +9,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ShardMachine;
 use super::epochs::Epochs;
-use super::known::OriginIds;
-use super::producers::{BatchResponse, Digest};
-use super::subjects::Subjects;
-use super::trim::{Rule, WorkBudget};
+use super::ids::mirrored::OriginIds;
+use super::publish::producers::{BatchResponse, Digest};
+use super::publish::subjects::Subjects;
+use super::retention::trim::{Rule, WorkBudget};
 use crate::machine::outcome::{MirrorOutcome, MirrorRejection};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::limits::DUPLICATE_IDS_MAX_LEVEL_2;

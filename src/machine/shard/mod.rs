@@ -3,34 +3,16 @@
 //! Every field is either stored in the shard's records or derived from them, so a reloaded machine behaves exactly like
 //! the one that wrote the records. Fields marked as caches never affect the writes or the outcome of an apply.
 
-mod consumer_table;
 mod consumers;
-mod counters;
-mod due;
 mod epochs;
-mod erase;
-mod expectations;
 mod guards;
 mod ids;
-mod known;
-mod last;
-mod markers;
+pub(super) mod lookup;
 mod mirror;
 mod moving;
-mod newest;
-mod per_subject;
-mod producers;
 mod publish;
-mod purge;
-mod quota;
-mod rollup;
-mod sources;
-mod subjects;
-mod timed;
-mod trim;
-mod unchecked;
-mod waiting;
-mod wildcard;
+pub(super) mod retention;
+mod schedules;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -46,23 +28,23 @@ use crate::wire::internal::v1 as pb;
 use crate::wire::v1::DiscardPolicy;
 
 pub use consumers::ConsumerConflict;
-pub use due::ExpiryDeadlines;
 pub use epochs::Epochs;
-pub use known::{PurgesSent, known_ids};
-pub use last::{last_of_subject_now, messages_of_subject};
+pub use ids::mirrored::{PurgesSent, known_ids};
+pub use lookup::history::{last_of_subject_now, messages_of_subject};
+pub use lookup::wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};
 pub use moving::AdoptFault;
-pub use producers::batch_digest;
-pub use waiting::Timing;
-pub use wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};
+pub use publish::producers::batch_digest;
+pub use retention::deadlines::ExpiryDeadlines;
+pub use schedules::Timing;
 
-use consumer_table::ConsumerTable;
+use consumers::table::ConsumerTable;
 use ids::IdWindow;
-use newest::LastMessageCache;
-use producers::Producers;
-use rollup::RollupState;
-use timed::{ExpiredSubjects, PendingTtls};
-use trim::{Head, Rule, Trimmed, WorkBudget};
-use waiting::PendingSchedules;
+use lookup::cache::LastMessageCache;
+use publish::producers::Producers;
+use publish::rollup::RollupState;
+use retention::trim::{Head, Rule, Trimmed, WorkBudget};
+use retention::ttl::{ExpiredSubjects, PendingTtls};
+use schedules::PendingSchedules;
 
 /// If an entry's time is further than this behind the last stamp, an earlier leader's clock was ahead.
 const CLOCK_REGRESSION_LIMIT_US: u64 = 30_000_000;

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::builder::ValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 
-use super::human::Kind;
 use super::table::{SETTINGS, Setting};
+use super::value::Kind;
 
 /// The flags of `mainstem server`. [`super::Effective::load`] merges them with the environment and the file.
 #[derive(Debug, Clone, Default)]

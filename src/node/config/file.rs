@@ -2,8 +2,8 @@
 
 use toml::de::{DeTable, DeValue};
 
-use super::human::Kind;
 use super::table::{SECTIONS, SETTINGS, Setting, find};
+use super::value::Kind;
 
 /// A setting found in the file, with its value as text.
 #[derive(Debug)]

@@ -3,10 +3,10 @@
 
 pub mod args;
 pub mod file;
-pub mod human;
 mod remotes;
 pub mod rules;
 pub mod table;
+pub mod value;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use args::{DevArgs, ServerArgs};
-pub use human::{Addresses, ByteSize, ClientAuth, LogFilter, LogFormat, Tags};
 pub use remotes::Remotes;
 use table::{SECTIONS, SETTINGS, Setting};
+pub use value::{Addresses, ByteSize, ClientAuth, LogFilter, LogFormat, Tags};
 
 use crate::raft::RaftTimings;
 
@@ -399,7 +399,7 @@ impl Effective {
         let rest = text
             .strip_prefix('~')
             .filter(|rest| rest.is_empty() || rest.starts_with('/'));
-        let Some(rest) = rest.filter(|_| setting.kind == human::Kind::Path) else {
+        let Some(rest) = rest.filter(|_| setting.kind == value::Kind::Path) else {
             return Ok(text.to_owned());
         };
         // Earlier versions took `~` literally. A node that has its data there must not start with an empty directory.

@@ -1,6 +1,6 @@
 //! Parses `gateway.remotes`, such as `us us1:7414,us2:7414 allow=read,mirror; ap ap1:7414`.
 
-use super::human::{Addresses, Kind, SettingValue};
+use super::value::{Addresses, Kind, SettingValue};
 use crate::machine::meta::normalise_remote;
 use crate::model::limits::REMOTES_MAX;
 use crate::wire::v1::{Remote, RemoteRight};

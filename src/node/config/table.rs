@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use super::Config;
-use super::human::{Kind, SettingValue};
+use super::value::{Kind, SettingValue};
 use crate::machine::placement::Settings;
 
 /// The definition of one setting.
@@ -129,7 +129,7 @@ macro_rules! settings {
     };
 }
 
-use super::human::{Addresses, ByteSize, ClientAuth, LogFilter, LogFormat, Tags};
+use super::value::{Addresses, ByteSize, ClientAuth, LogFilter, LogFormat, Tags};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;

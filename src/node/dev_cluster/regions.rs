@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::tour::append_examples;
+use super::banner::append_examples;
 use super::{Member, POLL_INTERVAL, START_TIMEOUT, Started};
 use crate::node::config::DevArgs;
-use crate::node::say::print_error;
+use crate::node::console::print_error;
 use crate::wire::v1;
 use v1::gateway_service_client::GatewayServiceClient;
 

@@ -7,7 +7,7 @@ use openraft::RaftSnapshotBuilder;
 use parking_lot::Mutex;
 
 use super::{Snapshot, SnapshotMeta, advance_snapshot, flush};
-use crate::raft::snapshot::GroupSnapshot;
+use crate::raft::state_machine::snapshot::GroupSnapshot;
 use crate::raft::types::Mainstem;
 use crate::storage::StateDb;
 

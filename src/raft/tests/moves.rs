@@ -3,7 +3,7 @@
 use pb::group_command::Op;
 
 use super::*;
-use crate::raft::load;
+use crate::raft::state_machine::load;
 
 const OTHER: GroupId = GroupId::new(8);
 

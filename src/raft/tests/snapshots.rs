@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, Snapshot};
 
-use super::super::load;
-use super::super::snapshot::GroupSnapshot;
 use super::*;
 use crate::model::LogIndex;
+use crate::raft::state_machine::load;
+use crate::raft::state_machine::snapshot::GroupSnapshot;
 
 type Snap = Snapshot<LeaderId, u64, EmptyNode, GroupSnapshot>;
 

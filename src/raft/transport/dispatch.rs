@@ -22,13 +22,13 @@ use tokio::sync::Semaphore;
 
 use super::append::REQUESTS_MAX;
 use super::convert;
-use super::counts::received_bytes;
 use super::outbox::{Lane, Outbox};
 use super::service::Services;
 use super::session::SERVICE_CALLS_MAX;
+use super::session_metrics::received_bytes;
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::codec::{log_id_from_pb, vote_from_pb, vote_to_pb};
-use crate::raft::purge::LeaderHints;
+use crate::raft::log::purge::LeaderHints;
 use crate::raft::state_machine::GroupStateMachine;
 use crate::raft::types::Mainstem;
 use crate::wire::internal as pb;

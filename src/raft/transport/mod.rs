@@ -9,32 +9,30 @@
 //! response for `append_timeout` is aborted so that it does not block the leader's log purge.
 
 mod append;
-mod callers;
 mod config;
 mod convert;
-mod counts;
 mod dispatch;
 mod handshake;
+mod inbound;
 mod known_peers;
-mod link;
 mod map;
 mod network;
 mod outbox;
+mod peers;
 mod server;
 mod service;
 mod session;
-mod snapshot_progress;
-mod snapshot_receive;
-mod snapshot_send;
+mod session_metrics;
+pub(super) mod snapshot;
 
 pub use config::{Dial, PeerConfig, PeerConfigError, PeerIdentity, PeerStream};
 pub use handshake::HandshakeError;
 pub use known_peers::{KnownPeer, NoMemory, PeerMemory};
-pub use link::{LinkReport, Peers};
 pub use map::PeerMap;
+pub use peers::{LinkReport, Peers};
 pub use server::PeerServer;
 pub use service::{CallError, CallFailure, PeerMethod, PeerService, PendingCall};
-pub use snapshot_progress::{SnapshotDirection, SnapshotPhase, SnapshotProgress};
+pub use snapshot::progress::{SnapshotDirection, SnapshotPhase, SnapshotProgress};
 
 pub(super) use append::VOTE_DELAY;
 pub(super) use dispatch::{RaftHandle, Replicas};

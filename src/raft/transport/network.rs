@@ -19,12 +19,12 @@ use rand::Rng as _;
 
 use super::append::{append, unreachable};
 use super::convert;
-use super::link::Peers;
+use super::peers::Peers;
 use super::session::Session;
 use crate::model::{GroupId, ReplicaId};
 use crate::raft::codec::{log_id_to_pb, vote_from_pb, vote_to_pb};
-use crate::raft::purge::PurgeHold;
-use crate::raft::snapshot::GroupSnapshot;
+use crate::raft::log::purge::PurgeHold;
+use crate::raft::state_machine::snapshot::GroupSnapshot;
 use crate::raft::types::{LeaderId, Mainstem, Vote};
 use crate::wire::internal as pb;
 

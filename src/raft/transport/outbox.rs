@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use futures_util::Stream;
 use parking_lot::Mutex;
 
-use super::counts::sent_bytes;
+use super::session_metrics::sent_bytes;
 use crate::wire::internal as pb;
 
 /// Maximum number of queued messages per lane. Reaching it means that the peer has stopped reading.

@@ -15,8 +15,8 @@ use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-use super::link::Peers;
 use super::outbox::Lane;
+use super::peers::Peers;
 use super::session::{CallPermits, SentCall, Session};
 use crate::base::RetryClass;
 use crate::model::NodeId;

@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::append::REQUESTS_MAX;
 use super::config::PeerConfig;
-use super::counts::CallMetrics;
 use super::outbox::{Lane, Outbox};
+use super::session_metrics::CallMetrics;
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::wire::internal as pb;
 

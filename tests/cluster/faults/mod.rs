@@ -1,14 +1,14 @@
 //! Fault injection against clusters under load, with checks of the resulting histories.
 
 mod checker;
+mod disk_full;
 mod disks;
-mod full;
 mod namespaces;
 mod quorum;
 mod random;
 mod replace;
 mod schedule;
-mod slow;
+mod slow_disks;
 mod upgrade;
 mod verify;
 mod workers;

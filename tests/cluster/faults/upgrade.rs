@@ -12,9 +12,9 @@ use mainstem::wire::VERSION_2;
 
 use super::random::{name_of, streams};
 use super::verify;
-use crate::gateways::Region;
 use crate::harness::net::own_address;
 use crate::harness::{Cluster, Crowd, History, Node, Options, cli, seed, until};
+use crate::regions::forwarding::Region;
 
 fn released() -> PathBuf {
     let program = std::env::var_os("MAINSTEM_RELEASED");

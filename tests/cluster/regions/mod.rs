@@ -1,12 +1,17 @@
 //! Multi-region tests (links, forwarding, mirrors, sources and failover) and their shared helpers.
 
-mod calls;
-mod lines;
-mod nodes;
+mod fencing;
+pub(super) mod forwarding;
+pub(super) mod link_setup;
+pub(super) mod mirror_edge_cases;
+pub(super) mod mirrors;
+mod multi_node;
+mod network_faults;
 mod paused;
 mod pitfalls;
 mod retention;
-mod takeover;
+mod routing;
+pub(super) mod sources;
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -15,7 +20,6 @@ use std::time::{Duration, Instant};
 use mainstem::wire::v1;
 use rand::RngCore;
 
-use crate::gateways::{Region, link, spec};
 use crate::harness::api::Read;
 use crate::harness::batch::Record;
 use crate::harness::copies::is_prefix;
@@ -23,7 +27,8 @@ use crate::harness::messages::message_of;
 use crate::harness::net::{Link, Proxy};
 use crate::harness::traffic::{Watcher, Writers};
 use crate::harness::{Failure, History, Node, TIMEOUT};
-use crate::mirrors::ALL;
+use forwarding::{Region, link, spec};
+use mirrors::ALL;
 
 const ORDERS: &str = "orders";
 

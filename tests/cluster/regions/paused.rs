@@ -9,14 +9,14 @@ use super::{
     ORDERS, Wan, catches_up, create, create_mirror, follows, grows, has_role, links_are, publish_bulk, read, rejoin,
     two_regions_with_wan, two_shards, wait_for_output, wait_until_equal,
 };
-use crate::gateways::{Region, link, spec};
 use crate::harness::batch::Record;
 use crate::harness::copies::kept_after_promotion;
 use crate::harness::messages::message_of;
 use crate::harness::net::Flow;
 use crate::harness::traffic::{Watcher, Writers};
 use crate::harness::{History, Node, cli, seed};
-use crate::mirrors::ALL;
+use crate::regions::forwarding::{Region, link, spec};
+use crate::regions::mirrors::ALL;
 
 /// A call that waits for another cluster takes at least 5 seconds, so a faster one did not wait.
 const LOCAL_CALL_LIMIT: Duration = Duration::from_secs(4);

@@ -11,12 +11,12 @@ use super::{
     ORDERS, catches_up, create, create_mirror, describe, eventually, has_role, links, publish, publish_bulk, read,
     rejoin, status, wait_for, wait_for_output, wait_until_equal,
 };
-use crate::gateways::{Region, link_named, spec};
 use crate::harness::api::Event;
 use crate::harness::copies::{Kept, kept_after_promotion};
 use crate::harness::net::Flow;
 use crate::harness::{History, Node};
-use crate::mirrors::{ALL, two_regions};
+use crate::regions::forwarding::{Region, link_named, spec};
+use crate::regions::mirrors::{ALL, two_regions};
 
 async fn force(node: &Node) {
     wait_for_output(node, "mirror promote orders --force --yes", "written here").await;

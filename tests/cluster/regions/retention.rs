@@ -1,8 +1,8 @@
 //! Promotions of streams whose consumers decide which messages are retained.
 
 use super::wait_for_output;
-use crate::gateways::Region;
-use crate::mirrors::{publish, two_regions};
+use crate::regions::forwarding::Region;
+use crate::regions::mirrors::{publish, two_regions};
 
 const PROMOTE: &str = "mirror promote events";
 

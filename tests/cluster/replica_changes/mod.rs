@@ -3,7 +3,7 @@
 //! No acknowledged message may be lost, duplicated or reordered. Publishers see only latency, not errors, and tailing
 //! readers keep their sessions.
 
-mod flow;
+mod workload;
 
 use std::collections::BTreeMap;
 use std::process::{Command, Output};
@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flow::{Seen, Workload, client, publish};
 use mainstem::client::proto::{GetReportResponse, NodeState, ReplicaState, StreamSpec};
 use mainstem::client::{Client, Target};
 use mainstem::wire::v1;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+use workload::{Seen, Workload, client, publish};
 
 use crate::harness::{Cluster, Node, Options, TIMEOUT, cli, until};
 

@@ -41,7 +41,7 @@ mod control;
 mod fds;
 #[cfg(not(test))]
 mod hooks;
-mod layer;
+mod journal;
 mod names;
 mod paths;
 mod power;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use libc::{c_int, c_long};
 
-use crate::layer::Fix;
+use crate::journal::Fix;
 use crate::names::Undo;
 use crate::rng::Rng;
 use crate::world::{WorldGuard, stat_fd};

@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use libc::{c_int, stat};
 
-use crate::layer::Journal;
+use crate::journal::Journal;
 use crate::names::{DirChange, Names};
 use crate::{config, paths, power, real};
 

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mainstem::control::takeover::is_later;
+use mainstem::control::failover::is_later;
 use mainstem::machine::{Epochs, StoredItem};
 use mainstem::model::{Sequence, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, CopyRole};

@@ -4,7 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mainstem::control::takeover::{self, PromotionDecision};
+use mainstem::control::failover;
+use mainstem::control::failover::PromotionDecision;
 use mainstem::machine::shard::PurgesSent;
 use mainstem::machine::{Epochs, FEATURE_LEVEL, MetaOutcome, MirrorOutcome, MirrorRejection};
 use mainstem::model::{Sequence, StreamId};
@@ -167,7 +168,7 @@ impl World {
                     let own = self.clusters[at].copy();
                     if own.hand_over == mark {
                         self.trace(at, format_args!("is rejected by {}", CLUSTERS[from]));
-                        self.change(at, takeover::cancel_promotion(&own, "no".into()));
+                        self.change(at, failover::cancel_promotion(&own, "no".into()));
                     }
                 }
                 Message::Sealed { .. } | Message::Rejected { .. } => {}
@@ -275,15 +276,15 @@ impl World {
     /// Sends this cluster's copy state to another cluster.
     pub fn send_state(&mut self, at: usize, to: usize, asks: bool) {
         let stream = &self.clusters[at].stream;
-        let theirs = Box::new(takeover::copy_state(&stream.stream_id, stream.copy.as_ref()));
+        let theirs = Box::new(failover::copy_state(&stream.stream_id, stream.copy.as_ref()));
         self.send(at, to, Message::Compare { theirs, asks });
     }
 
     fn receive_state(&mut self, at: usize, from: usize, theirs: &pb::CopyState) {
         let own = self.clusters[at].copy();
         let may_follow = |writer: &str| self.links.joins(at, number_of(writer));
-        if let Some(copy) = takeover::on_remote_state(&own, CLUSTERS[from], theirs, may_follow) {
-            let (role, epoch) = (theirs.role(), takeover::epoch_of(theirs.epoch).number);
+        if let Some(copy) = failover::on_remote_state(&own, CLUSTERS[from], theirs, may_follow) {
+            let (role, epoch) = (theirs.role(), failover::epoch_of(theirs.epoch).number);
             let (from, named) = (CLUSTERS[from], &theirs.cluster);
             self.trace(
                 at,
@@ -331,7 +332,7 @@ impl World {
             ends,
         } = request;
         let cluster = &self.clusters[at];
-        match takeover::on_promotion_request(&cluster.copy(), CLUSTERS[from], mark, epoch) {
+        match failover::on_promotion_request(&cluster.copy(), CLUSTERS[from], mark, epoch) {
             PromotionDecision::EpochMismatch => {}
             PromotionDecision::Seal(copy) => {
                 self.change(at, *copy);
@@ -352,7 +353,7 @@ impl World {
 
     fn grant(&mut self, at: usize, to: usize, request: Request) {
         if let Some(sealed) = self.still_sealed(self.clusters[at].copy(), CLUSTERS[to], request) {
-            let (copy, epoch) = takeover::grant(&sealed);
+            let (copy, epoch) = failover::grant(&sealed);
             self.change(at, copy);
             self.ledger.grant(epoch.mark);
             self.saw("granted");
@@ -363,7 +364,7 @@ impl World {
     /// An operator makes a copy mirror the cluster that has taken over the stream.
     pub fn rejoin(&mut self, at: usize) {
         let (cluster, own) = (&self.clusters[at], self.clusters[at].copy());
-        if takeover::rejoin(&own).is_err() || !cluster.is_settled() || !self.links.joins(at, number_of(&own.cluster)) {
+        if failover::rejoin(&own).is_err() || !cluster.is_settled() || !self.links.joins(at, number_of(&own.cluster)) {
             return;
         }
         let origin = &self.clusters[number_of(&own.cluster)];
@@ -378,7 +379,7 @@ impl World {
     }
 
     fn commit_rejoin(&mut self, at: usize, compared: &pb::StreamRecord, has_more: bool) {
-        let next = takeover::rejoin(compared.copy.as_ref().unwrap()).unwrap();
+        let next = failover::rejoin(compared.copy.as_ref().unwrap()).unwrap();
         let cluster = &mut self.clusters[at];
         if !has_more {
             if cluster.stream.copy == compared.copy {

@@ -3,16 +3,16 @@
 use std::fmt;
 use std::sync::Arc;
 
-use mainstem::control::takeover;
+use mainstem::control::failover;
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MetaOutcome, PublishRejection};
 use mainstem::model::Term;
 use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
 
 use super::EventCounts;
 use super::cluster::{CLUSTERS, Cluster, SHARDS, slot_of};
+use super::injected_bugs::Planted;
 use super::invariants::{Ledger, PRODUCERS};
 use super::messages::{Links, Message};
-use super::planted::Planted;
 use super::schedule::{Promotions, Rng, Schedule, Step};
 use crate::support::copies::item;
 
@@ -242,7 +242,7 @@ impl World {
         if own.hand_over == 0 {
             let mark = self.rng.next();
             self.ledger.mint(at, mark);
-            self.change(at, takeover::request_promotion(&own, mark).unwrap());
+            self.change(at, failover::request_promotion(&own, mark).unwrap());
         }
         self.request_failover(at, false);
     }
@@ -251,13 +251,13 @@ impl World {
         let own = self.clusters[at].copy();
         let mark = self.forced_mark(&own);
         self.ledger.mint(at, mark);
-        self.change(at, takeover::force_promotion(&own, mark).unwrap());
+        self.change(at, failover::force_promotion(&own, mark).unwrap());
         self.saw("forced");
     }
 
     /// Reopens the stream after a failover has timed out.
     pub fn reopen(&mut self, at: usize) {
-        if let Some(copy) = takeover::abort_failover(&self.clusters[at].copy()) {
+        if let Some(copy) = failover::abort_failover(&self.clusters[at].copy()) {
             self.change(at, copy);
             self.saw("reopened");
         }
@@ -276,7 +276,7 @@ impl World {
 }
 
 pub fn describe(copy: &pb::StreamCopy) -> String {
-    let epoch = takeover::epoch_of(copy.epoch);
+    let epoch = failover::epoch_of(copy.epoch);
     let how = if epoch.granted { "granted " } else { "" };
     format!(
         "{:?} ({:?}, {how}epoch {} marked {:x}, hand-over {:x})",

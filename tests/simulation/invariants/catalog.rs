@@ -15,7 +15,7 @@ use mainstem::wire::internal as pb;
 use super::one_leader::Members;
 use super::seal_before_adopt::SealBeforeAdopt;
 use super::{Verdict, Violation, violation};
-use crate::net::NodeNo;
+use crate::env::net::NodeNo;
 
 pub const NAME: &str = "the catalog protects all data";
 

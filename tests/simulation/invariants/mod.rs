@@ -1,10 +1,10 @@
 //! The invariants that the simulation checks. Each checker receives observations of the nodes and reports violations.
 
-pub mod acked_stays;
-pub mod alike;
 pub mod catalog;
 pub mod consumed;
 pub mod dense;
+pub mod determinism;
+pub mod durability;
 pub mod log_matching;
 pub mod one_leader;
 pub mod one_owner;
@@ -37,8 +37,8 @@ pub fn violation(invariant: &'static str, what: impl Into<String>) -> Violation 
 pub struct Invariants {
     pub one_leader: one_leader::OneLeader,
     pub log_matching: log_matching::LogMatching,
-    pub durability: acked_stays::Durability,
-    pub determinism: alike::Determinism,
+    pub durability: durability::Durability,
+    pub determinism: determinism::Determinism,
     pub dense: dense::Dense,
     pub one_owner: one_owner::OneOwner,
     pub seal_before_adopt: seal_before_adopt::SealBeforeAdopt,

@@ -3,7 +3,7 @@
 //! This is the hottest code path: every published and delivered message passes through it.
 
 mod build;
-mod place;
+mod position;
 mod record;
 mod view;
 

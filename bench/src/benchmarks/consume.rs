@@ -1,0 +1,106 @@
+//! Consumer throughput with several clients and an ack for each message.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use mainstem::client::Client;
+use mainstem::client::proto::ConsumerSpec;
+use tokio::task::JoinSet;
+
+use crate::compare::{Measure, run_alternating};
+use crate::lab::Lab;
+use crate::mainstem::{STREAM, Server};
+use crate::nats::{NatsServer, unavailable_reason};
+use crate::payload::Payloads;
+use crate::report::{Baseline, Goal, Row, Rows};
+
+const MESSAGE_BYTES: usize = 128;
+const NODES: usize = 3;
+pub const CLIENTS: usize = 4;
+
+/// Both servers hold the same messages. Each round uses a new consumer and ends when every message is acknowledged.
+pub async fn with_acks(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let messages: u64 = if lab.quick { 20_000 } else { 400_000 };
+    let nats_missing = unavailable_reason(lab, false);
+    let mut server = None;
+    if lab.includes("mainstem") {
+        let started = Server::with_stream(lab, NODES).await?;
+        started.fill(STREAM, MESSAGE_BYTES, messages, 1).await?;
+        server = Some(started);
+    }
+    let mut nats = None;
+    if lab.includes("nats-default") && nats_missing.is_none() {
+        let mut started = NatsServer::start(lab, false, NODES).await?;
+        started.fill(&Payloads::new(MESSAGE_BYTES, 0), messages).await?;
+        nats = Some(started);
+    }
+    let mainstem_run = server.as_ref().map(|server| -> Measure<'_> {
+        Box::new(move |round| Box::pin(async move { consume(server, &format!("c{round}"), messages).await }))
+    });
+    let nats_run = nats.as_ref().map(|nats| -> Measure<'_> {
+        Box::new(move |round| Box::pin(async move { nats.consume(&format!("c{round}"), CLIENTS, messages).await }))
+    });
+    let [own, its] = run_alternating(lab, "msg/s", mainstem_run, nats_run).await?;
+    let mut rows = Rows::new(name, lab.run, lab.conditions());
+    rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
+    rows.condition("messages", messages);
+    rows.condition("replicas", NODES);
+    rows.condition("clients", format!("{CLIENTS}, each with its own connection"));
+    let against = Some(Baseline {
+        name: "nats-default",
+        rounds: &its,
+    });
+    let (bar, stretch) = (Goal::RatioAtLeast(3.0), Goal::RatioAtLeast(10.0));
+    rows.push(name, "msg/s", &own, against, Some(bar), Some(stretch));
+    if let Some(why) = nats_missing {
+        rows.note(why);
+    }
+    Ok(rows.done())
+}
+
+async fn consume(server: &Server, name: &str, messages: u64) -> Result<f64> {
+    let client = server.client().await?;
+    let spec = ConsumerSpec {
+        name: name.to_owned(),
+        ..ConsumerSpec::default()
+    };
+    client.create_consumer(STREAM, spec).await?;
+    let done = Arc::new(AtomicU64::new(0));
+    let begin = Instant::now();
+    let mut clients = JoinSet::new();
+    for _ in 0..CLIENTS {
+        clients.spawn(run_client(
+            server.client().await?,
+            name.to_owned(),
+            done.clone(),
+            messages,
+        ));
+    }
+    while let Some(ended) = clients.join_next().await {
+        ended??;
+    }
+    let elapsed = begin.elapsed();
+    let consumer = client.get_consumer(STREAM, name).await?;
+    let acknowledged: u64 = consumer.shards.iter().map(|shard| shard.acknowledged).sum();
+    ensure!(
+        acknowledged == messages,
+        "{acknowledged} of {messages} messages are acknowledged"
+    );
+    client.delete_consumer(STREAM, name).await?;
+    Ok(messages as f64 / elapsed.as_secs_f64())
+}
+
+async fn run_client(client: Client, name: String, done: Arc<AtomicU64>, messages: u64) -> Result<()> {
+    let mut consumer = client.consumer(STREAM, name).prefetch(10_000).open().await?;
+    while done.load(Ordering::Relaxed) < messages {
+        let next = tokio::time::timeout(std::time::Duration::from_millis(50), consumer.next());
+        if let Ok(Some(message)) = next.await.unwrap_or(Ok(None)) {
+            message.ack();
+            done.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+    consumer.close().await?;
+    Ok(())
+}

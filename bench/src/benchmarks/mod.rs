@@ -1,0 +1,294 @@
+//! The list of benchmarks and their targets.
+
+mod consume;
+mod create;
+mod deliver;
+mod disk;
+mod failover;
+mod filter;
+mod idle_consumers;
+mod kv;
+mod many_streams;
+mod memory;
+mod mirror;
+mod publish;
+mod publish_latency;
+mod read;
+mod rebuild;
+mod regions;
+mod reports;
+mod restart;
+mod rolling;
+mod scaling;
+mod shards;
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use futures_util::future::BoxFuture;
+
+use crate::lab::Lab;
+use crate::report::Row;
+
+/// A benchmark. Its name must stay stable, because reports are compared by name.
+pub struct Benchmark {
+    pub name: &'static str,
+    pub about: &'static str,
+    /// Time after which the benchmark is aborted.
+    pub timeout: Duration,
+    pub measure: for<'a> fn(&'a Lab, &'static str) -> BoxFuture<'a, Result<Vec<Row>>>,
+}
+
+const TIMEOUT: Duration = Duration::from_secs(20 * 60);
+
+pub const ALL: &[Benchmark] = &[
+    Benchmark {
+        name: "pub-128-1subj",
+        about: "asynchronous publish, 128 B, one subject. Target: 3 x nats-server's default, 40 % of the storage limit",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(publish::small(lab, name, 1)),
+    },
+    Benchmark {
+        name: "pub-128-1000subj",
+        about: "like pub-128-1subj, with 1,000 subjects",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(publish::small(lab, name, 1_000)),
+    },
+    Benchmark {
+        name: "pub-1k",
+        about: "asynchronous publish, 1 KiB. Target: 10 x nats-server with sync always, 50 % of the storage limit",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(publish::kibibyte(lab, name)),
+    },
+    Benchmark {
+        name: "pub-one-p50",
+        about: "ack latency of sequential publishes. Target: no higher than nats-server with sync always",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 1, 0.7)),
+    },
+    Benchmark {
+        name: "shards-5ms",
+        about: "1, 100 and 1,000 shards with a 5 ms fsync. Target: total throughput does not drop",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(shards::sharing(lab, name)),
+    },
+    Benchmark {
+        name: "read-128",
+        about: "read from the beginning, 128 B. Target: 5 x nats-server's ordered consumer",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(read::from_the_beginning(lab, name, 1)),
+    },
+    Benchmark {
+        name: "memory-10g",
+        about: "resident memory while ingesting 10 GiB. Target: flat and below 700 MiB",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(memory::while_ingesting(lab, name)),
+    },
+    Benchmark {
+        name: "write-amp",
+        about: "bytes written to disk per byte published, 1 KiB messages. Target: at most 2.6",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(disk::write_amplification(lab, name)),
+    },
+    Benchmark {
+        name: "space-after-trim",
+        about: "disk usage 60 s after trims with mixed retention. Target: at most 1.3 x the live bytes",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(disk::space_after_trim(lab, name)),
+    },
+    Benchmark {
+        name: "restart-1g",
+        about: "time from a restart after kill -9 to the next ack, with 1 GiB stored. Target: below 2 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(restart::with_data(lab, name)),
+    },
+    Benchmark {
+        name: "r3-pub-128",
+        about: "three nodes, 128 B, quorum fsync. Target: 3 x nats-server's default, 35 % of the storage limit",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(publish::replicated_small(lab, name)),
+    },
+    Benchmark {
+        name: "r3-pub-1k",
+        about: "three nodes, 1 KiB, quorum fsync. Target: 2 x nats-server with sync always, 50 % of the storage limit",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(publish::replicated_kibibyte(lab, name)),
+    },
+    Benchmark {
+        name: "r3-pub-one-p50",
+        about: "three nodes, ack latency of sequential publishes. Target: no higher than nats-server with sync always",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 3, 0.6)),
+    },
+    Benchmark {
+        name: "pub-keep1",
+        about: "publish 128 B to 100,000 subjects, keeping one message each. Target: 3 x nats-server's default",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(publish::keeping_one(lab, name)),
+    },
+    Benchmark {
+        name: "filter-1of1000",
+        about: "read one of 1,000 subjects from 5 million messages. Target: 10 x nats-server's default",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(filter::one_subject(lab, name)),
+    },
+    Benchmark {
+        name: "r3-read-128",
+        about: "three replicas, read from the beginning, 128 B. Target: 5 x nats-server's default",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(read::from_the_beginning(lab, name, 3)),
+    },
+    Benchmark {
+        name: "r3-kv",
+        about: "three replicas, key-value put and get. Target: 2 x nats-server's default",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(kv::put_and_get(lab, name)),
+    },
+    Benchmark {
+        name: "r3-deliver",
+        about: "three replicas, publish-to-delivery latency at 1,000 messages/s. Target: median below 2 ms",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(deliver::latency(lab, name)),
+    },
+    Benchmark {
+        name: "idle-consumers",
+        about: "10,000 idle consumers of one stream. Target: 0.1 cores, 300 MiB more memory, failover within 2 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(idle_consumers::idle(lab, name)),
+    },
+    Benchmark {
+        name: "fan-out-2k",
+        about: "one message with 2,000 connected filtered consumers. Target: 4 log entries, 3 x the CPU of one consumer",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(scaling::fan_out(lab, name)),
+    },
+    Benchmark {
+        name: "ids-5m",
+        about: "publish with message ids for 5 minutes. Target: 50,000 messages/s, less than 256 MiB more memory",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(scaling::message_ids(lab, name)),
+    },
+    Benchmark {
+        name: "kv-200k",
+        about: "load and overwrite 200,000 keys. Target: at most 13 x the CPU time of 20,000 keys",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(scaling::bucket_size(lab, name)),
+    },
+    Benchmark {
+        name: "interest-2k",
+        about: "an interest stream with 2,000 filtered consumers. Target: at most 2 x the CPU time of 200",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(scaling::interest(lab, name)),
+    },
+    Benchmark {
+        name: "r3-consume-128",
+        about: "three nodes, 128 B, one consumer with four clients and explicit acks. Target: 3 x nats-server's default",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(consume::with_acks(lab, name)),
+    },
+    Benchmark {
+        name: "failover",
+        about: "time from kill -9 of a shard's leader to the next ack. Target: median below 0.6 s, worst of 50 below 2 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(failover::kills(lab, name)),
+    },
+    Benchmark {
+        name: "step-down",
+        about: "time from a leadership transfer request to the new leader's first ack. Target: below 100 ms",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(failover::step_downs(lab, name)),
+    },
+    Benchmark {
+        name: "rolling-restart",
+        about: "rolling restart under full load. Target: no pause of 1 s or longer",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(rolling::restart(lab, name)),
+    },
+    Benchmark {
+        name: "report-100k",
+        about: "health check and cluster report with 100,000 shards. Target: health below 1 s, report time linear",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(reports::by_size(lab, name)),
+    },
+    Benchmark {
+        name: "idle-10k",
+        about: "10,000 idle streams with three replicas. Target: 0.25 cores, 1 GiB per node, failover within 5 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(many_streams::idle(lab, name)),
+    },
+    Benchmark {
+        name: "pub-1000",
+        about: "publish to 1,000 replicated streams. Target: 0.7 x the throughput of one stream with 1,000 publishers",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(many_streams::publishing(lab, name)),
+    },
+    Benchmark {
+        name: "create-r3",
+        about: "create a stream with three replicas. Target: below 50 ms",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(create::streams(lab, name)),
+    },
+    Benchmark {
+        name: "rebuild-1g",
+        about: "rebuild a 1 GiB replica. Target: 100 MiB/s, with concurrent publishing slowed by less than 30 %",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(rebuild::from_scratch(lab, name)),
+    },
+    Benchmark {
+        name: "mirror-128",
+        about: "mirror throughput, 128 B. Target: catch up at 0.7 x the local publish rate and 3 x nats-server; 0.4 \
+            x while publishing",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(mirror::throughput(lab, name)),
+    },
+    Benchmark {
+        name: "mirror-lag",
+        about: "mirror lag at 10,000 messages/s. Target: readable from the mirror within 150 ms",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(mirror::lag(lab, name)),
+    },
+    Benchmark {
+        name: "mirror-cut",
+        about: "the link between regions is cut for a minute under load. Target: catch up within 20 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(mirror::cut(lab, name)),
+    },
+    Benchmark {
+        name: "remote-pub-one",
+        about: "sequential publishes to a stream in the other region. Target: the round trip plus 5 ms",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(regions::remote_publish(lab, name)),
+    },
+    Benchmark {
+        name: "region-away",
+        about: "publish while the other region is paused or unreachable. Target: median latency within 5 %",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(regions::remote_offline(lab, name)),
+    },
+    Benchmark {
+        name: "promote",
+        about: "promote a mirror while a client publishes. Target: a pause below 1 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(regions::promote(lab, name)),
+    },
+    Benchmark {
+        name: "idle-regions",
+        about: "two regions with 1,000 idle streams each. Target: 0.5 cores in total",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(regions::idle(lab, name)),
+    },
+];
+
+/// Returns the named benchmarks in list order, or all of them if `names` is empty.
+pub fn choose(names: &[String]) -> Result<Vec<&'static Benchmark>> {
+    for name in names {
+        if !ALL.iter().any(|f| f.name == name) {
+            let known: Vec<_> = ALL.iter().map(|f| f.name).collect();
+            bail!("unknown benchmark {name}; choose from {}", known.join(", "));
+        }
+    }
+    Ok(ALL
+        .iter()
+        .filter(|f| names.is_empty() || names.iter().any(|n| n == f.name))
+        .collect())
+}

@@ -1,0 +1,141 @@
+//! Throughput of asynchronous publishing.
+
+use anyhow::Result;
+
+use crate::lab::Lab;
+use crate::load::{PublishLoad, System, alternate};
+use crate::mainstem::Mainstem;
+use crate::nats::{Nats, unavailable_reason};
+use crate::report::{Baseline, Goal, Row, Rows};
+use crate::storage_limit::StorageLimit;
+
+const UNIT: &str = "msg/s";
+
+/// Random messages of 128 bytes.
+pub async fn small(lab: &Lab, name: &str, subjects: usize) -> Result<Vec<Row>> {
+    let load = PublishLoad::new(lab, 128, subjects);
+    let rivals = [
+        Comparison::nats(lab, false, Some(Goal::RatioAtLeast(3.0)), Some(Goal::RatioAtLeast(6.0))),
+        Comparison::limit(Goal::RatioAtLeast(0.4), Some(Goal::RatioAtLeast(0.6))),
+    ];
+    compare(lab, name, &load, &rivals).await
+}
+
+/// Random messages of 1 KiB.
+pub async fn kibibyte(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let load = PublishLoad::new(lab, 1_024, 1);
+    let rivals = [
+        Comparison::nats(lab, true, Some(Goal::RatioAtLeast(10.0)), None),
+        Comparison::limit(Goal::RatioAtLeast(0.5), None),
+        Comparison::nats(lab, false, None, Some(Goal::RatioAtLeast(1.2))),
+    ];
+    compare(lab, name, &load, &rivals).await
+}
+
+/// Random messages of 128 bytes on three replicas.
+pub async fn replicated_small(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let load = replicated(PublishLoad::new(lab, 128, 1));
+    let rivals = [
+        Comparison::nats(lab, false, Some(Goal::RatioAtLeast(3.0)), Some(Goal::RatioAtLeast(5.0))),
+        Comparison::limit(Goal::RatioAtLeast(0.35), Some(Goal::RatioAtLeast(0.5))),
+    ];
+    compare(lab, name, &load, &rivals).await
+}
+
+/// Random messages of 1 KiB on three replicas.
+pub async fn replicated_kibibyte(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let load = replicated(PublishLoad::new(lab, 1_024, 1));
+    let rivals = [
+        Comparison::nats(lab, true, Some(Goal::RatioAtLeast(2.0)), None),
+        Comparison::limit(Goal::RatioAtLeast(0.5), None),
+        Comparison::nats(lab, false, None, Some(Goal::RatioAtLeast(1.5))),
+    ];
+    compare(lab, name, &load, &rivals).await
+}
+
+/// Random messages of 128 bytes, retaining only the last one per subject.
+pub async fn keeping_one(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let load = PublishLoad {
+        max_per_subject: 1,
+        ..PublishLoad::new(lab, 128, 100_000)
+    };
+    let rivals = [Comparison::nats(lab, false, Some(Goal::RatioAtLeast(3.0)), None)];
+    compare(lab, name, &load, &rivals).await
+}
+
+fn replicated(load: PublishLoad) -> PublishLoad {
+    PublishLoad { replicas: 3, ..load }
+}
+
+/// A system that Mainstem is compared with, and the target for that comparison.
+struct Comparison {
+    system: Box<dyn System>,
+    target: Option<Goal>,
+    stretch: Option<Goal>,
+    /// The reason why the system cannot be measured, if there is one.
+    unavailable: Option<String>,
+}
+
+impl Comparison {
+    fn nats(lab: &Lab, sync_always: bool, target: Option<Goal>, stretch: Option<Goal>) -> Self {
+        Self {
+            system: Box::new(Nats::new(sync_always)),
+            target,
+            stretch,
+            unavailable: unavailable_reason(lab, sync_always),
+        }
+    }
+
+    fn limit(target: Goal, stretch: Option<Goal>) -> Self {
+        Self {
+            system: Box::new(StorageLimit),
+            target: Some(target),
+            stretch,
+            unavailable: None,
+        }
+    }
+}
+
+/// Runs the load and returns one row per comparison.
+async fn compare(lab: &Lab, name: &str, load: &PublishLoad, comparisons: &[Comparison]) -> Result<Vec<Row>> {
+    let mut systems: Vec<&dyn System> = vec![&Mainstem];
+    systems.extend(
+        comparisons
+            .iter()
+            .filter(|r| r.missing.is_none())
+            .map(|r| &*r.contestant),
+    );
+    let outcome = alternate(lab, load, &systems).await?;
+    let rates_of = |system: &str| {
+        let which = systems.iter().position(|c| c.name() == system);
+        which.map_or(&[][..], |n| &outcome.rates[n])
+    };
+
+    let mut rows = Rows::new(name, lab.run, lab.conditions());
+    for (what, value) in load.conditions() {
+        rows.condition(&what, value);
+    }
+    for (what, value) in &outcome.details {
+        rows.condition(what, value);
+    }
+    let own = rates_of(Mainstem.name());
+    for comparison in comparisons {
+        let system_name = comparison.system.name();
+        let against = Baseline {
+            name: system_name,
+            rounds: rates_of(system_name),
+        };
+        rows.push(
+            &format!("{name}/{rival_name}"),
+            UNIT,
+            own,
+            Some(against),
+            comparison.target,
+            comparison.stretch,
+        );
+        if let Some(why) = &comparison.unavailable {
+            rows.note(why);
+        }
+    }
+    Ok(rows.done())
+}

@@ -1,0 +1,4 @@
+//! DESCRIBE THIS MODULE.
+
+pub(super) mod expiry;
+pub(super) mod purge;

@@ -1,0 +1,178 @@
+//! Purges a shard through its leader, which may be local or remote.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::base::RetryClass;
+use crate::broker::error::PublishError;
+use crate::broker::relay::{CallResult, encoded, malformed, rejected};
+use crate::broker::router::Route;
+use crate::broker::{Broker, ShardAccess};
+use crate::machine::{GroupOutcome, PurgeRejection};
+use crate::model::{GroupId, ShardId};
+use crate::raft::transport::{CallFailure, PeerMethod};
+use crate::raft::{Applied, Group, ProposeError};
+use crate::wire::internal as pb;
+use pb::relay_purged::Result as Reply;
+
+/// Time to wait for a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Time to wait for one purge entry. After that, its outcome is unknown.
+const ENTRY_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Broker {
+    /// Purges a shard and returns the number of messages removed. A large purge takes several log entries.
+    pub async fn purge_at_leader(&self, access: &ShardAccess, purge: pb::Purge) -> Result<u64, PublishError> {
+        let shard = access.place.shard;
+        let (mut purged, mut is_started) = (0, false);
+        let mut next = Some(purge);
+        while let Some(purge) = next {
+            let done = self.purge_once(shard, access.place.group, purge).await;
+            let done = done.map_err(|error| match is_started {
+                false => error,
+                true => ProposeError::Unknown {
+                    group: access.place.group,
+                }
+                .into(),
+            })?;
+            is_started = true;
+            purged += done.messages;
+            next = done.next;
+        }
+        Ok(purged)
+    }
+
+    async fn purge_once(
+        &self,
+        shard: ShardId,
+        known: GroupId,
+        purge: pb::Purge,
+    ) -> Result<pb::RelayPurgeDone, PublishError> {
+        let mut group = known;
+        let started = Instant::now();
+        while started.elapsed() < LEADER_TIMEOUT {
+            // The group of a removed stream may no longer exist, and a mirror rejects every purge.
+            if !self.is_written_here(shard) {
+                return Err(PublishError::Removed);
+            }
+            // The shard may be moving to another group.
+            group = self.view().owner_of(shard).unwrap_or(known);
+            let unknown = || PublishError::from(ProposeError::Unknown { group });
+            let reply = match (self.router().route(group), &self.router().peers) {
+                (Route::Local(replica), _) => {
+                    let purged = tokio::time::timeout(ENTRY_TIMEOUT, self.purge_local(&replica, purge.clone()));
+                    match purged.await.map_err(|_| unknown())? {
+                        Ok(reply) => Some(reply),
+                        Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),
+                        Err(_) => None,
+                    }
+                }
+                (Route::Remote(node), Some(peers)) => {
+                    let call = pb::RelayPurge {
+                        group_id: group.get(),
+                        purge: Some(purge.clone()),
+                        feature_level: self.view().feature_level(),
+                    };
+                    let payload = call.encode_to_vec().into();
+                    match peers.call(node, PeerMethod::Purge, payload, ENTRY_TIMEOUT).await {
+                        Ok(answer) => {
+                            let reply = pb::RelayPurged::decode(answer).ok().and_then(|a| a.result);
+                            if let Some(Reply::Elsewhere(elsewhere)) = &reply {
+                                self.router().learn_leader(group, node, elsewhere);
+                            }
+                            Some(reply.ok_or_else(unknown)?)
+                        }
+                        // Do not retry: a second purge would also remove the messages published in between.
+                        Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),
+                        Err(_) => {
+                            self.router().clear_leader_hint(group, node);
+                            None
+                        }
+                    }
+                }
+                (Route::Remote(_), None) | (Route::NoLeader, _) => None,
+            };
+            match reply {
+                Some(Reply::Done(done)) => return Ok(done),
+                Some(Reply::Refused(text)) => return Err(PublishError::BadMessage(text)),
+                // The shard and this node's view of the catalog disagree. Retry until one of them catches up.
+                Some(Reply::Denied(denied)) if denied == pb::RelayPurgeDenied::Removed as i32 => {}
+                Some(Reply::Denied(denied)) => return Err(denial_from_pb(denied).unwrap_or_else(unknown)),
+                Some(Reply::Elsewhere(_)) | None => {}
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        let waited = started.elapsed();
+        Err(PublishError::NoLeader { group, waited })
+    }
+
+    /// Returns `true` if the shard's stream exists and this cluster is its writer.
+    fn is_written_here(&self, shard: ShardId) -> bool {
+        let stream = self.view().stream_of(shard);
+        stream.is_some_and(|stream| {
+            stream.state != crate::wire::v1::StreamState::Removed && stream.written_elsewhere().is_none()
+        })
+    }
+
+    /// Proposes one purge entry to the local replica.
+    async fn purge_local(&self, group: &Group, purge: pb::Purge) -> Result<Reply, CallFailure> {
+        let op = pb::group_command::Op::Purge(purge);
+        let outcome = group.execute(self.view().feature_level(), op).await;
+        match outcome.map(|(_, applied)| applied) {
+            Ok(Applied::Command(GroupOutcome::Purged(Ok(done)))) => Ok(Reply::Done(pb::RelayPurgeDone {
+                messages: done.messages,
+                next: done.next,
+            })),
+            Ok(Applied::Command(GroupOutcome::Purged(Err(e)))) => Ok(rejection_to_pb(&e)),
+            Ok(Applied::Command(GroupOutcome::Moved { to })) => {
+                Err(rejected(format!("the shard has just been moved to {to}")))
+            }
+            Ok(Applied::Command(_) | Applied::Done) => Ok(Reply::Denied(pb::RelayPurgeDenied::Removed.into())),
+            Err(ProposeError::NotLeader { .. }) => Ok(Reply::Elsewhere(self.router().redirect(group.id))),
+            Err(e) => Err(CallFailure {
+                message: e.to_string(),
+                retry: e.retry_class(),
+            }),
+        }
+    }
+}
+
+/// Converts a denial from the wire. Returns `None` for a value that this version does not know.
+fn denial_from_pb(denied: i32) -> Option<PublishError> {
+    Some(PublishError::PurgeRefused(
+        match pb::RelayPurgeDenied::try_from(denied).ok()? {
+            pb::RelayPurgeDenied::Unspecified => return None,
+            pb::RelayPurgeDenied::Removed => return Some(PublishError::Removed),
+            pb::RelayPurgeDenied::Sealed => PurgeRejection::Sealed,
+            pb::RelayPurgeDenied::Purge => PurgeRejection::PurgeDenied,
+            pb::RelayPurgeDenied::Delete => PurgeRejection::DeleteDenied,
+        },
+    ))
+}
+
+fn rejection_to_pb(refusal: &PurgeRejection) -> Reply {
+    let denied = match refusal {
+        PurgeRejection::Filter(error) => return Reply::Refused(error.to_string()),
+        PurgeRejection::Sealed => pb::RelayPurgeDenied::Sealed,
+        PurgeRejection::PurgeDenied => pb::RelayPurgeDenied::Purge,
+        PurgeRejection::DeleteDenied => pb::RelayPurgeDenied::Delete,
+    };
+    Reply::Denied(denied.into())
+}
+
+/// Serves a forwarded purge: proposes one entry if this node leads the group.
+pub(crate) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
+    let call = pb::RelayPurge::decode(payload).map_err(malformed)?;
+    let purge = call.purge.ok_or_else(|| malformed("the purge is missing"))?;
+    broker.view().learn_level(call.feature_level);
+    let id = GroupId::new(call.group_id);
+    let reply = match broker.groups().get(id).filter(Group::is_leader) {
+        Some(group) => broker.purge_here(&group, purge).await?,
+        None => Reply::Elsewhere(broker.router().elsewhere(id)),
+    };
+    encoded(&pb::RelayPurged { result: Some(reply) })
+}

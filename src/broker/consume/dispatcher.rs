@@ -1,0 +1,588 @@
+//! Assigns a shard's messages to the sessions of one consumer. Runs on the shard's leader.
+//!
+//! Concurrent claims and acks are combined into one log entry. Nothing is written while sessions only wait for
+//! messages.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::backlog::first_unclaimed;
+use super::keys::KeyReader;
+use super::matches::Matches;
+use super::priorities::{Load, Priorities};
+use super::supply::{Pace, RECHECK_INTERVAL, Supply};
+use crate::base::clock::Clock;
+use crate::broker::Broker;
+use crate::control::view::View;
+use crate::machine::{AckTimes, Claimed, Consumed, ConsumerStatus, GroupOutcome};
+use crate::model::{Term, TimeUs};
+use crate::raft::{Applied, Group, Pending, ProposeError, ShardHandle};
+use crate::wire::internal as pb;
+use crate::wire::settled::{ENTRY_WEIGHT, weight};
+
+/// Maximum number of queued calls.
+pub(super) const CALLS_MAX: usize = 4_096;
+/// Maximum number of calls in one log entry.
+const ENTRY_CALLS: usize = 1_024;
+/// Time to wait for the outcome of in-flight entries after losing leadership.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of entries that are proposed but not applied. Pipelining keeps each call from waiting for the
+/// previous one.
+const ENTRIES_IN_FLIGHT: usize = 3;
+/// The dispatcher exits after this long without a call.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A session is considered dead after this long without a call. Another session may then take over an exclusive
+/// consumer.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay after new messages could not be read.
+pub(super) const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The outcome of a [`Call`].
+pub(super) enum CallOutcome {
+    Consumed(pb::RelayConsumed),
+    /// The shard does not have the consumer.
+    NoConsumer,
+    /// This node is not the leader, or the shard has moved.
+    NotLeader,
+    /// The call may or may not have been applied.
+    Unknown,
+}
+
+/// A claim or acks from the node that serves a session.
+pub(super) struct Call {
+    pub consume: pb::RelayConsume,
+    pub deadline: Instant,
+    pub reply: oneshot::Sender<CallOutcome>,
+}
+
+pub(super) struct Dispatcher {
+    pub group: Group,
+    pub shared: Arc<ShardHandle>,
+    pub consumer: u64,
+    pub clock: Clock,
+    pub view: Arc<View>,
+    pub broker: Weak<Broker>,
+    /// Reads message keys for a keyed consumer. Created on first use.
+    pub keys: Option<KeyReader>,
+    pub matches: Matches,
+    pub pace: Pace,
+    pub priorities: Priorities,
+    pub calls: mpsc::Receiver<Call>,
+    /// Cancelled when the node shuts down.
+    pub stop: CancellationToken,
+    /// Time of each session's last call.
+    pub last_seen: HashMap<u64, Instant>,
+    pub started: Instant,
+    /// The session that held an exclusive consumer at the last check.
+    pub holder: u64,
+    /// Number of publishes proposed before the last claim. See [`Supply::has_in_flight`].
+    pub publishes_at_last_claim: u64,
+    /// Sessions with a claim in flight. A retry of that claim must wait, so that it receives the same result.
+    pub claiming: HashSet<u64>,
+}
+
+/// Calls whose entry has been proposed.
+struct Proposed {
+    calls: Vec<Call>,
+    /// Upper bound on the messages that these calls claim.
+    claimed: u64,
+    pending: Pending,
+}
+
+/// Waits for the outcome of the oldest proposed entry. Never completes if there is none. Cancel safe.
+async fn next_outcome(proposed: &mut VecDeque<Proposed>) -> (Vec<Call>, Result<Applied, ProposeError>) {
+    let Some(first) = proposed.front_mut() else {
+        return std::future::pending().await;
+    };
+    let outcome = first.pending.wait().await;
+    let calls = proposed.pop_front().map(|first| first.calls).unwrap_or_default();
+    (calls, outcome.map(|(_, _, applied)| applied))
+}
+
+impl Dispatcher {
+    /// Serves calls until the dispatcher is idle or this node stops being the leader.
+    pub async fn run(mut self) {
+        let mut waiting: VecDeque<Call> = VecDeque::new();
+        let mut proposed = VecDeque::new();
+        // A new leader may not have applied everything yet.
+        let is_ready = self.group.read_barrier().await.is_ok();
+        // If the clock were ahead, every outstanding delivery would appear to have timed out.
+        self.clock.settled().await;
+        let term = self.term();
+        while let Some(()) = self.receive_calls(&mut waiting, proposed.is_empty()).await {
+            if !is_ready || !self.leads(term) || self.shared.target().is_some() || self.stop.is_cancelled() {
+                respond_all(waiting, || CallOutcome::NotLeader);
+                self.calls.close();
+                while let Some(call) = self.calls.recv().await {
+                    let _ = call.reply.send(CallOutcome::NotLeader);
+                }
+                let outcomes = async {
+                    while !proposed.is_empty() {
+                        let (calls, outcome) = next_outcome(&mut proposed).await;
+                        self.finish(calls, outcome, &mut VecDeque::new());
+                    }
+                };
+                // Without a quorum, the outcomes may never arrive.
+                let _ = tokio::time::timeout(DRAIN_TIMEOUT, outcomes).await;
+                respond_all(proposed.into_iter().flat_map(|one| one.calls), || CallOutcome::Unknown);
+                return;
+            }
+            let status = self.shared.consumer(self.consumer);
+            let Some(status) = status.filter(|_| !self.shared.positions().closed) else {
+                respond_all(std::mem::take(&mut waiting), || CallOutcome::NoConsumer);
+                if !proposed.is_empty() {
+                    let (calls, outcome) = next_outcome(&mut proposed).await;
+                    self.finish(calls, outcome, &mut waiting);
+                }
+                continue;
+            };
+            self.record_session_state(&mut waiting);
+            if proposed.len() >= self.in_flight_max(&status) {
+                // The pipeline is full. Do not time out calls before they have had a chance to be selected.
+                tokio::select! {
+                    biased;
+                    (calls, outcome) = next_outcome(&mut proposed) => self.finish(calls, outcome, &mut waiting),
+                    () = tokio::time::sleep(RECHECK_INTERVAL) => {}
+                }
+                continue;
+            }
+            let mut supply = self.supply(&status).await;
+            supply.claimed = proposed.iter().map(|one| one.claimed).fold(0, u64::saturating_add);
+            let chosen = self.choose(&mut waiting, &status, &supply);
+            if chosen.is_empty() {
+                tokio::select! {
+                    biased;
+                    (calls, outcome) = next_outcome(&mut proposed) => self.finish(calls, outcome, &mut waiting),
+                    () = self.wait(&mut waiting, &supply) => {}
+                }
+                continue;
+            }
+            let claims = chosen.iter().filter_map(|call| call.consume.claim);
+            let claims = claims.filter(|claim| claim.max > 0);
+            self.claiming.extend(claims.clone().map(|claim| claim.session));
+            let claimed = claims.map(|claim| claim.max).fold(0, u64::saturating_add);
+            if claimed > 0 {
+                self.publishes_at_last_claim = supply.proposed;
+            }
+            match self.propose(&chosen, &supply).await {
+                Ok(pending) => proposed.push_back(Proposed {
+                    calls: chosen,
+                    claimed,
+                    pending,
+                }),
+                Err(error) => self.finish(chosen, Err(error), &mut waiting),
+            }
+        }
+        // Later calls go to a new dispatcher.
+        self.calls.close();
+        while let Ok(call) = self.calls.try_recv() {
+            let _ = call.reply.send(CallOutcome::NotLeader);
+        }
+        self.flush_unmatched().await;
+    }
+
+    fn term(&self) -> Term {
+        self.group.watch_leader().borrow().term
+    }
+
+    /// Returns `true` if this node still leads the shard in `term` and has a quorum.
+    ///
+    /// In a later term, another leader may have assigned messages in between. A leader without a quorum may have been
+    /// replaced without knowing it.
+    fn leads(&self, term: Term) -> bool {
+        let is_here = self.group.is_leader() && self.term() == term && self.shared.group() == self.group.id;
+        let broker = self.broker.upgrade();
+        is_here && broker.is_some_and(|broker| broker.router().without_quorum(self.group.id).is_none())
+    }
+
+    /// Returns the pipeline depth. It is 1 if a claim depends on the result of the previous claim.
+    fn in_flight_max(&self, status: &ConsumerStatus) -> usize {
+        match self.is_simple(status) && !status.is_exclusive() {
+            true => ENTRIES_IN_FLIGHT,
+            false => 1,
+        }
+    }
+
+    /// Moves received calls to `waiting`. Blocks for the first call if the dispatcher is idle, and returns `None` if
+    /// the idle timeout expires.
+    async fn receive_calls(&mut self, waiting: &mut VecDeque<Call>, is_idle: bool) -> Option<()> {
+        waiting.retain(|call| !call.reply.is_closed() || !call.consume.settled.is_empty());
+        if waiting.is_empty() && is_idle {
+            let first = tokio::time::timeout(IDLE_TIMEOUT, self.calls.recv());
+            let first = self.stop.run_until_cancelled(first).await;
+            waiting.push_back(first?.ok()??);
+        }
+        while waiting.len() < CALLS_MAX
+            && let Ok(call) = self.calls.try_recv()
+        {
+            self.enqueue(call, waiting);
+        }
+        let now = Instant::now();
+        let sessions = waiting.iter().filter_map(|call| call.consume.claim.as_ref());
+        self.last_seen.extend(sessions.map(|claim| (claim.session, now)));
+        self.last_seen
+            .retain(|_, seen| now.duration_since(*seen) <= SESSION_TIMEOUT);
+        Some(())
+    }
+
+    /// Queues a call and cancels any earlier claim of the same session.
+    ///
+    /// A session has one claim at a time, so the earlier one has been abandoned. Its messages would not be redelivered
+    /// until the ack wait expires.
+    fn enqueue(&self, call: Call, waiting: &mut VecDeque<Call>) {
+        let session = call
+            .consume
+            .claim
+            .map(|claim| claim.session)
+            .filter(|session| *session != 0);
+        if let Some(session) = session {
+            let is_old = |claim: &pb::Claim| claim.session == session;
+            let old = waiting
+                .iter_mut()
+                .filter(|old| old.consume.claim.as_ref().is_some_and(is_old));
+            old.for_each(|old| old.consume.claim = None);
+            waiting.retain(|old| old.consume.claim.is_some() || !old.consume.settled.is_empty());
+        }
+        waiting.push_back(call);
+    }
+
+    /// Records the priority and credit that sessions report, and refunds their unused rate limit budget.
+    fn record_session_state(&mut self, waiting: &mut VecDeque<Call>) {
+        let now = Instant::now();
+        for call in waiting {
+            self.priorities.record_call(&call.consume, now);
+            // Record it only once, because the call may stay queued after its session has ended.
+            call.consume.standing = None;
+            let unspent = std::mem::take(&mut call.consume.unspent);
+            if let Some(rate) = &mut self.pace.rate {
+                rate.give_back(unspent);
+            }
+        }
+    }
+
+    pub(super) fn now(&self) -> TimeUs {
+        TimeUs::new(self.clock.window_us())
+    }
+
+    /// Selects the calls for the next entry: all that carry acks, and as many claims as there are messages for.
+    /// Responds directly to calls that only wait for messages to become available.
+    fn choose(&mut self, waiting: &mut VecDeque<Call>, status: &ConsumerStatus, supply: &Supply) -> Vec<Call> {
+        let behind = supply.until.get().saturating_sub(supply.first.get());
+        let new = if status.has_capacity { behind } else { 0 };
+        let redeliverable = if supply.is_due { status.pending } else { 0 };
+        let mut available = match supply.has_any {
+            true => (new + redeliverable).saturating_sub(supply.claimed),
+            false => 0,
+        };
+        if available == 0 && supply.has_in_flight {
+            // The size of the in-flight publishes is unknown, so one session claims them.
+            available = 1;
+        }
+        let has_any = available > 0;
+        let mut load = Load {
+            behind: supply
+                .backlog
+                .map_or(behind + status.new_messages, |backlog| backlog.messages),
+            unacknowledged: status.pending - status.new_messages,
+        };
+        if self.priorities.has_priorities() {
+            let session = |call: &Call| call.consume.claim.map_or(0, |claim| claim.session);
+            let calls = waiting.make_contiguous();
+            calls.sort_by_key(|call| self.priorities.order(session(call)));
+        }
+        let (mut chosen, mut entry_weight) = (Vec::new(), 0);
+        let mut remaining = VecDeque::with_capacity(waiting.len());
+        for mut call in waiting.drain(..) {
+            if self.is_claiming(&call) {
+                remaining.push_back(call);
+                continue;
+            }
+            let has_acks = !call.consume.settled.is_empty();
+            let is_repeated = call.consume.claim.is_some_and(|claim| status.has_applied(&claim));
+            let mut claims = call.consume.claim.map_or(0, |claim| claim.max);
+            let allowed = match &call.consume.claim {
+                // The session would only have to return the messages.
+                Some(_) if supply.is_paused && !is_repeated => 0,
+                Some(claim) if !is_repeated => self.allowance(claim, status, load),
+                Some(_) | None => u64::MAX,
+            };
+            if !has_acks && call.consume.claim.is_some() && claims == 0 && has_any && allowed > 0 {
+                let _ = call.reply.send(CallOutcome::Consumed(self.response(true)));
+                continue;
+            }
+            if call
+                .consume
+                .claim
+                .is_some_and(|claim| claims > 0 && !has_acks && self.is_held_by_other(&claim, status))
+            {
+                let _ = call.reply.send(CallOutcome::Consumed(self.response(false)));
+                continue;
+            }
+            let has_some = allowed > 0 && (available > 0 || self.is_free(status));
+            let is_wanted = has_acks || is_repeated || (claims > 0 && has_some);
+            if !is_wanted || chosen.len() >= ENTRY_CALLS || entry_weight >= ENTRY_WEIGHT {
+                remaining.push_back(call);
+                continue;
+            }
+            if let Some(claim) = &mut call.consume.claim {
+                // `allowed` counts matching messages, but a claim counts sequences.
+                let unmatched = supply
+                    .backlog
+                    .filter(|_| allowed > 0)
+                    .map_or(0, |backlog| backlog.before_first_match);
+                claim.max = claim.max.min(allowed.saturating_add(unmatched));
+                if claim.max > 0 && !is_repeated && !status.is_exclusive() {
+                    claim.max = claim
+                        .max
+                        .min(self.priorities.share(claim.session, available, load, Instant::now()));
+                }
+                claims = claim.max;
+            }
+            available = available.saturating_sub(claims);
+            load.behind = load.behind.saturating_sub(claims);
+            entry_weight += weight(&call.consume.settled);
+            chosen.push(call);
+        }
+        *waiting = remaining;
+        chosen
+    }
+
+    /// Returns `true` if the call's session has a claim in flight.
+    fn is_claiming(&self, call: &Call) -> bool {
+        let session = call.consume.claim.map_or(0, |claim| claim.session);
+        session != 0 && self.claiming.contains(&session)
+    }
+
+    /// Returns the number of messages that the claim's session may receive now.
+    fn allowance(&self, claim: &pb::Claim, status: &ConsumerStatus, load: Load) -> u64 {
+        let now = Instant::now();
+        if !status.is_exclusive() {
+            return self.priorities.allowance(claim.session, load, now);
+        }
+        // Only the first shard elects the holder. The other shards follow the generation in the claim.
+        let is_open = claim.generation == 0 && self.is_free(status);
+        match is_open && !self.priorities.is_next(claim.session, now) {
+            true => 0,
+            false => u64::MAX,
+        }
+    }
+
+    /// Returns `true` if another live session holds the exclusive consumer, or if the claim has an outdated generation.
+    fn is_held_by_other(&self, claim: &pb::Claim, status: &ConsumerStatus) -> bool {
+        let (holder, generation) = status.holder;
+        if claim.generation != 0 {
+            return claim.generation < generation;
+        }
+        holder != 0 && holder != claim.session && !self.is_dead(holder)
+    }
+
+    /// Returns `true` if the consumer is exclusive and has no live holder. A session can acquire it even if there are
+    /// no messages.
+    fn is_free(&self, status: &ConsumerStatus) -> bool {
+        let (holder, _) = status.holder;
+        status.is_exclusive() && (holder == 0 || self.is_dead(holder))
+    }
+
+    fn is_dead(&self, session: u64) -> bool {
+        self.last_seen.get(&session).unwrap_or(&self.started).elapsed() > SESSION_TIMEOUT
+    }
+
+    fn response(&self, has_any: bool) -> pb::RelayConsumed {
+        let status = self.shared.consumer(self.consumer).unwrap_or_default();
+        let at = self.shared.positions();
+        pb::RelayConsumed {
+            has_any,
+            tail: at.tail.get(),
+            next: first_unclaimed(&self.shared, &status, &at).get(),
+            holder: status.holder.0,
+            generation: status.holder.1,
+            has_ranks: self.priorities.has_priorities(),
+            revision: status.consumer.revision,
+            ..pb::RelayConsumed::default()
+        }
+    }
+
+    /// Responds to calls that have timed out, then waits until there may be new work.
+    async fn wait(&mut self, waiting: &mut VecDeque<Call>, supply: &Supply) {
+        let now = Instant::now();
+        // A call with acks never times out, because the acks must be committed.
+        let may_end = |call: &Call| call.consume.settled.is_empty() && !self.is_claiming(call);
+        let is_over = |call: &Call| call.deadline <= now && may_end(call);
+        let (over, left): (VecDeque<Call>, VecDeque<Call>) = waiting.drain(..).partition(is_over);
+        *waiting = left;
+        for call in over {
+            let _ = call.reply.send(CallOutcome::Consumed(self.response(false)));
+        }
+        if waiting.is_empty() {
+            tokio::select! {
+                call = self.calls.recv() => waiting.extend(call),
+                () = tokio::time::sleep(IDLE_TIMEOUT) => {}
+                () = self.stop.cancelled() => {}
+            }
+            return;
+        }
+        let ends = waiting.iter().filter(|call| may_end(call));
+        let wait = ends.map(|call| call.until.saturating_duration_since(now)).min();
+        let wait = wait.unwrap_or(supply.recheck_after).min(supply.recheck_after);
+        let expects_match = self.expects_match();
+        tokio::select! {
+            () = self.matches.new_messages(&self.shared, supply.tail) => {}
+            () = self.shared.coming.after(supply.proposed), if expects_match => {}
+            Some(call) = self.calls.recv() => self.enqueue(call, waiting),
+            () = tokio::time::sleep(wait) => {}
+            () = self.stop.cancelled() => {}
+        }
+    }
+
+    /// Proposes the selected calls as one log entry.
+    async fn propose(&mut self, chosen: &[Call], supply: &Supply) -> Result<Pending, ProposeError> {
+        let holder = self.shared.consumer(self.consumer).map_or(0, |status| status.holder.0);
+        let max_useful = self.claim_limit();
+        // Only one session may take over. A second in the same entry would displace the first.
+        let mut takes_over = holder != 0 && self.is_dead(holder);
+        let mut claims = Vec::new();
+        for claim in chosen
+            .iter()
+            .filter_map(|call| call.consume.claim.filter(|claim| claim.max > 0))
+        {
+            let max = claim.max.min(max_useful);
+            claims.push(pb::Claim {
+                takes_over,
+                max,
+                ..claim
+            });
+            takes_over &= claim.session == 0 || claim.generation != 0;
+        }
+        let unmatched = self.unmatched();
+        let (keys, deferred_keys) = match claims.is_empty() {
+            true => (None, None),
+            false => self.read_keys(unmatched, supply.until).await,
+        };
+        let now = self.now();
+        let consume = pb::Consume {
+            keys,
+            unmatched,
+            deferred_keys,
+            silent_sessions: self.silent_sessions(now),
+            until: match self.pace.is_replaying() {
+                true => supply.until.get(),
+                false => 0,
+            },
+            shard_id: self.shared.shard.get(),
+            consumer: self.consumer,
+            time_us: now.get(),
+            settled: chosen.iter().flat_map(|call| call.consume.settled.clone()).collect(),
+            claims,
+        };
+        let op = pb::group_command::Op::Consume(consume);
+        self.group.submit(self.view.feature_level(), op).await
+    }
+
+    /// Responds to the calls of an entry that has an outcome. Claims that received nothing may return to `waiting`.
+    fn finish(&mut self, calls: Vec<Call>, outcome: Result<Applied, ProposeError>, waiting: &mut VecDeque<Call>) {
+        for claim in calls.iter().filter_map(|call| call.consume.claim) {
+            self.claiming.remove(&claim.session);
+        }
+        let answer: fn() -> CallOutcome = match outcome {
+            Ok(Applied::Command(GroupOutcome::Consumed(consumed))) => return self.respond(calls, consumed, waiting),
+            Ok(Applied::Command(GroupOutcome::NoConsumer)) => || CallOutcome::NoConsumer,
+            Ok(Applied::Command(_)) | Err(ProposeError::NotLeader { .. }) => || CallOutcome::NotLeader,
+            Ok(Applied::Done) | Err(_) => || CallOutcome::Unknown,
+        };
+        respond_all(calls, answer);
+    }
+
+    /// Estimates how many messages the rate limit allows a claim to deliver. Any more would only be returned.
+    fn claim_limit(&self) -> u64 {
+        let Some(rate) = &self.pace.rate else {
+            return u64::MAX;
+        };
+        let status = self.shared.consumer(self.consumer).unwrap_or_default();
+        if status
+            .consumer
+            .spec
+            .as_ref()
+            .is_some_and(|spec| !spec.filters.is_empty())
+        {
+            return u64::MAX;
+        }
+        let positions = self.shared.positions();
+        rate.messages(positions.bytes as f64 / positions.messages.max(1) as f64)
+    }
+
+    /// Records which client holds an exclusive consumer, for consumer info requests.
+    fn record_holder(&mut self) {
+        let status = self.shared.consumer(self.consumer).unwrap_or_default();
+        let (holder, _) = status.holder;
+        if !status.is_exclusive() || holder == self.holder {
+            return;
+        }
+        self.holder = holder;
+        if let (Some(broker), Some(client)) = (self.broker.upgrade(), self.priorities.client(holder)) {
+            let holder = (holder, client.to_owned());
+            broker
+                .dispatchers
+                .known
+                .note_holder(self.shared.shard, self.consumer, holder);
+        }
+    }
+
+    fn record_ack_times(&self, times: &AckTimes) {
+        if !times.counts().is_empty()
+            && let Some(broker) = self.broker.upgrade()
+        {
+            broker.metrics().acknowledged(times);
+            broker
+                .dispatchers
+                .known
+                .note_times(self.shared.shard, self.consumer, times);
+        }
+    }
+
+    fn respond(&mut self, chosen: Vec<Call>, consumed: Consumed, waiting: &mut VecDeque<Call>) {
+        let claiming = consumed.claims.iter().filter(|claimed| !claimed.is_empty()).count();
+        let allowed = self.pace.rate.as_mut().map(|rate| rate.take(claiming));
+        let (mut claims, mut counts) = (consumed.claims.into_iter(), consumed.settled.into_iter());
+        let mut isolate = consumed.isolate.into_iter();
+        let now = Instant::now();
+        self.record_holder();
+        self.record_ack_times(&consumed.times);
+        for mut call in chosen {
+            let settled = counts.by_ref().take(call.consume.settled.len()).sum();
+            let has_claim = call.consume.claim.is_some_and(|claim| claim.max > 0);
+            let claimed = if has_claim { claims.next() } else { None }.unwrap_or_default();
+            let isolate = has_claim && isolate.next() == Some(true);
+            if let Some(claim) = call.consume.claim {
+                self.priorities
+                    .record_claim(claim.session, claimed.iter().map(|claimed| claimed.count).sum());
+            }
+            // A session's claim is numbered, and its result is final even if it is empty.
+            let may_wait = call.consume.claim.is_some_and(|claim| claim.session == 0);
+            if has_claim && claimed.is_empty() && call.until > now && may_wait {
+                // The acks are committed. Keep waiting for messages.
+                call.consume.settled.clear();
+                waiting.push_back(call);
+                continue;
+            }
+            let answer = pb::RelayConsumed {
+                claimed: Claimed::to_numbers(&claimed),
+                settled,
+                isolate,
+                revision: consumed.revision,
+                bytes: allowed.filter(|_| !claimed.is_empty()),
+                ..self.response(!claimed.is_empty())
+            };
+            let _ = call.reply.send(CallOutcome::Consumed(answer));
+        }
+    }
+}
+
+fn respond_all(calls: impl IntoIterator<Item = Call>, answer: impl Fn() -> CallOutcome) {
+    for call in calls {
+        let _ = call.reply.send(answer());
+    }
+}

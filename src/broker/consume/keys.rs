@@ -1,0 +1,126 @@
+//! Reads the keys of new messages for keyed consumers. The leader does this before it proposes an entry, so that
+//! applying the entry needs no disk reads.
+
+use std::sync::Arc;
+
+use super::dispatcher::{Dispatcher, READ_RETRY_DELAY};
+use crate::broker::error::ReadError;
+use crate::broker::read::reader::{ShardReader, Step};
+use crate::broker::{Broker, ShardSource};
+use crate::control::view::StreamView;
+use crate::machine::ConsumerStatus;
+use crate::model::Sequence;
+use crate::model::partition::{Partitioning, Slot};
+use crate::model::subject::FilterSet;
+use crate::raft::{Group, ShardHandle};
+use crate::wire::internal as pb;
+
+/// Limits on the messages read for one entry.
+const MESSAGES_MAX: u64 = 4_096;
+const BYTES_MAX: u64 = 4 << 20;
+const BATCHES_MAX: usize = 64;
+
+/// Returns the key slot, from 1 to 4,096, by which a keyed consumer assigns a message to a session.
+pub fn key_of(partitioning: &Partitioning, subject: &str, key: Option<&[u8]>) -> u32 {
+    1 + partitioning.slot(subject, key).map_or(0, Slot::get)
+}
+
+pub(super) struct KeyReader {
+    stream: Arc<StreamView>,
+    reader: ShardReader,
+}
+
+impl KeyReader {
+    /// Returns `None` if the stream is not in this node's view yet.
+    pub fn new(broker: &Broker, shared: &Arc<ShardHandle>, group: &Group, consumer: &ConsumerStatus) -> Option<Self> {
+        let stream = broker.view().stream_of(shared.shard)?;
+        let spec = consumer.consumer.spec.as_ref()?;
+        let filters = match spec.filters.is_empty() {
+            true => None,
+            false => Some(FilterSet::parse(&spec.filters).ok()?),
+        };
+        let source = ShardSource::Local {
+            shared: shared.clone(),
+            group: group.clone(),
+        };
+        Some(Self {
+            stream,
+            reader: ShardReader::new(broker, source, Sequence::new(consumer.next), filters).skip_scheduled(),
+        })
+    }
+
+    /// Reads the keys of the messages in `from..until`. Returns `None` if the reader made no progress.
+    pub async fn read(&mut self, from: u64, until: Sequence) -> Result<Option<pb::Keys>, ReadError> {
+        let first = Sequence::new(from);
+        // Offsets have 32 bits.
+        let until = until.min(first.plus(u32::MAX.into()));
+        self.reader.read_range(first, until);
+        let mut keys = pb::Keys {
+            from,
+            ..pb::Keys::default()
+        };
+        // Read several batches, because retention on a full stream may trim the first ones before the entry is applied.
+        for _ in 0..BATCHES_MAX {
+            let left = MESSAGES_MAX.saturating_sub(keys.keys.len() as u64);
+            if left == 0 || self.reader.next() >= until {
+                break;
+            }
+            match self.reader.step(left, BYTES_MAX).await? {
+                Step::Deliver(delivery) => delivery.visit(|sequence, record| {
+                    keys.offsets.push(sequence.since(first) as u32);
+                    keys.keys
+                        .push(key_of(&self.stream.partitioning, record.subject, record.key));
+                })?,
+                Step::Skipped | Step::Truncated { .. } => {}
+                Step::AtTail(_) => break,
+            }
+        }
+        keys.upto = self.reader.next().get();
+        Ok((keys.upto > from).then_some(keys))
+    }
+}
+
+impl Dispatcher {
+    /// Reads the keys that a keyed consumer needs for its next claims: those of new messages, and those of its deferred messages.
+    pub(super) async fn read_keys(
+        &mut self,
+        unmatched: Option<pb::Unmatched>,
+        until: Sequence,
+    ) -> (Option<pb::Keys>, Option<pb::Keys>) {
+        let Some(status) = self.shared.consumer(self.consumer).filter(|status| status.is_keyed()) else {
+            return (None, None);
+        };
+        let (mut new, mut deferred) = (None, None);
+        if let Some(from) = status.refill_from {
+            deferred = self.read_keys_between(&status, from, Sequence::new(status.next)).await;
+        }
+        let next = unmatched.map_or(status.next, |unmatched| unmatched.upto);
+        if status.has_room && next < until.get() {
+            new = self.read_keys_between(&status, next, until).await;
+        }
+        (new, deferred)
+    }
+
+    async fn read_keys_between(&mut self, status: &ConsumerStatus, from: u64, until: Sequence) -> Option<pb::Keys> {
+        if self.keys.is_none() {
+            let broker = self.broker.upgrade()?;
+            self.keys = KeyReader::new(&broker, &self.shared, &self.group, status);
+        }
+        let from = from.max(self.shared.positions().floor.get());
+        let read = match &mut self.keys {
+            Some(keys) => keys.read(from, until).await,
+            None => Ok(None),
+        };
+        match read {
+            Ok(Some(keys)) => return Some(keys),
+            Ok(None) => {}
+            Err(error) => {
+                tracing::debug!(shard = %self.shared.shard, %error, "cannot read message keys");
+                self.keys = None;
+            }
+        }
+        // The claims get nothing and are retried immediately, so avoid a busy loop.
+        tokio::time::sleep(READ_RETRY_DELAY).await;
+        None
+    }
+}

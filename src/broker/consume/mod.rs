@@ -1,0 +1,349 @@
+//! The leader side of consumers. Each shard's leader runs one `Dispatcher` per active consumer, which assigns messages
+//! to sessions. Any node can serve a session by calling the leaders. See `docs/internals/consumers.md`.
+
+mod backlog;
+mod changes;
+mod dead_letters;
+mod dispatcher;
+mod inactivity;
+mod keys;
+mod liveness;
+mod matches;
+mod priorities;
+mod rate_limit;
+mod replay;
+mod report;
+mod stats;
+mod supply;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::{mpsc, oneshot};
+
+pub use self::keys::key_of;
+pub use self::liveness::silence_timeout;
+
+use self::changes::Changes;
+use self::dispatcher::{CALLS_MAX, Call, CallOutcome, Dispatcher};
+use self::matches::Matches;
+use self::priorities::Priorities;
+use self::report::consumer_reports;
+use self::stats::ConsumerStats;
+use self::supply::Pace;
+use super::error::ReadError;
+use super::relay::{CallResult, encoded, malformed, rejected};
+use super::router::{READ_RETRY_DELAY, Reply, Target};
+use super::{Broker, ShardAccess};
+use crate::base::RetryClass;
+use crate::machine::GroupOutcome;
+use crate::machine::shard::ConsumerConflict;
+use crate::model::{GroupId, ShardId};
+use crate::raft::transport::{CallFailure, PeerMethod};
+use crate::raft::{Applied, Group, ProposeError, ShardHandle};
+use crate::wire::internal as pb;
+use pb::relay_consumer::What;
+use pb::relay_consumer_answer::Result as Answered;
+
+/// Time to wait for a leader, in addition to the time that the request may wait for messages.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Consumer state that this node keeps for the shards that it leads.
+#[derive(Default)]
+pub(super) struct Dispatchers {
+    open: Mutex<HashMap<(ShardId, u64), mpsc::Sender<Call>>>,
+    /// Time of the last request to each consumer. Pruned to the consumers that have an inactivity timeout.
+    last_used: Mutex<BTreeMap<u64, Instant>>,
+    stats: ConsumerStats,
+    changes: Changes,
+}
+
+impl Broker {
+    /// Executes a consumer request on the shard's leader, with retries. The request may be executed more than once.
+    pub async fn consumer_request(&self, access: &ShardAccess, request: What) -> Result<Answered, ReadError> {
+        let wait = match &request {
+            What::Consume(consume) => Duration::from_micros(consume.wait_us),
+            What::Look(look) => Duration::from_micros(look.wait_us),
+            What::Set(_) | What::Remove(_) => Duration::ZERO,
+        };
+        let started = Instant::now();
+        let shard = access.place.shard;
+        // A failed attempt may still have been committed.
+        let is_change = match &request {
+            What::Set(_) | What::Remove(_) => true,
+            What::Consume(consume) => consume.settled.iter().any(|settled| {
+                use pb::SettledKind::{Dropped, Ended, Revived};
+                matches!(settled.kind(), Dropped | Ended | Revived)
+            }),
+            What::Look(_) => false,
+        };
+        let mut may_have_applied = false;
+        let failed = |error: ReadError, may_have_applied: bool| match may_have_applied {
+            true => ReadError::Unknown(error.to_string()),
+            false => error,
+        };
+        loop {
+            let group = self.view().owner_of(shard).unwrap_or(access.place.group);
+            let call = pb::RelayConsumer {
+                group_id: group.get(),
+                shard_id: shard.get(),
+                what: Some(request.clone()),
+            };
+            let left = (LEADER_TIMEOUT + wait).saturating_sub(started.elapsed());
+            let leads = self.groups().get(group).is_some_and(|group| group.leads());
+            let mut may_have_run = false;
+            let response = match leads {
+                // A leader without a quorum never responds.
+                true => match tokio::time::timeout(left, self.serve_consumer_request(call)).await {
+                    Ok(answered) => answered.map_err(|failure| ReadError::Unreachable(failure.message)),
+                    Err(_) => Err(ReadError::Unreachable(format!("{group} does not respond"))),
+                },
+                false => {
+                    self.forward_consumer_request(group, call, left, &mut may_have_run)
+                        .await
+                }
+            };
+            may_have_applied |= is_change && (may_have_run || response.is_err());
+            match response {
+                Ok(Answered::Elsewhere(_)) if left.is_zero() => {
+                    let error = ReadError::Unreachable(format!("{group} has no leader"));
+                    return Err(failed(error, may_have_applied));
+                }
+                Err(error) if left.is_zero() => return Err(failed(error, may_have_applied)),
+                Ok(Answered::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
+                // The count would omit dead letters that an earlier attempt already settled.
+                Ok(Answered::Consumed(consumed))
+                    if may_have_applied && consumed.settled < dead_letter_count(&request) =>
+                {
+                    return Err(ReadError::Unknown("the leader's first response was lost".into()));
+                }
+                // The first attempt may have succeeded before the conflicting change.
+                Ok(Answered::Set(set))
+                    if may_have_applied
+                        && matches!(set.conflict, Some(pb::relay_consumer_set::Conflict::Revision(_))) =>
+                {
+                    return Err(ReadError::Unknown("the leader's first response was lost".into()));
+                }
+                Ok(answer) => return Ok(answer),
+            }
+        }
+    }
+
+    async fn forward_consumer_request(
+        &self,
+        group: GroupId,
+        call: pb::RelayConsumer,
+        left: Duration,
+        may_have_run: &mut bool,
+    ) -> Result<Answered, ReadError> {
+        let parse = |answer: Bytes| match pb::RelayConsumerAnswer::decode(answer).ok().and_then(|a| a.result) {
+            Some(Answered::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+            Some(answer) => Reply::Served(answer),
+            None => Reply::Malformed,
+        };
+        let payload = call.encode_to_vec().into();
+        let asked = self.router().call_tracked(
+            (group, Target::Leader),
+            PeerMethod::Consumer,
+            payload,
+            left,
+            parse,
+            may_have_run,
+        );
+        asked.await
+    }
+
+    /// Serves a consumer request if this node leads the shard, and returns a redirect otherwise.
+    async fn serve_consumer_request(&self, call: pb::RelayConsumer) -> Result<Answered, CallFailure> {
+        let id = GroupId::new(call.group_id);
+        let elsewhere = || Ok(Answered::Elsewhere(self.router().redirect(id)));
+        let what = call.what.ok_or_else(|| malformed("the request is empty"))?;
+        let group = self.groups().get(id).filter(Group::is_leader);
+        let shared = self.groups().directory().get(ShardId::new(call.shard_id));
+        let (Some(group), Some(shared)) = (group, shared) else {
+            return elsewhere();
+        };
+        if shared.group() != id || shared.target().is_some() {
+            return elsewhere();
+        }
+        if let What::Look(look) = &what {
+            self.wait_for_change(&group, &shared, look).await;
+        }
+        let response = match what {
+            What::Consume(consume) => self.claim(group, shared, consume).await,
+            What::Look(look) => match group.read_barrier().await {
+                // The stream was removed, and a new stream may have taken its name.
+                Ok(()) if shared.positions().closed => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
+                // The shard moved during the poll, and its consumers moved with it.
+                Ok(()) if shared.group() != id || shared.target().is_some() => return elsewhere(),
+                Ok(()) if look.wait_us > 0 && look.ids.iter().any(|id| shared.consumer(*id).is_none()) => {
+                    Ok(Answered::NoConsumer(pb::RelayNoConsumer {}))
+                }
+                Ok(()) => {
+                    let mut found = consumer_reports(&shared, &look);
+                    self.load_dead_letters(&shared, &look, &mut found).await?;
+                    for figures in &mut found.consumers {
+                        self.dispatchers.stats.fill_report(&shared, figures);
+                        let id = figures.consumer.as_ref().map_or(0, |consumer| consumer.id);
+                        let unused = self.unused_for(&group, &shared, id);
+                        figures.unused_us = u64::try_from(unused.as_micros()).unwrap_or(u64::MAX);
+                    }
+                    if look.count_backlog {
+                        self.report_backlogs(&group, &shared, &mut found.consumers).await;
+                    }
+                    Ok(Answered::Consumers(found))
+                }
+                Err(_) => return elsewhere(),
+            },
+            What::Set(set) => {
+                let consumer = set.consumer.as_ref().map_or(0, |consumer| consumer.id);
+                // Creating, editing and resetting a consumer all count as use.
+                self.dispatchers.last_used.lock().insert(consumer, Instant::now());
+                self.change_consumer(&group, consumer, pb::group_command::Op::SetConsumer(set))
+                    .await
+            }
+            What::Remove(remove) => {
+                let consumer = remove.consumer;
+                self.change_consumer(&group, consumer, pb::group_command::Op::RemoveConsumer(remove))
+                    .await
+            }
+        };
+        match response {
+            Err(ProposeError::NotLeader { .. }) => elsewhere(),
+            answered => answered.map_err(|error| CallFailure {
+                message: error.to_string(),
+                retry: error.retry_class(),
+            }),
+        }
+    }
+
+    async fn change_consumer(
+        &self,
+        group: &Group,
+        consumer: u64,
+        op: pb::group_command::Op,
+    ) -> Result<Answered, ProposeError> {
+        let (_, applied) = group.execute(self.view().feature_level(), op).await?;
+        self.dispatchers.changes.notify(consumer);
+        let not_here = ProposeError::NotLeader {
+            group: group.id,
+            leader: None,
+        };
+        match applied {
+            Applied::Command(GroupOutcome::ConsumerSet(set)) => Ok(Answered::Set(pb::RelayConsumerSet {
+                conflict: set.err().map(conflict_to_pb),
+            })),
+            Applied::Command(GroupOutcome::ConsumerRemoved { existed }) => {
+                Ok(Answered::Removed(pb::RelayConsumerRemoved { existed }))
+            }
+            Applied::Command(GroupOutcome::NoShard) => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
+            // The shard has moved.
+            Applied::Command(_) | Applied::Done => Err(not_here),
+        }
+    }
+
+    async fn claim(
+        &self,
+        group: Group,
+        shared: Arc<ShardHandle>,
+        consume: pb::RelayConsume,
+    ) -> Result<Answered, ProposeError> {
+        let id = group.id;
+        let (reply, answer) = oneshot::channel();
+        let call = Call {
+            deadline: Instant::now() + Duration::from_micros(consume.wait_us),
+            consume,
+            reply,
+        };
+        let not_here = || ProposeError::NotLeader {
+            group: id,
+            leader: None,
+        };
+        let dispatcher = self.dispatcher(group, shared, call.consume.consumer);
+        dispatcher.try_send(call).map_err(|_| not_here())?;
+        match answer.await {
+            Ok(CallOutcome::Consumed(consumed)) => Ok(Answered::Consumed(consumed)),
+            Ok(CallOutcome::NoConsumer) => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
+            Ok(CallOutcome::NotLeader) | Err(_) => Err(not_here()),
+            Ok(CallOutcome::Unknown) => Err(ProposeError::Unknown { group: id }),
+        }
+    }
+
+    fn dispatcher(&self, group: Group, shared: Arc<ShardHandle>, consumer: u64) -> mpsc::Sender<Call> {
+        let key = (shared.shard, consumer);
+        self.dispatchers.last_used.lock().insert(consumer, Instant::now());
+        let mut open = self.dispatchers.open.lock();
+        if let Some(dispatcher) = open.get(&key).filter(|dispatcher| !dispatcher.is_closed()) {
+            return dispatcher.clone();
+        }
+        if open.len() == open.capacity() {
+            open.retain(|_, dispatcher| !dispatcher.is_closed());
+        }
+        let (sender, calls) = mpsc::channel(CALLS_MAX);
+        let name = format!("consumer {consumer:016x} of {}", shared.shard);
+        let dispatcher = Dispatcher {
+            group,
+            shared,
+            consumer,
+            clock: self.clock().clone(),
+            view: self.view().clone(),
+            broker: self.this.clone(),
+            keys: None,
+            matches: Matches::default(),
+            pace: Pace::default(),
+            priorities: Priorities::default(),
+            calls,
+            stop: self.tasks.token(),
+            last_seen: HashMap::new(),
+            started: Instant::now(),
+            holder: 0,
+            publishes_at_last_claim: 0,
+            claiming: HashSet::new(),
+        };
+        self.tasks.spawn(name, dispatcher.run());
+        open.insert(key, sender.clone());
+        sender
+    }
+}
+
+/// Serves a consumer request forwarded by another node.
+pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
+    let call = pb::RelayConsumer::decode(payload).map_err(malformed)?;
+    let response = broker
+        .answer_consumer(call)
+        .await
+        .map_err(|failure| match failure.retry {
+            // Consumer requests are safe to retry.
+            RetryClass::MayHaveHappened => rejected(failure.message),
+            RetryClass::DidNotHappen | RetryClass::CannotWork => failure,
+        })?;
+    encoded(&pb::RelayConsumerAnswer { result: Some(response) })
+}
+
+/// Returns the number of dead letters that a request drops or replays.
+fn dead_letter_count(what: &What) -> u64 {
+    let What::Consume(consume) = what else { return 0 };
+    let is_dead_letter_op =
+        |it: &&pb::Settled| matches!(it.kind(), pb::SettledKind::Dropped | pb::SettledKind::Revived);
+    let ranges = consume
+        .settled
+        .iter()
+        .filter(is_dead_letter_op)
+        .flat_map(|it| it.ranges.chunks_exact(2));
+    ranges.map(|pair| pair[1]).sum()
+}
+
+fn conflict_to_pb(conflict: ConsumerConflict) -> pb::relay_consumer_set::Conflict {
+    use pb::relay_consumer_set::Conflict as C;
+    match conflict {
+        ConsumerConflict::Exists(other) => C::Exists(*other),
+        ConsumerConflict::Revision { revision } => C::Revision(revision),
+        ConsumerConflict::Overlaps { other } => C::Overlaps(other),
+        ConsumerConflict::TooMany => C::TooMany(0),
+        ConsumerConflict::Removed => C::Removed(true),
+    }
+}

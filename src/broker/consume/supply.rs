@@ -1,0 +1,149 @@
+//! Computes which messages are deliverable now under the consumer's rate limit and replay policy, regardless of the
+//! session that receives them.
+
+use std::time::{Duration, Instant};
+
+use super::backlog::Backlog;
+use super::dispatcher::{Dispatcher, READ_RETRY_DELAY};
+use super::matches::RECOUNT_INTERVAL;
+use super::rate_limit::RateLimiter;
+use super::replay::Replay;
+use crate::broker::error::ReadError;
+use crate::machine::ConsumerStatus;
+use crate::model::Sequence;
+use crate::wire::v1::ReplayPolicy;
+
+/// Interval at which a waiting dispatcher rechecks its consumer, which may have been changed.
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Supply {
+    /// The shard's tail.
+    pub tail: Sequence,
+    /// First deliveries are limited to sequences below this one.
+    pub until: Sequence,
+    /// The first unclaimed sequence that may match the consumer's filters.
+    pub first: Sequence,
+    /// Set if a filtered consumer has a session with `min_behind`.
+    pub backlog: Option<Backlog>,
+    pub has_any: bool,
+    /// Some messages are due for redelivery.
+    pub is_due: bool,
+    /// A publish is in flight. A claim proposed now is applied after it and receives its messages, which saves one
+    /// quorum round trip.
+    pub has_in_flight: bool,
+    /// Upper bound on the messages that in-flight claims will take.
+    pub claimed: u64,
+    /// Number of publishes proposed when the supply was computed.
+    pub proposed: u64,
+    /// The rate limit currently allows no delivery.
+    pub is_paused: bool,
+    /// Time after which more messages may become deliverable without a new publish.
+    pub recheck_after: Duration,
+}
+
+/// Rate limit and replay state of a consumer in one shard.
+#[derive(Default)]
+pub(super) struct Pace {
+    pub rate: Option<RateLimiter>,
+    /// The replay, and the consumer revision that it was created for.
+    replay: Option<(u64, Replay)>,
+}
+
+impl Pace {
+    pub fn is_replaying(&self) -> bool {
+        self.replay.is_some()
+    }
+}
+
+impl Dispatcher {
+    /// Returns `true` if any session may receive any message without delay: there is no rate limit, replay, key or
+    /// priority.
+    pub(super) fn is_simple(&self, status: &ConsumerStatus) -> bool {
+        let has_pace = self.pace.rate.is_some() || self.pace.is_replaying();
+        !has_pace && !status.is_keyed() && self.priorities.are_equal()
+    }
+
+    pub(super) async fn supply(&mut self, status: &ConsumerStatus) -> Supply {
+        let proposed = self.shared.coming.begun();
+        let at = self.shared.positions();
+        let (tail, first) = (at.tail, self.first_candidate(status, &at));
+        let counted = self.counted_backlog(status, &at).await;
+        let now = Instant::now();
+        let limit = self.bytes_per_second(status);
+        RateLimiter::set_limit(&mut self.pace.rate, limit, now);
+        let pause = self.pace.rate.as_mut().and_then(|rate| rate.pause(now));
+        let (until, due) = match self.replay(status, now).await {
+            Ok(Some((until, due))) => (until.min(tail), due),
+            Ok(None) => (tail, None),
+            Err(error) => {
+                tracing::debug!(shard = %self.shared.shard, %error, "failed to read messages for a replay");
+                self.pace.replay = None;
+                (Sequence::new(status.next), Some(now + READ_RETRY_DELAY))
+            }
+        };
+        let time = self.now();
+        let has_any = pause.is_none() && status.has_any(first, until, time);
+        let is_coming = self.is_simple(status)
+            && status.takes_new(time)
+            && self.expects_match()
+            && self.shared.coming.has_after(self.publishes_at_last_claim);
+        // Do not wait for a deadline that has already passed.
+        let waiting = status.next_time.filter(|next| *next > time);
+        let waiting = waiting.map(|next| Duration::from_micros(next.get() - time.get()));
+        let due = due.map(|due| due.saturating_duration_since(now));
+        let recheck_after = match (pause, has_any) {
+            (Some(pause), _) => pause,
+            (None, true) if counted.is_some_and(|(_, is_stale)| is_stale) => RECOUNT_INTERVAL,
+            // Messages are available, but not to the waiting sessions.
+            (None, true) => RECHECK_INTERVAL,
+            (None, false) => waiting.into_iter().chain(due).min().unwrap_or(RECHECK_INTERVAL),
+        };
+        Supply {
+            tail,
+            until,
+            first,
+            backlog: counted.map(|(backlog, _)| backlog),
+            has_any,
+            is_due: status.is_due(time),
+            has_in_flight: is_coming,
+            claimed: 0,
+            proposed,
+            is_paused: pause.is_some(),
+            recheck_after: recheck_after.clamp(Duration::from_millis(1), RECHECK_INTERVAL),
+        }
+    }
+
+    /// Returns this shard's share of the consumer's rate limit, or 0 if there is no limit.
+    fn bytes_per_second(&self, status: &ConsumerStatus) -> f64 {
+        let spec = status.consumer.spec.as_ref();
+        let limit = spec.map_or(0, |spec| spec.bytes_per_second);
+        if limit == 0 {
+            return 0.0;
+        }
+        let stream = self.view.stream_of(self.shared.shard);
+        limit as f64 / stream.map_or(1, |stream| stream.shards.len()).max(1) as f64
+    }
+
+    async fn replay(
+        &mut self,
+        status: &ConsumerStatus,
+        now: Instant,
+    ) -> Result<Option<(Sequence, Option<Instant>)>, ReadError> {
+        let spec = status.consumer.spec.as_ref();
+        let is_wanted = spec.is_some_and(|spec| spec.replay() == ReplayPolicy::Original);
+        let revision = status.consumer.revision;
+        if !is_wanted || self.pace.replay.as_ref().is_some_and(|(of, _)| *of != revision) {
+            self.pace.replay = None;
+        }
+        let (true, Some(broker)) = (is_wanted, self.broker.upgrade()) else {
+            return Ok(None);
+        };
+        let mut replay = match self.pace.replay.take() {
+            Some((_, replay)) => replay,
+            None => Replay::new(&broker, &self.shared, &self.group, status).await?,
+        };
+        let polled = replay.look(Sequence::new(status.next), now).await?;
+        self.pace.replay = Some((revision, replay));
+        Ok(Some(polled))
+    }
+}

@@ -1,0 +1,225 @@
+//! Shard access for mirrors. Reads batches in their stored form to send them to another cluster, and proposes the
+//! batches received from one.
+
+use std::sync::Arc;
+
+use super::error::ReadError;
+use super::read::reader::{ShardReader, storage};
+use super::relay::codec::stamp_to_pb;
+use super::{Broker, ShardAccess, ShardSource};
+use crate::machine::shard::known_ids;
+use crate::machine::{Epochs, GroupOutcome, MirrorOutcome};
+use crate::model::{Sequence, ShardId, StoredBatch};
+use crate::raft::{Applied, Group, Positions, ProposeError, ShardHandle};
+use crate::wire::internal as pb;
+
+/// Maximum number of deleted records returned by one lookup.
+const DELETED_MAX: usize = 100_000;
+
+/// A range of a shard's batches in their stored form.
+pub struct ShardChunk {
+    /// Consecutive batches. Empty if the reader is at the tail.
+    pub batches: Vec<pb::MirroredBatch>,
+    /// Writer epochs that cover at least these batches.
+    pub epochs: Epochs,
+    /// The shard's positions before the batches were read.
+    pub at: Positions,
+    /// Highest sequence of an expired delete marker, sampled after the batches were read.
+    pub expired_marker: u64,
+}
+
+/// Reads the batches of a shard in their stored form.
+pub struct ChunkReader {
+    reader: ShardReader,
+}
+
+impl ChunkReader {
+    /// Returns the positions as of the last applied entry.
+    pub fn positions(&self) -> Positions {
+        self.reader.positions()
+    }
+
+    /// Reads the next chunk. It starts with the batch that contains the first retained message at or after the reader's
+    /// position.
+    pub async fn next(&mut self) -> Result<ShardChunk, ReadError> {
+        loop {
+            let at = self.reader.positions();
+            if at.removed {
+                return Err(ReadError::Removed);
+            }
+            let (found, epochs, below) = self.reader.read_stored(at.floor).await?;
+            let expired_marker = self.reader.last_expired_marker()?;
+            let mut batches: Vec<_> = found
+                .into_iter()
+                .map(|(batch, deleted)| mirrored(batch, deleted))
+                .collect();
+            // Hold back batches whose epoch has not been published yet.
+            batches.retain(|batch| batch.base < below.get());
+            let Some(last) = batches.last() else {
+                // The batches may have been trimmed during the read.
+                if self.reader.next() < at.tail && self.reader.next() < self.reader.positions().floor {
+                    continue;
+                }
+                return Ok(ShardChunk {
+                    batches,
+                    epochs,
+                    at,
+                    expired_marker,
+                });
+            };
+            self.reader.seek(Sequence::new(last.base).plus(stored_count(last)));
+            return Ok(ShardChunk {
+                batches,
+                epochs,
+                at,
+                expired_marker,
+            });
+        }
+    }
+
+    /// Returns the progress of each source of this stream, and a tail that covers all sourced messages. Valid after
+    /// [`next`](Self::next).
+    pub fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
+        self.reader.source_progress()
+    }
+
+    /// Waits until the shard has changed since the last call to [`next`](Self::next).
+    pub async fn changed(&mut self) {
+        self.reader.changed().await;
+    }
+}
+
+/// Returns the number of records in `batch` that were assigned a sequence.
+pub fn stored_count(batch: &pb::MirroredBatch) -> u64 {
+    u64::from(batch.record_count) - batch.rejected.len() as u64
+}
+
+fn mirrored(batch: StoredBatch, deleted: Vec<u32>) -> pb::MirroredBatch {
+    pb::MirroredBatch {
+        base: batch.base.get(),
+        append_time_us: batch.append_time.get(),
+        term: batch.term.get(),
+        record_count: batch.record_count,
+        rejected: batch.rejected,
+        deleted,
+        batch: batch.batch,
+        producer: batch.producer.map(stamp_to_pb),
+        // The receiving cluster derives the instructions from the headers.
+        instructions: None,
+    }
+}
+
+impl Broker {
+    /// Returns a reader of stored batches that starts at `from`.
+    pub fn chunk_reader(&self, access: &ShardAccess, from: Sequence) -> ChunkReader {
+        ChunkReader {
+            reader: self.reader(access, from, None),
+        }
+    }
+
+    /// Waits until the shard's tail, as known to this node, reaches `tail`.
+    pub async fn wait_for_tail(&self, access: &ShardAccess, tail: Sequence) {
+        let mut reader = self.reader(access, tail, None);
+        while reader.positions().tail < tail {
+            reader.changed().await;
+        }
+    }
+
+    /// Returns the writer epochs of a shard.
+    pub async fn epochs_of(&self, access: &ShardAccess) -> Result<Epochs, ReadError> {
+        match &access.source {
+            ShardSource::Local { shared, .. } => Ok(shared.epochs().0),
+            ShardSource::Remote(_) => Ok(self.chunk_reader(access, access.positions().tail).next().await?.epochs),
+        }
+    }
+
+    /// Returns one page of deleted records, in ascending order, for the batches that start at or after `from`.
+    pub async fn deleted(&self, access: &ShardAccess, from: Sequence) -> Result<Vec<pb::DeletedRecords>, ReadError> {
+        match &access.source {
+            ShardSource::Local { shared, .. } => self.deleted_local(shared, from).await,
+            ShardSource::Remote(remote) => {
+                let what = pb::relay_lookup::What::DeletedFrom(from.get());
+                Ok(remote.find(what).await?.deleted)
+            }
+        }
+    }
+
+    /// Like [`deleted`](Self::deleted), but reads the local replica.
+    pub(super) async fn deleted_local(
+        &self,
+        shared: &ShardHandle,
+        from: Sequence,
+    ) -> Result<Vec<pb::DeletedRecords>, ReadError> {
+        let (state, shard) = (self.groups().state().clone(), shared.shard);
+        let found = tokio::task::spawn_blocking(move || state.deletions(shard, from, DELETED_MAX)).await;
+        let found = found.map_err(|e| ReadError::Storage(e.to_string()))?.map_err(storage)?;
+        self.ensure_still_local(shared)?;
+        let deleted = found.into_iter().map(|(base, offsets)| pb::DeletedRecords {
+            base: base.get(),
+            offsets,
+        });
+        Ok(deleted.collect())
+    }
+
+    /// Returns the sequences of the messages whose IDs the shard keeps for deduplication.
+    pub async fn known_ids(&self, access: &ShardAccess) -> Result<pb::KnownIds, ReadError> {
+        match &access.source {
+            ShardSource::Local { shared, .. } => self.known_ids_local(shared).await,
+            ShardSource::Remote(remote) => {
+                let purged = remote.positions().ids_purged;
+                let found = remote.find(pb::relay_lookup::What::KnownIds(purged)).await?;
+                found
+                    .ids
+                    .ok_or_else(|| ReadError::Unreachable("the other node does not report message IDs".into()))
+            }
+        }
+    }
+
+    /// Like [`known_ids`](Self::known_ids), but reads the local replica.
+    pub(super) async fn known_ids_local(&self, shared: &ShardHandle) -> Result<pb::KnownIds, ReadError> {
+        let (state, shard) = (self.groups().state().clone(), shared.shard);
+        // Sample the positions first: everything they count is already stored.
+        let at = shared.positions();
+        let found = tokio::task::spawn_blocking(move || {
+            let blocks = state.id_blocks(shard).map_err(storage)?;
+            known_ids(&blocks, at.tail, at.ids_purged).map_err(|e| ReadError::Storage(e.to_string()))
+        });
+        let ids = found.await.map_err(|e| ReadError::Storage(e.to_string()))??;
+        self.ensure_still_local(shared)?;
+        Ok(ids)
+    }
+
+    /// Returns the local replica of a shard if it is the leader and the shard is not moving.
+    pub fn local_leader(&self, shard: ShardId) -> Option<(Group, Arc<ShardHandle>)> {
+        let shared = self.groups().directory().get(shard)?;
+        let group = self.groups().get(shared.group()).filter(Group::is_leader)?;
+        shared.target().is_none().then_some((group, shared))
+    }
+
+    /// Proposes mirrored data from another cluster. The local replica must be the leader.
+    pub async fn propose_mirror(&self, group: &Group, mirror: pb::Mirror) -> Result<PendingMirror, ProposeError> {
+        while self.router().waits_for_disk(group.id) {
+            tokio::time::sleep(super::router::DISK_POLL_INTERVAL).await;
+        }
+        let op = pb::group_command::Op::Mirror(mirror);
+        let pending = group.submit(self.view().feature_level(), op).await?;
+        Ok(PendingMirror(group.id, pending))
+    }
+}
+
+/// Mirrored data that has been proposed but not yet applied.
+pub struct PendingMirror(crate::model::GroupId, crate::raft::Pending);
+
+impl PendingMirror {
+    /// Waits until the proposal is applied.
+    pub async fn outcome(mut self) -> Result<MirrorOutcome, ProposeError> {
+        match self.1.wait().await?.2 {
+            Applied::Command(GroupOutcome::Mirrored(outcome)) => Ok(outcome),
+            // The shard was moved to another group or removed.
+            Applied::Command(_) | Applied::Done => Err(ProposeError::NotLeader {
+                group: self.0,
+                leader: None,
+            }),
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! Expiry of delete markers in key-value buckets.
+//!
+//! When a delete marker expires, the history of its key is deleted too. Buckets created before cluster version 3 keep
+//! their markers, so that an upgrade deletes nothing. The server records the policy in the stream's metadata, so
+//! clients need no logic for it.
+
+use crate::control::view::StreamView;
+use crate::model::batch::Headers;
+use crate::model::instruction::{EXPIRE_DELETE_MARKERS, KV_OPERATION};
+use crate::wire::v1::StreamSpec;
+
+/// Returns `true` if `spec` describes a bucket and does not specify whether delete markers expire.
+pub fn needs_marker_policy(spec: &StreamSpec) -> bool {
+    let is_bucket = spec.name.starts_with("KV_") && spec.max_per_subject > 0;
+    is_bucket && spec.delete_marker_ttl_us.is_some() && !spec.metadata.contains_key(EXPIRE_DELETE_MARKERS)
+}
+
+/// Enables the expiry of delete markers for a new bucket. An existing bucket keeps its setting, so that the create
+/// request is idempotent.
+pub fn set_marker_policy(spec: &mut StreamSpec, existing: Option<&StreamView>) {
+    let policy = match existing {
+        Some(stream) => stream.spec.metadata.get(EXPIRE_DELETE_MARKERS).cloned(),
+        None => Some("true".to_owned()),
+    };
+    if let Some(policy) = policy {
+        spec.metadata.insert(EXPIRE_DELETE_MARKERS.to_owned(), policy);
+    }
+}
+
+/// Returns the default TTL of a message if it is a delete marker in a bucket whose markers expire.
+pub(crate) fn delete_marker_ttl(stream: &StreamView, headers: Headers<'_>) -> Option<u64> {
+    let ttl_us = stream.spec.delete_marker_ttl_us?;
+    headers.into_iter().find(|(name, _)| *name == KV_OPERATION)?;
+    let policy = stream.spec.metadata.get(EXPIRE_DELETE_MARKERS)?;
+    (policy == "true").then_some(ttl_us)
+}

@@ -1,0 +1,132 @@
+//! Interprets the responses to publishes that were forwarded to the leader's node, and waits between attempts.
+
+use bytes::Bytes;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::ingest::Outcome;
+use crate::base::RetryClass;
+use crate::broker::error::PublishError;
+use crate::broker::relay::codec::outcome_from_pb;
+use crate::broker::router::Router;
+use crate::model::{GroupId, NodeId, ShardId};
+use crate::raft::ProposeError;
+use crate::raft::transport::CallError;
+use crate::wire::internal as pb;
+
+/// The outcome of the batches in one log entry.
+pub(crate) enum EntryOutcome {
+    Each(Vec<Outcome>),
+    All(PublishError),
+    /// Like `All`, but the other node never responded and may still store the batches.
+    NoResponse(PublishError),
+    /// The group does not own the shard. Nothing was stored.
+    NoShard,
+}
+
+/// Interprets the leader's response to a forwarded entry, and updates the router's leader hint.
+pub(crate) fn forwarded_outcome(
+    router: &Router,
+    node: NodeId,
+    group: GroupId,
+    answer: Result<Bytes, CallError>,
+) -> EntryOutcome {
+    let unknown = || EntryOutcome::All(ProposeError::Unknown { group }.into());
+    let answer = match answer {
+        Ok(answer) => answer,
+        Err(e) => {
+            let failed = call_failed(router, node, group, &e);
+            return match failed.retry_class() {
+                RetryClass::MayHaveHappened => EntryOutcome::NoResponse(failed),
+                RetryClass::DidNotHappen | RetryClass::CannotWork => EntryOutcome::All(failed),
+            };
+        }
+    };
+    match pb::RelayPublished::decode(answer).ok().and_then(|a| a.result) {
+        Some(pb::relay_published::Result::Outcomes(outcomes)) => {
+            let outcomes = outcomes.outcomes.into_iter();
+            let outcomes: Vec<Outcome> = outcomes.map(|o| outcome_from_pb(group, o)).collect();
+            // A node that has lost or is transferring leadership may not know the new leader, so try other nodes too.
+            match outcomes.iter().all(indicates_no_leader) {
+                true => router.clear_leader_hint(group, node),
+                false => router.set_leader_hint(group, node),
+            }
+            // The leader may split the batches across entries, so some may have been stored before a shard move.
+            EntryOutcome::Each(outcomes)
+        }
+        Some(pb::relay_published::Result::Elsewhere(elsewhere)) => {
+            router.learn_leader(group, node, &elsewhere);
+            EntryOutcome::All(ProposeError::NotLeader { group, leader: None }.into())
+        }
+        None => unknown(),
+    }
+}
+
+/// Returns `true` if the outcome shows that the responding node is not the leader, has stopped or has no quorum.
+fn indicates_no_leader(outcome: &Outcome) -> bool {
+    matches!(
+        outcome,
+        Err(PublishError::Propose(_)
+            | PublishError::NoQuorum { .. }
+            | PublishError::Unconfirmed { .. }
+            | PublishError::Stopping)
+    )
+}
+
+/// Converts a failed peer call into the error for its batches.
+pub(crate) fn call_failed(router: &Router, node: NodeId, group: GroupId, e: &CallError) -> PublishError {
+    router.clear_leader_hint(group, node);
+    tracing::debug!(%group, %node, error = %e, "failed to forward a publish");
+    match e.retry {
+        RetryClass::DidNotHappen => ProposeError::NotLeader { group, leader: None }.into(),
+        RetryClass::MayHaveHappened => ProposeError::Unknown { group }.into(),
+        RetryClass::CannotWork => ProposeError::Stopped {
+            group,
+            reason: e.message.clone(),
+        }
+        .into(),
+    }
+}
+
+/// Sleeps until `until`. Returns early when the local replica learns of a leader or, during a shard move, when the
+/// `target` group owns the shard.
+pub(crate) async fn wait_for_route(
+    router: &Router,
+    shard: ShardId,
+    group: GroupId,
+    target: Option<GroupId>,
+    until: Option<Instant>,
+) {
+    let wait = tokio::time::sleep_until(until.unwrap_or_else(Instant::now));
+    if let Some(target) = target {
+        let mut changes = router.view.watch();
+        let adopted = async {
+            while router.view.owner_of(shard).is_some_and(|owner| owner != target) {
+                if changes.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        tokio::select! {
+            () = wait => {}
+            () = adopted => {}
+        }
+        return;
+    }
+    let Some(replica) = router.groups.serving(group) else {
+        return wait.await;
+    };
+    let mut leader = replica.watch_leader();
+    let leader_known = async {
+        while leader.changed().await.is_ok() {
+            if leader.borrow().leader.is_some() {
+                return;
+            }
+        }
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        () = wait => {}
+        () = leader_known => {}
+    }
+}

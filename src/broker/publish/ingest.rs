@@ -1,0 +1,224 @@
+//! The publish queue of a shard: a bounded mailbox in front of the `Worker`, which proposes batches locally or forwards
+//! them to the leader.
+
+pub mod work;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::worker::Worker;
+use crate::base::budget::BytePermit;
+use crate::base::clock::Clock;
+use crate::base::mailbox::{SendError, Sender, Slot, mailbox};
+use crate::broker::error::PublishError;
+use crate::broker::metrics::BrokerMetrics;
+use crate::broker::router::Router;
+use crate::machine::ItemOutcome;
+use crate::model::{GroupId, Revision, ShardId};
+use crate::wire::internal as pb;
+
+/// Maximum number of batches queued per shard. Further publishes are rejected and are safe to retry.
+pub const MAILBOX_BATCHES: usize = 1_024;
+/// Producer sequence that marks an item as a query for the last sequence that the producer has used.
+///
+/// The query is queued behind the producer's batches and changes no state, at any feature level.
+pub(crate) const QUERY_SEQUENCE: u64 = u64::MAX;
+/// The outcome of one batch.
+pub type Outcome = Result<ItemOutcome, PublishError>;
+
+/// Destination for the outcome of a batch. The channel has capacity for every batch that the session may have in
+/// flight, so sending never blocks.
+#[derive(Debug)]
+pub struct ReplyTo {
+    pub tag: u64,
+    /// Time at which the batch was submitted.
+    pub submitted: Instant,
+    pub channel: mpsc::Sender<(u64, Outcome)>,
+}
+
+impl ReplyTo {
+    /// Returns `true` if the session or request has ended, so that no caller is waiting for the outcome.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.channel.is_closed()
+    }
+
+    pub(crate) fn send(self, outcome: Outcome) {
+        // The channel cannot be full, because the session reserved a slot before submitting. If it is closed, the
+        // client has disconnected.
+        let _ = self.channel.try_send((self.tag, outcome));
+    }
+}
+
+/// Options that control how a batch is stored.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct BatchOptions {
+    /// The producer is able to split the batch.
+    pub divisible: bool,
+    /// Store all messages or none, even if some message IDs are duplicates.
+    pub atomic: bool,
+    /// The increment of each message, on a counter stream.
+    pub increments: Vec<i64>,
+    /// TTLs, schedules and rollups parsed from the message headers.
+    pub instructions: Option<pb::Instructions>,
+    /// The result of [`work::of_records`]; 0: assume the worst case.
+    pub work: u32,
+}
+
+impl BatchOptions {
+    /// Extracts the options of a batch forwarded by another node.
+    pub(crate) fn from_item(item: &pb::PublishItem) -> Self {
+        Self {
+            divisible: item.divisible,
+            atomic: item.atomic,
+            increments: item.increments.clone(),
+            instructions: item.instructions.clone(),
+            work: item.work,
+        }
+    }
+}
+
+/// A validated batch that is queued for a shard.
+pub struct Item {
+    pub batch: Bytes,
+    /// Digest of the original bytes, if `batch` was emptied because it is permanently rejected.
+    pub digest: Option<u64>,
+    pub producer: Option<pb::ProducerStamp>,
+    pub expect: Option<crate::wire::v1::Expectation>,
+    /// The stream revision that the batch was validated against.
+    pub stream_revision: Revision,
+    /// Set if the batch was copied from a source stream.
+    pub source: Option<pb::SourceStamp>,
+    pub options: BatchOptions,
+    /// Memory reserved for the batch, released when the outcome is known.
+    pub permit: BytePermit,
+    /// The batch was forwarded by another node, which handles retries. It is either proposed locally or failed
+    /// immediately.
+    pub relayed: bool,
+    /// The batch is not proposed after this time, because an earlier attempt may be stored and its message IDs may have
+    /// left the deduplication window.
+    pub deadline: Option<Instant>,
+    pub reply: ReplyTo,
+}
+
+/// Returns `true` if the stamp marks a query from a resuming producer.
+pub(crate) fn is_query(producer: Option<&pb::ProducerStamp>) -> bool {
+    producer.is_some_and(|stamp| stamp.sequence == QUERY_SEQUENCE)
+}
+
+/// The error for a full mailbox.
+const FULL: PublishError = PublishError::Overloaded {
+    what: "batches waiting for the shard",
+};
+
+/// A reserved slot in a shard's mailbox. Dropping it releases the slot.
+pub struct Reservation<'a>(Slot<'a, Item>);
+
+impl Reservation<'_> {
+    /// Submits the batch. If the node is stopping, the reply channel may be dropped, in which case the outcome is
+    /// unknown.
+    pub fn submit(self, item: Item) {
+        self.0.send(item);
+    }
+}
+
+/// Producers that closed their sessions with no batch in flight, and their last sequences. They are piggybacked on the
+/// shard's next log entry.
+#[derive(Clone, Default)]
+pub(crate) struct ClosedProducers(Arc<Mutex<Vec<pb::ProducerStamp>>>);
+
+/// Maximum number of queued close notices. Further notices are dropped, and the shard treats those producers as still
+/// open.
+const CLOSED_MAX: usize = 4_096;
+
+impl ClosedProducers {
+    pub fn take(&self) -> Vec<pb::ProducerStamp> {
+        std::mem::take(&mut self.0.lock())
+    }
+}
+
+/// Handle for submitting batches to a shard.
+#[derive(Clone)]
+pub struct Ingest {
+    closed: ClosedProducers,
+    mailbox: Sender<Item>,
+    metrics: Arc<BrokerMetrics>,
+}
+
+impl Ingest {
+    /// Creates the mailbox and its worker. The caller must spawn the returned future.
+    pub(crate) fn new(
+        shard: ShardId,
+        group: GroupId,
+        router: Arc<Router>,
+        clock: Clock,
+        metrics: Arc<BrokerMetrics>,
+        token: CancellationToken,
+    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
+        let (tx, rx) = mailbox("ingest", MAILBOX_BATCHES);
+        let closed = ClosedProducers::default();
+        let worker = Worker::new(shard, group, router, clock, metrics.clone(), rx, closed.clone());
+        let ingest = Self {
+            closed,
+            mailbox: tx,
+            metrics,
+        };
+        (ingest, worker.run(token))
+    }
+
+    /// Records that these producers closed their sessions after receiving a response to every batch up to the given
+    /// sequence.
+    pub fn mark_closed(&self, stamps: impl IntoIterator<Item = pb::ProducerStamp>) {
+        let mut closed = self.closed.0.lock();
+        let room = CLOSED_MAX.saturating_sub(closed.len());
+        closed.extend(stamps.into_iter().take(room));
+    }
+
+    /// Submits a batch. If the mailbox is full or closed, the batch is rejected immediately.
+    pub fn submit(&self, item: Item) {
+        match self.mailbox.try_send(item) {
+            Ok(()) => {}
+            Err(SendError::Full(item)) => reject(&self.metrics, item, FULL),
+            Err(SendError::Closed(item)) => reject(&self.metrics, item, PublishError::Stopping),
+        }
+    }
+
+    /// Reserves a mailbox slot, so that a later submit cannot fail. A request that spans several shards reserves all
+    /// its slots before it fills any.
+    pub fn reserve(&self) -> Result<Reservation<'_>, PublishError> {
+        match self.mailbox.try_reserve() {
+            Ok(slot) => Ok(Reservation(slot)),
+            Err(SendError::Full(())) => Err(FULL),
+            Err(SendError::Closed(())) => Err(PublishError::Stopping),
+        }
+    }
+
+    /// Returns `true` if the worker has exited.
+    pub fn is_closed(&self) -> bool {
+        self.mailbox.is_closed()
+    }
+}
+
+fn reject(metrics: &BrokerMetrics, item: Item, why: PublishError) {
+    let counted = !item.relayed && !is_query(item.producer.as_ref());
+    send_outcome(metrics, counted, item.reply, item.permit, Err(why));
+}
+
+/// Records an outcome in the metrics, sends it, and releases the batch's memory. Forwarded batches are counted by the
+/// node that received them, and queries are not counted.
+pub(crate) fn send_outcome(
+    metrics: &BrokerMetrics,
+    counted: bool,
+    reply: ReplyTo,
+    permit: BytePermit,
+    outcome: Outcome,
+) {
+    if counted {
+        metrics.record_outcome(reply.submitted, permit.bytes(), &outcome);
+    }
+    reply.send(outcome);
+}

@@ -1,0 +1,136 @@
+//! Finds the sequences that a resuming producer has already used.
+//!
+//! The applied state is not sufficient, because a batch from the producer's previous session may still be in flight.
+//! The query therefore goes through the publish path, behind any such batch.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use super::ingest::{BatchOptions, Item, Outcome, QUERY_SEQUENCE, ReplyTo};
+use crate::base::RetryClass;
+use crate::broker::Broker;
+use crate::broker::error::PublishError;
+use crate::control::view::StreamView;
+use crate::machine::{ItemOutcome, PublishRejection};
+use crate::model::GroupId;
+use crate::wire::internal as pb;
+
+/// Time to wait for further shards after the first one has responded, if a partial result is allowed.
+const REMAINING_SHARDS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The sequences that a producer has used in one epoch.
+#[derive(Debug, Default)]
+pub struct UsedSequences {
+    /// Last used sequence by shard index. Shards that have none are omitted.
+    pub used: BTreeMap<u32, u64>,
+    /// Shards that did not respond.
+    pub unanswered: Vec<u32>,
+}
+
+impl Broker {
+    /// Returns the sequences that a producer has used in `epoch`.
+    ///
+    /// On return, every batch that the producer had in flight on this node or at the shard leaders has been decided.
+    /// Fails if a shard has seen a higher epoch. Unless `allow_partial` is set, also fails if a shard does not respond.
+    pub async fn producer_sequences(
+        &self,
+        stream: &StreamView,
+        producer_id: u64,
+        epoch: u64,
+        allow_partial: bool,
+    ) -> Result<UsedSequences, PublishError> {
+        let shards = self.shards_of(stream, &[])?;
+        let (channel, mut responses) = mpsc::channel(shards.len().max(1));
+        let submitted = Instant::now();
+        for (access, tag) in shards.iter().zip(0..) {
+            let permit = self.publish_memory().try_acquire(0);
+            let item = Item {
+                batch: Bytes::new(),
+                digest: None,
+                producer: Some(pb::ProducerStamp {
+                    producer_id,
+                    epoch,
+                    sequence: QUERY_SEQUENCE,
+                }),
+                expect: None,
+                stream_revision: stream.revision,
+                source: None,
+                options: BatchOptions::default(),
+                permit: permit.ok_or(PublishError::Overloaded {
+                    what: "memory for publishes",
+                })?,
+                relayed: false,
+                deadline: None,
+                reply: ReplyTo {
+                    tag,
+                    submitted,
+                    channel: channel.clone(),
+                },
+            };
+            self.submit(access, item);
+        }
+        drop(channel);
+        let mut found = UsedSequences {
+            used: BTreeMap::new(),
+            unanswered: shards.iter().map(|access| access.place.index).collect(),
+        };
+        let mut unavailable = None;
+        for _ in &shards {
+            // Once one shard has responded, do not wait long for shards that have no leader.
+            let is_enough = allow_partial && found.unanswered.len() < shards.len();
+            let timeout = if is_enough {
+                REMAINING_SHARDS_TIMEOUT
+            } else {
+                Duration::MAX
+            };
+            let Ok(answer) = tokio::time::timeout(timeout, responses.recv()).await else {
+                break;
+            };
+            let (tag, outcome) = answer.ok_or(PublishError::Stopping)?;
+            let access = usize::try_from(tag).ok().and_then(|tag| shards.get(tag));
+            let place = access.ok_or(PublishError::Stopping)?.place;
+            match last_used(place.group, submitted, outcome) {
+                Ok(last) => {
+                    found.used.extend(last.map(|last| (place.index, last)));
+                    found.unanswered.retain(|index| *index != place.index);
+                }
+                Err(error) if allow_partial && is_unavailable(&error) => unavailable = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        match unavailable {
+            Some(error) if found.unanswered.len() == shards.len() => Err(error),
+            Some(_) | None => Ok(found),
+        }
+    }
+}
+
+/// Returns `true` if the shard is temporarily unavailable.
+fn is_unavailable(error: &PublishError) -> bool {
+    matches!(
+        error,
+        PublishError::NoLeader { .. } | PublishError::NoQuorum { .. } | PublishError::Propose(_)
+    ) && error.retry_class() == RetryClass::DidNotHappen
+}
+
+/// Interprets the outcome of a query. A query changes no state, so an unknown outcome is safe to retry.
+fn last_used(group: GroupId, submitted: Instant, outcome: Outcome) -> Result<Option<u64>, PublishError> {
+    let no_answer = || PublishError::NoLeader {
+        group,
+        waited: submitted.elapsed(),
+    };
+    match outcome {
+        Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { expected })) => {
+            Ok(expected.checked_sub(1).filter(|last| *last > 0))
+        }
+        Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer)) => Ok(None),
+        Ok(ItemOutcome::Rejected(refusal)) => Err(PublishError::Refused(refusal)),
+        Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => Err(no_answer()),
+        Err(PublishError::Unconfirmed { group, reach }) => Err(PublishError::NoQuorum { group, reach }),
+        Err(e) if e.retry_class() == RetryClass::MayHaveHappened => Err(no_answer()),
+        Err(e) => Err(e),
+    }
+}

@@ -1,0 +1,204 @@
+//! Validates each batch once, before it enters the log, so that it can always be applied and read.
+
+use bytes::Bytes;
+
+use super::counters::{check_increment, check_size_with_totals};
+use super::instructions::InstructionsBuilder;
+use super::transform::{check_stored_subject, slot_of};
+use crate::base::abbreviate_list;
+use crate::base::clock::Clock;
+use crate::broker::error::PublishError;
+use crate::control::view::StreamView;
+use crate::model::batch::{BatchError, BatchHeader, BatchView, RecordError, RecordView};
+use crate::model::limits::{MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
+use crate::model::partition::Partitioning;
+use crate::model::subject::{SubjectError, validate_subject};
+use crate::wire::{internal as pb, v1};
+
+/// Maximum number of subjects listed in an error message.
+const SUBJECTS_NAMED: usize = 5;
+
+/// Returns the maximum message size of a stream.
+pub fn message_bytes_max(stream: &StreamView) -> u64 {
+    let limits = stream.spec.limits.unwrap_or_default();
+    let own = u64::from(limits.max_message_bytes.unwrap_or(u32::MAX));
+    own.min(limits.max_bytes.unwrap_or(u64::MAX))
+        .min(MESSAGE_BYTES_MAX as u64)
+}
+
+/// Converts a parse error, distinguishing an invalid message in a well-formed batch from a malformed batch.
+fn map_parse_error(batch: &Bytes, e: BatchError) -> PublishError {
+    if let BatchError::Record { error, .. } = &e {
+        // A length that exceeds the whole body means that the batch is malformed.
+        let body = BatchHeader::peek(batch).map_or(0, |header| header.body_bytes as usize);
+        if let RecordError::TooLarge { bytes } = error
+            && *bytes <= body
+        {
+            return PublishError::MessageTooLarge {
+                size: *bytes as u64,
+                max: MESSAGE_BYTES_MAX as u64,
+            };
+        }
+        // A subject length outside 1-255 violates the batch format itself.
+        if matches!(error, RecordError::Subject(subject) if *subject != SubjectError::Empty) {
+            return PublishError::BadMessage(e.to_string());
+        }
+    }
+    PublishError::BadBatch(e.to_string())
+}
+
+/// The reason that a batch failed validation.
+#[derive(Debug)]
+pub struct BatchFault {
+    /// The error. If records are invalid, this is the error of the first one.
+    pub error: PublishError,
+    /// Positions of the invalid records, ascending. Empty if the batch itself is invalid.
+    pub records: Vec<u32>,
+}
+
+impl From<PublishError> for BatchFault {
+    fn from(error: PublishError) -> Self {
+        let records = Vec::new();
+        Self { error, records }
+    }
+}
+
+/// Validates every record of a batch for the given shard, and returns the instructions parsed from the headers.
+pub fn validate_batch(
+    stream: &StreamView,
+    shard: u32,
+    map_epoch: u64,
+    batch: &Bytes,
+    clock: &Clock,
+) -> Result<Option<pb::Instructions>, BatchFault> {
+    if map_epoch != stream.map.epoch() {
+        return Err(BatchFault::from(PublishError::MapChanged {
+            got: map_epoch,
+            current: stream.map.epoch(),
+        }));
+    }
+    let view = BatchView::parse(batch.clone()).map_err(|e| map_parse_error(batch, e))?;
+    let sharded = stream.shards.len() > 1;
+    let max = message_bytes_max(stream);
+    // Consecutive records usually share a subject, which needs to be checked only once.
+    let mut checked = "";
+    let mut wrong: Option<BatchFault> = None;
+    let mut instructions = InstructionsBuilder::default();
+    for record in view.records() {
+        let record = record.map_err(|e| map_parse_error(batch, e))?;
+        match check_record(stream, &record, max, checked).and_then(|()| instructions.add(stream, &record, clock)) {
+            Ok(()) => checked = record.subject,
+            Err(error) => {
+                let fault = wrong.get_or_insert_with(|| error.into());
+                fault.records.push(record.position);
+                continue;
+            }
+        }
+        if sharded {
+            let expected = stream.map.shard(slot_of(stream, record.subject, record.key)?);
+            if expected != shard {
+                return Err(BatchFault::from(PublishError::WrongShard {
+                    position: record.position,
+                    subject: record.subject.to_owned(),
+                    expected,
+                    shard,
+                    epoch: stream.map.epoch(),
+                }));
+            }
+        }
+    }
+    check_size_with_totals(stream, batch)?;
+    wrong.map_or(Ok(instructions.instructions()), Err)
+}
+
+/// Checks that the stream accepts a record. `checked` is a subject that has already passed validation.
+fn check_record(stream: &StreamView, record: &RecordView<'_>, max: u64, checked: &str) -> Result<(), PublishError> {
+    let size = u64::from(record.size);
+    if size > max {
+        return Err(PublishError::MessageTooLarge { size, max });
+    }
+    if record.subject != checked {
+        check_subject(stream, record.subject)?;
+    }
+    if stream.transform.is_some() {
+        let size = size.saturating_add_signed(check_stored_subject(stream, record.subject)?);
+        if size > max {
+            return Err(PublishError::MessageTooLarge { size, max });
+        }
+    }
+    if matches!(stream.partitioning, Partitioning::Key) && record.key.is_none() {
+        return Err(PublishError::BadMessage(format!(
+            "stream {:?} is partitioned by key, so every message needs a key",
+            stream.spec.name
+        )));
+    }
+    check_increment(stream, record)
+}
+
+/// Returns `true` if the batch would be rejected even by an empty stream, because it exceeds the limits of a stream
+/// that discards new messages or has more IDs than the stream keeps.
+pub fn is_larger_than_stream(stream: &StreamView, batch: &Bytes) -> bool {
+    let limits = stream.spec.limits.unwrap_or_default();
+    let Ok(header) = BatchHeader::peek(batch) else {
+        return false;
+    };
+    let ids_max = stream.spec.duplicate_ids_max.unwrap_or(u32::MAX);
+    let has_too_many_ids = || {
+        let ids = |view: BatchView| {
+            view.briefs()
+                .flatten()
+                .filter(|brief| brief.message_id.is_some())
+                .count()
+        };
+        BatchView::trusted(batch.clone()).is_ok_and(|view| ids(view) > ids_max as usize)
+    };
+    let exceeds_limits = u64::from(header.count) > limits.max_messages.unwrap_or(u64::MAX)
+        || header.message_bytes() > limits.max_bytes.unwrap_or(u64::MAX);
+    (limits.discard() == v1::DiscardPolicy::New && exceeds_limits)
+        || (stream.spec.duplicate_window_us != Some(0) && header.count > ids_max && has_too_many_ids())
+}
+
+/// Checks that a subject is well-formed and belongs to the stream.
+pub fn check_subject(stream: &StreamView, subject: &str) -> Result<(), PublishError> {
+    validate_subject(subject).map_err(|e| PublishError::BadMessage(e.to_string()))?;
+    if !stream.subjects.matches(subject) {
+        return Err(PublishError::SubjectNotInStream {
+            subject: subject.to_owned(),
+            stream: stream.spec.name.clone(),
+            subjects: abbreviate_list(stream.spec.subjects.iter(), SUBJECTS_NAMED),
+        });
+    }
+    Ok(())
+}
+
+/// Checks that the shard can evaluate an expectation. An expectation on a subject requires all messages of that subject
+/// to be in one shard.
+pub fn check_expectation(stream: &StreamView, shard: u32, expect: &v1::Expectation) -> Result<(), PublishError> {
+    if expect.subjects.len() > PUBLISH_MESSAGES_MAX {
+        return Err(PublishError::BadExpectation(format!(
+            "the batch has expectations on {} subjects; at most {PUBLISH_MESSAGES_MAX} are allowed",
+            expect.subjects.len()
+        )));
+    }
+    for subject in expect.subject.iter().chain(&expect.subjects) {
+        if !stream.partitioning.keeps_subject_together() {
+            return Err(PublishError::BadExpectation(format!(
+                "stream {:?} is partitioned by key, so a subject has no single last sequence; expect the shard's last sequence instead",
+                stream.spec.name
+            )));
+        }
+        check_subject(stream, &subject.subject)?;
+        let slot = stream
+            .partitioning
+            .slot(&subject.subject, None)
+            .map_err(|e| PublishError::BadExpectation(e.to_string()))?;
+        let home = stream.map.shard(slot);
+        if home != shard {
+            return Err(PublishError::BadExpectation(format!(
+                "subject {:?} lives in shard {home}, the batch is for shard {shard}",
+                subject.subject
+            )));
+        }
+    }
+    Ok(())
+}

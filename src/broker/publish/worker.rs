@@ -1,0 +1,544 @@
+//! The per-shard publish worker. It combines queued batches into log entries and returns their outcomes in order.
+//!
+//! # Batching
+//!
+//! The mailbox fills while entries are in flight, so entries grow with the load, and a single batch is proposed
+//! immediately. Each entry and the whole pipeline are limited in bytes and in estimated work, because other streams in
+//! the same Raft group wait behind them.
+//!
+//! # Forwarding and retries
+//!
+//! If another node leads the group, each entry is forwarded in one peer call. After a leader change, the worker first
+//! waits for the outcome of everything in flight. It then resends, in order, every batch that was certainly not stored
+//! or that has a producer sequence. A producer therefore sees a failover only as latency. The Rust client could do
+//! these retries, but other clients and unary publishes rely on the server.
+//!
+//! If any attempt may have stored a batch, the failure of a later attempt never reports it as not stored.
+//!
+//! A batch that has not been proposed when its session or request ends is dropped. A resuming producer asks what was
+//! stored, and the response must remain true.
+//!
+//! A batch that times out fails with an unknown outcome. To keep responses in order, the producer's later batches also
+//! fail until it resends the first one. See `UnknownOutcomes`.
+//!
+//! # Shard moves
+//!
+//! A shard that is sealed for a move rejects batches as moved. They are resent as soon as the catalog shows that the
+//! new group owns the shard. Order and deduplication are preserved, because the seal follows all stored batches in the
+//! old group's log, and producer sequences move with the shard.
+
+mod entry;
+mod linger;
+mod outcome;
+mod overdue;
+mod unknown_outcomes;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use prost::Message;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use self::linger::Linger;
+use self::unknown_outcomes::UnknownOutcomes;
+use super::forward::{EntryOutcome, call_failed, forwarded_outcome, wait_for_route};
+use super::ingest::{ClosedProducers, Item, ReplyTo, is_query};
+use crate::base::RetryClass;
+use crate::base::budget::BytePermit;
+use crate::base::clock::Clock;
+use crate::base::mailbox::Receiver;
+use crate::broker::error::PublishError;
+use crate::broker::metrics::BrokerMetrics;
+use crate::broker::router::{DISK_POLL_INTERVAL, Route, Router};
+use crate::machine::GroupOutcome;
+use crate::model::{GroupId, NodeId, ShardId};
+use crate::raft::transport::Peers;
+use crate::raft::{Applied, Group, InFlightGuard, Pending, ProposeError};
+use crate::wire::internal as pb;
+
+/// Time that a batch waits for a leader to accept it.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a batch waits if the group has no quorum. Clients are promised a response within two seconds.
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_millis(1_700);
+/// Time to wait for the response to a forwarded entry. After that, its batches are resent or fail with an unknown
+/// outcome.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time to wait for a forwarded entry to be written to the peer connection.
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The shorter send timeout for a connection that is known to be down, because other batches wait behind this one.
+const DISCONNECTED_SEND_TIMEOUT: Duration = Duration::from_millis(200);
+/// Initial delay between attempts. It doubles up to [`RETRY_DELAY_MAX`], and a new leader ends it early.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
+/// Time to wait for the new group to adopt a sealed shard before trying the old group again.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which in-flight entries are checked for progress.
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A batch that the worker has taken from the mailbox.
+struct PendingBatch {
+    item: pb::PublishItem,
+    submitted: std::time::Instant,
+    /// `None` once the response has been sent.
+    reply: Option<(ReplyTo, BytePermit)>,
+    relayed: bool,
+    /// See [`Item::deadline`].
+    deadline: Option<std::time::Instant>,
+    /// The item is a query from a resuming producer, not a batch.
+    is_query: bool,
+    /// An earlier attempt may have stored the batch.
+    uncertain: bool,
+    /// The batch was forwarded without a response, so the other node may still store it later.
+    may_be_in_transit: bool,
+    /// Estimated work of applying the batch. Set when it is added to an entry.
+    work: u32,
+}
+
+impl PendingBatch {
+    /// Returns the producer stamp of a batch that a client sent to this node, or `None` for forwarded batches and
+    /// queries.
+    fn stamp(&self) -> Option<&pb::ProducerStamp> {
+        let stamp = self.item.producer.as_ref();
+        stamp.filter(|_| !self.relayed && !self.is_query)
+    }
+
+    /// Returns `true` if no caller is waiting for the batch and no attempt can have stored it.
+    fn is_abandoned(&self) -> bool {
+        let reply = self.reply.as_ref();
+        !self.uncertain && reply.is_some_and(|(reply, _)| reply.is_abandoned())
+    }
+
+    /// See [`pb::RelayPublish::within_us`].
+    fn within_us(&self) -> u64 {
+        let left = |until: std::time::Instant| until.saturating_duration_since(std::time::Instant::now());
+        let micros = |until| u64::try_from(left(until).as_micros()).unwrap_or(u64::MAX);
+        self.deadline.map_or(0, |until| micros(until).max(1))
+    }
+
+    fn producer(&self) -> Option<(u64, u64)> {
+        self.item.producer.as_ref().map(|p| (p.producer_id, p.epoch))
+    }
+}
+
+impl From<Item> for PendingBatch {
+    fn from(item: Item) -> Self {
+        Self {
+            is_query: is_query(item.producer.as_ref()),
+            item: pb::PublishItem {
+                batch: item.batch,
+                digest: item.digest,
+                producer: item.producer,
+                expect: item.expect,
+                stream_revision: item.stream_revision.get(),
+                closed: Vec::new(),
+                source: item.source,
+                divisible: item.options.divisible,
+                atomic: item.options.atomic,
+                increments: item.options.increments,
+                instructions: item.options.instructions,
+                waited: None,
+                work: item.options.work,
+            },
+            submitted: item.reply.submitted,
+            reply: Some((item.reply, item.permit)),
+            relayed: item.relayed,
+            deadline: item.deadline,
+            uncertain: false,
+            may_be_in_transit: false,
+            work: 0,
+        }
+    }
+}
+
+enum Sent {
+    Local(Pending),
+    Remote(BoxFuture<'static, EntryOutcome>),
+}
+
+struct InFlight {
+    group: GroupId,
+    /// The node that the entry was forwarded to, or `None` if it was not forwarded.
+    to: Option<NodeId>,
+    sent: Sent,
+    /// The entry was proposed or sent, so it may be in the log.
+    was_sent: bool,
+    since: Instant,
+    batches: Vec<PendingBatch>,
+    /// Tells the shard's consumers that a publish is in flight.
+    _in_flight: Option<InFlightGuard>,
+}
+
+pub(crate) struct Worker {
+    shard: ShardId,
+    /// The group to use if the shard is not in this node's view of the catalog, for example right after startup.
+    fallback_group: GroupId,
+    router: Arc<Router>,
+    clock: Clock,
+    metrics: Arc<BrokerMetrics>,
+    inbox: Receiver<Item>,
+    in_flight: VecDeque<InFlight>,
+    /// Batches to resend, in order, once nothing is in flight.
+    failed: VecDeque<PendingBatch>,
+    /// Batches to send before those in the mailbox.
+    retries: VecDeque<PendingBatch>,
+    /// Nothing is sent before this time.
+    resume: Option<Instant>,
+    /// Nothing is sent until this group has adopted the shard.
+    target: Option<GroupId>,
+    retry_delay: Duration,
+    /// Number of consecutive checks that found the leader or quorum unreachable.
+    failed_checks: u32,
+    unknown_outcomes: UnknownOutcomes,
+    linger: Linger,
+    closed: ClosedProducers,
+}
+
+impl Worker {
+    pub fn new(
+        shard: ShardId,
+        first_group: GroupId,
+        router: Arc<Router>,
+        clock: Clock,
+        metrics: Arc<BrokerMetrics>,
+        inbox: Receiver<Item>,
+        closed: ClosedProducers,
+    ) -> Self {
+        Self {
+            shard,
+            fallback_group: first_group,
+            router,
+            clock,
+            metrics,
+            inbox,
+            in_flight: VecDeque::new(),
+            failed: VecDeque::new(),
+            retries: VecDeque::new(),
+            resume: None,
+            target: None,
+            retry_delay: RETRY_DELAY_MIN,
+            failed_checks: 0,
+            unknown_outcomes: UnknownOutcomes::default(),
+            linger: Linger::default(),
+            closed,
+        }
+    }
+
+    fn group(&self) -> GroupId {
+        self.router.view.owner_of(self.shard).unwrap_or(self.fallback_group)
+    }
+
+    pub async fn run(mut self, token: CancellationToken) {
+        let alone = self.router.peers.is_none();
+        let mut progress_check = tokio::time::interval(PROGRESS_CHECK_INTERVAL);
+        progress_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            if self.in_flight.is_empty() {
+                while let Some(waiting) = self.failed.pop_back() {
+                    self.retries.push_front(waiting);
+                }
+            }
+            let group = self.group();
+            let waits_for_disk = self.router.waits_for_disk(group);
+            let linger_until = self
+                .in_flight
+                .back()
+                .and_then(|_| self.linger.waits_until(Instant::now()));
+            let full = waits_for_disk || linger_until.is_some() || self.is_pipeline_full();
+            let held = self.resume.is_some();
+            if !full && !held && !self.retries.is_empty() {
+                self.send(None).await;
+                if token.is_cancelled() {
+                    break;
+                }
+                continue;
+            }
+            let settled = self.in_flight.is_empty();
+            tokio::select! {
+                biased;
+                (waiting, group, answer) = next_outcome(&mut self.in_flight) => self.finish(waiting, group, answer),
+                item = self.inbox.recv(), if !full && !held => match item {
+                    Some(item) => self.send(Some(item.into())).await,
+                    None => break,
+                },
+                () = wait_for_route(&self.router, self.shard, group, self.target, self.resume), if held && settled => {
+                    self.resume = None;
+                    self.target = None;
+                }
+                _ = progress_check.tick(), if !alone && !settled => self.check_progress(),
+                () = async { tokio::time::sleep(DISK_POLL_INTERVAL).await }, if waits_for_disk => {}
+                () = async { tokio::time::sleep_until(linger_until.unwrap_or_else(Instant::now)).await }, if linger_until.is_some() => {}
+                () = token.cancelled() => break,
+            }
+        }
+        // Fail the queued batches as not stored, and wait for the outcome of those in flight.
+        self.inbox.close();
+        while let Ok(Some(item)) = self.inbox.try_recv() {
+            self.complete(item.into(), Err(PublishError::Stopping));
+        }
+        for waiting in std::mem::take(&mut self.retries) {
+            self.complete(waiting, Err(PublishError::Stopping));
+        }
+        while !self.in_flight.is_empty() {
+            let (waiting, group, answer) = next_outcome(&mut self.in_flight).await;
+            self.finish(waiting, group, answer);
+        }
+        for waiting in std::mem::take(&mut self.failed) {
+            self.complete(waiting, Err(PublishError::Stopping));
+        }
+    }
+
+    /// Returns the next batch to send, retries first.
+    fn next(&mut self) -> Option<PendingBatch> {
+        let again = self.retries.pop_front();
+        again.or_else(|| self.inbox.try_recv().ok().flatten().map(PendingBatch::from))
+    }
+
+    /// Returns `true` if the batch's producer must first resend an earlier batch.
+    fn is_blocked(&self, waiting: &PendingBatch) -> bool {
+        waiting
+            .stamp()
+            .is_some_and(|stamp| self.unknown_outcomes.is_blocked(stamp))
+    }
+
+    /// Prepares a batch for sending. If its outcome was unknown before, it may be stored regardless of this attempt.
+    fn begin_attempt(&mut self, mut waiting: PendingBatch) -> PendingBatch {
+        let was_unknown = waiting.stamp().is_some_and(|stamp| self.unknown_outcomes.take(stamp));
+        waiting.uncertain |= was_unknown;
+        waiting
+    }
+
+    fn no_leader(&self) -> PublishError {
+        let group = self.group();
+        ProposeError::NotLeader { group, leader: None }.into()
+    }
+
+    /// Builds and sends one entry. `first` must be `None` if there are retries.
+    async fn send(&mut self, first: Option<PendingBatch>) {
+        let group = self.group();
+        let waiting = self.build_entry(first);
+        if waiting.is_empty() {
+            return;
+        }
+        match self.router.route(group) {
+            // Do not propose without a quorum. The batch then is certainly not stored, and is retried if the quorum
+            // recovers.
+            Route::Local(replica) if self.router.without_quorum(group).is_some() => {
+                self.enqueue_send_failure(waiting, replica.id, self.no_leader());
+            }
+            Route::Local(replica) => self.propose(&replica, waiting).await,
+            Route::Remote(node) => {
+                let own = self.reject_forwarded(waiting);
+                if let Some(peers) = self.router.peers.clone().filter(|_| !own.is_empty()) {
+                    self.relay(&peers, node, group, own).await;
+                }
+            }
+            Route::NoLeader => {
+                let own = self.reject_forwarded(waiting);
+                if !own.is_empty() {
+                    self.enqueue_send_failure(own, group, self.no_leader());
+                }
+            }
+        }
+    }
+
+    /// Fails the batches that other nodes forwarded, because a batch is forwarded at most once. Returns the rest.
+    fn reject_forwarded(&mut self, waiting: Vec<PendingBatch>) -> Vec<PendingBatch> {
+        let (relayed, own): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|w| w.relayed);
+        let group = self.group();
+        for waiting in relayed {
+            let leader = self
+                .router
+                .groups
+                .get(group)
+                .and_then(|g| g.watch_leader().borrow().leader);
+            self.complete(waiting, Err(ProposeError::NotLeader { group, leader }.into()));
+        }
+        own
+    }
+
+    /// Converts batches to the items of an entry. The first item also carries the closed producers.
+    fn items_of(&self, waiting: &mut [PendingBatch]) -> Vec<pb::PublishItem> {
+        let mut items: Vec<_> = waiting.iter_mut().map(|w| std::mem::take(&mut w.item)).collect();
+        if let Some(first) = items.first_mut() {
+            first.closed.extend(self.closed.take());
+        }
+        items
+    }
+
+    async fn propose(&mut self, replica: &Group, mut waiting: Vec<PendingBatch>) {
+        let items = self.items_of(&mut waiting);
+        self.metrics
+            .entry(items.len(), items.iter().map(|i| i.batch.len()).sum());
+        self.clock.settled().await;
+        let here = self.router.groups.directory().get(self.shard);
+        let remembered = here.as_ref().map_or(0, |shared| shared.positions().duplicate_window_us);
+        let command = pb::GroupCommand {
+            feature_level: self.router.view.feature_level(),
+            op: Some(pb::group_command::Op::Publish(pb::Publish {
+                shard_id: self.shard.get(),
+                time_us: self.clock.now_us(),
+                items,
+                window_us: self.clock.dedup_now_us(remembered),
+            })),
+        };
+        let bytes: Bytes = command.encode_to_vec().into();
+        // A standalone node never resends a batch, so it does not keep the bytes.
+        if self.router.peers.is_some()
+            && let Some(pb::group_command::Op::Publish(publish)) = command.op
+        {
+            for (waiting, item) in waiting.iter_mut().zip(publish.items) {
+                waiting.item = item;
+            }
+        }
+        match replica.propose(bytes).await {
+            Ok(pending) => self.in_flight.push_back(InFlight {
+                group: replica.id,
+                to: None,
+                sent: Sent::Local(pending),
+                was_sent: true,
+                since: Instant::now(),
+                batches: waiting,
+                _in_flight: here.map(|shared| shared.coming.begin()),
+            }),
+            Err(e) => self.enqueue_send_failure(waiting, replica.id, e.into()),
+        }
+    }
+
+    async fn relay(&mut self, peers: &Peers, node: NodeId, group: GroupId, mut waiting: Vec<PendingBatch>) {
+        let items = self.items_of(&mut waiting);
+        let call = pb::RelayPublish {
+            group_id: group.get(),
+            shard_id: self.shard.get(),
+            items,
+            feature_level: self.router.view.feature_level(),
+            within_us: waiting.iter().map(PendingBatch::within_us).collect(),
+        };
+        let payload = call.encode_to_vec().into();
+        for (waiting, item) in waiting.iter_mut().zip(call.items) {
+            waiting.item = item;
+        }
+        let method = crate::raft::transport::PeerMethod::Publish;
+        let sending = peers.begin_call(node, method, payload, RELAY_TIMEOUT);
+        let router = self.router.clone();
+        let timeout = match router.is_apart(node) {
+            true => DISCONNECTED_SEND_TIMEOUT,
+            false => SEND_TIMEOUT,
+        };
+        match tokio::time::timeout(timeout, sending).await {
+            Ok(Ok(call)) => {
+                let answer = async move { forwarded_outcome(&router, node, group, call.answer().await) };
+                self.in_flight.push_back(InFlight {
+                    group,
+                    to: Some(node),
+                    sent: Sent::Remote(answer.boxed()),
+                    was_sent: true,
+                    since: Instant::now(),
+                    batches: waiting,
+                    _in_flight: None,
+                });
+            }
+            Ok(Err(e)) => self.enqueue_send_failure(waiting, group, call_failed(&router, node, group, &e)),
+            Err(_) => {
+                let stopped = ProposeError::NotLeader { group, leader: None };
+                self.enqueue_send_failure(waiting, group, stopped.into());
+            }
+        }
+    }
+
+    /// Queues the failure of an entry that could not be sent, so that responses stay in order.
+    fn enqueue_send_failure(&mut self, waiting: Vec<PendingBatch>, group: GroupId, error: PublishError) {
+        self.in_flight.push_back(InFlight {
+            group,
+            to: None,
+            was_sent: error.retry_class() == RetryClass::MayHaveHappened,
+            sent: Sent::Remote(std::future::ready(EntryOutcome::All(error)).boxed()),
+            since: Instant::now(),
+            batches: waiting,
+            _in_flight: None,
+        });
+    }
+
+    fn finish(&mut self, waiting: Vec<PendingBatch>, group: GroupId, result: EntryOutcome) {
+        match result {
+            EntryOutcome::Each(outcomes) => {
+                let mut outcomes = outcomes.into_iter();
+                for waiting in waiting {
+                    let outcome = outcomes.next();
+                    let outcome = outcome.unwrap_or_else(|| Err(ProposeError::Unknown { group }.into()));
+                    self.handle_outcome(waiting, outcome);
+                }
+            }
+            EntryOutcome::All(error) => {
+                for waiting in waiting {
+                    self.handle_outcome(waiting, Err(error.clone()));
+                }
+            }
+            EntryOutcome::NoResponse(error) => {
+                for mut waiting in waiting {
+                    waiting.astray = true;
+                    self.handle_outcome(waiting, Err(error.clone()));
+                }
+            }
+            EntryOutcome::NoShard => {
+                let error = self.missing_shard_error();
+                for waiting in waiting {
+                    self.handle_outcome(waiting, Err(error.clone()));
+                }
+            }
+        }
+        // If the move target is the group that was just tried, the responding node is lagging. Do not wait for that
+        // target.
+        self.target = self.target.filter(|target| !self.failed.is_empty() && *target != group);
+        if !self.failed.is_empty() && self.resume.is_none() {
+            let pause = match self.target {
+                Some(target) if target != self.group() => ADOPTION_TIMEOUT,
+                Some(_) => Duration::ZERO,
+                None => {
+                    let pause = self.retry_delay;
+                    self.retry_delay = (pause * 2).min(RETRY_DELAY_MAX);
+                    pause
+                }
+            };
+            self.resume = Some(Instant::now() + pause);
+        }
+    }
+
+    /// Returns the error for a shard that its group does not have: it was either moved or removed.
+    fn missing_shard_error(&self) -> PublishError {
+        let view = &self.router.view;
+        match view.owner_of(self.shard).filter(|_| view.is_in_use(self.shard)) {
+            Some(to) => PublishError::Moved { to },
+            None => PublishError::Removed,
+        }
+    }
+}
+
+/// Waits for the outcome of the oldest in-flight entry. Never completes if there is none.
+async fn next_outcome(in_flight: &mut VecDeque<InFlight>) -> (Vec<PendingBatch>, GroupId, EntryOutcome) {
+    let Some(front) = in_flight.front_mut() else {
+        return std::future::pending().await;
+    };
+    // Cancel safety: the entry is removed from the queue only after the await completes.
+    let answer = match &mut front.sent {
+        Sent::Local(pending) => match pending.wait().await {
+            Ok((_, _, Applied::Command(GroupOutcome::Published(outcomes)))) => {
+                EntryOutcome::Each(outcomes.into_iter().map(Ok).collect())
+            }
+            Ok((_, _, Applied::Command(GroupOutcome::Moved { to }))) => EntryOutcome::All(PublishError::Moved { to }),
+            Ok((_, _, Applied::Command(GroupOutcome::NoShard))) => EntryOutcome::NoShard,
+            // A publish never has another kind of outcome.
+            Ok((_, _, Applied::Command(_) | Applied::Done)) => EntryOutcome::All(PublishError::Removed),
+            Err(e) => EntryOutcome::All(e.into()),
+        },
+        Sent::Remote(answer) => answer.await,
+    };
+    match in_flight.pop_front() {
+        Some(front) => (front.waiting, front.group, answer),
+        None => (Vec::new(), GroupId::META, answer),
+    }
+}

@@ -1,0 +1,248 @@
+//! Decides whether the outcome of a batch is final or the batch is retried.
+
+use std::time::Duration;
+
+use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, RETRY_DELAY_MIN, Worker};
+use crate::base::RetryClass;
+use crate::broker::error::{PublishError, Reachability};
+use crate::broker::publish::ingest::{Outcome, send_outcome};
+use crate::machine::{ItemOutcome, PublishRejection};
+use crate::raft::ProposeError;
+
+impl Worker {
+    /// Reports an outcome to the caller, or queues the batch for a retry.
+    pub(super) fn handle_outcome(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
+        // The caller has already been told that the outcome is unknown.
+        if waiting.reply.is_none() {
+            return;
+        }
+        if let Err(PublishError::Moved { to }) = &outcome {
+            self.target = Some(*to);
+        }
+        if outcome.is_ok() && self.failed.is_empty() {
+            self.retry_delay = RETRY_DELAY_MIN;
+        }
+        if self.router.peers.is_none() || waiting.relayed {
+            return self.complete(waiting, outcome);
+        }
+        if self.is_blocked(&waiting) {
+            waiting.uncertain |= may_be_stored(&outcome);
+            return self.reject_blocked(waiting);
+        }
+        // An earlier batch of this producer is being retried. Retry this one too, whatever its outcome, to keep
+        // responses in order. The shard repeats the original result for a used sequence.
+        let producer = waiting.producer();
+        if producer.is_some() && self.failed.iter().any(|f| f.producer() == producer) {
+            waiting.uncertain |= may_be_stored(&outcome);
+            self.failed.push_back(waiting);
+            return;
+        }
+        let is_retryable = match &outcome {
+            Ok(_) => false,
+            Err(e) if e.retry_class() == RetryClass::MayHaveHappened => {
+                // A retry is safe only with a producer sequence.
+                waiting.uncertain = true;
+                producer.is_some()
+            }
+            Err(
+                PublishError::Propose(_)
+                | PublishError::NoLeader { .. }
+                | PublishError::NoQuorum { .. }
+                | PublishError::Moved { .. }
+                | PublishError::Stopping
+                | PublishError::Overloaded { .. },
+            ) => true,
+            Err(_) => false,
+        };
+        if is_retryable && !waiting.is_abandoned() && waiting.submitted.elapsed() < self.timeout(&waiting, &outcome) {
+            self.failed.push_back(waiting);
+        } else {
+            self.complete(waiting, outcome);
+        }
+    }
+
+    /// Returns how long a batch with this outcome is retried. A batch with a producer sequence outlasts typical
+    /// failovers, because its producer would only resend it.
+    fn timeout(&self, waiting: &PendingBatch, outcome: &Outcome) -> Duration {
+        if reported_reach(outcome).is_some() || self.router.without_quorum(self.group()).is_some() {
+            NO_QUORUM_TIMEOUT
+        } else if waiting.producer().is_some() {
+            RELAY_TIMEOUT
+        } else {
+            LEADER_TIMEOUT
+        }
+    }
+
+    /// Fails a batch that no leader accepted. The outcome is unknown if an earlier attempt may have stored it.
+    pub(super) fn reject(&mut self, waiting: PendingBatch) {
+        self.complete(waiting, Err(self.no_leader()));
+    }
+
+    /// Rejects a batch that follows one of the same producer with an unknown outcome.
+    pub(super) fn reject_blocked(&mut self, waiting: PendingBatch) {
+        let group = self.group();
+        let why = match self.router.without_quorum(group) {
+            Some(reach) => PublishError::NoQuorum { group, reach },
+            None => PublishError::EarlierUnknown,
+        };
+        self.complete(waiting, Err(why));
+    }
+
+    /// Reports the final outcome of a batch.
+    pub(super) fn complete(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
+        let group = self.group();
+        let stamp = waiting.stamp().copied();
+        // This also applies to a batch that is still blocked. A query changes no state, so it is never uncertain.
+        waiting.uncertain |= stamp.is_some_and(|stamp| self.unknown_outcomes.was_unknown(&stamp));
+        waiting.uncertain &= !waiting.is_query;
+        let reported = reported_reach(&outcome);
+        let unknown = || match reported.or_else(|| self.router.without_quorum(group)) {
+            Some(reach) => Err(PublishError::Unconfirmed { group, reach }),
+            None => Err(ProposeError::Unknown { group }.into()),
+        };
+        let outcome = match outcome {
+            // A rejection of the last attempt may say nothing about earlier attempts.
+            Ok(ItemOutcome::Rejected(refusal)) if waiting.uncertain => {
+                match finality(refusal, waiting.may_be_in_transit) {
+                    Finality::Final => Ok(ItemOutcome::Rejected(refusal)),
+                    Finality::Provisional => Err(PublishError::Undecided(refusal)),
+                    Finality::Inconclusive => unknown(),
+                }
+            }
+            Err(_) if waiting.uncertain => unknown(),
+            // Report the lost quorum if this node knows of it. A forwarding node retries `NotLeader`, but cannot see
+            // this node's quorum state.
+            Err(PublishError::Propose(ProposeError::NotLeader { leader: None, .. })) => {
+                let waited = waiting.submitted.elapsed();
+                Err(match self.router.without_quorum(group) {
+                    Some(reach) => PublishError::NoQuorum { group, reach },
+                    None if self.router.peers.is_some() && !waiting.relayed => PublishError::NoLeader { group, waited },
+                    None => ProposeError::NotLeader { group, leader: None }.into(),
+                })
+            }
+            outcome @ (Ok(_) | Err(_)) => outcome,
+        };
+        if waiting.is_query
+            && outcome.is_ok()
+            && let Some(producer) = waiting.producer()
+        {
+            // The producer resumes after its in-flight batches and has nothing to resend.
+            self.unknown_outcomes.on_resume(producer);
+        }
+        let counted = !waiting.relayed && !waiting.is_query;
+        if let Some((reply, permit)) = waiting.reply.take() {
+            let is_unknown = outcome.is_err() && waiting.uncertain;
+            let is_stored = outcome.is_ok();
+            send_outcome(&self.metrics, counted, reply, permit, outcome);
+            match stamp {
+                Some(stamp) if is_stored => self.unknown_outcomes.on_outcome(&stamp),
+                Some(stamp) if is_unknown && self.unknown_outcomes.add(&stamp) => self.fail_later_batches(&stamp),
+                Some(_) | None => {}
+            }
+        }
+    }
+}
+
+/// The meaning of a rejection for a batch that an earlier attempt may have stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Finality {
+    /// No attempt is stored or ever will be.
+    Final,
+    /// No attempt is stored yet, but one may be stored later.
+    Provisional,
+    /// The rejection says nothing about earlier attempts.
+    Inconclusive,
+}
+
+/// Classifies a rejection. `may_be_in_transit` means that an attempt may still be queued on another node.
+fn finality(refusal: PublishRejection, may_be_in_transit: bool) -> Finality {
+    match refusal {
+        // The sequence is used up, if only by this rejection, so any later attempt is rejected too.
+        PublishRejection::TooManyIds { .. }
+        | PublishRejection::LastSequence { .. }
+        | PublishRejection::SubjectLastSequence { .. }
+        | PublishRejection::MessageTooLarge { .. }
+        | PublishRejection::LargerThanStream
+        | PublishRejection::SubjectExpectationUnsupported
+        | PublishRejection::BadBatch
+        | PublishRejection::ProducerSequenceReused
+        | PublishRejection::Sealed
+        | PublishRejection::PartlyDuplicate { .. }
+        | PublishRejection::CounterFull { divisible: false, .. }
+        | PublishRejection::OneOfSubjects { .. }
+        | PublishRejection::SubjectFull { divisible: false, .. }
+        | PublishRejection::RollupTooLarge { divisible: false, .. }
+        // This rejection already tells the client that the outcome is unknown.
+        | PublishRejection::ResponseEvicted { .. } => Finality::Final,
+        // A shard that is closed or written by another cluster does not check for duplicates.
+        PublishRejection::StreamChanged { .. } => Finality::Provisional,
+        // An attempt that was already in the log would have been recognized as a duplicate. The sequence is still free,
+        // and a client that is told "did not happen" may use it for another batch.
+        PublishRejection::OutOfOrder { .. }
+        | PublishRejection::StreamFull
+        | PublishRejection::SubjectFull { divisible: true, .. }
+        | PublishRejection::RollupTooLarge { divisible: true, .. }
+        | PublishRejection::CounterFull { divisible: true, .. }
+        | PublishRejection::IdsFull { .. } => match may_be_in_transit {
+            true => Finality::Provisional,
+            false => Finality::Final,
+        },
+        // A client that receives this error renumbers the batch.
+        PublishRejection::UnknownProducer => match may_be_in_transit {
+            true => Finality::Inconclusive,
+            false => Finality::Final,
+        },
+        // These are also returned for the retry of a batch that was stored.
+        PublishRejection::SourceAt { .. }
+        | PublishRejection::Fenced { .. }
+        | PublishRejection::TooManyProducers { .. }
+        | PublishRejection::ProducerSequenceZero => Finality::Inconclusive,
+    }
+}
+
+/// Returns the reachability that the leader reported if it had no quorum.
+fn reported_reach(outcome: &Outcome) -> Option<Reachability> {
+    match outcome {
+        Err(PublishError::NoQuorum { reach, .. } | PublishError::Unconfirmed { reach, .. }) => Some(*reach),
+        Ok(_) | Err(_) => None,
+    }
+}
+
+/// Returns `true` if a batch with this outcome may be in the log.
+fn may_be_stored(outcome: &Outcome) -> bool {
+    match outcome {
+        Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { .. } | PublishRejection::UnknownProducer)) => false,
+        Ok(_) => true,
+        Err(e) => e.retry_class() == RetryClass::MayHaveHappened,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A sequence that is reported as free must not be taken by a late attempt.
+    #[test]
+    fn sequence_is_free_only_without_attempts_in_transit() {
+        let free = [
+            PublishRejection::StreamFull,
+            PublishRejection::IdsFull { max: 1 },
+            PublishRejection::OutOfOrder { expected: 1 },
+        ];
+        for refusal in free {
+            assert_eq!(refusal.retry(), RetryClass::DidNotHappen);
+            assert_eq!(weigh(refusal, false), Weight::Final);
+            assert_eq!(weigh(refusal, true), Weight::ForNow);
+            let undecided = PublishError::Undecided(refusal);
+            assert_eq!(
+                (undecided.retry_class(), undecided.reason()),
+                (RetryClass::MayHaveHappened, refusal.reason())
+            );
+        }
+        assert_eq!(weigh(Refusal::StreamChanged { revision: 1 }, false), Weight::ForNow);
+        assert_eq!(weigh(Refusal::UnknownProducer, true), Weight::None);
+        for used_up in [PublishRejection::BadBatch, PublishRejection::ProducerSequenceReused] {
+            assert_eq!(weigh(used_up, true), Weight::Final);
+        }
+    }
+}

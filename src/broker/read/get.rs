@@ -1,0 +1,351 @@
+//! Point reads: a message by sequence, the last message of a subject, the first message at a time, or the next match of
+//! a filter. Several reads can be batched.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::lookup::{Consistency, replica_unavailable};
+use super::reader::{Delivery, OwnedRecord, ShardReader, Step};
+use crate::broker::error::ReadError;
+use crate::broker::router::{READ_RETRY_DELAY, READ_TIMEOUT};
+use crate::broker::{Broker, ShardAccess, ShardSource};
+use crate::control::view::StreamView;
+use crate::machine::port::ViewError;
+use crate::model::batch::BatchView;
+use crate::model::subject::FilterSet;
+use crate::model::{Sequence, ShardId, StoredBatch, TimeUs};
+use crate::raft::{Positions, ShardHandle};
+use crate::storage::{Lookups, StateDb};
+use crate::wire::internal as pb;
+
+/// Maximum number of attempts to find a message while concurrent deletions remove the candidates.
+const LOOKUP_ATTEMPTS_MAX: usize = 5;
+/// A point read limits its read-ahead as if it were one of this many concurrent readers.
+const READ_AHEAD_DIVISOR: usize = 32;
+
+/// Selects the message that a point read returns.
+#[derive(Debug, Clone)]
+pub enum MessageSelector {
+    /// The message with this sequence.
+    Sequence(Sequence),
+    /// The newest retained message of this subject.
+    LastBySubject(String),
+    /// The first message appended at or after this time.
+    FirstAt(TimeUs),
+    /// The first matching message at or after this sequence.
+    Next(Sequence, Option<FilterSet>),
+}
+
+/// The result of a point read.
+#[derive(Debug, Clone)]
+pub struct FoundMessage {
+    pub shard: u32,
+    pub sequence: Sequence,
+    pub append_time: TimeUs,
+    pub record: OwnedRecord,
+}
+
+type StoredMessage = (Sequence, TimeUs, OwnedRecord);
+
+/// Fast path: looks up a message in the local replica, which may change concurrently.
+///
+/// On `None`, the caller falls back to the slow path, which finds the message or reports the exact error, and records
+/// any corruption.
+fn find(
+    (state, lookups): (&StateDb, &mut Lookups<'_>),
+    (shard, at): (ShardId, &Positions),
+    wanted: &MessageSelector,
+) -> Option<StoredMessage> {
+    let sequence = match wanted {
+        MessageSelector::Sequence(sequence) if *sequence < at.tail => *sequence,
+        // The newest message of a subject is usually still retained.
+        MessageSelector::LastBySubject(subject) => lookups.newest(subject).ok()??,
+        MessageSelector::Sequence(_) | MessageSelector::FirstAt(_) | MessageSelector::Next(..) => return None,
+    };
+    if sequence < at.floor {
+        return None;
+    }
+    let batch = lookups.batch_of(sequence).ok()??;
+    message_in(state, shard, batch, sequence).ok()?
+}
+
+/// Extracts a message from a stored batch. Returns `None` if the message was deleted or the batch has been trimmed.
+pub(crate) fn message_in(
+    view: &StateDb,
+    shard: ShardId,
+    batch: StoredBatch,
+    sequence: Sequence,
+) -> Result<Option<StoredMessage>, ViewError> {
+    let offset = sequence.since(batch.base);
+    let deleted = view.deleted_offsets(shard, batch.base)?;
+    if deleted.is_none_or(|deleted| deleted.iter().any(|hole| u64::from(*hole) == offset)) {
+        return Ok(None);
+    }
+    let records = BatchView::trusted(batch.batch).map_err(|error| ViewError(error.to_string()))?;
+    // Rejected records have no sequence.
+    let position = batch.rejected.iter().fold(offset, |position, rejected| {
+        position + u64::from(u64::from(*rejected) <= position)
+    });
+    let record = records
+        .records_from(u32::try_from(position).unwrap_or(u32::MAX))
+        .next()
+        .and_then(Result::ok);
+    Ok(record.map(|record| (sequence, batch.append_time, OwnedRecord::of(&record))))
+}
+
+impl Broker {
+    /// Reads one message from a shard.
+    pub async fn get(
+        &self,
+        stream: &StreamView,
+        access: &ShardAccess,
+        wanted: MessageSelector,
+        consistency: Consistency,
+    ) -> Result<FoundMessage, ReadError> {
+        let found = self
+            .get_many(stream, access, Arc::new([wanted]), 0, consistency)
+            .await?;
+        found.into_iter().next().unwrap_or_else(|| Err(replica_unavailable()))
+    }
+
+    /// Reads several messages from a shard, each with its own result. Always reads the first, and stops once the
+    /// results exceed `bytes_max`.
+    pub async fn get_many(
+        &self,
+        stream: &StreamView,
+        access: &ShardAccess,
+        wanted: Arc<[MessageSelector]>,
+        bytes_max: usize,
+        consistency: Consistency,
+    ) -> Result<Vec<Result<FoundMessage, ReadError>>, ReadError> {
+        let started = Instant::now();
+        loop {
+            let ready = self.ready(access, consistency).await?;
+            let found = self.get_ready(stream, &ready, &wanted, bytes_max, consistency).await;
+            let lost_replica = match &found {
+                Ok(all) => all.iter().any(|found| matches!(found, Err(ReadError::Left))),
+                Err(error) => matches!(error, ReadError::Left),
+            };
+            if !lost_replica || !wait_for_retry(started).await {
+                return found;
+            }
+        }
+    }
+
+    async fn get_ready(
+        &self,
+        stream: &StreamView,
+        access: &ShardAccess,
+        wanted: &Arc<[MessageSelector]>,
+        bytes_max: usize,
+        consistency: Consistency,
+    ) -> Result<Vec<Result<FoundMessage, ReadError>>, ReadError> {
+        let here = match &access.source {
+            ShardSource::Local { shared, .. } => self.find_local(shared, wanted, bytes_max).await?,
+            ShardSource::Remote(_) => Vec::new(),
+        };
+        let mut here = here.into_iter();
+        let mut all = Vec::with_capacity(wanted.len());
+        let mut bytes = 0;
+        for wanted in wanted.iter() {
+            let found = match here.next().flatten() {
+                Some((sequence, append_time, record)) => Ok(FoundMessage {
+                    shard: access.place.index,
+                    sequence,
+                    append_time,
+                    record,
+                }),
+                // Boxed because the future is large and rarely needed.
+                None => Box::pin(self.find_slow(stream, access, wanted, consistency)).await,
+            };
+            bytes += found.as_ref().map_or(0, |found| found.record.bytes());
+            all.push(found);
+            if bytes > bytes_max {
+                break;
+            }
+        }
+        Ok(all)
+    }
+
+    /// Runs the fast path for each selector on the local replica.
+    async fn find_local(
+        &self,
+        shared: &ShardHandle,
+        wanted: &Arc<[MessageSelector]>,
+        bytes_max: usize,
+    ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
+        let (state, wanted) = (self.groups().state().clone(), wanted.clone());
+        let (shard, at) = (shared.shard, shared.positions());
+        let found = tokio::task::spawn_blocking(move || {
+            let (mut lookups, mut bytes) = (state.lookups(shard), 0);
+            let found = wanted.iter().map_while(|wanted| {
+                let found = (bytes <= bytes_max).then(|| find((&state, &mut lookups), (shard, &at), wanted))?;
+                bytes += found.as_ref().map_or(0, |(_, _, record)| record.bytes());
+                Some(found)
+            });
+            found.collect()
+        });
+        let found = found.await.map_err(|error| ReadError::Storage(error.to_string()))?;
+        self.ensure_still_local(shared)?;
+        Ok(found)
+    }
+
+    async fn find_slow(
+        &self,
+        stream: &StreamView,
+        access: &ShardAccess,
+        wanted: &MessageSelector,
+        consistency: Consistency,
+    ) -> Result<FoundMessage, ReadError> {
+        match wanted {
+            MessageSelector::Sequence(sequence) => self.by_sequence(access, *sequence, consistency).await,
+            MessageSelector::LastBySubject(subject) => self.last_by_subject(stream, access, subject, consistency).await,
+            MessageSelector::FirstAt(time) => self.at_time(stream, access, *time, consistency).await,
+            MessageSelector::Next(from, filter) => {
+                let none = || {
+                    ReadError::NoMessage(format!(
+                        "that matches from sequence {from} on in shard {} of stream {:?}",
+                        access.place.index, stream.spec.name
+                    ))
+                };
+                let found = self.next_message(access, *from, filter.clone(), consistency);
+                found.await?.ok_or_else(none)
+            }
+        }
+    }
+
+    async fn by_sequence(
+        &self,
+        access: &ShardAccess,
+        sequence: Sequence,
+        consistency: Consistency,
+    ) -> Result<FoundMessage, ReadError> {
+        let at = access.positions();
+        if sequence < at.floor || sequence >= at.tail {
+            if let ShardSource::Local { shared, .. } = &access.source {
+                self.ensure_still_local(shared)?;
+            }
+            return Err(ReadError::NotRetained {
+                sequence,
+                floor: at.floor,
+                tail: at.tail,
+            });
+        }
+        if let Some(found) = self.next_message(access, sequence, None, consistency).await?
+            && found.sequence == sequence
+        {
+            return Ok(found);
+        }
+        // The message may have been trimmed during the read.
+        let Positions { floor, tail, .. } = access.positions();
+        Err(match sequence < floor {
+            true => ReadError::NotRetained { sequence, floor, tail },
+            false => ReadError::Deleted(sequence),
+        })
+    }
+
+    async fn last_by_subject(
+        &self,
+        stream: &StreamView,
+        access: &ShardAccess,
+        subject: &str,
+        consistency: Consistency,
+    ) -> Result<FoundMessage, ReadError> {
+        let none = || ReadError::NoMessage(format!("with subject {subject:?} in stream {:?}", stream.spec.name));
+        // The message may be deleted between the two lookups, in which case another message is now the last.
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
+            let last = match &access.source {
+                ShardSource::Local { shared, .. } => self.last_by_subject_local(shared, subject).await?,
+                ShardSource::Remote(remote) => {
+                    let what = pb::relay_lookup::What::LastBySubject(subject.to_owned());
+                    let last = remote.look_up(what).await?.map(Sequence::new);
+                    // The message may be beyond the last known tail.
+                    last.inspect(|sequence| remote.reaches(*sequence))
+                }
+            };
+            let sequence = last.ok_or_else(none)?;
+            if let Some(found) = self.next_message(access, sequence, None, consistency).await?
+                && found.sequence == sequence
+            {
+                return Ok(found);
+            }
+        }
+        // Each candidate was deleted before it could be read. This error makes the caller retry.
+        Err(replica_unavailable())
+    }
+
+    async fn at_time(
+        &self,
+        stream: &StreamView,
+        access: &ShardAccess,
+        time: TimeUs,
+        consistency: Consistency,
+    ) -> Result<FoundMessage, ReadError> {
+        let none = || {
+            ReadError::NoMessage(format!(
+                "at or after {} µs in shard {} of stream {:?}",
+                time.get(),
+                access.place.index,
+                stream.spec.name
+            ))
+        };
+        let from = self.first_at(access, time).await?.ok_or_else(none)?;
+        self.next_message(access, from, None, consistency)
+            .await?
+            .ok_or_else(none)
+    }
+
+    /// Returns the first retained message at or after `from` that matches `filter`.
+    async fn next_message(
+        &self,
+        access: &ShardAccess,
+        from: Sequence,
+        filter: Option<FilterSet>,
+        consistency: Consistency,
+    ) -> Result<Option<FoundMessage>, ReadError> {
+        let reader = self
+            .reader(access, from, filter)
+            .with_consistency(consistency)
+            .share_read_ahead(READ_AHEAD_DIVISOR);
+        let found = self.next_of(reader).await?;
+        Ok(found.map(|(sequence, append_time, record)| FoundMessage {
+            shard: access.place.index,
+            sequence,
+            append_time,
+            record,
+        }))
+    }
+
+    /// Returns the next message from `reader`.
+    async fn next_of(&self, mut reader: ShardReader) -> Result<Option<StoredMessage>, ReadError> {
+        let (shard, mut attempts) = (reader.shard(), 0);
+        loop {
+            match reader.step(1, 1).await.map_err(|e| self.record_damage(shard, e))? {
+                Step::Deliver(delivery) => {
+                    let append_time = delivery.append_time;
+                    if let Some((sequence, record)) = first(&delivery)? {
+                        return Ok(Some((sequence, append_time, record)));
+                    }
+                }
+                Step::Skipped | Step::Truncated { .. } => {}
+                Step::AtTail(tail) => {
+                    reader.sync_tail().await;
+                    attempts += 1;
+                    if reader.positions().tail <= tail || attempts >= LOOKUP_ATTEMPTS_MAX {
+                        return Ok(None);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Waits briefly, then returns whether a read that lost its replica still has time to retry.
+async fn wait_for_retry(begun: Instant) -> bool {
+    tokio::time::sleep(READ_RETRY_DELAY).await;
+    begun.elapsed() < READ_TIMEOUT
+}
+
+fn first(delivery: &Delivery) -> Result<Option<(Sequence, OwnedRecord)>, ReadError> {
+    Ok(delivery.records()?.into_iter().next())
+}

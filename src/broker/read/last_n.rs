@@ -1,0 +1,96 @@
+//! Finds the sequence at which the last N messages of a shard start. Deleted messages do not count, so the search scans
+//! backwards from the tail.
+
+use std::time::{Duration, Instant};
+
+use super::reader::damaged;
+use crate::broker::error::ReadError;
+use crate::broker::{Broker, ShardAccess, ShardSource};
+use crate::machine::port::{ShardView, ViewError};
+use crate::model::{Sequence, ShardId};
+use crate::raft::{Positions, ShardHandle};
+use crate::storage::StateDb;
+use crate::wire::internal as pb;
+
+/// Time limit for the scan. Messages that it does not reach are assumed not to be deleted.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Broker {
+    /// Returns the sequence of the `n`th message from the end, or the floor if the shard has fewer messages.
+    pub(crate) async fn last(&self, access: &ShardAccess, n: u64) -> Result<Sequence, ReadError> {
+        let at = access.positions();
+        if let Some(known) = start_from_positions(&at, n) {
+            return Ok(known);
+        }
+        let found = match &access.source {
+            ShardSource::Local { shared, .. } => self.last_local(shared, n).await?,
+            // Nodes of cluster version 1 do not support this request.
+            ShardSource::Remote(_) if self.view().feature_level() < 2 => Sequence::new(at.tail.get().saturating_sub(n)),
+            ShardSource::Remote(remote) => {
+                let found = remote.look_up(pb::relay_lookup::What::Last(n)).await?;
+                found.map_or(at.floor, Sequence::new)
+            }
+        };
+        Ok(found.max(at.floor))
+    }
+
+    /// Like [`last`](Self::last), but reads the local replica.
+    pub(crate) async fn last_local(&self, shared: &ShardHandle, n: u64) -> Result<Sequence, ReadError> {
+        let at = shared.positions();
+        if let Some(known) = start_from_positions(&at, n) {
+            return Ok(known);
+        }
+        let (state, shard) = (self.groups().state().clone(), shared.shard);
+        let found = tokio::task::spawn_blocking(move || scan_backwards(&state, shard, at.tail, n, SCAN_TIMEOUT))
+            .await
+            .map_err(|e| ReadError::Storage(e.to_string()))?
+            .map_err(damaged)?;
+        self.ensure_still_local(shared)?;
+        Ok(found.max(at.floor))
+    }
+}
+
+/// Computes the result without a scan, which is possible if `n` covers all messages or none was deleted.
+fn start_from_positions(at: &Positions, n: u64) -> Option<Sequence> {
+    if n >= at.messages {
+        return Some(at.floor);
+    }
+    let is_dense = at.messages == at.tail.since(at.floor);
+    is_dense.then(|| Sequence::new(at.tail.get() - n))
+}
+
+/// Scans backwards from `tail` until it has passed `n` messages or the timeout expires.
+fn scan_backwards(
+    state: &StateDb,
+    shard: ShardId,
+    tail: Sequence,
+    n: u64,
+    timeout: Duration,
+) -> Result<Sequence, ViewError> {
+    let started = Instant::now();
+    let (mut at, mut left) = (tail, n);
+    while left > 0 {
+        if started.elapsed() >= timeout {
+            return Ok(Sequence::new(at.get().saturating_sub(left)));
+        }
+        let batch = state.batch_at_or_before(shard, Sequence::new(at.get() - 1))?;
+        let Some(batch) = batch else { return Ok(Sequence::FIRST) };
+        let Some(deleted) = state.deleted_offsets(shard, batch.base)? else {
+            // This batch and all earlier ones are being trimmed.
+            return Ok(batch.end());
+        };
+        let mut deleted = deleted.into_iter().rev().peekable();
+        for offset in (0..at.since(batch.base) as u32).rev() {
+            while deleted.next_if(|&gone| gone > offset).is_some() {}
+            if deleted.next_if_eq(&offset).is_some() {
+                continue;
+            }
+            left -= 1;
+            if left == 0 {
+                return Ok(batch.base.plus(u64::from(offset)));
+            }
+        }
+        at = batch.base;
+    }
+    Ok(at)
+}

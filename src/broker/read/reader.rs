@@ -1,0 +1,528 @@
+//! Sequential reads of one shard.
+//!
+//! Recent batches come from memory and older ones from the state database. A batch is delivered as the producer encoded
+//! it, or sliced to the requested records. A reader at the tail is woken by the next apply and does not poll.
+
+mod delivery;
+mod fill;
+mod history;
+mod scan;
+mod scheduled;
+mod slice;
+mod source;
+mod stored;
+mod watch;
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch::Receiver;
+
+use scan::Scan;
+use source::Source;
+use watch::Watch;
+
+pub use delivery::{Delivery, OwnedRecord};
+pub(crate) use watch::expired_marker;
+
+use super::lookup::{Consistency, replica_unavailable};
+use super::remote::DeletionVersion;
+use crate::broker::error::ReadError;
+use crate::broker::{Broker, ShardAccess, ShardSource};
+use crate::control::view::ShardPlace;
+use crate::model::subject::FilterSet;
+use crate::model::{GroupId, Sequence, ShardId, StoredBatch};
+use crate::raft::Positions;
+use crate::storage::{NextMatch, Selected, StorageError};
+use crate::wire::internal as pb;
+
+/// Approximate size of one read from memory or disk.
+pub const FILL_BYTES: usize = 2 << 20;
+/// Minimum size of one read when the read-ahead is divided among many shards.
+const FILL_BYTES_MIN: usize = 64 << 10;
+/// Maximum number of batches without a match that one step examines before it yields.
+const SCAN_BATCHES: usize = 256;
+/// Maximum duration of one step, because the runtime thread is shared.
+const SCAN_TIME_LIMIT: Duration = Duration::from_millis(5);
+/// Number of consecutive batches without a match after which the reader uses the subject index to find the next match.
+const MISSES_BEFORE_INDEX: usize = 8;
+/// Maximum number of subjects that an index lookup examines. With more, the reader keeps scanning.
+const SUBJECTS_MAX: usize = 512;
+
+/// The result of [`ShardReader::step`].
+#[derive(Debug)]
+pub enum Step {
+    /// Messages to deliver. The reader's position is now after them.
+    Deliver(Delivery),
+    /// The examined range had nothing to deliver, but the tail has not been reached.
+    Skipped,
+    /// The range `from..to` is no longer retained. The reader's position is now `to`.
+    Truncated { from: Sequence, to: Sequence },
+    /// The reader has reached the tail.
+    AtTail(Sequence),
+}
+
+pub(crate) fn damaged(e: impl std::fmt::Display) -> ReadError {
+    ReadError::Damaged(e.to_string())
+}
+
+pub(crate) fn storage(e: StorageError) -> ReadError {
+    if matches!(e, StorageError::Corrupt { .. }) {
+        ReadError::Damaged(e.to_string())
+    } else {
+        ReadError::Storage(e.to_string())
+    }
+}
+
+/// A batch that was read ahead.
+struct Prefetched {
+    batch: StoredBatch,
+    /// See [`Selected::offsets`].
+    offsets: Option<Vec<u32>>,
+    /// Offsets of the records that were deleted when a remote batch was fetched. For a local batch, deletions are
+    /// looked up at delivery.
+    holes: Option<Vec<u32>>,
+}
+
+/// The contents of the shard at a reader's position.
+enum Found {
+    /// Messages to deliver, and the position after them.
+    Delivery(Delivery, Sequence),
+    /// A batch without a match, and its end.
+    Nothing(Sequence),
+    /// Everything below this sequence was trimmed.
+    Trimmed(Sequence),
+}
+
+impl From<StoredBatch> for Prefetched {
+    fn from(batch: StoredBatch) -> Self {
+        let (offsets, holes) = (None, None);
+        Self { batch, offsets, holes }
+    }
+}
+
+impl From<Selected> for Prefetched {
+    fn from(selected: Selected) -> Self {
+        Self {
+            offsets: selected.offsets,
+            ..selected.batch.into()
+        }
+    }
+}
+
+/// A cursor over one shard.
+pub struct ShardReader {
+    source: Source,
+    /// Used to find another replica if the current one is removed from this node.
+    broker: Weak<Broker>,
+    positions: Receiver<Positions>,
+    /// Next sequence to examine.
+    next: Sequence,
+    /// Epoch token of a resumed position that has not been verified against the shard's history yet.
+    unverified_epoch: Option<u64>,
+    /// Exclusive upper bound of the sequences to deliver.
+    until: Sequence,
+    /// If not empty, only messages in these ascending ranges are delivered.
+    only: Vec<(Sequence, Sequence)>,
+    filters: Option<Arc<FilterSet>>,
+    /// The reader may have skipped deleted messages. See [`sync_tail`](Self::sync_tail).
+    skipped_deleted: bool,
+    /// Number of consecutive batches without a match.
+    misses: usize,
+    /// Number of misses after which the subject index is used.
+    misses_before_index: usize,
+    /// Batches read ahead, starting with the one that contains `next`.
+    ahead: VecDeque<Prefetched>,
+    /// End of the last read.
+    read_to: Sequence,
+    scan: Scan,
+    /// The deletions that the prefetched remote batches reflect.
+    ahead_as_of: DeletionVersion,
+    fill_bytes: usize,
+    /// Disables read-ahead.
+    no_read_ahead: bool,
+    /// Skips scheduled messages. Consumers receive them only when they are due.
+    skip_scheduled: bool,
+    /// The caller decodes the deliveries, so byte limits apply to the decompressed records instead of the stored batch.
+    decoding: bool,
+    consistency: Consistency,
+    watch: Option<Box<Watch>>,
+}
+
+impl ShardReader {
+    /// Creates a reader at `next`. Without filters, it delivers every message.
+    pub(crate) fn new(broker: &Broker, source: ShardSource, next: Sequence, filters: Option<FilterSet>) -> Self {
+        let (source, positions) = Source::of(source, broker.groups());
+        Self {
+            source,
+            broker: broker.this.clone(),
+            positions,
+            next,
+            unverified_epoch: None,
+            until: Sequence::new(u64::MAX),
+            only: Vec::new(),
+            filters: filters.map(Arc::new),
+            skipped_deleted: false,
+            misses: 0,
+            misses_before_index: MISSES_BEFORE_INDEX,
+            ahead: VecDeque::new(),
+            read_to: next,
+            scan: Scan::default(),
+            ahead_as_of: DeletionVersion::default(),
+            fill_bytes: FILL_BYTES,
+            no_read_ahead: false,
+            skip_scheduled: false,
+            decoding: false,
+            consistency: Consistency::Linearizable,
+            watch: None,
+        }
+    }
+
+    /// Sets the consistency that another replica must provide if the reader has to switch to it.
+    pub fn with_consistency(mut self, consistency: Consistency) -> Self {
+        self.consistency = consistency;
+        self
+    }
+
+    pub fn shard(&self) -> ShardId {
+        self.source.shard()
+    }
+
+    /// Divides the read-ahead budget among `readers` concurrent readers.
+    pub fn share_read_ahead(mut self, readers: usize) -> Self {
+        self.fill_bytes = (FILL_BYTES / readers.max(1)).max(FILL_BYTES_MIN);
+        self
+    }
+
+    /// Disables the subject index.
+    #[cfg(test)]
+    pub(crate) fn scanning(mut self) -> Self {
+        self.misses_before_index = usize::MAX;
+        self
+    }
+
+    /// Applies byte limits to the decompressed size of the messages.
+    pub fn decoding(mut self) -> Self {
+        self.decoding = true;
+        self
+    }
+
+    /// Moves the reader to `to`, for example to a message that the caller could not deliver, and drops the read-ahead.
+    pub fn seek(&mut self, to: Sequence) {
+        self.next = to;
+        self.ahead.clear();
+    }
+
+    /// Restricts the reader to `from..until`. It reports the tail at the end of the range.
+    pub fn read_range(&mut self, from: Sequence, until: Sequence) {
+        if from < self.next {
+            self.ahead.clear();
+        }
+        (self.next, self.until) = (from, until);
+        self.only.clear();
+    }
+
+    /// Restricts the reader to `ranges`, which must be ascending and not empty. It reports the tail after the last
+    /// range.
+    pub fn read_ranges(&mut self, ranges: &[(Sequence, Sequence)]) {
+        if let (Some((from, _)), Some((_, until))) = (ranges.first(), ranges.last()) {
+            self.read_range(*from, *until);
+        }
+        if ranges.len() > 1 {
+            self.only.extend_from_slice(ranges);
+        }
+    }
+
+    fn is_in_ranges(&self, sequence: Sequence) -> bool {
+        let at = self.only.partition_point(|(_, end)| *end <= sequence);
+        self.only.is_empty() || self.only.get(at).is_some_and(|(first, _)| *first <= sequence)
+    }
+
+    /// Returns the size of the read-ahead in bytes.
+    pub fn ahead_bytes(&self) -> usize {
+        let ahead: usize = self.ahead.iter().map(|a| a.batch.batch.len()).sum();
+        ahead + self.scan.bytes(self.fill_bytes)
+    }
+
+    /// Drops the read-ahead. The batches are read again when needed.
+    pub fn drop_read_ahead(&mut self) {
+        self.ahead = VecDeque::new();
+        self.scan = Scan::default();
+    }
+
+    /// Disables or enables read-ahead. A reader that has no memory to keep its read-ahead would otherwise read the same
+    /// batches repeatedly.
+    pub fn set_no_read_ahead(&mut self, no_read_ahead: bool) {
+        self.no_read_ahead = no_read_ahead;
+    }
+
+    /// Returns `true` if the next step would return anything other than [`Step::AtTail`].
+    pub fn has_more(&self) -> bool {
+        let at = self.positions();
+        at.removed || self.next < at.floor || self.next < at.tail || self.needs_other_replica()
+    }
+
+    /// Returns `true` if the local replica was removed or is lagging, so that new messages would arrive late or never.
+    fn needs_other_replica(&self) -> bool {
+        match &self.source {
+            Source::Local { shared, groups } => !groups.holds(shared.group()) || self.is_lagging(shared.group()),
+            Source::Remote(_) => false,
+        }
+    }
+
+    fn is_lagging(&self, group: GroupId) -> bool {
+        let broker = || self.broker.upgrade();
+        self.consistency == Consistency::Linearizable && broker().is_some_and(|broker| broker.is_behind(group))
+    }
+
+    /// Returns the next sequence to examine.
+    pub fn next(&self) -> Sequence {
+        self.next
+    }
+
+    /// Returns the token of the writer epoch of the message before the reader's position.
+    pub fn epoch_token(&self) -> u64 {
+        if let Some(mark) = self.unverified_epoch {
+            return mark;
+        }
+        let epochs = match &self.source {
+            Source::Local { shared, .. } => shared.epochs().0,
+            Source::Remote(remote) => remote.epochs(),
+        };
+        epochs.below(self.next).newest()
+    }
+
+    /// Returns the progress of each source of this stream, and a tail that covers all sourced messages.
+    pub(crate) fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
+        match &self.source {
+            Source::Local { shared, .. } => shared.gathered_below(),
+            Source::Remote(remote) => remote.gathered(),
+        }
+    }
+
+    /// Returns the positions as of the last applied entry.
+    pub fn positions(&self) -> Positions {
+        *self.positions.borrow()
+    }
+
+    /// Waits until the shard has changed since the last call to `step`.
+    pub async fn changed(&mut self) {
+        // The sender lives in the source, which this reader holds.
+        let _ = self.positions.changed().await;
+    }
+
+    /// Advances the reader. `messages` and `bytes` limit the delivery, but it always contains at least one whole
+    /// message.
+    pub async fn step(&mut self, messages: u64, bytes: u64) -> Result<Step, ReadError> {
+        match self.snapshot_end() {
+            // Boxed, so that the futures of other readers stay small.
+            Some(end) => Box::pin(self.step_watch(end, messages, bytes)).await,
+            None => self.step_stored(messages, bytes).await,
+        }
+    }
+
+    async fn step_stored(&mut self, messages: u64, bytes: u64) -> Result<Step, ReadError> {
+        self.find_replica().await?;
+        let mut at = *self.positions.borrow_and_update();
+        if at.removed {
+            return Err(ReadError::Removed);
+        }
+        self.check_history(at.tail).await?;
+        if self.next < at.floor {
+            if let Source::Remote(remote) = &self.source {
+                // The cursor needs the epoch at the floor, and only a fetch returns epochs.
+                remote.fetch(at.floor, 1).await?;
+            }
+            return Ok(self.truncated(at.floor));
+        }
+        at.tail = at.tail.min(self.until);
+        if self.next >= at.tail {
+            // A replica that was just removed would never wake this reader.
+            return match self.needs_other_replica() {
+                true => Ok(Step::Skipped),
+                false => Ok(Step::AtTail(at.tail)),
+            };
+        }
+        if let Source::Remote(remote) = &self.source
+            && !remote.is_current(self.ahead_as_of)
+        {
+            self.ahead.clear();
+        }
+        let started = Instant::now();
+        for examined in 0..SCAN_BATCHES {
+            if examined > 0 && started.elapsed() >= SCAN_TIME_LIMIT {
+                break;
+            }
+            if self.misses >= self.misses_before_index
+                && let Some(step) = self.skip_to_next_match(at.tail).await?
+            {
+                return Ok(step);
+            }
+            if self.next >= at.tail {
+                return Ok(Step::Skipped);
+            }
+            self.fill().await?;
+            let found = self.examine_next(&at, messages.max(1), bytes)?;
+            if self.needs_other_replica() {
+                // The data may be missing only from this replica.
+                return Ok(Step::Skipped);
+            }
+            match found {
+                Found::Nothing(end) => {
+                    self.next = end;
+                    self.misses += 1;
+                }
+                Found::Trimmed(to) => return Ok(self.truncated(to)),
+                Found::Delivery(delivery, next) => {
+                    self.next = next;
+                    self.misses = 0;
+                    self.drop_passed();
+                    return Ok(Step::Deliver(delivery));
+                }
+            }
+        }
+        tokio::task::yield_now().await;
+        Ok(Step::Skipped)
+    }
+
+    /// Uses the subject index to skip batches without a match. Returns a step if the range was trimmed or the replica
+    /// became unavailable during the lookup.
+    async fn skip_to_next_match(&mut self, tail: Sequence) -> Result<Option<Step>, ReadError> {
+        (self.misses, self.skipped_deleted) = (0, true);
+        let (Some(filters), Source::Local { shared, groups }) = (&self.filters, &self.source) else {
+            return Ok(None);
+        };
+        let (state, filters) = (groups.state().clone(), filters.clone());
+        let (shard, from) = (shared.shard, self.next);
+        let found = tokio::task::spawn_blocking(move || state.next_match(shard, &filters, from, SUBJECTS_MAX));
+        let found = found
+            .await
+            .map_err(|e| ReadError::Storage(e.to_string()))?
+            .map_err(storage)?;
+        // Read the floor last: index entries are removed only after the floor is raised.
+        let kept = self.kept_from();
+        if self.needs_other_replica() {
+            return Ok(Some(Step::Skipped));
+        }
+        if kept > self.next {
+            return Ok(Some(self.truncated(kept)));
+        }
+        match found {
+            NextMatch::At(next) => self.next = next.min(tail),
+            NextMatch::NotFound => self.next = tail,
+            NextMatch::TooManySubjects => self.misses_before_index = usize::MAX,
+        }
+        Ok(None)
+    }
+
+    /// Skips trimmed messages, and returns the gap.
+    fn truncated(&mut self, to: Sequence) -> Step {
+        let from = std::mem::replace(&mut self.next, to);
+        self.skipped_deleted = true;
+        self.drop_passed();
+        Step::Truncated { from, to }
+    }
+
+    /// Examines the batch at `next`. The shard may have been trimmed since `at` was sampled, or since the batch was
+    /// read.
+    fn examine_next(&mut self, at: &Positions, messages: u64, bytes: u64) -> Result<Found, ReadError> {
+        let Some(ahead) = self.ahead.front() else {
+            return Ok(Found::Trimmed(at.tail));
+        };
+        let batch = &ahead.batch;
+        if batch.base > self.next {
+            return Ok(Found::Trimmed(batch.base));
+        }
+        let Some(holes) = self.holes(ahead)? else {
+            return Ok(Found::Trimmed(self.kept_from().max(batch.end())));
+        };
+        self.skipped_deleted |= !holes.is_empty();
+        Ok(match self.slice(ahead, &holes, messages, bytes)? {
+            Some((delivery, next)) => Found::Delivery(delivery, next),
+            None => Found::Nothing(batch.end().min(self.until)),
+        })
+    }
+
+    /// Switches to another replica if the current one was removed or is lagging. The position does not change.
+    pub async fn find_replica(&mut self) -> Result<(), ReadError> {
+        if !self.needs_other_replica() {
+            return self.check_history(self.positions().tail).await;
+        }
+        self.switch_replica().await
+    }
+
+    /// Waits for a concurrent apply to publish its tail. Call this before treating the tail as the end of the shard.
+    ///
+    /// An entry is written before its tail is published. The reader may therefore have skipped a message that the entry
+    /// replaced without seeing the replacement yet.
+    pub async fn sync_tail(&mut self) {
+        if let Source::Local { shared, groups } = &self.source
+            && self.skipped_deleted
+            && self.next >= self.positions().tail
+        {
+            if groups.directory().is_applying(shared.shard) {
+                let (groups, shard) = (groups.clone(), shared.shard);
+                let _ = tokio::task::spawn_blocking(move || groups.directory().wait_for_apply(shard)).await;
+            }
+            self.skipped_deleted = false;
+        }
+    }
+
+    /// Waits until the tail is beyond the reader's position, or the shard is removed.
+    pub async fn wait_for_message(&mut self) {
+        let next = self.next;
+        // The sender lives in the source, which this reader holds.
+        let _ = self.positions.wait_for(|at| at.tail > next || at.removed).await;
+    }
+
+    /// Switches to the best available replica. The position does not change.
+    pub async fn switch_replica(&mut self) -> Result<(), ReadError> {
+        let broker = self.broker.upgrade().ok_or_else(replica_unavailable)?;
+        let source = broker.source_now(self.source.shard()).ok_or_else(replica_unavailable)?;
+        // Ensure that the new replica has everything the old one had, and that its tail is known before it is reported.
+        let source = broker.ready_at(source, self.consistency).await?;
+        (self.source, self.positions) = Source::of(source, broker.groups());
+        self.drop_read_ahead();
+        if let Source::Remote(remote) = &self.source {
+            // Fetch the epochs, which a cursor needs.
+            remote.fetch(remote.positions().tail, 1).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the shard with the replica that is currently read, which may differ from the initial one.
+    pub fn access(&self, place: ShardPlace) -> Result<ShardAccess, ReadError> {
+        let source = match &self.source {
+            Source::Local { shared, groups } => ShardSource::Local {
+                shared: shared.clone(),
+                group: groups.get(shared.group()).ok_or_else(replica_unavailable)?,
+            },
+            Source::Remote(remote) => ShardSource::Remote(remote.clone()),
+        };
+        Ok(ShardAccess { place, source })
+    }
+
+    /// Returns the first sequence whose batch is still stored in the local replica.
+    fn kept_from(&self) -> Sequence {
+        match &self.source {
+            Source::Local { shared, groups } => groups.state().batch_floor(shared.shard),
+            Source::Remote(_) => Sequence::FIRST,
+        }
+    }
+
+    /// Returns the offsets of a batch's deleted records, or `None` if the batch has been trimmed since it was read.
+    fn holes(&self, ahead: &Prefetched) -> Result<Option<Vec<u32>>, ReadError> {
+        match (&self.source, &ahead.holes) {
+            (_, Some(holes)) => Ok(Some(holes.clone())),
+            (Source::Local { shared, groups }, None) => {
+                let holes = groups.state().deleted_of(shared.shard, ahead.batch.base);
+                holes.map_err(damaged)
+            }
+            (Source::Remote(_), None) => Ok(Some(Vec::new())),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

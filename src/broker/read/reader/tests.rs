@@ -1,0 +1,478 @@
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::base::{Alarms, ByteBudget, Clock, Tasks};
+use crate::broker::read::get::MessageSelector;
+use crate::control::view::View;
+use crate::machine::{FEATURE_LEVEL, GroupOutcome};
+use crate::model::batch::{BatchBuilder, Codec, RecordFields};
+use crate::model::{GroupId, ReplicaId, ShardMap};
+use crate::raft::{Applied, Group, Groups, MetaChange, MetaObserver};
+use crate::storage::{Store, StoreOptions};
+use crate::wire::internal::{self as pb, group_command::Op};
+use crate::wire::v1;
+
+use mainstem_harness::retained::{ReceivedEvent, Retained};
+
+const GROUP: GroupId = GroupId::new(7);
+const SHARD: ShardId = ShardId::new(3);
+/// A timestamp far in the future, so that messages expire only when a test proposes it.
+const TIME: u64 = 1 << 60;
+const MAX_AGE_US: u64 = 1_000;
+
+/// A broker with one shard on a single node.
+pub(crate) struct TestBroker {
+    pub(crate) broker: Arc<Broker>,
+    group: Group,
+    tasks: Tasks,
+    store: Arc<Store>,
+    _dir: tempfile::TempDir,
+}
+
+fn catalog() -> [MetaChange; 2] {
+    let group = pb::GroupRecord {
+        group_id: GROUP.get(),
+        ..pb::GroupRecord::default()
+    };
+    let stream = pb::StreamRecord {
+        stream_id: format!("{:032x}", 5),
+        state: v1::StreamState::Active.into(),
+        spec: Some(v1::StreamSpec {
+            namespace: "default".into(),
+            name: "s".into(),
+            subjects: vec![">".into()],
+            ..v1::StreamSpec::default()
+        }),
+        map: Some(v1::ShardMap::from(&ShardMap::even(1).unwrap())),
+        shards: vec![pb::ShardPlacement {
+            shard_id: SHARD.get(),
+            group_id: GROUP.get(),
+            ..pb::ShardPlacement::default()
+        }],
+        ..pb::StreamRecord::default()
+    };
+    [MetaChange::Group(Arc::new(group)), MetaChange::Stream(Arc::new(stream))]
+}
+
+impl TestBroker {
+    /// Starts the broker. The newest `recent_bytes` of batches are read from memory.
+    pub(crate) async fn start(recent_bytes: usize) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions {
+            dir: dir.path().to_owned(),
+            min_free_bytes: 0,
+            ..StoreOptions::default()
+        };
+        let store = Store::open(options, None).unwrap();
+        let view = Arc::new(View::default());
+        view.changed(&catalog());
+        let groups = Groups::new(&store, recent_bytes, view.clone());
+        let group = groups.start(GROUP, ReplicaId::new(1)).await.unwrap();
+        let (tasks, clock) = (Tasks::new("test"), Clock::system());
+        let broker = Broker::start(
+            view,
+            groups,
+            store.clone(),
+            clock.clone(),
+            Alarms::new(clock),
+            tasks.clone(),
+            ByteBudget::new("test", 1 << 20),
+            None,
+        );
+        let lab = Self {
+            broker,
+            group,
+            tasks,
+            store,
+            _dir: dir,
+        };
+        let limits = v1::Limits {
+            max_age_us: Some(MAX_AGE_US),
+            ..v1::Limits::default()
+        };
+        let config = pb::ShardConfig {
+            stream_id: format!("{:032x}", 5),
+            limits: Some(limits),
+            subject_in_one_shard: true,
+            ..pb::ShardConfig::default()
+        };
+        lab.apply(Op::CreateShard(pb::CreateShard {
+            shard_id: SHARD.get(),
+            config: Some(config),
+        }))
+        .await;
+        lab
+    }
+
+    pub(crate) async fn shutdown(self) {
+        self.tasks.cancel();
+        self.tasks.drain(Duration::from_secs(30)).await.unwrap();
+        self.broker.groups().shutdown().await;
+        tokio::task::spawn_blocking(move || drop(self.store)).await.unwrap();
+    }
+
+    async fn apply(&self, op: Op) -> GroupOutcome {
+        let command = pb::GroupCommand {
+            feature_level: FEATURE_LEVEL,
+            op: Some(op),
+        };
+        let command: Bytes = command.encode_to_vec().into();
+        let started = std::time::Instant::now();
+        loop {
+            let proposed = match self.group.propose(command.clone()).await {
+                Ok(mut pending) => pending.wait().await,
+                Err(e) => Err(e),
+            };
+            match proposed {
+                Ok((_, _, Applied::Command(outcome))) => return outcome,
+                Ok((_, _, Applied::Done)) => panic!("no outcome"),
+                // The replica has not been elected yet.
+                Err(e) => assert!(begun.elapsed() < Duration::from_secs(60), "{e}"),
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Publishes one batch. Times are multiples of the maximum age.
+    pub(crate) async fn publish(&self, subjects: &[&str], time: u64) {
+        let mut builder = BatchBuilder::new();
+        for subject in subjects {
+            let fields = RecordFields {
+                subject,
+                payload: b"x",
+                ..RecordFields::default()
+            };
+            builder.push(&fields).unwrap();
+        }
+        let item = pb::PublishItem {
+            batch: builder.build(Codec::None).unwrap(),
+            ..pb::PublishItem::default()
+        };
+        let publish = pb::Publish {
+            shard_id: SHARD.get(),
+            time_us: TIME + time * MAX_AGE_US,
+            items: vec![item],
+            ..pb::Publish::default()
+        };
+        let outcome = self.apply(Op::Publish(publish)).await;
+        assert!(matches!(outcome, GroupOutcome::Published(_)), "{outcome:?}");
+    }
+
+    /// Returns how many messages were removed.
+    async fn purge(&self, before: Option<u64>, filter: &str) -> u64 {
+        let purge = pb::Purge {
+            shard_id: SHARD.get(),
+            before_sequence: before,
+            filter: filter.to_owned(),
+            ..pb::Purge::default()
+        };
+        let GroupOutcome::Purged(Ok(done)) = self.apply(Op::Purge(purge)).await else {
+            panic!("the purge failed");
+        };
+        assert_eq!(done.next, None, "the purge fits in one entry");
+        done.messages
+    }
+
+    /// Expires what was published up to this time.
+    async fn expire(&self, upto: u64) -> u64 {
+        let expire = pb::Expire {
+            shard_id: SHARD.get(),
+            time_us: TIME + (upto + 1) * MAX_AGE_US,
+            ..pb::Expire::default()
+        };
+        let GroupOutcome::Expired(expired) = self.apply(Op::Expire(expire)).await else {
+            panic!("nothing expired");
+        };
+        expired.messages
+    }
+
+    fn positions(&self) -> Positions {
+        self.broker.groups().directory().get(SHARD).unwrap().positions()
+    }
+
+    /// Returns a reader at the start of the shard that sees only the positions that the test sends. This simulates a
+    /// reader that is delayed after sampling its positions.
+    fn reader(&self, filter: Option<&str>) -> (ShardReader, tokio::sync::watch::Sender<Positions>) {
+        let access = self.broker.shard(&self.broker.stream("", "s").unwrap(), 0).unwrap();
+        let filters = filter.map(|filter| FilterSet::parse(&[filter.to_owned()]).unwrap());
+        let mut reader = self.broker.reader(&access, Sequence::FIRST, filters);
+        let shown = tokio::sync::watch::Sender::new(self.positions());
+        reader.positions = shown.subscribe();
+        (reader, shown)
+    }
+}
+
+fn events(step: Step, since: u64) -> Vec<ReceivedEvent> {
+    match step {
+        Step::Deliver(delivery) => {
+            let records = delivery.records().unwrap().into_iter();
+            let message = |(sequence, record): (Sequence, OwnedRecord)| ReceivedEvent::Message {
+                sequence: sequence.get(),
+                subject: record.subject,
+                since,
+            };
+            records.map(message).collect()
+        }
+        Step::Skipped => vec![],
+        Step::Truncated { from, to } => vec![ReceivedEvent::Truncated(from.get()..to.get())],
+        Step::AtTail(tail) => vec![ReceivedEvent::Tail(tail.get())],
+    }
+}
+
+fn message(sequence: u64, subject: &str) -> ReceivedEvent {
+    let subject = subject.to_owned();
+    ReceivedEvent::Message {
+        sequence,
+        subject,
+        since: 0,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trim_after_sampling_positions_is_reported_as_gap() {
+    let lab = TestBroker::start(0).await;
+    for _ in 0..3 {
+        lab.publish(&["a", "b"], 0).await;
+    }
+    let (mut reader, _shown) = lab.reader(None);
+    lab.purge(Some(5), "").await;
+    assert_eq!(
+        events(reader.step(9, 1 << 20).await.unwrap(), 0),
+        [ReceivedEvent::Truncated(1..5)]
+    );
+    let next = events(reader.step(9, 1 << 20).await.unwrap(), 0);
+    assert_eq!(next, [message(5, "a"), message(6, "b")]);
+    // Now purge everything.
+    let (mut reader, _shown) = lab.reader(None);
+    lab.purge(None, "").await;
+    for gap in [1..5, 5..7] {
+        assert_eq!(
+            events(reader.step(9, 1 << 20).await.unwrap(), 0),
+            [ReceivedEvent::Truncated(gap)]
+        );
+    }
+    lab.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_messages_stay_hidden_when_prefetched_batch_is_trimmed() {
+    for recent_bytes in [0, 1 << 20] {
+        let lab = TestBroker::start(recent_bytes).await;
+        lab.publish(&["a", "b"], 0).await;
+        lab.purge(None, "a").await;
+        for _ in 0..3 {
+            lab.publish(&["a", "b"], 0).await;
+        }
+        lab.purge(None, "a").await;
+        lab.publish(&["b"], 0).await;
+        let (mut reader, _shown) = lab.reader(None);
+        // The floor is at the first message that was not deleted.
+        assert_eq!(
+            events(reader.step(1, 1).await.unwrap(), 0),
+            [ReceivedEvent::Truncated(1..2)]
+        );
+        assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [message(2, "b")]);
+        lab.purge(Some(7), "").await;
+        assert_eq!(
+            events(reader.step(1, 1).await.unwrap(), 0),
+            [ReceivedEvent::Truncated(3..7)]
+        );
+        assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [message(8, "b")]);
+        lab.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn point_read_hides_deleted_message_of_trimmed_batch() {
+    use crate::machine::port::ShardView as _;
+
+    let lab = TestBroker::start(0).await;
+    lab.publish(&["a", "b", "a"], 0).await;
+    lab.purge(None, "b").await;
+    let (state, deleted) = (lab.store.state().clone(), Sequence::new(2));
+    let batch = state.batch_at_or_before(SHARD, deleted).unwrap().unwrap();
+    lab.publish(&["a"], 0).await;
+    lab.purge(Some(4), "").await;
+    assert!(
+        crate::broker::read::get::message_in(&state, SHARD, batch, deleted)
+            .unwrap()
+            .is_none()
+    );
+    drop(state);
+    lab.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn get_many_stops_at_byte_limit() {
+    let lab = TestBroker::start(0).await;
+    lab.publish(&["a"], 0).await;
+    let stream = lab.broker.stream("", "s").unwrap();
+    let access = lab.broker.shard(&stream, 0).unwrap();
+    // The first selector uses the fast path and the second uses a reader. The message has two bytes.
+    for one in [
+        MessageSelector::Sequence(Sequence::FIRST),
+        MessageSelector::Next(Sequence::FIRST, None),
+    ] {
+        for (room, count) in [(0, 1), (9, 5), (1 << 20, 100)] {
+            let wanted = vec![one.clone(); 100].into();
+            let found = lab.broker.get_many(&stream, &access, wanted, room, Consistency::Local);
+            assert_eq!(found.await.unwrap().len(), count, "{one:?}");
+        }
+    }
+    drop(access);
+    lab.shutdown().await;
+}
+
+/// An entry that removes a message may also store its replacement.
+#[tokio::test(flavor = "multi_thread")]
+async fn tail_sync_waits_for_concurrent_apply() {
+    let lab = TestBroker::start(0).await;
+    lab.publish(&["a", "b"], 0).await;
+    lab.purge(None, "b").await;
+    let (mut reader, _shown) = lab.reader(Some("b"));
+    while !matches!(reader.step(9, 1 << 20).await.unwrap(), Step::AtTail(_)) {}
+    let groups = lab.broker.groups().clone();
+    let (locked, is_locked) = tokio::sync::oneshot::channel();
+    let (publish, published) = tokio::sync::oneshot::channel::<()>();
+    let apply = tokio::task::spawn_blocking(move || {
+        let _applying = groups.directory().applying(SHARD);
+        locked.send(()).unwrap();
+        let _ = published.blocking_recv();
+    });
+    is_locked.await.unwrap();
+    let early = tokio::time::timeout(Duration::from_millis(100), reader.sync_tail()).await;
+    drop(publish);
+    assert!(early.is_err());
+    reader.sync_tail().await;
+    apply.await.unwrap();
+    lab.shutdown().await;
+}
+
+/// Prefetched ranges are defined by sequence, so they start and end inside batches.
+#[tokio::test(flavor = "multi_thread")]
+async fn filter_finds_each_match_once_for_any_read_size() {
+    let lab = TestBroker::start(0).await;
+    let mut rng = StdRng::seed_from_u64(7);
+    let mut all = Vec::new();
+    for _ in 0..120 {
+        let rare = [1, 2, 30][rng.random_range(0..3)];
+        let subject = |_| if rng.random_ratio(1, rare) { "a.x" } else { "b" };
+        let count = [1, 5, 90][all.len() % 3];
+        let subjects: Vec<_> = (0..count).map(subject).collect();
+        lab.publish(&subjects, 0).await;
+        all.extend(subjects);
+    }
+    let matching = (1..).zip(&all).filter(|(_, subject)| **subject == "a.x");
+    let expected: Vec<_> = matching.map(|(sequence, subject)| message(sequence, subject)).collect();
+    for (fill_bytes, credit) in [(1, 1_000), (700, 1), (3_000, 7), (1 << 20, 1_000)] {
+        let (mut reader, _shown) = lab.reader(Some("a.*"));
+        reader.fill_bytes = fill_bytes;
+        let mut received = Vec::new();
+        loop {
+            match reader.step(credit, 1 << 20).await.unwrap() {
+                Step::AtTail(_) => break,
+                step @ (Step::Deliver(_) | Step::Skipped | Step::Truncated { .. }) => received.extend(events(step, 0)),
+            }
+        }
+        assert_eq!(received, expected, "{fill_bytes} bytes at a time");
+    }
+    lab.shutdown().await;
+}
+
+/// The subject index skips non-matching batches in one step.
+#[tokio::test(flavor = "multi_thread")]
+async fn subject_index_skips_unmatched_batches() {
+    let lab = TestBroker::start(0).await;
+    for subject in ["a.x", "c"] {
+        for _ in 0..10 {
+            lab.publish(&["b", "b.x.y"], 0).await;
+        }
+        lab.publish(&["b", subject, "b"], 0).await;
+    }
+    for (filter, stops) in [
+        ("a.x", vec![22, 47]),
+        ("a.*", vec![22, 47]),
+        ("c", vec![45, 47]),
+        (">", vec![1]),
+    ] {
+        let (mut reader, _shown) = lab.reader(Some(filter));
+        let tail = reader.positions().tail;
+        for stop in stops {
+            assert!(reader.leap(tail).await.unwrap().is_none());
+            assert_eq!(reader.next.get(), stop, "{filter}");
+            reader.next = reader.next.plus(1).min(tail);
+        }
+    }
+    lab.shutdown().await;
+}
+
+/// Reads while messages are published, trimmed, deleted by subject and expired.
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_match_reference_model() {
+    const SUBJECTS: [&str; 3] = ["a", "b", "c"];
+    for round in 0..4 {
+        let seed = match std::env::var("SEED") {
+            Ok(seed) => seed.parse().unwrap(),
+            Err(_) => rand::random::<u64>(),
+        };
+        println!("SEED={seed}");
+        let mut rng = StdRng::seed_from_u64(seed);
+        let lab = TestBroker::start([0, 400][round % 2]).await;
+        let mut model = Retained::default();
+        let kinds = [(None, 1), (None, 3), (None, 100), (Some("b"), 1), (Some("b"), 100)];
+        let mut readers: Vec<_> = kinds
+            .into_iter()
+            .map(|(filter, credit)| (lab.reader(filter), filter, credit, 0, vec![]))
+            .collect();
+        for ((reader, _), ..) in &mut readers {
+            reader.ask_after = [0, 1, 2, usize::MAX][rng.random_range(0..4)];
+            reader.fill_bytes = [100, 1 << 20][rng.random_range(0..2)];
+        }
+        for time in 1..=250 {
+            match rng.random_range(0..10) {
+                0..=5 => {
+                    let count = rng.random_range(1..6);
+                    let subjects: Vec<_> = (0..count).map(|_| SUBJECTS[rng.random_range(0..3)]).collect();
+                    subjects.iter().for_each(|subject| model.publish(subject, time));
+                    lab.publish(&subjects, time).await;
+                }
+                6 | 7 => {
+                    let below = (model.tail() + 2).saturating_sub(rng.random_range(0..40));
+                    assert_eq!(lab.purge(Some(below), "").await, model.trim_below(below));
+                }
+                8 => {
+                    let subject = SUBJECTS[rng.random_range(0..3)];
+                    assert_eq!(lab.purge(None, subject).await, model.delete(subject));
+                }
+                _ => {
+                    let upto = time - 1 - rng.random_range(0..time.min(12));
+                    assert_eq!(lab.expire(upto).await, model.expire(upto));
+                }
+            }
+            for ((reader, shown), _, credit, since, received) in &mut readers {
+                if rng.random_ratio(1, 3) {
+                    shown.send_replace(lab.positions());
+                    *since = model.changes();
+                }
+                for _ in 0..rng.random_range(0..4) {
+                    received.extend(events(reader.step(*credit, 1 << 20).await.unwrap(), *since));
+                }
+            }
+        }
+        for ((mut reader, shown), filter, credit, _, mut received) in readers {
+            shown.send_replace(lab.positions());
+            while received.last() != Some(&ReceivedEvent::Tail(model.tail())) {
+                received.extend(events(reader.step(credit, 1 << 20).await.unwrap(), model.changes()));
+            }
+            retained::check(&model, filter, &received);
+        }
+        lab.shutdown().await;
+    }
+}

@@ -1,0 +1,455 @@
+//! Reads a shard from a replica on another node. The shard's positions are long-polled while it has readers, and its
+//! batches are fetched on demand.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::lookup::ensure_open;
+use crate::broker::error::ReadError;
+use crate::broker::relay::codec::{positions_from_pb, positions_to_pb};
+use crate::broker::router::{READ_RETRY_DELAY, READ_TIMEOUT, Reply, Router, Target};
+use crate::machine::Epochs;
+use crate::model::{GroupId, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
+use crate::raft::transport::PeerMethod;
+use crate::raft::{Freshness, Positions};
+use crate::wire::internal as pb;
+
+/// Wait time of the first long poll. Each further poll waits four times as long.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// Maximum wait time of a long poll.
+pub(crate) const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// Time after which a poll without a response is aborted.
+const POLL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time that a read with local consistency spends looking for a reachable replica.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay after a failed poll.
+const POLL_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Batches fetched from another node.
+pub(crate) struct Fetched {
+    /// The batches, each with the offsets of its deleted records.
+    pub batches: Vec<(StoredBatch, Vec<u32>)>,
+    pub as_of: DeletionVersion,
+    /// Writer epochs, and the sequence below which they are complete.
+    pub epochs: (Epochs, Sequence),
+}
+
+/// The number of messages that had been removed from the shard when batches were fetched. It identifies the deletions
+/// that the batches reflect. `None` if the node did not report it.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DeletionVersion(Option<u64>);
+
+/// A shard that is read from another node.
+pub struct RemoteShard {
+    pub shard: ShardId,
+    /// The group to use if the shard is not in this node's view of the catalog.
+    fallback_group: GroupId,
+    router: Arc<Router>,
+    positions: watch::Sender<Positions>,
+    /// Group and read index of the last barrier. A replica must apply this index before it responds.
+    applied: Mutex<(GroupId, u64)>,
+    /// Freshness reported by the last replica that responded, and the time of the report.
+    fresh: Mutex<Option<(pb::RelayFreshness, Instant)>>,
+    /// The latest writer epochs, and the sequence below which they are complete.
+    epochs: Mutex<(Epochs, u64)>,
+    /// Progress of each source as of the last fetch, and a tail that covers all sourced messages.
+    source_progress: Mutex<(Arc<[pb::SourceStamp]>, Sequence)>,
+    /// Time of the last poll response, if that replica reports deletions immediately.
+    deletions_reported: Mutex<Option<Instant>>,
+    /// Highest sequence of an expired delete marker reported by any fetch.
+    expired_marker: AtomicU64,
+}
+
+/// Returns `true` if `at` is ahead of `known`. Positions from a lagging replica are not.
+pub(crate) fn has_advanced(at: &Positions, known: &Positions) -> bool {
+    at.tail > known.tail
+        || at.floor > known.floor
+        || at.last_deletion > known.last_deletion
+        || (at.removed && !known.removed)
+}
+
+impl RemoteShard {
+    pub(crate) fn new(shard: ShardId, group: GroupId, router: Arc<Router>) -> Arc<Self> {
+        Arc::new(Self {
+            shard,
+            fallback_group: group,
+            router,
+            positions: watch::Sender::new(Positions::initial()),
+            applied: Mutex::new((group, 0)),
+            fresh: Mutex::new(None),
+            epochs: Mutex::default(),
+            source_progress: Mutex::new((Arc::default(), Sequence::FIRST)),
+            deletions_reported: Mutex::new(None),
+            expired_marker: AtomicU64::new(0),
+        })
+    }
+
+    /// Returns the group that currently owns the shard.
+    fn group(&self) -> GroupId {
+        self.router.view.owner_of(self.shard).unwrap_or(self.fallback_group)
+    }
+
+    /// Returns the log index that a replica of `group` must have applied, or 0 if the last barrier was in another
+    /// group.
+    fn applied(&self, group: GroupId) -> u64 {
+        let (of, index) = *self.applied.lock();
+        if of == group { index } else { 0 }
+    }
+
+    /// Returns the latest positions reported by any replica.
+    pub fn positions(&self) -> Positions {
+        *self.positions.borrow()
+    }
+
+    /// Subscribes to position changes.
+    pub fn watch(&self) -> watch::Receiver<Positions> {
+        self.positions.subscribe()
+    }
+
+    /// Handles a response to `RelayWatch`.
+    fn on_watch_response(&self, at: &pb::RelayPositions, fresh: Option<pb::RelayFreshness>) {
+        if let Some(fresh) = fresh {
+            *self.fresh.lock() = Some((fresh, Instant::now()));
+        }
+        *self.deletions_reported.lock() = at.last_deletion.map(|_| Instant::now());
+        self.update_positions(&positions_from_pb(at));
+    }
+
+    /// Returns `true` if the polled replica reports deletions immediately.
+    pub(crate) fn reports_deletions(&self) -> bool {
+        self.deletions_reported
+            .lock()
+            .is_some_and(|at| at.elapsed() < POLL_TIMEOUT)
+    }
+
+    /// Returns `true` if nothing has been deleted since the batches were fetched. If that is unknown, returns `false`,
+    /// so that they are fetched again.
+    pub(crate) fn is_current(&self, as_of: DeletionVersion) -> bool {
+        let last = self.positions().last_deletion;
+        as_of.0.is_some_and(|gone| gone >= last) && self.reports_deletions()
+    }
+
+    /// Returns the highest sequence of an expired delete marker as of the last fetch, or 0 if there is none.
+    pub(crate) fn expired_marker(&self) -> u64 {
+        self.expired_marker.load(Ordering::Acquire)
+    }
+
+    /// Returns the writer epochs of the fetched batches.
+    pub(crate) fn epochs(&self) -> Epochs {
+        self.epochs.lock().0.clone()
+    }
+
+    pub(crate) fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
+        self.source_progress.lock().clone()
+    }
+
+    /// Returns the node and freshness of the last replica that responded.
+    pub fn freshness(&self) -> Option<(NodeId, Freshness)> {
+        let reported = *self.fresh.lock();
+        let (fresh, at) = reported?;
+        let freshness = Freshness {
+            last_contact: fresh.heard_ago_us.map(|us| Duration::from_micros(us) + at.elapsed()),
+            unapplied: fresh.unapplied_entries,
+            lag_bytes: fresh.lacks_bytes,
+        };
+        Some((NodeId::new(fresh.node_id), freshness))
+    }
+
+    /// Fetches the current positions from any replica.
+    pub(crate) async fn refresh(&self) -> Result<(), ReadError> {
+        let (group, router) = (self.group(), &self.router);
+        let call = pb::RelayWatch {
+            group_id: group.get(),
+            shard_id: self.shard.get(),
+            known: None,
+            wait_us: 0,
+        };
+        let answer = router.ask(
+            group,
+            Target::AnyReplica,
+            PeerMethod::Positions,
+            call.encode_to_vec().into(),
+            REFRESH_TIMEOUT,
+            parse_watched,
+        );
+        let (at, fresh) = answer.await?;
+        self.on_watch_response(&at, fresh);
+        Ok(())
+    }
+
+    /// Merges positions from a response. Replicas differ in their progress, so positions never move backwards.
+    fn update_positions(&self, at: &Positions) {
+        self.positions.send_if_modified(|known| {
+            let changed = has_advanced(at, known);
+            let floor = known.floor.max(at.floor);
+            let last_deletion = known.last_deletion.max(at.last_deletion);
+            let ids_purged = known.ids_purged.max(at.ids_purged);
+            let (newest, removed) = match at.tail >= known.tail {
+                true => (*at, at.removed),
+                false => (*known, known.removed || at.removed),
+            };
+            *known = Positions {
+                floor,
+                last_deletion,
+                ids_purged,
+                removed,
+                ..newest
+            };
+            changed
+        });
+    }
+
+    /// Advances the known tail past `sequence`, which some replica has stored.
+    pub(crate) fn advance_tail_past(&self, sequence: Sequence) {
+        self.positions.send_if_modified(|known| {
+            let more = (sequence.get() + 1).saturating_sub(known.tail.get());
+            known.tail = known.tail.plus(more);
+            known.messages += more;
+            more > 0
+        });
+    }
+
+    /// Runs a read barrier: later requests see every message acknowledged before the call.
+    pub(crate) async fn barrier(&self) -> Result<(), ReadError> {
+        let started = Instant::now();
+        loop {
+            let group = self.group();
+            match self.barrier_in(group).await {
+                Ok(()) => return Ok(()),
+                // The shard may be moving. Retry until the catalog shows its new group.
+                Err(ReadError::Unreachable(_)) if started.elapsed() < READ_TIMEOUT => {
+                    tokio::time::sleep(READ_RETRY_DELAY).await;
+                }
+                Err(e) => return Err(e),
+            }
+        }
+    }
+
+    async fn barrier_in(&self, group: GroupId) -> Result<(), ReadError> {
+        let read = self.router.read_index(group, self.shard).await?;
+        {
+            let mut applied = self.applied.lock();
+            let before = if applied.0 == group { applied.1 } else { 0 };
+            *applied = (group, before.max(read.applied));
+        }
+        match &read.positions {
+            Some(at) => {
+                let at = positions_from_pb(at);
+                self.update_positions(&at);
+                ensure_open(&at)?;
+            }
+            None => {
+                return Err(ReadError::Unreachable(format!("{} is not in {group} now", self.shard)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fetches batches, starting with the one that contains `from`. The result is empty if nothing is stored between
+    /// `from` and the known tail.
+    pub(crate) async fn fetch(&self, from: Sequence, bytes_max: usize) -> Result<Fetched, ReadError> {
+        let (group, known) = (self.group(), self.positions());
+        let call = pb::RelayFetch {
+            group_id: group.get(),
+            shard_id: self.shard.get(),
+            from: from.get(),
+            bytes_max: bytes_max as u64,
+            applied: self.applied(group),
+            tail: known.tail.get(),
+            gone: known.last_deletion,
+        };
+        let parse = |answer: Bytes| match pb::RelayFetched::decode(answer).ok().and_then(|a| a.result) {
+            Some(pb::relay_fetched::Result::Batches(batches)) => Reply::Served(batches),
+            Some(pb::relay_fetched::Result::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+            None => Reply::Malformed,
+        };
+        let payload = call.encode_to_vec().into();
+        let answer = self
+            .router
+            .ask(
+                group,
+                Target::AnyReplica,
+                PeerMethod::Fetch,
+                payload,
+                READ_TIMEOUT,
+                parse,
+            )
+            .await?;
+        self.expired_marker.fetch_max(answer.expired_marker, Ordering::AcqRel);
+        let epochs = Epochs::of(answer.epochs);
+        {
+            // A response to another reader may have overtaken this one.
+            let mut known = self.epochs.lock();
+            if answer.epochs_below >= known.1 {
+                *known = (epochs.clone(), answer.epochs_below);
+            }
+        }
+        if answer.has_schedules {
+            self.positions
+                .send_if_modified(|known| !std::mem::replace(&mut known.has_schedules, true));
+        }
+        // The replacements of deleted messages are below this tail, so no reader may report the end before it.
+        self.advance_tail_past(Sequence::new(answer.epochs_below.saturating_sub(1)));
+        *self.source_progress.lock() = (answer.gathered.into(), Sequence::new(answer.gathered_at));
+        let batches = answer.batches.into_iter().map(batch_from_pb);
+        Ok(Fetched {
+            batches: batches.collect::<Result<_, _>>()?,
+            as_of: DeletionVersion(answer.gone),
+            epochs: (epochs, Sequence::new(answer.epochs_below)),
+        })
+    }
+
+    /// Runs a lookup that returns a number, or `None` if nothing matches.
+    pub(crate) async fn look_up(&self, what: pb::relay_lookup::What) -> Result<Option<u64>, ReadError> {
+        let found = self.find(what).await?;
+        if found.filter_too_broad {
+            return Err(ReadError::FilterTooBroad);
+        }
+        Ok(found.number)
+    }
+
+    /// Runs a lookup on any replica.
+    pub(crate) async fn find(&self, what: pb::relay_lookup::What) -> Result<pb::RelayFound, ReadError> {
+        let (group, known) = (self.group(), self.positions());
+        let call = pb::RelayLookup {
+            group_id: group.get(),
+            shard_id: self.shard.get(),
+            applied: self.applied(group),
+            tail: known.tail.get(),
+            gone: known.last_deletion,
+            what: Some(what),
+        };
+        let parse = |answer: Bytes| match pb::RelayLookedUp::decode(answer).ok().and_then(|a| a.result) {
+            Some(pb::relay_looked_up::Result::Found(found)) => Reply::Served(found),
+            Some(pb::relay_looked_up::Result::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+            None => Reply::Malformed,
+        };
+        let payload = call.encode_to_vec().into();
+        self.router
+            .ask(
+                group,
+                Target::AnyReplica,
+                PeerMethod::Lookup,
+                payload,
+                READ_TIMEOUT,
+                parse,
+            )
+            .await
+    }
+}
+
+impl Router {
+    /// Fetches the read index from the group's leader.
+    pub async fn read_index(&self, group: GroupId, shard: ShardId) -> Result<pb::RelayReadIndex, ReadError> {
+        let call = pb::RelayBarrier {
+            group_id: group.get(),
+            shard_id: shard.get(),
+        };
+        let parse = |answer: Bytes| match pb::RelayBarred::decode(answer).ok().and_then(|a| a.result) {
+            Some(pb::relay_barred::Result::Read(read)) => Reply::Served(read),
+            Some(pb::relay_barred::Result::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+            None => Reply::Malformed,
+        };
+        let payload = call.encode_to_vec().into();
+        self.call(group, Target::Leader, PeerMethod::Barrier, payload, READ_TIMEOUT, parse)
+            .await
+    }
+}
+
+fn parse_watched(answer: Bytes) -> Reply<(pb::RelayPositions, Option<pb::RelayFreshness>)> {
+    let Ok(answer) = pb::RelayWatched::decode(answer) else {
+        return Reply::Malformed;
+    };
+    match answer.result {
+        Some(pb::relay_watched::Result::Positions(at)) => Reply::Served((at, answer.freshness)),
+        Some(pb::relay_watched::Result::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+        None => Reply::Malformed,
+    }
+}
+
+/// Verifies the checksum of a fetched batch and converts it.
+fn batch_from_pb(batch: pb::RelayBatch) -> Result<(StoredBatch, Vec<u32>), ReadError> {
+    if crc32fast::hash(&batch.batch) != batch.crc || batch.rejected.len() > batch.record_count as usize {
+        let base = batch.base;
+        return Err(ReadError::Unreachable(format!(
+            "the batch at {base} from another node is corrupt"
+        )));
+    }
+    let stored = StoredBatch {
+        base: Sequence::new(batch.base),
+        append_time: TimeUs::new(batch.append_time_us),
+        term: Term::new(batch.term),
+        record_count: batch.record_count,
+        rejected: batch.rejected,
+        batch: batch.batch,
+        producer: batch.producer.map(|stamp| ProducerNumber {
+            producer: stamp.producer_id,
+            epoch: stamp.epoch,
+            sequence: stamp.sequence,
+        }),
+    };
+    Ok((stored, batch.holes))
+}
+
+/// Long-polls the positions of a shard until its last reader is dropped.
+pub(crate) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token: CancellationToken) {
+    // The first poll returns immediately and shows whether the replica reports deletions.
+    let mut is_first = true;
+    // A waiting poll occupies a call slot to the other node. Most reads are short, so the wait grows only for
+    // long-lived readers.
+    let mut wait = POLL_INTERVAL_MIN;
+    loop {
+        let Some((group, call)) = remote.upgrade().map(|remote| {
+            let group = remote.group();
+            let call = pb::RelayWatch {
+                group_id: group.get(),
+                shard_id: remote.shard.get(),
+                known: (!is_first).then(|| positions_to_pb(&remote.positions())),
+                wait_us: u64::try_from(wait.as_micros()).unwrap_or(0),
+            };
+            (group, call)
+        }) else {
+            return;
+        };
+        let payload = call.encode_to_vec().into();
+        let request = router.ask(
+            group,
+            Target::AnyReplica,
+            PeerMethod::Positions,
+            payload,
+            POLL_TIMEOUT,
+            parse_watched,
+        );
+        let Some(answer) = token.run_until_cancelled(request).await else {
+            return;
+        };
+        if !is_first {
+            wait = (wait * 4).min(POLL_INTERVAL_MAX);
+        }
+        is_first = answer.is_err();
+        match answer {
+            Ok((at, fresh)) => {
+                if let Some(remote) = remote.upgrade() {
+                    remote.watched(&at, fresh);
+                }
+            }
+            Err(e) => {
+                tracing::debug!(%group, error = %e, "failed to poll the positions of a shard");
+                if token
+                    .run_until_cancelled(tokio::time::sleep(POLL_RETRY_DELAY))
+                    .await
+                    .is_none()
+                {
+                    return;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,493 @@
+//! Serves requests that other nodes forward to this one: publishes to shards led here, and reads of shards replicated
+//! here.
+//!
+//! A request is forwarded at most once. If this node cannot serve it, the response names a node that can.
+
+pub(super) mod codec;
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use prost::Message;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::error::{PublishError, ReadError};
+use super::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo};
+use super::read::reader::{FILL_BYTES, damaged, storage};
+
+use super::admin::purge;
+use super::read::remote::{POLL_INTERVAL_MAX, has_advanced};
+use super::{Broker, consume};
+use crate::base::RetryClass;
+use crate::model::limits::ENTRY_ITEMS_MAX;
+use crate::model::{GroupId, LogIndex, NodeId, Revision, Sequence, ShardId, TimeUs};
+use crate::raft::transport::{CallFailure, PeerMethod, PeerService};
+use crate::raft::{BarrierError, Group, Groups, ProposeError, ShardHandle};
+use crate::storage::StateDb;
+use crate::wire::internal as pb;
+use codec::{outcome_to_pb, positions_from_pb, positions_to_pb, stamp_to_pb};
+
+/// Maximum number of concurrent fetches from other nodes. Each holds about [`FILL_BYTES`] until its response is sent.
+const FETCHES_MAX: usize = 32;
+/// Time to wait for a lagging replica.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The peer service for forwarded requests. It holds only a weak reference to the broker.
+pub(super) struct Relay {
+    broker: Weak<Broker>,
+    fetches: Arc<Semaphore>,
+}
+
+/// An encoded fetch response that holds its permit until it has been sent.
+struct FetchResponse {
+    bytes: Vec<u8>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for FetchResponse {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// A shard with a local replica.
+struct LocalShard {
+    group: Group,
+    shared: Arc<ShardHandle>,
+}
+
+impl LocalShard {
+    /// Fails if the replica has been removed from this node, in which case the data just read may be incomplete. Call
+    /// this after reading.
+    fn ensure_still_local(&self, groups: &Groups) -> Result<(), String> {
+        match groups.is_serving(self.shared.group()) {
+            true => Ok(()),
+            false => Err(format!("the replica of {} was removed from this node", self.group.id)),
+        }
+    }
+}
+
+pub(super) type CallResult = Result<Bytes, CallFailure>;
+
+pub(super) fn rejected(message: impl Into<String>) -> CallFailure {
+    CallFailure {
+        message: message.into(),
+        retry: RetryClass::DidNotHappen,
+    }
+}
+
+pub(super) fn malformed(e: impl std::fmt::Display) -> CallFailure {
+    CallFailure {
+        message: format!("malformed peer request: {e}"),
+        retry: RetryClass::CannotWork,
+    }
+}
+
+/// Converts a read error for the caller. Corruption is permanent on this node; other errors can be retried.
+fn read_failure(e: &ReadError) -> CallFailure {
+    let is_damaged = matches!(e, ReadError::Damaged(_));
+    CallFailure {
+        message: e.to_string(),
+        retry: match is_damaged {
+            true => RetryClass::CannotWork,
+            false => RetryClass::DidNotHappen,
+        },
+    }
+}
+
+pub(super) fn encoded(message: &impl Message) -> CallResult {
+    Ok(message.encode_to_vec().into())
+}
+
+impl Relay {
+    pub const METHODS: [PeerMethod; 7] = [
+        PeerMethod::Publish,
+        PeerMethod::Positions,
+        PeerMethod::Fetch,
+        PeerMethod::Barrier,
+        PeerMethod::Lookup,
+        PeerMethod::Purge,
+        PeerMethod::Consumer,
+    ];
+
+    pub fn new(broker: &Arc<Broker>) -> Arc<Self> {
+        Arc::new(Self {
+            broker: Arc::downgrade(broker),
+            fetches: Arc::new(Semaphore::new(FETCHES_MAX)),
+        })
+    }
+}
+
+impl PeerService for Relay {
+    fn call(&self, _from: NodeId, method: PeerMethod, payload: Bytes) -> BoxFuture<'static, CallResult> {
+        let Some(broker) = self.broker.upgrade() else {
+            return std::future::ready(Err(rejected("the node is stopping"))).boxed();
+        };
+        if method == PeerMethod::Publish {
+            publish(&broker, payload)
+        } else if method == PeerMethod::Fetch {
+            match self.fetches.clone().try_acquire_owned() {
+                Ok(place) => fetch(broker, payload, place).boxed(),
+                Err(_) => {
+                    std::future::ready(Err(rejected("the node has reached its limit of concurrent fetches"))).boxed()
+                }
+            }
+        } else if method == PeerMethod::Positions {
+            positions(broker, payload).boxed()
+        } else if method == PeerMethod::Barrier {
+            barrier(broker, payload).boxed()
+        } else if method == PeerMethod::Lookup {
+            look_up(broker, payload).boxed()
+        } else if method == PeerMethod::Purge {
+            purge::serve(broker, payload).boxed()
+        } else if method == PeerMethod::Consumer {
+            consume::serve(broker, payload).boxed()
+        } else {
+            std::future::ready(Err(malformed("the method belongs to another service"))).boxed()
+        }
+    }
+}
+
+/// Serves a forwarded publish. The items are queued before this function returns, which preserves the order of calls.
+fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResult> {
+    let call = match pb::RelayPublish::decode(payload) {
+        Ok(call) if call.items.len() <= ENTRY_ITEMS_MAX => call,
+        Ok(_) => return std::future::ready(Err(malformed("too many items"))).boxed(),
+        Err(e) => return std::future::ready(Err(malformed(e))).boxed(),
+    };
+    let (shard, group) = (ShardId::new(call.shard_id), GroupId::new(call.group_id));
+    if !broker.groups().get(group).is_some_and(|g| g.leads()) {
+        let elsewhere = pb::relay_published::Result::Elsewhere(broker.router().elsewhere(group));
+        let answer = pb::RelayPublished {
+            result: Some(elsewhere),
+        };
+        return std::future::ready(encoded(&answer)).boxed();
+    }
+    let submitted = Instant::now();
+    if broker.clock().has_just_resumed() {
+        return std::future::ready(Err(rejected("the node has just resumed from a pause"))).boxed();
+    }
+    broker.view().learn_level(call.feature_level);
+    let count = call.items.len();
+    let bytes = call.items.iter().map(|item| item.batch.len()).sum();
+    let permit = broker.admit(group).and_then(|()| {
+        let permit = broker.publish_memory().try_acquire(bytes);
+        permit.ok_or(PublishError::Overloaded {
+            what: "memory for publishes",
+        })
+    });
+    let mut permit = match permit {
+        Ok(permit) => permit,
+        Err(e) => {
+            let outcome = outcome_to_pb(&Err(e));
+            return std::future::ready(published(vec![outcome; count])).boxed();
+        }
+    };
+    let (tx, mut replies) = mpsc::channel::<(u64, Outcome)>(count.max(1));
+    let ingest = broker.ingest_of(shard, group);
+    let mut within = call.within_us.into_iter();
+    for (item, tag) in call.items.into_iter().zip(0..) {
+        let within = within.next().filter(|us| *us > 0).map(Duration::from_micros);
+        let Some(part) = permit.split(item.batch.len()) else {
+            break;
+        };
+        let wishes = BatchOptions::from_item(&item);
+        ingest.closed(item.closed);
+        ingest.submit(Item {
+            options: wishes,
+            batch: item.batch,
+            digest: item.digest,
+            producer: item.producer,
+            expect: item.expect,
+            stream_revision: Revision::new(item.stream_revision),
+            source: item.source,
+            permit: part,
+            relayed: true,
+            deadline: within.and_then(|within| submitted.checked_add(within)),
+            reply: ReplyTo {
+                tag,
+                submitted,
+                channel: tx.clone(),
+            },
+        });
+    }
+    async move {
+        drop(tx);
+        let unknown = outcome_to_pb(&Err(ProposeError::Unknown { group }.into()));
+        let mut outcomes = vec![unknown; count];
+        while let Some((tag, outcome)) = replies.recv().await {
+            let slot = usize::try_from(tag).ok().and_then(|tag| outcomes.get_mut(tag));
+            if let Some(slot) = slot {
+                *slot = outcome_to_pb(&outcome);
+            }
+        }
+        published(outcomes)
+    }
+    .boxed()
+}
+
+fn published(outcomes: Vec<pb::RelayOutcome>) -> CallResult {
+    let outcomes = pb::relay_published::Result::Outcomes(pb::RelayOutcomes { outcomes });
+    encoded(&pb::RelayPublished { result: Some(outcomes) })
+}
+
+/// Returns the local replica of a shard, or `None` if its group has no replica here. Fails if the group is here but
+/// does not have the shard.
+fn local_shard(broker: &Broker, group: u64, shard: u64) -> Result<Option<LocalShard>, CallFailure> {
+    let (group, shard) = (GroupId::new(group), ShardId::new(shard));
+    let Some(group) = broker.groups().get(group) else {
+        return Ok(None);
+    };
+    match broker.groups().directory().get(shard) {
+        // Also serve requests addressed to the group that owned the shard before a move.
+        Some(shared) if shared.group() == group.id || shared.came_from(group.id) => {
+            Ok(Some(LocalShard { group, shared }))
+        }
+        Some(_) | None => Err(rejected(format!("{shard} is not in the local replica of {}", group.id))),
+    }
+}
+
+async fn positions(broker: Arc<Broker>, payload: Bytes) -> CallResult {
+    let call = pb::RelayWatch::decode(payload).map_err(malformed)?;
+    let answer = |result, freshness| {
+        encoded(&pb::RelayWatched {
+            result: Some(result),
+            freshness,
+        })
+    };
+    let Some(here) = local_shard(&broker, call.group_id, call.shard_id)? else {
+        let elsewhere = broker.router().redirect(GroupId::new(call.group_id));
+        return answer(pb::relay_watched::Result::Elsewhere(elsewhere), None);
+    };
+    let (node, groups) = (broker.node(), broker.groups().clone());
+    // Do not keep the broker alive during the long poll.
+    drop(broker);
+    let mut watch = here.shared.watch();
+    let at = match call.known.as_ref().map(positions_from_pb) {
+        None => *watch.borrow(),
+        Some(known) => {
+            let wait = Duration::from_micros(call.wait_us);
+            // The sender lives in `here`. On timeout, return the current positions.
+            let _ = tokio::time::timeout(
+                if wait.is_zero() {
+                    POLL_INTERVAL_MAX
+                } else {
+                    wait.min(POLL_INTERVAL_MAX)
+                },
+                watch.wait_for(|at| has_advanced(at, &known) || here.stays(&groups).is_err()),
+            )
+            .await;
+            here.shared.positions()
+        }
+    };
+    here.stays(&groups).map_err(rejected)?;
+    let fresh = here.group.freshness();
+    let fresh = pb::RelayFreshness {
+        node_id: node.get(),
+        heard_ago_us: fresh
+            .heard
+            .map(|ago| u64::try_from(ago.as_micros()).unwrap_or(u64::MAX)),
+        unapplied_entries: fresh.unapplied,
+        lacks_bytes: fresh.lacks_bytes,
+    };
+    answer(pb::relay_watched::Result::Positions(positions_to_pb(&at)), Some(fresh))
+}
+
+async fn barrier(broker: Arc<Broker>, payload: Bytes) -> CallResult {
+    let call = pb::RelayBarrier::decode(payload).map_err(malformed)?;
+    let id = GroupId::new(call.group_id);
+    let elsewhere = || {
+        let result = pb::relay_barred::Result::Elsewhere(broker.router().elsewhere(id));
+        encoded(&pb::RelayBarred { result: Some(result) })
+    };
+    let Some(group) = broker.groups().serving(id) else {
+        return elsewhere();
+    };
+    match group.read_index().await {
+        Ok(applied) => {
+            let shared = broker.groups().directory().get(ShardId::new(call.shard_id));
+            // The positions of a moving shard are known only to the group that adopts it.
+            let shared = shared.filter(|shared| shared.target().is_none() && shared.group() == id);
+            let result = pb::relay_barred::Result::Read(pb::RelayReadIndex {
+                applied: applied.get(),
+                positions: shared.map(|shared| positions_to_pb(&shared.positions())),
+            });
+            encoded(&pb::RelayBarred { result: Some(result) })
+        }
+        Err(BarrierError::NotLeader { .. }) => elsewhere(),
+        Err(e @ (BarrierError::NoQuorum { .. } | BarrierError::Stopped { .. })) => {
+            Err(rejected(broker.router().unconfirmed(id, &e)))
+        }
+    }
+}
+
+/// Waits until the local replica has caught up with the log index, tail and deletions that the caller has seen.
+async fn wait_caught_up(
+    here: &LocalShard,
+    applied: u64,
+    tail: Sequence,
+    (gone, purged): (u64, u64),
+) -> Result<(), CallFailure> {
+    let behind = || rejected(format!("the local replica of {} is lagging", here.group.id));
+    if applied > 0 && !here.group.wait_applied(LogIndex::new(applied), CATCH_UP_TIMEOUT).await {
+        return Err(behind());
+    }
+    let mut watch = here.shared.watch();
+    let reached = watch.wait_for(|at| (at.tail >= tail && at.gone() >= gone && at.ids_purged >= purged) || at.removed);
+    match tokio::time::timeout(CATCH_UP_TIMEOUT, reached).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(_)) | Err(_) => Err(behind()),
+    }
+}
+
+async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit) -> CallResult {
+    let call = pb::RelayFetch::decode(payload).map_err(malformed)?;
+    let Some(here) = local_shard(&broker, call.group_id, call.shard_id)? else {
+        let elsewhere = broker.router().redirect(GroupId::new(call.group_id));
+        let result = pb::relay_fetched::Result::Elsewhere(elsewhere);
+        return encoded(&pb::RelayFetched { result: Some(result) });
+    };
+    wait_caught_up(&here, call.applied, Sequence::new(call.tail), (call.gone, 0)).await?;
+    let groups = broker.groups().clone();
+    drop(broker);
+    let from = Sequence::new(call.from);
+    let bytes_max = usize::try_from(call.bytes_max).map_or(FILL_BYTES, |n| n.clamp(1, FILL_BYTES));
+    let read = tokio::task::spawn_blocking(move || {
+        let before = here.shared.positions();
+        let (gone, had_schedules) = (before.gone(), before.has_schedules);
+        let batches = read_local(&here.shared, groups.state(), from, bytes_max)?;
+        here.stays(&groups).map_err(ReadError::Unreachable)?;
+        if here.shared.positions().removed {
+            return Err(ReadError::Removed);
+        }
+        // If a message is reported as deleted, its replacement must be below the reported tail.
+        groups.directory().wait_for_apply(here.shared.shard);
+        let (epochs, below) = here.shared.epochs();
+        let (gathered, gathered_at) = here.shared.gathered_below();
+        let result = pb::relay_fetched::Result::Batches(pb::RelayBatches {
+            batches,
+            gone: Some(gone),
+            epochs: epochs.stored().to_vec(),
+            epochs_below: below.get(),
+            gathered: gathered.to_vec(),
+            gathered_at: gathered_at.get(),
+            has_schedules: had_schedules || here.shared.positions().has_schedules,
+            expired_marker: super::read::reader::expired_marker(groups.state(), here.shared.shard)?,
+        });
+        Ok(pb::RelayFetched { result: Some(result) }.encode_to_vec())
+    });
+    let bytes = read
+        .await
+        .map_err(|e| rejected(e.to_string()))?
+        .map_err(|e| read_failure(&e))?;
+    Ok(Bytes::from_owner(FetchResponse { bytes, _permit: permit }))
+}
+
+/// Reads batches, starting with the one that contains `from`. The result is empty if nothing is stored between `from`
+/// and the tail.
+fn read_local(
+    shared: &ShardHandle,
+    state: &StateDb,
+    mut from: Sequence,
+    bytes_max: usize,
+) -> Result<Vec<pb::RelayBatch>, ReadError> {
+    let shard = shared.shard;
+    loop {
+        let read = match shared.recent_from(from, bytes_max) {
+            Some(recent) => recent,
+            None => state.read_batches(shard, from, bytes_max).map_err(storage)?,
+        };
+        let is_end = read.is_empty();
+        let mut batches = Vec::with_capacity(read.len());
+        for batch in read {
+            let Some(holes) = state.deleted_offsets(shard, batch.base).map_err(damaged)? else {
+                // This batch and all earlier ones were trimmed after they were read.
+                batches.clear();
+                continue;
+            };
+            batches.push(pb::RelayBatch {
+                base: batch.base.get(),
+                append_time_us: batch.append_time.get(),
+                term: batch.term.get(),
+                record_count: batch.record_count,
+                holes,
+                rejected: batch.rejected,
+                crc: crc32fast::hash(&batch.batch),
+                batch: batch.batch,
+                producer: batch.producer.map(stamp_to_pb),
+            });
+        }
+        if is_end || !batches.is_empty() {
+            return Ok(batches);
+        }
+        from = from.max(state.batch_floor(shard));
+    }
+}
+
+async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
+    let call = pb::RelayLookup::decode(payload).map_err(malformed)?;
+    let answer = |result| encoded(&pb::RelayLookedUp { result: Some(result) });
+    let Some(here) = local_shard(&broker, call.group_id, call.shard_id)? else {
+        let elsewhere = broker.router().redirect(GroupId::new(call.group_id));
+        return answer(pb::relay_looked_up::Result::Elsewhere(elsewhere));
+    };
+    let what = call.what.ok_or_else(|| malformed("the lookup is empty"))?;
+    let purged = if let pb::relay_lookup::What::KnownIds(purged) = what {
+        purged
+    } else {
+        0
+    };
+    wait_caught_up(&here, call.applied, Sequence::new(call.tail), (call.gone, purged)).await?;
+    let shared = &here.shared;
+    if let pb::relay_lookup::What::DeletedFrom(from) = what {
+        let deleted = broker.deleted_local(shared, Sequence::new(from)).await;
+        let deleted = deleted.map_err(|e| read_failure(&e))?;
+        return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
+            deleted,
+            ..pb::RelayFound::default()
+        }));
+    }
+    if let pb::relay_lookup::What::KnownIds(_) = what {
+        let ids = broker.known_ids_local(shared).await.map_err(|e| read_failure(&e))?;
+        return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
+            ids: Some(ids),
+            ..pb::RelayFound::default()
+        }));
+    }
+    if let pb::relay_lookup::What::Subjects(asked) = what {
+        let page = broker.subjects_local(shared, asked).await;
+        let page = page.map_err(|e| read_failure(&e))?;
+        return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
+            subjects: page.subjects,
+            subjects_upto: page.upto,
+            ..pb::RelayFound::default()
+        }));
+    }
+    let number = match what {
+        pb::relay_lookup::What::FirstAtUs(time) => broker
+            .first_at_local(shared, TimeUs::new(time))
+            .await
+            .map(|found| found.map(Sequence::get)),
+        pb::relay_lookup::What::LastBySubject(subject) => broker
+            .last_by_subject_local(shared, &subject)
+            .await
+            .map(|found| found.map(Sequence::get)),
+        pb::relay_lookup::What::Last(n) => broker.last_local(shared, n).await.map(|found| Some(found.get())),
+        pb::relay_lookup::What::Producer(producer) => {
+            broker.producer_sequence_local(shared, producer.producer_id, producer.epoch)
+        }
+        pb::relay_lookup::What::DeletedFrom(_)
+        | pb::relay_lookup::What::Subjects(_)
+        | pb::relay_lookup::What::KnownIds(_) => Ok(None),
+    };
+    let filter_too_broad = matches!(number, Err(ReadError::FilterTooBroad));
+    let number = if filter_too_broad { Ok(None) } else { number };
+    answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
+        number: number.map_err(|e| read_failure(&e))?,
+        filter_too_broad,
+        ..pb::RelayFound::default()
+    }))
+}

@@ -1,0 +1,568 @@
+//! The reconciler makes this node match the catalog.
+//!
+//! It starts the node's Raft groups, creates shards, applies stream settings to them, activates streams whose shards
+//! exist, and deletes removed streams after their grace period. After a catalog change it checks the changed streams
+//! and those with pending steps. It also scans all streams periodically.
+//!
+//! Every step is idempotent and derived from the current state, so the reconciler can be interrupted at any point.
+
+mod create;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio_util::sync::CancellationToken;
+
+use self::create::{ViewFreshness, create};
+use super::Control;
+use super::catalog::QUORUM_TIMEOUT;
+use super::view::{ShardPlace, StreamView};
+use crate::machine::meta::{accepts_publishes, epoch_mark};
+use crate::model::{GroupId, LogIndex, ReplicaId, Revision, ShardId, StreamId};
+use crate::raft::{Group, ProposeError, ShardHandle};
+use crate::wire::spec::shard_config;
+use crate::wire::{internal as pb, v1};
+
+/// Maximum interval between rounds. Expired grace periods and failed steps do not trigger a catalog change.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between rounds while work is pending, such as a new local leader that is waiting for its quorum.
+const BUSY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Maximum number of replicas deleted in one round. Each deletion takes several fsyncs and delays stream creation.
+const CLEARED_PER_ROUND_MAX: usize = 16;
+
+/// Full scans use at most 1/N of the time. With 10,000 streams that allows about one scan per second.
+const FULL_SCAN_TIME_DIVISOR: u32 = 100;
+
+/// The streams that the reconciler still has to check.
+struct WorkQueue {
+    streams: BTreeSet<StreamId>,
+    /// Time of the next full scan.
+    next_full_scan: Instant,
+    terms: ViewFreshness,
+}
+
+impl WorkQueue {
+    /// Adds the changed streams to the queue, or all streams if a full scan is due. Returns true for a full scan.
+    fn refill(&mut self, control: &Control) -> bool {
+        self.streams.append(&mut control.view.take_touched());
+        let all = Instant::now() >= self.next_full_scan;
+        if all {
+            self.streams = control.view.all_streams().iter().map(|stream| stream.id).collect();
+        }
+        all
+    }
+
+    fn schedule_full_scan(&mut self, took: Duration) {
+        self.next_full_scan = Instant::now() + (took * FULL_SCAN_TIME_DIVISOR).max(IDLE_INTERVAL);
+    }
+}
+
+/// Indicates whether the reconciler should run again immediately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    /// Any remaining work belongs to other nodes or can wait for the regular interval.
+    Idle,
+    /// More work can be done shortly.
+    Pending,
+}
+
+pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
+    let mut changes = control.view.watch();
+    let mut events = control.groups.events();
+    let mut queue = WorkQueue {
+        streams: BTreeSet::new(),
+        next_full_scan: Instant::now(),
+        terms: ViewFreshness::default(),
+    };
+    loop {
+        changes.borrow_and_update();
+        // All steps are idempotent, so shutdown can cancel a round at any point.
+        let pause = match token.run_until_cancelled(round(&control, &mut queue)).await {
+            None => return,
+            Some(Ok(Progress::Idle)) => IDLE_INTERVAL,
+            Some(Ok(Progress::Pending)) => BUSY_INTERVAL,
+            Some(Err(e)) => {
+                tracing::warn!(error = %e, "reconciliation failed; retrying");
+                IDLE_INTERVAL
+            }
+        };
+        tokio::select! {
+            () = token.cancelled() => return,
+            _ = changes.changed() => {}
+            // A new leader may have steps to perform. The periodic round covers missed events.
+            _ = events.recv() => {}
+            () = tokio::time::sleep(pause) => {}
+        }
+    }
+}
+
+async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, ProposeError> {
+    let begun = Instant::now();
+    let all = queue.refill(control);
+    queue.terms.begin_round(control, all);
+    control.ensure_catalog_replica().await;
+    let mut done = delete_removed_replicas(control).await;
+    if control.peers.is_some() {
+        resolve_sealed_shards(control, (!all).then_some(&queue.streams)).await;
+    }
+    control.start_groups(false).await?;
+    delete_orphaned_shards(control).await;
+    if control.peers.is_some() {
+        purge_to_floors(control).await;
+    }
+    for id in queue.streams.clone() {
+        let Some(stream) = control.view.stream_by_id(id) else {
+            queue.streams.remove(&id);
+            continue;
+        };
+        let result = match stream.state {
+            v1::StreamState::Creating => create(control, &stream, &mut queue.terms).await.map(|created| {
+                if created == Progress::Pending {
+                    done = created;
+                }
+            }),
+            v1::StreamState::Active => update(control, &stream).await,
+            v1::StreamState::Removed => delete_removed_stream(control, &stream).await,
+            v1::StreamState::Unspecified => Ok(()),
+        };
+        let result = result.and(report_updated_shards(control, &stream).await);
+        if let Err(error) = result {
+            // If leadership changed, the next leader repeats the step. A failed group must block only its own streams.
+            tracing::debug!(stream = %stream.spec.name, %error, "cannot reconcile the stream; retrying");
+        }
+        if is_reconciled(control, &stream) {
+            queue.streams.remove(&id);
+        }
+    }
+    if all {
+        report_unknown_shards(control);
+        queue.schedule_full_scan(begun.elapsed());
+    }
+    Ok(done)
+}
+
+/// Returns true if this node has no pending step for the stream. That holds until the record changes or a replica with
+/// older settings moves to this node. The next full scan detects the second case.
+fn is_reconciled(control: &Control, stream: &StreamView) -> bool {
+    let is_up_to_date =
+        |place: &ShardPlace| local_revision(control, place.shard).is_none_or(|here| here >= stream.revision);
+    stream.state == v1::StreamState::Active
+        && stream.shards.iter().all(is_up_to_date)
+        && !stream.shards.iter().any(|place| is_awaited(stream, place))
+}
+
+/// Returns true if other streams are waiting for this shard to apply its stream's current settings.
+fn is_awaited(stream: &StreamView, place: &ShardPlace) -> bool {
+    place.updated < stream.awaited
+}
+
+fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardConfig {
+    let publish_revision = stream.publish_revision.get();
+    pb::ShardConfig {
+        closed: stream.state == v1::StreamState::Removed && publish_revision > 0,
+        publish_revision,
+        follows: !accepts_publishes(stream.copy.as_ref()),
+        epoch_mark: epoch_mark(stream.copy.as_ref()),
+        ..shard_config(&stream.spec, &stream.id.to_string(), stream.epoch.get(), place.index)
+    }
+}
+
+fn local_revision(control: &Control, shard: ShardId) -> Option<Revision> {
+    control.groups.directory().get(shard).map(|s| s.positions().revision)
+}
+
+async fn update(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
+    update_shards(control, stream, |_| true).await
+}
+
+/// Reports to the catalog which shards have applied the revision that other streams are waiting for. Each group leader
+/// reports its own shards.
+async fn report_updated_shards(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
+    if !stream.shards.iter().any(|place| is_awaited(stream, place)) {
+        return Ok(());
+    }
+    let updated = update_shards(control, stream, |place| is_awaited(stream, place)).await;
+    let is_reported = |place: &&ShardPlace| {
+        // Applied state is committed, so any replica could report it. Only the leader does, to avoid duplicates.
+        let applied = local_revision(control, place.shard).is_some_and(|here| here >= stream.awaited);
+        let group = control.groups.get(place.group);
+        applied && is_awaited(stream, place) && group.is_some_and(|group| is_leader(control, &group))
+    };
+    let shard_ids: Vec<u64> = stream
+        .shards
+        .iter()
+        .filter(is_reported)
+        .map(|p| p.shard.get())
+        .collect();
+    if !shard_ids.is_empty() {
+        let updated = pb::ShardsUpdated {
+            stream_id: stream.id.to_string(),
+            revision: stream.awaited.get(),
+            shard_ids,
+        };
+        control
+            .try_propose("reporting updated shards", pb::meta_command::Op::ShardsUpdated(updated))
+            .await;
+    }
+    updated
+}
+
+/// Applies the stream's settings to the shards that this node leads.
+async fn update_shards(
+    control: &Control,
+    stream: &StreamView,
+    which: impl Fn(&ShardPlace) -> bool,
+) -> Result<(), ProposeError> {
+    for place in &stream.shards {
+        let Some(here) = local_revision(control, place.shard) else {
+            continue;
+        };
+        if here >= stream.revision || !which(place) {
+            continue;
+        }
+        let Some(group) = control
+            .groups
+            .get(place.group)
+            .filter(|group| is_leader(control, group))
+        else {
+            continue;
+        };
+        control
+            .propose_shard(
+                &group,
+                pb::group_command::Op::UpdateShard(pb::UpdateShard {
+                    shard_id: place.shard.get(),
+                    config: Some(config_of(stream, place)),
+                    revision: stream.revision.get(),
+                    rescued_revision: stream.rescued_revision,
+                }),
+            )
+            .await?;
+    }
+    Ok(())
+}
+
+async fn delete_removed_stream(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
+    if !stream.doomed {
+        // A wrong or jumping clock must not end a grace period early.
+        let Some(expiry) = control.clock.expiry() else {
+            return Ok(());
+        };
+        if expiry.of_age_us(stream.grace_us) >= stream.removed_until.get() && control.leads_meta() {
+            propose_forget(control, stream, false, Vec::new()).await;
+        }
+        // Deletion continues once the view shows the stream as doomed, after which it cannot be restored.
+        return Ok(());
+    }
+    // In a cluster, the catalog leader checks that all shards are deleted.
+    let mut all_dropped = control.peers.is_none();
+    let mut left = Vec::new();
+    for place in &stream.shards {
+        if control.peers.is_none() && control.is_unrecoverable_here(place.group) {
+            left.push(place.shard.get());
+            continue;
+        }
+        // Keep the shard until it has reported that it is closed. It could not do so after deletion.
+        if is_awaited(stream, place) && local_revision(control, place.shard).is_some() {
+            all_dropped = false;
+            continue;
+        }
+        if local_revision(control, place.shard).is_none() {
+            continue;
+        }
+        let Some(group) = control
+            .groups
+            .get(place.group)
+            .filter(|group| is_leader(control, group))
+        else {
+            // The group's leader deletes the shard.
+            all_dropped = false;
+            continue;
+        };
+        control
+            .propose_shard(
+                &group,
+                pb::group_command::Op::RemoveShard(pb::RemoveShard {
+                    shard_id: place.shard.get(),
+                }),
+            )
+            .await?;
+    }
+    if all_dropped {
+        propose_forget(control, stream, true, left).await;
+    }
+    Ok(())
+}
+
+async fn propose_forget(control: &Control, stream: &StreamView, dropped: bool, left_shards: Vec<u64>) {
+    let outcome = control
+        .propose_meta(
+            String::new(),
+            pb::meta_command::Op::ForgetStream(pb::ForgetStream {
+                stream_id: stream.id.to_string(),
+                dropped,
+                left_shards,
+            }),
+        )
+        .await;
+    if let Err(e) = outcome {
+        tracing::warn!(stream = %stream.spec.name, error = %e, "cannot delete a removed stream from the catalog; retrying");
+    }
+}
+
+/// Deletes shards whose stream was deleted from the catalog while their group was unavailable.
+async fn delete_orphaned_shards(control: &Control) {
+    for group in control
+        .groups
+        .all()
+        .into_iter()
+        .filter(|group| is_leader(control, group))
+    {
+        let record = control.view.group_record(group.id);
+        let forgotten = record.iter().flat_map(|record| &record.forgotten_shards);
+        let forgotten = forgotten.filter(|shard| local_revision(control, ShardId::new(**shard)).is_some());
+        for shard_id in forgotten.copied() {
+            let remove = pb::group_command::Op::RemoveShard(pb::RemoveShard { shard_id });
+            if let Err(error) = control.propose_shard(&group, remove).await {
+                tracing::debug!(group = %group.id, %error, "cannot delete the shard of a deleted stream; retrying");
+            }
+        }
+    }
+}
+
+/// Returns true if this node leads the group with a live quorum. Always true on a standalone node.
+fn is_leader(control: &Control, group: &Group) -> bool {
+    control.peers.is_none() || group.has_quorum(QUORUM_TIMEOUT)
+}
+
+/// Stops replicas that were removed from their groups, deletes their data, and reports the deletion to the catalog. The
+/// node can then receive a new replica of the same group.
+///
+/// Data is deleted only if the catalog shows that the replica was removed. Replicas that are merely unknown to the
+/// catalog are kept.
+async fn delete_removed_replicas(control: &Control) -> Progress {
+    let (mut cleared, mut done) = (0, Progress::Idle);
+    for (group, owner) in control.groups.left_here() {
+        if cleared == CLEARED_PER_ROUND_MAX {
+            done = Progress::Pending;
+            break;
+        }
+        if group == GroupId::META || !is_removed(control, group, owner) {
+            continue;
+        }
+        // The membership change may have been aborted since, in which case the replica stays.
+        let is_still_member = owner.is_some_and(|owner| is_member(control, group, owner));
+        if is_still_member && (control.barrier().await.is_err() || !is_removed(control, group, owner)) {
+            continue;
+        }
+        // The replica may have run again since the change was planned, and may hold entries that the others are
+        // missing.
+        if let Some(owner) = owner.filter(|owner| is_still_member || control.is_forgotten_replica(group, *owner))
+            && !control.has_majority_without(group, owner).await
+        {
+            tracing::debug!(%group, %owner, "keeping a removed replica until a majority of the others has caught up");
+            continue;
+        }
+        let replica = owner.map(ReplicaId::get);
+        match control.groups.clear_out(group).await {
+            Ok(()) => {
+                cleared += 1;
+                tracing::info!(%group, replica, "deleted the data of a removed replica");
+            }
+            Err(error) => tracing::warn!(%group, replica, %error, "cannot delete the data of a removed replica yet"),
+        }
+    }
+    let left = control.groups.left_here();
+    for record in control.view.group_records() {
+        let group = GroupId::new(record.group_id);
+        for gone in record.removed.iter().filter(|replica| is_local(control, replica)) {
+            let of_it = |owner: &Option<ReplicaId>| owner.is_none_or(|owner| owner.get() == gone.replica_id);
+            if !left.iter().any(|(id, owner)| *id == group && of_it(owner)) {
+                let op = pb::meta_command::Op::ReplicaGone(pb::ReplicaGone {
+                    group_id: record.group_id,
+                    replica_id: gone.replica_id,
+                });
+                control.try_propose("reporting a deleted replica", op).await;
+            }
+        }
+    }
+    done
+}
+
+/// Resolves sealed shards after a shard move. Deletes those that no local group will adopt, and marks those whose move
+/// was aborted. A group cannot send a snapshot while it has an unresolved sealed shard.
+///
+/// If `among` is set, only those streams are checked.
+async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<StreamId>>) {
+    let directory = control.groups.directory();
+    let left =
+        |handle: &ShardHandle| handle.target().is_some() && is_moved_or_deleted(control, handle.shard, handle.group());
+    let handles = match among {
+        None => directory.all(),
+        Some(streams) => {
+            let streams = streams.iter().filter_map(|id| control.view.stream_by_id(*id));
+            streams
+                .flat_map(|stream| {
+                    stream
+                        .shards
+                        .iter()
+                        .filter_map(|p| directory.get(p.shard))
+                        .collect::<Vec<_>>()
+                })
+                .collect()
+        }
+    };
+    // The leader that committed the unseal may have failed, and the next leader may need to send a snapshot before it
+    // can commit anything.
+    let stays = |handle: &ShardHandle| {
+        let (view, group) = (&control.view, handle.group());
+        handle.target().is_some()
+            && !view.moves_of(group).iter().any(|on| on.shard == handle.shard)
+            && view.owner_of(handle.shard) == Some(group)
+    };
+    let found: Vec<_> = handles.into_iter().filter(|at| left(at) || stays(at)).collect();
+    // Never decide this from a stale view.
+    if found.is_empty() || control.barrier().await.is_err() {
+        return;
+    }
+    // Read the cluster record first: if the shard has no move after that, all moves below `next_move_id` have ended.
+    // Skip moves that a rescue dropped from the catalog, because the shard may have been adopted.
+    if let Some(cluster) = control.view.cluster() {
+        let is_known = |handle: &ShardHandle| handle.target().is_some_and(|to| !cluster.may_have_moved(to.get()));
+        let staying = found.iter().filter(|handle| is_known(handle) && stays(handle));
+        staying.for_each(|handle| handle.give_up(cluster.next_move_id.saturating_sub(1)));
+    }
+    for handle in found.iter().filter(|handle| left(handle)) {
+        let (shard, group) = (handle.shard, handle.group());
+        match control.groups.drop_sealed(group, shard).await {
+            Ok(()) => {
+                tracing::info!(%shard, %group, "the shard has moved to other nodes; deleted the local sealed copy")
+            }
+            Err(error) => {
+                tracing::warn!(%shard, %group, %error, "cannot delete the local sealed copy of the shard yet")
+            }
+        }
+    }
+}
+
+/// Returns true if a locally sealed shard was adopted on other nodes or permanently deleted. Relies on ids being
+/// assigned in ascending order and never reused.
+fn is_moved_or_deleted(control: &Control, shard: ShardId, group: GroupId) -> bool {
+    let view = &control.view;
+    let given = |cluster: pb::ClusterRecord| {
+        shard.get() < cluster.next_shard_id && !cluster.is_skipped(shard.get(), |ids| ids.shard_id)
+    };
+    match view.owner_of(shard) {
+        None => view.cluster().is_some_and(given),
+        Some(owner) => {
+            let here = |record: Arc<pb::GroupRecord>| record.replicas.iter().any(|replica| is_local(control, replica));
+            owner != group
+                && !view.moves_of(group).iter().any(|on| on.shard == shard)
+                && !view.group_record(owner).is_some_and(here)
+                && control.groups.get(owner).is_none()
+        }
+    }
+}
+
+fn is_local(control: &Control, replica: &pb::ReplicaRecord) -> bool {
+    replica.node_id == control.facts.node.get()
+}
+
+/// Returns true if the view shows that this replica was removed from its group.
+///
+/// Ids are assigned in ascending order and never reused. A replica whose id is below the next unassigned id, and which
+/// is absent from the group's record, must therefore have been removed.
+fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bool {
+    let Some(cluster) = control.view.cluster() else {
+        return false;
+    };
+    let Some(record) = control.view.group_record(group) else {
+        return group.get() < cluster.next_group_id && !control.holds_forgotten(group);
+    };
+    match owner {
+        // The replica has failed permanently and is being replaced on this node.
+        Some(owner) if is_being_replaced_locally(control, &record, owner) => true,
+        Some(owner) if owner.get() >= cluster.next_replica_id || is_member(control, group, owner) => false,
+        // After a rescue, the replica may belong to a group with the same id that the catalog has lost.
+        Some(owner) => {
+            record
+                .removed
+                .iter()
+                .any(|gone| gone.replica_id == owner.get() && is_local(control, gone))
+                || !control.holds_forgotten(group)
+        }
+        // Older versions quarantined replicas without recording the owner, but only did so for removed replicas.
+        None => control.groups.is_aside(group),
+    }
+}
+
+pub(super) fn is_member(control: &Control, group: GroupId, replica: ReplicaId) -> bool {
+    let place = control.view.group(group);
+    place.is_some_and(|place| place.replicas.iter().any(|(id, _)| *id == replica))
+}
+
+/// Returns true if a permanently failed local replica is being replaced by a new replica on this node.
+fn is_being_replaced_locally(control: &Control, record: &pb::GroupRecord, owner: ReplicaId) -> bool {
+    let faulty = control.groups.never_runs(GroupId::new(record.group_id), owner);
+    let Some(change) = record
+        .change
+        .as_ref()
+        .filter(|change| change.remove.contains(&owner.get()))
+    else {
+        return false;
+    };
+    let here = |id: &u64| {
+        record
+            .replicas
+            .iter()
+            .any(|r| r.replica_id == *id && is_local(control, r))
+    };
+    faulty && change.add.iter().any(here)
+}
+
+/// Purges each group's log up to its last seal or adopt entry, so that new replicas never replay those entries.
+async fn purge_to_floors(control: &Control) {
+    for group in control.groups.all() {
+        if let Some(record) = control.view.group_record(group.id) {
+            group.set_floor(LogIndex::new(record.log_floor));
+        }
+    }
+    control.groups.purge_to_floors().await;
+}
+
+/// Raises the quarantine alarm for shards that belong to no stream. Such shards are never deleted automatically.
+fn report_unknown_shards(control: &Control) {
+    // With a stale view, new shards would appear to be unknown.
+    if control.peers.is_some() && !control.leads_meta() && !control.follows_meta() {
+        return;
+    }
+    let here = control.groups.directory().all();
+    let mut unknown = control.view.unknown_of(here.iter().map(|handle| handle.shard));
+    if !unknown.is_empty() {
+        // Shards of deleted streams are cleaned up when their groups have a leader again.
+        let groups = control.view.groups();
+        let records = groups.iter().filter_map(|place| control.view.group_record(place.group));
+        let forgotten: Vec<u64> = records.flat_map(|record| record.forgotten_shards.clone()).collect();
+        unknown.retain(|shard| !forgotten.contains(&shard.get()));
+    }
+    // Groups missing from the catalog are not running, so their shards must be read from disk.
+    let forgotten = control.forgotten_shards().unwrap_or_default();
+    let unknown: BTreeSet<ShardId> = unknown
+        .into_iter()
+        .chain(forgotten.into_iter().map(|(shard, _)| shard))
+        .chain(control.shards_of_forgotten_replicas().unwrap_or_default())
+        .collect();
+    if unknown.is_empty() {
+        control.alarms.clear(crate::base::alarms::AlarmKind::Quarantine);
+    } else {
+        control.alarms.raise(
+            crate::base::alarms::AlarmKind::Quarantine,
+            format!(
+                "shards that belong to no stream are quarantined: {}",
+                unknown.iter().map(ShardId::to_string).collect::<Vec<_>>().join(", ")
+            ),
+        );
+    }
+}

@@ -1,0 +1,531 @@
+//! Runs the region failover protocol: exchanges copy states with other clusters and executes planned promotions. The
+//! state transitions are in `control::failover`.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
+
+use super::Gateway;
+use super::in_flight::InFlightCalls;
+use crate::base::reason;
+use crate::control::AdminError;
+use crate::control::failover;
+use crate::control::failover::PromotionDecision;
+use crate::control::view::StreamView;
+use crate::machine::MetaRejection;
+use crate::model::{Sequence, StreamId};
+use crate::service::ServiceError;
+use crate::wire::v1::RemoteRight;
+use crate::wire::{internal as pb, v1};
+use pb::hand_over_response::Result as HandOverResult;
+
+/// Interval at which clusters exchange copy states.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay between the steps of a planned promotion.
+const STEP_DELAY: Duration = Duration::from_millis(50);
+/// Timeout for a response from another cluster.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time that one step waits for a precondition, such as shards catching up, before it is retried.
+const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a writer aborts an incomplete planned failover and resumes writing.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time spent applying another cluster's copy states before responding to it.
+const APPLY_STATE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of remote copy states that are applied concurrently.
+const MAX_CONCURRENT_APPLIES: usize = 16;
+/// Maximum number of copy states in one request.
+const COPIES_MAX: usize = 1_000;
+
+impl Gateway {
+    /// Returns the active streams that have a copy state, or none if this node does not lead the catalog.
+    fn own_copies(&self) -> Vec<Arc<StreamView>> {
+        let copies = match self.control.leads_meta() {
+            true => self.control.view().copies(),
+            false => Vec::new(),
+        };
+        let is_active = |stream: &Arc<StreamView>| stream.state == v1::StreamState::Active;
+        copies.into_iter().filter(is_active).collect()
+    }
+
+    /// Exchanges copy states with all linked clusters periodically, until cancelled.
+    pub async fn run_state_exchange(self: Arc<Self>, token: CancellationToken) {
+        let (this, mut calls) = (&*self, InFlightCalls::new());
+        let work = async {
+            loop {
+                // Exchange even without local copies. A stream has no copy state until it first fails over to another
+                // cluster.
+                if this.control.leads_meta() {
+                    for cluster in this.linked_names() {
+                        calls.start(cluster.clone(), async move {
+                            this.compare_with(&cluster, &this.own_copies()).await
+                        });
+                    }
+                }
+                calls.drive_until(tokio::time::sleep(EXCHANGE_INTERVAL)).await;
+            }
+        };
+        token.run_until_cancelled(work).await.unwrap_or(())
+    }
+
+    /// Drives planned promotions until cancelled. An unresponsive cluster delays only the promotions that involve it.
+    pub async fn run_promotions(self: Arc<Self>, token: CancellationToken) {
+        let mut changes = self.control.view().watch();
+        let mut sealed: HashMap<(StreamId, u64), Instant> = HashMap::new();
+        let (this, mut calls) = (&*self, InFlightCalls::new());
+        let is_asking = |copy: &pb::StreamCopy| copy.role() == pb::CopyRole::Mirror && copy.hand_over != 0;
+        let work = async {
+            let mut has_led = false;
+            loop {
+                changes.borrow_and_update();
+                let leads = this.control.leads_meta();
+                let copies = this.own_copies();
+                let mut pause = EXCHANGE_INTERVAL;
+                for stream in copies
+                    .iter()
+                    .filter(|s| s.copy.as_ref().is_some_and(is_asking))
+                    .cloned()
+                {
+                    if let Some(copy) = stream.copy.as_ref().filter(|_| !has_led) {
+                        // The previous catalog leader may already have requested the grant.
+                        this.granting.lock().insert(stream.id, copy.hand_over);
+                    }
+                    calls.start(stream.id, async move { this.ask_for(&stream).await });
+                    pause = STEP_DELAY;
+                }
+                has_led = leads;
+                let until_next = async {
+                    this.reopen(&copies, &mut sealed).await;
+                    if tokio::time::timeout(pause, changes.changed()).await.is_ok() {
+                        tokio::time::sleep(STEP_DELAY).await;
+                    }
+                };
+                calls.drive_until(until_next).await;
+            }
+        };
+        token.run_until_cancelled(work).await.unwrap_or(())
+    }
+
+    async fn exchange_states(&self, cluster: &str, copies: &[Arc<StreamView>]) {
+        let own: Vec<_> = copies
+            .iter()
+            .map(|stream| failover::copy_state(&stream.id.to_string(), stream.copy.as_ref()))
+            .filter(|state| state.exists)
+            .collect();
+        let mut parts: Vec<_> = own.chunks(COPIES_MAX).collect();
+        if parts.is_empty() {
+            parts.push(&[]);
+        }
+        for some in parts {
+            let Ok(mut client) = self.link_to(cluster).and_then(|link| link.mirrors()) else {
+                return;
+            };
+            let request = self.as_cluster(pb::CompareCopiesRequest { copies: some.to_vec() });
+            let answer = match tokio::time::timeout(RESPONSE_TIMEOUT, client.compare_copies(request)).await {
+                Ok(Ok(answer)) => answer.into_inner(),
+                Ok(Err(status)) => {
+                    tracing::debug!(cluster, "cannot exchange copy states: {}", status.message());
+                    return;
+                }
+                Err(_) => return,
+            };
+            self.apply_remote_states(cluster, &answer.copies).await;
+        }
+    }
+
+    /// Applies another cluster's copy states concurrently, so that one slow stream does not block the others.
+    async fn apply_remote_states(&self, cluster: &str, copies: &[pb::CopyState]) {
+        // Start at a random position, so that the timeout does not always skip the same streams.
+        let (last, first) = copies.split_at(rand::random_range(0..=copies.len()));
+        let all = futures_util::stream::iter(first.iter().chain(last));
+        let all = all.for_each_concurrent(MAX_CONCURRENT_APPLIES, |theirs| {
+            self.apply_remote_state(cluster, theirs)
+        });
+        // The next exchange covers any that time out.
+        let _ = tokio::time::timeout(APPLY_STATE_TIMEOUT, all).await;
+    }
+
+    /// Applies another cluster's state for one stream, and updates a mirror's settings.
+    pub(super) async fn apply_remote_state(&self, cluster: &str, theirs: &pb::CopyState) {
+        let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
+        let Some(stream) = stream.filter(|stream| stream.state != v1::StreamState::Removed) else {
+            return;
+        };
+        let own = stream.copy.clone().unwrap_or_default();
+        let is_mirror = own.role() == pb::CopyRole::Mirror;
+        let allowed = |writer: &str| self.allows(writer, RemoteRight::TakeOver);
+        let next = failover::on_remote_state(&own, cluster, theirs, allowed);
+        // Switch a mirror to another cluster only if that cluster allows mirroring.
+        let moves = next.as_ref().filter(|next| is_mirror && next.cluster != own.cluster);
+        let can_move = match moves {
+            Some(next) => {
+                let asked = self.may_follow(&next.cluster, &theirs.stream_id);
+                matches!(tokio::time::timeout(MOMENT, asked).await, Ok(Ok(_)))
+            }
+            None => true,
+        };
+        let may_follow = |writer: &str| can_move && allowed(writer);
+        if let Some(next) = failover::on_remote_state(&own, cluster, theirs, may_follow) {
+            let stops = !is_mirror;
+            // Check the reporting cluster even if it names a third one as the writer, because it may have granted the
+            // stream to that cluster.
+            if stops && !allowed(cluster) {
+                tracing::warn!(
+                    cluster,
+                    stream = %stream.spec.name,
+                    "ignoring a failover by a cluster that does not have the take-over right; see `mainstem gateway \
+                     add --allow`"
+                );
+                return;
+            }
+            let hear =
+                |own: &pb::StreamCopy| Ok::<_, String>(failover::on_remote_state(own, cluster, theirs, may_follow));
+            match self.control.change_copy(stream.id, hear).await {
+                Ok(_) if stops => {
+                    tracing::warn!(stream = %stream.spec.name, cluster = next.cluster, "the stream has failed over to another cluster");
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::info!(stream = %stream.spec.name, %error, "cannot update the stream's copy state; retrying")
+                }
+            }
+            return;
+        }
+        // During a promotion, the mirror takes its settings from the failover response instead.
+        let follows =
+            own.role() == pb::CopyRole::Mirror && own.hand_over == 0 && own.cluster == cluster && theirs.exists;
+        let Some(spec) = theirs.spec.as_ref().filter(|_| follows) else {
+            return;
+        };
+        let clusters = (cluster, self.cluster_name.as_str());
+        let mut followed = self.control.follow_spec(&stream, spec, clusters).await;
+        if matches!(followed, Err(AdminError::Refused(_))) {
+            // A local stream may own one of the new subjects. Apply the other settings anyway, or a forced promotion
+            // would enforce outdated limits.
+            let subjects = stream.spec.subjects.clone();
+            let spec = v1::StreamSpec {
+                subjects,
+                ..spec.clone()
+            };
+            followed = self.control.follow_spec(&stream, &spec, clusters).await;
+        }
+        if let Err(error) = followed {
+            tracing::debug!(stream = %stream.spec.name, %error, "cannot apply the origin's settings to the mirror");
+        }
+    }
+
+    /// Handles `CompareCopies`: applies the caller's copy states and returns this cluster's.
+    pub(super) async fn compare_copies(
+        &self,
+        caller: &str,
+        request: pb::CompareCopiesRequest,
+    ) -> pb::CompareCopiesResponse {
+        let mut copies = Vec::new();
+        let announced = &request.copies[..request.copies.len().min(COPIES_MAX)];
+        // Send settings only after a barrier. A partitioned node may have older settings than the mirror, and a
+        // promotion would enforce them.
+        let is_current = async {
+            let current = || tokio::time::timeout(STEP_TIMEOUT, self.control.catch_up());
+            !announced.is_empty() && matches!(current().await, Ok(Ok(())))
+        };
+        let (is_current, ()) = tokio::join!(is_current, self.apply_remote_states(caller, announced));
+        for theirs in announced {
+            let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
+            let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
+            copies.push(match stream {
+                Some(stream) => pb::CopyState {
+                    // After a rescue, the mirror may have newer settings than this catalog.
+                    spec: (is_current && stream.rescued_revision == 0).then(|| stream.spec.clone()),
+                    ..failover::copy_state(&theirs.stream_id, stream.copy.as_ref())
+                },
+                None => pb::CopyState {
+                    stream_id: theirs.stream_id.clone(),
+                    ..pb::CopyState::default()
+                },
+            });
+        }
+        copies.extend(self.unlisted_copies(&request.copies));
+        pb::CompareCopiesResponse { copies }
+    }
+
+    /// Returns the copy states that the caller did not list. It may be the original writer of those streams, which has
+    /// no copy state. If there are too many, returns a random subset.
+    fn unlisted_copies(&self, named: &[pb::CopyState]) -> Vec<pb::CopyState> {
+        let named: HashSet<&str> = named.iter().map(|copy| copy.stream_id.as_str()).collect();
+        let copies = self.control.view().copies();
+        let active = copies.iter().filter(|stream| stream.state == v1::StreamState::Active);
+        let states = active.map(|stream| failover::copy_state(&stream.id.to_string(), stream.copy.as_ref()));
+        let mut others: Vec<_> = states
+            .filter(|state| state.exists && !named.contains(state.stream_id.as_str()))
+            .collect();
+        if others.len() > COPIES_MAX {
+            let begin = rand::random_range(0..others.len());
+            others.rotate_left(begin);
+            others.truncate(COPIES_MAX);
+        }
+        others
+    }
+
+    /// Runs one step of a planned promotion against the current writer.
+    async fn advance_promotion(&self, stream: &StreamView) {
+        let copy = stream.copy.clone().unwrap_or_default();
+        let mut asked = self.send_promotion_request(stream, &copy, None).await;
+        if let Ok(Some(HandOverResult::Sealed(sealed))) = &asked {
+            let spec = sealed.spec.clone().unwrap_or_default();
+            let clusters = (copy.cluster.as_str(), self.cluster_name.as_str());
+            let settings = self.control.follow_spec(stream, &spec, clusters).await;
+            asked = match settings {
+                // The mirror has caught up with the sealed tails.
+                Ok(()) if self.wait_for_tails(stream, &sealed.ends).await => {
+                    self.request_grant(stream, &copy, spec).await
+                }
+                // The mirror is still catching up, or its settings have just changed. Retry in the next step.
+                Ok(()) | Err(AdminError::Refused(MetaRejection::RevisionMismatch { .. })) => return,
+                Err(AdminError::Refused(refusal)) => Ok(Some(HandOverResult::Refused(format!(
+                    "this cluster cannot apply the settings that the stream has in {}: {refusal}",
+                    copy.cluster
+                )))),
+                Err(error) => Err(error.to_string()),
+            };
+        }
+        let result = match asked {
+            Ok(result) => result,
+            Err(error) => {
+                tracing::debug!(stream = %stream.spec.name, error, "a promotion step failed; retrying");
+                return;
+            }
+        };
+        let decided = match result {
+            Some(HandOverResult::Granted(epoch)) => {
+                let accept = |own: &pb::StreamCopy| Ok::<_, String>(failover::accept_grant(own, epoch));
+                self.control.change_copy(stream.id, accept).await
+            }
+            Some(HandOverResult::Refused(why)) => {
+                let stop = |own: &pb::StreamCopy| {
+                    let is_same = own.hand_over == copy.hand_over;
+                    Ok::<_, String>(is_same.then(|| failover::cancel_promotion(own, why.clone())))
+                };
+                self.control.change_copy(stream.id, stop).await
+            }
+            Some(HandOverResult::Sealed(_) | HandOverResult::Preparing(_)) | None => return,
+        };
+        if let Err(error) = decided {
+            tracing::info!(stream = %stream.spec.name, %error, "cannot commit the result of the promotion; retrying");
+        }
+    }
+
+    /// Sends the request that completes a promotion.
+    ///
+    /// The consumers are compared again first, because they may have changed since the promotion started. That check is
+    /// skipped once a request may have been granted, because the promotion can then no longer be cancelled.
+    async fn request_grant(
+        &self,
+        stream: &StreamView,
+        copy: &pb::StreamCopy,
+        spec: v1::StreamSpec,
+    ) -> Result<Option<HandOverResult>, String> {
+        let may_be_granted = self.granting.lock().get(&stream.id) == Some(&copy.hand_over);
+        if !may_be_granted && let Some(conflict) = self.retention_conflict(stream, &copy.cluster).await? {
+            return Ok(Some(HandOverResult::Refused(conflict)));
+        }
+        self.send_promotion_request(stream, copy, Some(spec)).await
+    }
+
+    /// Sends a promotion request with the local shard tails and, if given, the settings that this cluster has adopted.
+    async fn send_promotion_request(
+        &self,
+        stream: &StreamView,
+        copy: &pb::StreamCopy,
+        spec: Option<v1::StreamSpec>,
+    ) -> Result<Option<HandOverResult>, String> {
+        if spec.is_some() {
+            // Only a request that includes the settings can be granted.
+            self.granting.lock().insert(stream.id, copy.hand_over);
+        }
+        let request = pb::HandOverRequest {
+            spec,
+            stream_id: stream.id.to_string(),
+            mark: copy.hand_over,
+            epoch: copy.epoch,
+            ends: self.own_ends(stream).await?,
+        };
+        let mut client = self.link_to(&copy.cluster)?.mirrors()?;
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, client.hand_over(self.as_cluster(request))).await;
+        let may_be_granted = || self.granting.lock().get(&stream.id) == Some(&copy.hand_over);
+        match answer.map_err(|_| "the request timed out".to_owned())? {
+            Ok(answer) => Ok(answer.into_inner().result),
+            // A missing right is a final rejection, unless an earlier request may have been granted.
+            Err(status) if status.code() == tonic::Code::PermissionDenied && !may_be_granted() => {
+                Ok(Some(HandOverResult::Refused(status.message().to_owned())))
+            }
+            Err(status) => Err(status.message().to_owned()),
+        }
+    }
+
+    /// Waits up to `STEP_TIMEOUT` for the local shards to reach these tails. Returns true if they do.
+    async fn wait_for_tails(&self, stream: &StreamView, ends: &[pb::ShardEnd]) -> bool {
+        let Ok(shards) = self.broker.shards_of(stream, &[]) else {
+            return false;
+        };
+        let arrive = shards
+            .iter()
+            .zip(ends)
+            .map(|(access, end)| self.broker.reaches(access, Sequence::new(end.tail)));
+        tokio::time::timeout(STEP_TIMEOUT, join_all(arrive)).await.is_ok()
+    }
+
+    /// Waits up to `STEP_TIMEOUT` for every shard to apply the stream's current role. Returns true if they do.
+    async fn wait_for_role_applied(&self, stream: StreamId) -> bool {
+        let view = self.control.view();
+        let stream = view
+            .stream_when(stream, STEP_TIMEOUT, StreamView::is_copy_settled)
+            .await;
+        stream.is_some_and(|stream| stream.is_copy_settled())
+    }
+
+    /// Checks that another cluster allows this cluster to mirror a stream.
+    pub(super) async fn may_follow(&self, cluster: &str, stream_id: &str) -> Result<(), String> {
+        let request = pb::FollowRequest {
+            stream_id: stream_id.to_owned(),
+            from: 1,
+            ..pb::FollowRequest::default()
+        };
+        self.open_feed(cluster, request).await.map(drop)
+    }
+
+    /// Returns the committed end of each local shard.
+    async fn own_ends(&self, stream: &StreamView) -> Result<Vec<pb::ShardEnd>, String> {
+        let shards = self.broker.shards_of(stream, &[]).map_err(|error| error.to_string())?;
+        let ends = join_all(shards.iter().map(|access| self.committed_state(access))).await;
+        ends.into_iter()
+            .map(|end| {
+                let (epochs, at) = end?;
+                Ok(pb::ShardEnd {
+                    tail: at.tail.get(),
+                    mark: epochs.below(at.tail).newest(),
+                    floor: at.floor.get(),
+                    messages: at.messages,
+                })
+            })
+            .collect()
+    }
+
+    /// Handles `HandOver`, another cluster's request to become a stream's writer.
+    pub(super) async fn handle_promotion_request(
+        &self,
+        caller: &str,
+        request: pb::HandOverRequest,
+    ) -> Result<pb::HandOverResponse, ServiceError> {
+        let answer = |result| Ok(pb::HandOverResponse { result: Some(result) });
+        let refused = |why: String| answer(HandOverResult::Refused(why));
+        self.control.catch_up().await?;
+        let mut stream = self.active_stream(&request.stream_id).await?;
+        let asked = |stream: &StreamView| {
+            let own = stream.copy.clone().unwrap_or_default();
+            failover::on_promotion_request(&own, caller, request.mark, request.epoch)
+        };
+        if let PromotionDecision::Seal(_) = asked(&stream) {
+            if stream.rescued_revision != 0 {
+                return refused(format!(
+                    "the rescue of cluster {} may have rolled back the stream's settings: check its limits there and \
+                     confirm them with `mainstem stream edit`",
+                    self.cluster_name
+                ));
+            }
+            // After the failover this cluster mirrors the caller, so check that it is allowed to.
+            if let Err(why) = self.may_follow(caller, &request.stream_id).await {
+                return refused(format!(
+                    "cluster {} would be unable to mirror the stream after the failover: {why}",
+                    self.cluster_name
+                ));
+            }
+            let seal =
+                |own: &pb::StreamCopy| match failover::on_promotion_request(own, caller, request.mark, request.epoch) {
+                    PromotionDecision::Seal(copy) => Ok(Some(*copy)),
+                    PromotionDecision::Sealed | PromotionDecision::EpochMismatch | PromotionDecision::Granted(_) => {
+                        Ok(None)
+                    }
+                    PromotionDecision::Rejected(why) => Err(why),
+                };
+            if let Err(why) = self.control.change_copy(stream.id, seal).await? {
+                return refused(why);
+            }
+            stream = self.active_stream(&request.stream_id).await?;
+        }
+        match asked(&stream) {
+            PromotionDecision::Granted(epoch) => answer(HandOverResult::Granted(epoch)),
+            PromotionDecision::Rejected(why) => refused(why),
+            PromotionDecision::Seal(_) | PromotionDecision::EpochMismatch => {
+                answer(HandOverResult::Preparing(pb::Preparing {}))
+            }
+            PromotionDecision::Sealed if !self.wait_for_role_applied(stream.id).await => {
+                answer(HandOverResult::Preparing(pb::Preparing {}))
+            }
+            PromotionDecision::Sealed => {
+                let unread = |why: String| ServiceError::new(reason::NOT_READY, why);
+                let ends = self.own_ends(&stream).await.map_err(unread)?;
+                if request.ends != ends || request.spec.as_ref() != Some(&stream.spec) {
+                    let spec = Some(stream.spec.clone());
+                    return answer(HandOverResult::Sealed(pb::SealedEnds { ends, spec }));
+                }
+                let grant = |own: &pb::StreamCopy| match failover::on_promotion_request(
+                    own,
+                    caller,
+                    request.mark,
+                    request.epoch,
+                ) {
+                    // Nothing was written since the tails were read, because writing requires another change of the
+                    // copy state.
+                    PromotionDecision::Sealed => Ok(Some(failover::grant(own).0)),
+                    PromotionDecision::EpochMismatch | PromotionDecision::Granted(_) => Ok(None),
+                    PromotionDecision::Seal(_) => Err("the previous writer has resumed writing".to_owned()),
+                    PromotionDecision::Rejected(why) => Err(why),
+                };
+                if let Err(why) = self.control.change_copy(stream.id, grant).await? {
+                    return refused(why);
+                }
+                let now = self.active_stream(&request.stream_id).await?;
+                let granted = now.copy.as_ref().and_then(|copy| copy.granted);
+                match granted.filter(|epoch| epoch.mark == request.mark) {
+                    Some(epoch) => answer(HandOverResult::Granted(epoch)),
+                    None => answer(HandOverResult::Preparing(pb::Preparing {})),
+                }
+            }
+        }
+    }
+
+    /// Aborts planned failovers that have not completed within `FAILOVER_TIMEOUT`, and resumes writing.
+    async fn abort_expired_failovers(
+        &self,
+        copies: &[Arc<StreamView>],
+        sealed: &mut HashMap<(StreamId, u64), Instant>,
+    ) {
+        let mut handing = HashMap::new();
+        for stream in copies {
+            let copy = stream
+                .copy
+                .as_ref()
+                .filter(|copy| copy.role() == pb::CopyRole::HandingOver);
+            let Some(copy) = copy else { continue };
+            let key = (stream.id, copy.hand_over);
+            let since = sealed.get(&key).copied().unwrap_or_else(Instant::now);
+            handing.insert(key, since);
+            if since.elapsed() < FAILOVER_TIMEOUT {
+                continue;
+            }
+            let mark = copy.hand_over;
+            let reopen =
+                |own: &pb::StreamCopy| Ok::<_, String>(failover::abort_failover(own).filter(|_| own.hand_over == mark));
+            match self.control.change_copy(stream.id, reopen).await {
+                Ok(_) => {
+                    tracing::warn!(stream = %stream.spec.name, "the failover timed out; this cluster has resumed writing the stream")
+                }
+                Err(error) => tracing::info!(stream = %stream.spec.name, %error, "cannot abort the failover; retrying"),
+            }
+        }
+        *sealed = handing;
+    }
+}

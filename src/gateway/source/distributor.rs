@@ -1,0 +1,185 @@
+//! Filters a source's messages, transforms their subjects, and routes them to the shards of the destination stream.
+
+use bytes::Bytes;
+
+use crate::broker::message_bytes_max;
+use crate::control::view::StreamView;
+use crate::model::batch::{BuildError, RecordFields, RecordView};
+use crate::model::schedule::waits;
+use crate::model::transform::Transform;
+use crate::model::{BatchBuilder, BatchView, Codec};
+use crate::wire::internal::MirroredBatch;
+
+/// Header that lists the ids of the streams a message has passed through. It prevents loops between sources.
+const VIA_HEADER: &str = "mainstem-via";
+/// Header that preserves the message id that the source stream used for deduplication.
+const MESSAGE_ID_HEADER: &str = "mainstem-message-id";
+/// Maximum size of an output batch.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// A batch of source messages for one destination shard.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct SourceBatch {
+    pub shard: usize,
+    /// Empty if no message in `from..upto` belongs to this shard.
+    pub batch: Bytes,
+    /// The source sequence of each message.
+    pub sequences: Vec<u64>,
+    /// The range of source sequences that the batch covers.
+    pub from: u64,
+    pub upto: u64,
+}
+
+/// A source message that the destination stream cannot store.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Skipped {
+    pub sequence: u64,
+    pub why: String,
+}
+
+/// Distributes the messages of one source shard across the destination stream's shards.
+pub(crate) struct Distributor<'a> {
+    stream: &'a StreamView,
+    /// Id of the source stream.
+    source: String,
+    transform: &'a Transform,
+    /// The next source sequence that each destination shard expects.
+    next: &'a [u64],
+    /// For each destination shard: the open batch, the start of its source range, and the source sequences of its
+    /// messages.
+    batches: Vec<(BatchBuilder, u64, Vec<u64>)>,
+    full: Vec<SourceBatch>,
+    pub skipped: Vec<Skipped>,
+}
+
+impl<'a> Distributor<'a> {
+    pub(crate) fn new(stream: &'a StreamView, source: String, transform: &'a Transform, next: &'a [u64]) -> Self {
+        Self {
+            stream,
+            source,
+            transform,
+            next,
+            batches: next
+                .iter()
+                .map(|next| (BatchBuilder::with_bytes_max(BATCH_BYTES), *next, Vec::new()))
+                .collect(),
+            full: Vec::new(),
+            skipped: Vec::new(),
+        }
+    }
+
+    /// Routes the messages of a source batch, skipping those below the source's `floor`. Fails if the batch cannot be
+    /// decoded.
+    pub(crate) fn add(&mut self, batch: &MirroredBatch, floor: u64) -> Result<(), String> {
+        let view = BatchView::trusted(batch.batch.clone()).map_err(|error| error.to_string())?;
+        let mut rejected = batch.rejected.iter().copied().peekable();
+        let mut next = batch.base;
+        for record in view.records() {
+            let record = record.map_err(|error| error.to_string())?;
+            if rejected.next_if_eq(&record.position).is_some() {
+                continue;
+            }
+            let sequence = next;
+            next += 1;
+            let is_deleted = batch.deleted.binary_search(&((sequence - batch.base) as u32)).is_ok();
+            if is_deleted || sequence < floor {
+                continue;
+            }
+            if let Err(why) = self.route(sequence, &record) {
+                self.skipped.push(Skipped { sequence, why });
+            }
+        }
+        Ok(())
+    }
+
+    fn route(&mut self, sequence: u64, record: &RecordView<'_>) -> Result<(), String> {
+        if waits(record.headers) {
+            // A scheduled message is copied when the source delivers it.
+            return Ok(());
+        }
+        let mut subject = String::new();
+        let matches = self.transform.apply(record.subject, &mut subject);
+        if !matches.map_err(|error| error.to_string())? {
+            return Ok(());
+        }
+        let own_id = self.stream.id.to_string();
+        let before = record
+            .headers
+            .get(VIA_HEADER)
+            .and_then(|via| std::str::from_utf8(via).ok())
+            .unwrap_or_default();
+        if before.split(' ').any(|id| id == own_id) {
+            return Ok(());
+        }
+        let slot = self.stream.partitioning.slot(&subject, record.key);
+        let shard = self.stream.map.shard(slot.map_err(|error| error.to_string())?) as usize;
+        if self.next.get(shard).is_none_or(|next| sequence < *next) {
+            return Ok(());
+        }
+        let via = format!("{before} {}", self.source);
+        let mut headers: Vec<_> = record
+            .headers
+            .into_iter()
+            .filter(|(name, _)| *name != VIA_HEADER)
+            .collect();
+        headers.push((VIA_HEADER, via.trim_start().as_bytes()));
+        headers.extend(record.message_id.map(|id| (MESSAGE_ID_HEADER, id.as_bytes())));
+        let fields = RecordFields {
+            subject: &subject,
+            key: record.key,
+            // Different sources may use the same id for different messages.
+            message_id: None,
+            event_time: record.event_time,
+            headers: &headers,
+            payload: record.payload,
+        };
+        let size = crate::model::batch::content_bytes(&fields) as u64;
+        let max = message_bytes_max(self.stream);
+        if size > max {
+            return Err(format!("the message has {size} bytes, and the limit is {max}"));
+        }
+        let (builder, from, sequences) = &mut self.batches[shard];
+        match builder.push(&fields) {
+            Ok(_) => {
+                sequences.push(sequence);
+                Ok(())
+            }
+            Err(BuildError::Record(error)) => Err(error.to_string()),
+            Err(BuildError::Full { .. }) => {
+                let batch = builder.build(Codec::None).unwrap_or_default();
+                let (first, upto) = (*from, sequence);
+                *from = sequence;
+                let again = builder.push(&fields);
+                self.full.push(SourceBatch {
+                    shard,
+                    batch,
+                    sequences: std::mem::replace(sequences, vec![sequence]),
+                    from: first,
+                    upto,
+                });
+                again.map(drop).map_err(|error| error.to_string())
+            }
+        }
+    }
+
+    /// Returns the batches to store, given that all messages below `upto` have been added.
+    ///
+    /// A shard without new messages gets an empty batch only if its position lags by more than `idle_max`. The position
+    /// matters only when a new leader resumes reading the source.
+    pub(crate) fn finish(self, upto: u64, idle_max: u64) -> (Vec<SourceBatch>, Vec<Skipped>) {
+        let mut all = self.full;
+        for (shard, (mut builder, from, sequences)) in self.batches.into_iter().enumerate() {
+            let batch = builder.build(Codec::None).unwrap_or_default();
+            if upto > from && (!batch.is_empty() || upto - from > idle_max) {
+                all.push(SourceBatch {
+                    shard,
+                    batch,
+                    sequences,
+                    from,
+                    upto,
+                });
+            }
+        }
+        (all, self.skipped)
+    }
+}

@@ -1,0 +1,104 @@
+//! Detects failovers that happened while this node was offline.
+//!
+//! Before a starting node serves clients, it queries every cluster that has the right to take over its streams.
+//! Otherwise, publishers that were waiting for a lost region would store their whole backlog there, and those messages
+//! would later be quarantined.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::RwLock;
+use tokio_util::sync::CancellationToken;
+
+use super::Gateway;
+use crate::control::failover;
+use crate::control::view::StreamView;
+use crate::model::StreamId;
+use crate::wire::v1::RemoteRight;
+use crate::wire::{internal as pb, v1};
+
+/// Maximum time by which an unreachable cluster delays startup.
+const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERY_RETRY_DELAY: Duration = Duration::from_millis(10);
+const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Failovers detected at startup that are not in the catalog yet, for example because it has no quorum. Maps each
+/// stream to the reporting cluster and the state that it reported.
+pub(super) type UncommittedFailovers = RwLock<HashMap<StreamId, (String, pb::CopyState)>>;
+
+impl Gateway {
+    /// Asks linked clusters whether any of this cluster's streams has failed over.
+    pub async fn check_failovers_at_start(&self) {
+        let may_have = |remote: &&v1::Remote| {
+            !remote.paused && !remote.addresses.is_empty() && remote.rights.contains(&RemoteRight::TakeOver.into())
+        };
+        let remotes = self.cluster().remotes;
+        let asked = remotes
+            .iter()
+            .filter(may_have)
+            .map(|remote| self.query_failovers(&remote.name));
+        let _ = tokio::time::timeout(STARTUP_CHECK_TIMEOUT, join_all(asked)).await;
+        self.startup_check_done.store(true, Ordering::Release);
+    }
+
+    async fn query_failovers(&self, cluster: &str) {
+        let answer = loop {
+            if let Ok(mut client) = self.link_to(cluster).and_then(|link| link.mirrors()) {
+                let request = self.as_cluster(pb::CompareCopiesRequest::default());
+                match client.compare_copies(request).await {
+                    Ok(answer) => break answer,
+                    Err(status) if status.code() == tonic::Code::PermissionDenied => return,
+                    Err(_) => {}
+                }
+            }
+            tokio::time::sleep(QUERY_RETRY_DELAY).await;
+        };
+        for theirs in answer.into_inner().copies {
+            let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
+            if let Some(stream) = stream.filter(|stream| self.fenced_by(stream, cluster, &theirs).is_some()) {
+                self.uncommitted_failovers
+                    .write()
+                    .insert(stream.id, (cluster.to_owned(), theirs));
+            }
+        }
+    }
+
+    /// Returns the new writer if the state reported by `cluster` fences the local copy.
+    fn fenced_by(&self, stream: &StreamView, cluster: &str, theirs: &pb::CopyState) -> Option<String> {
+        let own = stream.copy.clone().unwrap_or_default();
+        let writes = matches!(own.role(), pb::CopyRole::Writer | pb::CopyRole::HandingOver);
+        let next = failover::on_remote_state(&own, cluster, theirs, |_| false).filter(|_| writes)?;
+        self.allows(cluster, RemoteRight::TakeOver).then_some(next.cluster)
+    }
+
+    /// Returns the stream's new writer if this node detected a failover that is not in the catalog yet.
+    pub(super) fn uncommitted_writer(&self, stream: &StreamView) -> Option<String> {
+        let (cluster, theirs) = self.uncommitted_failovers.read().get(&stream.id).cloned()?;
+        self.fenced_by(stream, &cluster, &theirs)
+    }
+
+    /// Commits the failovers detected at startup to the catalog, retrying until all are committed.
+    pub async fn commit_detected_failovers(self: Arc<Self>, token: CancellationToken) {
+        let work = async {
+            loop {
+                let detected = self.heard_at_start.read().clone();
+                if detected.is_empty() {
+                    return;
+                }
+                for (id, (cluster, theirs)) in detected {
+                    let stream = self.control.view().stream_by_id(id);
+                    let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
+                    match stream.and_then(|stream| self.heard_writer(&stream)) {
+                        Some(_) => self.heard(&cluster, &theirs).await,
+                        None => drop(self.heard_at_start.write().remove(&id)),
+                    }
+                }
+                tokio::time::sleep(COMMIT_RETRY_DELAY).await;
+            }
+        };
+        token.run_until_cancelled(work).await.unwrap_or(())
+    }
+}

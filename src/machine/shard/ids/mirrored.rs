@@ -1,0 +1,136 @@
+//! Keeps a mirror's deduplication window in step with its origin.
+//!
+//! A purge removes message ids from the window, but other deletions do not. A mirror cannot tell the two apart from the
+//! deleted messages alone, so the origin sends it the set of ids that remain.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use prost::encoding::encoded_len_varint;
+use prost::{DecodeError, Message as _};
+
+use super::{IdWindow, decode_runs, encode_runs, sequences_of};
+use crate::machine::port::ShardSink;
+use crate::machine::shard::ShardMachine;
+use crate::model::Sequence;
+use crate::wire::internal::v1 as pb;
+
+/// Maximum size of the encoded ranges, which must fit in one log entry.
+const RUNS_BYTES_MAX: usize = 8 << 20;
+
+/// Returns the sequences below `upto` whose ids are in the shard's `IdBlock`s. `purged` is the shard's count of purged
+/// ids, taken before the blocks were read.
+///
+/// If the ids are scattered over millions of ranges, the oldest are left out. The mirror then forgets those ids early,
+/// which can admit a duplicate after a failover, but never drops a message.
+pub fn known_ids(blocks: &[(Sequence, Bytes)], upto: Sequence, purged: u64) -> Result<pb::KnownIds, DecodeError> {
+    let mut ranges = Vec::new();
+    for (_, block) in blocks {
+        let block = pb::IdBlock::decode(block.clone())?;
+        let below = sequences_of(&block).map(|range| range.start..range.end.min(upto.get()));
+        ranges.extend(below.filter(|range| !range.is_empty()));
+    }
+    let mut runs = encode_runs(ranges);
+    let mut bytes = 0;
+    let overflow = runs.iter().rposition(|number| {
+        bytes += encoded_len_varint(*number);
+        bytes > RUNS_BYTES_MAX
+    });
+    if let Some(overflow) = overflow {
+        runs = encode_runs(decode_runs(&runs).skip(overflow / 2 + 1));
+    }
+    Ok(pb::KnownIds {
+        upto: upto.get(),
+        runs,
+        purged,
+    })
+}
+
+/// Tracks which id purges have been sent to a mirror.
+#[derive(Debug, Default)]
+pub struct PurgesSent {
+    /// The shard's count of purged ids when ids were last sent.
+    purged: u64,
+    /// Those ids covered the sequences below this one. When the mirror receives such messages, the ids must be sent
+    /// again.
+    below: u64,
+}
+
+impl PurgesSent {
+    /// Returns whether the ids must accompany the next transfer. `purged` is the shard's count of purged ids, and
+    /// `first` is the first batch of the transfer.
+    pub fn needs_ids(&self, purged: u64, first: Option<&pb::MirroredBatch>) -> bool {
+        purged > self.purged || first.is_some_and(|first| first.base < self.below)
+    }
+
+    /// Records that `ids` were sent to the mirror.
+    pub fn note_sent(&mut self, ids: &pb::KnownIds) {
+        if ids.purged > self.purged {
+            (self.purged, self.below) = (ids.purged, ids.upto);
+        }
+    }
+}
+
+/// The sequences whose ids are in the origin's deduplication window.
+#[derive(Debug, Default)]
+pub(crate) struct OriginIds {
+    upto: u64,
+    runs: Vec<Range<u64>>,
+}
+
+impl OriginIds {
+    fn of(ids: &pb::KnownIds) -> Self {
+        Self {
+            runs: decode_runs(&ids.runs).collect(),
+            upto: ids.upto,
+        }
+    }
+
+    /// Returns the sequences for which the origin has no id, as ascending ranges.
+    fn gaps(&self) -> Vec<Range<u64>> {
+        let starts = std::iter::once(0).chain(self.runs.iter().map(|run| run.end));
+        let ends = self.runs.iter().map(|run| run.start).chain([self.upto]);
+        let gaps = starts.zip(ends).map(|(start, end)| start..end.min(self.upto));
+        gaps.filter(|gap| !gap.is_empty()).collect()
+    }
+
+    /// Returns whether the origin has no id for the message at `sequence`.
+    pub fn is_forgotten(&self, sequence: Sequence) -> bool {
+        let at = self.runs.partition_point(|run| run.end <= sequence.get());
+        let is_known = self.runs.get(at).is_some_and(|run| run.start <= sequence.get());
+        sequence.get() < self.upto && !is_known
+    }
+}
+
+impl ShardMachine {
+    /// Returns the memory used by the deduplication window, in bytes.
+    pub fn id_memory(&self) -> usize {
+        self.ids.bytes()
+    }
+
+    /// Returns the number of message ids that purges have removed from the deduplication window.
+    pub fn ids_purged(&self) -> u64 {
+        self.ids_purged
+    }
+
+    /// Forgets the ids of purged messages. `forget` passes each changed block to its second argument.
+    pub(crate) fn purge_ids(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        forget: impl FnOnce(&mut IdWindow, &mut dyn FnMut(Sequence, &[u8])),
+    ) {
+        let (shard, before) = (self.shard, self.ids.len());
+        forget(&mut self.ids, &mut |at, block| sink.put_ids(shard, at, block));
+        self.ids_purged += (before - self.ids.len()) as u64;
+    }
+
+    /// Forgets the ids that the origin has forgotten. Returns the ids that the origin still has.
+    pub(crate) fn follow_ids(&mut self, sink: &mut dyn ShardSink, ids: Option<&pb::KnownIds>) -> OriginIds {
+        let Some(ids) = ids else { return OriginIds::default() };
+        let known = OriginIds::of(ids);
+        self.purge_ids(sink, |window, rewrite| window.purge_ranges(&known.gaps(), rewrite));
+        // Mirrors that follow this copy later must also be sent the ids.
+        self.ids_purged = self.ids_purged.max(ids.purged);
+        known
+    }
+}

@@ -1,0 +1,253 @@
+//! The message ids of the deduplication window.
+//!
+//! Memory always holds exactly the stored ids with `time + window > clock`, so a reloaded machine behaves like one that
+//! kept running. Expired ids stay on disk until an expiry entry or a change of the window drops them, because dropping
+//! them on every publish would cost a range delete each time.
+//!
+//! From feature level 3 on, an id takes about 24 bytes of memory whatever its length. Forgetting ids costs one step per
+//! block, not per id.
+
+mod block;
+mod index;
+pub(crate) mod mirrored;
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
+
+use foldhash::quality::RandomState;
+use prost::Message;
+use xxhash_rust::xxh3::Xxh3;
+
+use self::block::{Block, Fingerprint, Texts};
+pub(super) use self::block::{decode_runs, encode_runs, sequences_of};
+use self::index::Index;
+use super::retention::ttl::push_sequence;
+use crate::machine::LoadError;
+use crate::model::{Sequence, TimeUs};
+use crate::wire::internal::v1 as pb;
+
+/// The ids of the entry that is being applied. They enter the index only when the entry is complete, because the ids of
+/// a rejected item are rolled back.
+#[derive(Debug, Default)]
+struct Fresh {
+    ids: Vec<(Fingerprint, Sequence)>,
+    sequences: HashMap<Fingerprint, Sequence, RandomState>,
+    /// Only below feature level 3.
+    texts: Option<Box<Texts>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct IdWindow {
+    index: Index,
+    /// Oldest first.
+    blocks: VecDeque<Block>,
+    /// The number of ids in `blocks`.
+    stored: usize,
+    fresh: Fresh,
+    /// The key below which blocks have expired but are still on disk, and the time of the oldest such block.
+    undropped: Option<(Sequence, TimeUs)>,
+}
+
+impl IdWindow {
+    /// Loads the stored blocks, which must be in ascending key order.
+    pub fn load<'a>(
+        blocks: impl IntoIterator<Item = (Sequence, &'a [u8])>,
+        clock: TimeUs,
+        window_us: u64,
+    ) -> Result<Self, LoadError> {
+        let mut window = Self::default();
+        for (at, bytes) in blocks {
+            let fail = |why: String| LoadError::new(format!("message ids at {at}"), why);
+            let record = pb::IdBlock::decode(bytes).map_err(|error| fail(error.to_string()))?;
+            let before = window.blocks.back().map(|last| last.at.plus(1));
+            if before
+                .max(window.undropped.map(|(below, _)| below))
+                .is_some_and(|least| at < least)
+            {
+                return Err(fail("not in ascending order".into()));
+            }
+            let time = TimeUs::new(record.time_us);
+            if time.plus_us(window_us) <= clock {
+                window.mark_undropped(at, time);
+                continue;
+            }
+            let block = Block::load(at, window.index.next_ordinal(), &record, bytes);
+            window.add(block.map_err(|error| fail(error.to_string()))?);
+        }
+        Ok(window)
+    }
+
+    fn mark_undropped(&mut self, at: Sequence, time: TimeUs) {
+        let first = self.undropped.map_or(time, |(_, first)| first);
+        self.undropped = Some((at.plus(1), first));
+    }
+
+    /// Returns the number of ids in the window.
+    pub fn len(&self) -> usize {
+        self.stored + self.fresh()
+    }
+
+    /// Returns the memory used by the window, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.index.bytes() + self.blocks.iter().map(Block::bytes).sum::<usize>()
+    }
+
+    /// Adds each remembered id to a digest.
+    pub fn digest(&self, hash: &mut Xxh3) {
+        self.blocks.iter().for_each(|block| block.digest(hash));
+    }
+
+    fn find_stored(&self, id: Fingerprint) -> Option<Sequence> {
+        self.index.find(id, |ordinal| {
+            let after = self.blocks.partition_point(|block| block.first_ordinal <= ordinal);
+            self.blocks[after.checked_sub(1)?].sequence_of(ordinal, id)
+        })
+    }
+
+    /// Adds an id of the entry being applied at feature level `level`. If the id is a duplicate, returns `Err` with the
+    /// sequence of the earlier message.
+    pub fn insert(&mut self, level: u32, id: &str, sequence: Sequence) -> Result<(), Sequence> {
+        let fingerprint = Fingerprint::of(id);
+        if let Some(original) = self.find_stored(fingerprint) {
+            return Err(original);
+        }
+        match self.fresh.sequences.entry(fingerprint) {
+            Entry::Occupied(original) => return Err(*original.get()),
+            Entry::Vacant(vacant) => vacant.insert(sequence),
+        };
+        self.fresh.ids.push((fingerprint, sequence));
+        if level < 3 {
+            self.fresh.texts.get_or_insert_default().push(id);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of ids that the current entry has added so far.
+    pub fn fresh(&self) -> usize {
+        self.fresh.ids.len()
+    }
+
+    /// Keeps only the first `fresh` ids of the current entry. The others belong to a rejected item.
+    pub fn roll_back(&mut self, fresh: usize) {
+        for (id, _) in self.fresh.ids.drain(fresh..) {
+            self.fresh.sequences.remove(&id);
+        }
+        if let Some(texts) = &mut self.fresh.texts {
+            texts.truncate(fresh);
+        }
+    }
+
+    /// Moves the ids of the current entry into a new block and returns its encoding. Returns `None` if there are no
+    /// such ids.
+    pub fn close_block(&mut self, at: Sequence, time: TimeUs) -> Option<Vec<u8>> {
+        let Fresh { ids, texts, .. } = std::mem::take(&mut self.fresh);
+        if ids.is_empty() {
+            return None;
+        }
+        let mut block = Block::new(at, time, self.index.next_ordinal(), &ids, texts);
+        let encoded = block.encode();
+        self.add(block);
+        Some(encoded)
+    }
+
+    fn add(&mut self, block: Block) {
+        self.stored += block.len();
+        for id in block.fingerprints() {
+            self.index.push(*id, self.stored);
+        }
+        self.blocks.push_back(block);
+    }
+
+    /// Forgets the ids outside the window.
+    pub fn forget(&mut self, clock: TimeUs, window_us: u64) {
+        let is_expired = |block: &Block| block.time.plus_us(window_us) <= clock;
+        while self.blocks.front().is_some_and(is_expired) {
+            self.forget_front();
+        }
+        // Release the memory after a burst.
+        if self.blocks.capacity() > 1_024 && self.blocks.len() < self.blocks.capacity() / 8 {
+            self.blocks.shrink_to(self.blocks.len() * 2);
+        }
+    }
+
+    /// Forgets the oldest blocks while at least `count` ids would remain.
+    pub fn forget_beyond(&mut self, count: usize) {
+        while self
+            .blocks
+            .front()
+            .is_some_and(|oldest| self.stored - oldest.len() >= count)
+        {
+            self.forget_front();
+        }
+    }
+
+    /// Moves timestamps later than `time` back to `time`. Passes each changed block to `rewrite`.
+    pub fn backdate(&mut self, time: TimeUs, mut rewrite: impl FnMut(Sequence, &[u8])) {
+        let from = self.blocks.partition_point(|block| block.time <= time);
+        for block in self.blocks.range_mut(from..) {
+            block.time = time;
+            rewrite(block.at, &block.encode());
+        }
+    }
+
+    /// Forgets the oldest block, which stays on disk.
+    fn forget_front(&mut self) {
+        let Some(block) = self.blocks.pop_front() else { return };
+        self.stored -= block.len();
+        self.mark_undropped(block.at, block.time);
+        let oldest = self.blocks.front().map(|oldest| oldest.first_ordinal);
+        self.index.drop_below(oldest.unwrap_or(u64::MAX));
+    }
+
+    /// Forgets the ids of purged messages below `below`. Passes the block that straddles the boundary, if any, to
+    /// `rewrite`. The caller must drop the earlier blocks; see [`IdWindow::take_undropped`].
+    pub fn purge_below(&mut self, below: Sequence, rewrite: impl FnMut(Sequence, &[u8])) {
+        // An empty block has lost all of its ids to earlier purges.
+        let is_below = |block: &Block| block.at < below && block.last_sequence().is_none_or(|last| last < below);
+        while self.blocks.front().is_some_and(is_below) {
+            self.forget_front();
+        }
+        self.purge_ranges(std::slice::from_ref(&(0..below.get())), rewrite);
+    }
+
+    /// Forgets the ids of the purged messages in `gone`, which must be in ascending order. Passes each changed block to
+    /// `rewrite`.
+    pub fn purge(&mut self, gone: &[Sequence], rewrite: impl FnMut(Sequence, &[u8])) {
+        let mut ranges = Vec::new();
+        gone.iter()
+            .for_each(|sequence| push_sequence(&mut ranges, sequence.get()));
+        self.purge_ranges(&ranges, rewrite);
+    }
+
+    /// Forgets the ids of the messages in these ascending ranges. Passes each changed block to `rewrite`.
+    pub fn purge_ranges(&mut self, mut ranges: &[Range<u64>], mut rewrite: impl FnMut(Sequence, &[u8])) {
+        let Some(first) = ranges.first() else { return };
+        let after = self.blocks.partition_point(|block| block.at.get() <= first.start);
+        for block in self.blocks.range_mut(after.saturating_sub(1)..) {
+            ranges = &ranges[ranges.partition_point(|range| range.end <= block.at.get())..];
+            if ranges.is_empty() {
+                return;
+            }
+            let purged = block.purge(ranges);
+            if purged > 0 {
+                self.stored -= purged;
+                rewrite(block.at, &block.encode());
+            }
+        }
+    }
+
+    /// Returns the key below which the caller must now drop blocks from disk.
+    pub fn take_undropped(&mut self) -> Option<Sequence> {
+        self.undropped.take().map(|(below, _)| below)
+    }
+
+    /// Returns the time of the oldest block on disk, even if it has expired.
+    pub fn oldest(&self) -> Option<TimeUs> {
+        match (self.undropped, self.blocks.front()) {
+            (Some((_, time)), _) => Some(time),
+            (None, Some(block)) => Some(block.time),
+            (None, None) => None,
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! Finds the last messages of a subject by walking its postings backwards.
+//!
+//! A purge by subject leaves the postings of deleted messages in place. There can be a million of them above the wanted
+//! message, so skipping one must cost no more than a search in a cached list of deleted offsets.
+
+use std::collections::BTreeMap;
+
+use super::cache::MessageLocation;
+use crate::machine::port::{Posting, ShardView, ViewError};
+use crate::model::{Sequence, ShardId};
+
+/// The base of a batch and the offsets of its deleted records.
+type Holes = (Sequence, Vec<u32>);
+
+/// Returns the last retained message of `subject`. Wildcards are not expanded.
+///
+/// `place` is the shard and its floor. `written` holds the deletions that the view may not reflect yet, or is `None` if
+/// the shard has no deleted messages.
+pub fn last_of_subject(
+    view: &dyn ShardView,
+    place: (ShardId, Sequence),
+    subject: &str,
+    written: Option<&BTreeMap<Sequence, Vec<u32>>>,
+) -> Result<Option<Sequence>, ViewError> {
+    let found = newest_of_subject(view, place, subject, written, 1)?.pop();
+    Ok(found.map(|found| found.sequence))
+}
+
+/// A message of a subject.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SubjectMessage {
+    pub sequence: Sequence,
+    /// The base of the posting that lists the message.
+    pub posting: Sequence,
+    /// Whether this is the last message of that posting.
+    pub is_last: bool,
+    /// The message's batch and size, if the posting stores them.
+    pub located: Option<MessageLocation>,
+}
+
+/// Like [`last_of_subject`], for a shard that may change during the lookup. If a newer message replaces the one being
+/// examined, the lookup is retried.
+pub fn last_of_subject_now(
+    view: &dyn ShardView,
+    place: (ShardId, Sequence),
+    subject: &str,
+) -> Result<Option<Sequence>, ViewError> {
+    let newest = || Ok(view.last_posting(place.0, subject)?.map(|(base, _)| base));
+    let mut before = newest()?;
+    loop {
+        let found = last_of_subject(view, place, subject, Some(&BTreeMap::new()))?;
+        let now = if found.is_some() { before } else { newest()? };
+        if now == before {
+            return Ok(found);
+        }
+        before = now;
+    }
+}
+
+/// Like [`last_of_subject`], but returns the last `count` messages, newest first.
+pub(crate) fn newest_of_subject(
+    view: &dyn ShardView,
+    place: (ShardId, Sequence),
+    subject: &str,
+    written: Option<&BTreeMap<Sequence, Vec<u32>>>,
+    count: usize,
+) -> Result<Vec<SubjectMessage>, ViewError> {
+    let mut found = Vec::new();
+    if count > 0 {
+        walk(
+            view,
+            place,
+            subject,
+            written,
+            |_| (),
+            |message| {
+                found.push(message);
+                found.len() < count
+            },
+        )?;
+    }
+    Ok(found)
+}
+
+/// The retained messages and postings of a subject.
+#[derive(Debug, Default)]
+pub(crate) struct SubjectHistory {
+    pub messages: Vec<Sequence>,
+    /// The messages whose batch and size are known.
+    pub located: Vec<MessageLocation>,
+    /// The bases of the subject's postings, including those whose messages are all deleted.
+    pub postings: Vec<Sequence>,
+}
+
+/// Returns all retained messages of a subject, or `None` if there are more than `max`.
+pub(crate) fn all_of_subject(
+    view: &dyn ShardView,
+    place: (ShardId, Sequence),
+    subject: &str,
+    written: Option<&BTreeMap<Sequence, Vec<u32>>>,
+    max: usize,
+) -> Result<Option<SubjectHistory>, ViewError> {
+    let (mut messages, mut located, mut postings) = (Vec::new(), Vec::new(), Vec::new());
+    walk(
+        view,
+        place,
+        subject,
+        written,
+        |posting| postings.push(posting),
+        |message| {
+            messages.push(message.sequence);
+            located.extend(message.located);
+            messages.len() <= max
+        },
+    )?;
+    Ok((messages.len() <= max).then_some(SubjectHistory {
+        messages,
+        located,
+        postings,
+    }))
+}
+
+/// Calls `each` with the messages of a subject, newest first, until it returns false.
+pub fn messages_of_subject(
+    view: &dyn ShardView,
+    place: (ShardId, Sequence),
+    subject: &str,
+    written: Option<&BTreeMap<Sequence, Vec<u32>>>,
+    mut each: impl FnMut(Sequence) -> bool,
+) -> Result<(), ViewError> {
+    walk(view, place, subject, written, |_| (), |found| each(found.sequence))
+}
+
+/// Calls `pass` for each visited posting and `each` for each retained message, newest first, until `each` returns
+/// false.
+fn walk(
+    view: &dyn ShardView,
+    (shard, floor): (ShardId, Sequence),
+    subject: &str,
+    written: Option<&BTreeMap<Sequence, Vec<u32>>>,
+    mut pass: impl FnMut(Sequence),
+    mut each: impl FnMut(SubjectMessage) -> bool,
+) -> Result<(), ViewError> {
+    let none = (Sequence::new(0), Vec::new());
+    // The walk descends, so the last list of holes stays valid until the position falls below its base.
+    let mut holes: Option<Holes> = written.is_none().then(|| none.clone());
+    let mut posting = view.posting(shard, subject, None)?;
+    while let Some(Posting {
+        base: posting_base,
+        offsets,
+        location,
+    }) = posting
+    {
+        let last = offsets.last().map(|last| posting_base.plus(u64::from(*last)));
+        if last.is_some_and(|last| last >= floor) {
+            pass(posting_base);
+        }
+        for offset in offsets.iter().rev() {
+            let sequence = posting_base.plus(u64::from(*offset));
+            if sequence < floor {
+                return Ok(());
+            }
+            let is_last = last == Some(sequence);
+            let located = location.filter(|_| is_last).map(|location| MessageLocation {
+                sequence,
+                size: location.size,
+                stored: location.batch_messages,
+                batch: posting_base.plus(u64::from(location.batch_offset)),
+                posting: posting_base,
+            });
+            let (base, deleted) = match (holes.take().filter(|(base, _)| *base <= sequence), located) {
+                (Some(holes), _) => holes,
+                (None, Some(MessageLocation { batch, .. })) => match written.and_then(|all| all.get(&batch)) {
+                    Some(deleted) => (batch, deleted.clone()),
+                    None => (batch, view.holes(shard, batch)?),
+                },
+                (None, None) => {
+                    let written = written.and_then(|all| all.range(..=sequence).next_back());
+                    let written = written.map(|(base, deleted)| (*base, deleted.clone()));
+                    let stored = view.holes_at_or_before(shard, sequence)?;
+                    let stored = stored.filter(|(base, _)| written.as_ref().is_none_or(|(newer, _)| newer < base));
+                    stored.or(written).unwrap_or_else(|| none.clone())
+                }
+            };
+            let offset = u32::try_from(sequence.since(base)).ok();
+            let is_deleted = offset.is_some_and(|offset| deleted.binary_search(&offset).is_ok());
+            holes = Some((base, deleted));
+            let found = SubjectMessage {
+                sequence,
+                posting: posting_base,
+                is_last,
+                located,
+            };
+            if !is_deleted && !each(found) {
+                return Ok(());
+            }
+        }
+        posting = view.posting(shard, subject, Some(posting_base))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::machine::port::{ShardState, TimerEntry, TimerKind};
+    use crate::model::{StoredBatch, TimeUs};
+
+    /// A subject that keeps one message. Each of the first `changes` lookups triggers a new message that replaces it.
+    struct Busy {
+        last: Cell<u64>,
+        changes: Cell<u32>,
+    }
+
+    impl ShardView for Busy {
+        fn batch_at_or_before(&self, _: ShardId, _: Sequence) -> Result<Option<StoredBatch>, ViewError> {
+            Ok(None)
+        }
+
+        fn batch_at_or_after(&self, _: ShardId, _: Sequence) -> Result<Option<StoredBatch>, ViewError> {
+            Ok(None)
+        }
+
+        fn holes(&self, _: ShardId, _: Sequence) -> Result<Vec<u32>, ViewError> {
+            Ok(Vec::new())
+        }
+
+        fn holes_at_or_before(&self, _: ShardId, at: Sequence) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
+            Ok((at.get() < self.last.get()).then(|| (at, vec![0])))
+        }
+
+        fn last_posting(&self, _: ShardId, _: &str) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
+            let found = Sequence::new(self.last.get());
+            if self.changes.get() > 0 {
+                self.changes.set(self.changes.get() - 1);
+                self.last.set(self.last.get() + 1);
+            }
+            Ok(Some((found, vec![0])))
+        }
+
+        fn posting_before(
+            &self,
+            _: ShardId,
+            _: &str,
+            below: Sequence,
+        ) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
+            Ok((below.get() > 1).then(|| (Sequence::new(below.get() - 1), vec![0])))
+        }
+
+        fn subject_after(&self, _: ShardId, _: &str, _: &str) -> Result<Option<String>, ViewError> {
+            Ok(None)
+        }
+
+        fn due_from(&self, _: ShardId, _: TimerKind, _: TimeUs, _: Sequence) -> Result<Option<TimerEntry>, ViewError> {
+            Ok(None)
+        }
+
+        fn shard_state(&self, _: ShardId) -> Result<Option<ShardState>, ViewError> {
+            Ok(None)
+        }
+    }
+
+    #[test]
+    fn concurrently_replaced_key_still_has_a_value() {
+        let view = Busy {
+            last: Cell::new(5),
+            changes: Cell::new(4),
+        };
+        let place = (ShardId::new(1), Sequence::FIRST);
+        assert_eq!(
+            last_of_subject_now(&view, place, "k").expect("reads"),
+            Some(Sequence::new(9))
+        );
+    }
+}

@@ -1,0 +1,598 @@
+//! Applies publishes.
+
+pub(crate) mod counters;
+pub(crate) mod expectations;
+pub(crate) mod per_subject;
+pub(crate) mod producers;
+pub(crate) mod rollup;
+pub(crate) mod sources;
+pub(crate) mod subjects;
+
+use std::cell::RefCell;
+
+use super::ShardMachine;
+use super::retention::trim::{Rule, WorkBudget};
+use super::schedules::{delivery_number, replaces_existing};
+use crate::base::RetryClass;
+use crate::machine::outcome::{Duplicate, DuplicateItem, ItemOutcome, PublishRejection, StoredItem};
+use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::model::batch::BatchView;
+use crate::model::limits::POSTING_OFFSETS_MAX;
+use crate::model::{OF_SCHEDULE, OF_SOURCE, ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
+use crate::wire::internal::v1 as pb;
+use producers::{BatchResponse, Check, Digest, ProducerLimits};
+use subjects::Subjects;
+
+/// Buffers for an apply, kept per thread so that ten thousand shards do not each have their own.
+#[derive(Default)]
+struct Scratch {
+    subjects: Subjects,
+    /// The subject group of each record of the current item.
+    groups: Vec<u32>,
+    /// The size of each record of the current item.
+    sizes: Vec<u32>,
+}
+
+/// Returns the producer, source or schedule number to store with an item's batch.
+fn number_of(item: &pb::PublishItem) -> Option<ProducerNumber> {
+    let of_source = item.source.as_ref().map(|stamp| ProducerNumber {
+        producer: stamp.source,
+        epoch: OF_SOURCE,
+        sequence: stamp.upto,
+    });
+    let of_producer = item.producer.filter(|stamp| stamp.epoch < OF_SCHEDULE);
+    let of_producer = of_producer.map(|stamp| ProducerNumber {
+        producer: stamp.producer_id,
+        epoch: stamp.epoch,
+        sequence: stamp.sequence,
+    });
+    of_producer.or(of_source).or_else(|| delivery_number(item))
+}
+
+thread_local! {
+    static SCRATCH: RefCell<Scratch> = RefCell::default();
+}
+
+/// The values that all items of an entry have in common.
+pub(super) struct Entry<'a> {
+    pub view: &'a dyn ShardView,
+    /// The feature level at which the entry was written.
+    pub level: u32,
+    term: Term,
+    /// The first sequence of the entry, which is the base of its postings.
+    pub base: Sequence,
+}
+
+/// The result of scanning an item's records.
+struct ScannedItem {
+    view: BatchView,
+    duplicates: Vec<Duplicate>,
+    duplicate_bytes: u64,
+    /// Number of fresh message ids before this item.
+    fresh_before: usize,
+    /// For a counter stream, the total of each record.
+    totals: Vec<i64>,
+}
+
+/// Returns the position of a duplicate that violates an atomic batch, if there is one.
+///
+/// Either none or all of the messages may be duplicates. If all are, their originals must be consecutive, as an earlier
+/// attempt of this batch would have stored them.
+fn partial_duplicate(item: &pb::PublishItem, duplicates: &[Duplicate], messages: u64) -> Option<u32> {
+    let first = duplicates.first().filter(|_| item.atomic)?;
+    if messages > 0 {
+        return Some(first.position);
+    }
+    // Originals that have been trimmed precede the others and are ignored.
+    let known = duplicates.iter().filter_map(|one| Some((one.position, one.original?)));
+    let begins = known.map(|(position, original)| (position, original.get().checked_sub(u64::from(position))));
+    let mut others = begins.clone().skip(1);
+    let begin = begins.clone().next()?.1;
+    others.find(|(_, other)| *other != begin).map(|(position, _)| position)
+}
+
+impl ShardMachine {
+    /// Applies the items of a publish in order.
+    ///
+    /// Each item is stored entirely, except for duplicate records, or not at all. Regardless of the number of items,
+    /// the entry writes at most one posting per subject, one block of ids and the shard's record.
+    ///
+    /// An item whose message ids are all duplicates is reported as a duplicate even if its expectation no longer holds,
+    /// because it is a retry of an item that was stored.
+    pub fn apply_publish(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        term: Term,
+        publish: &pb::Publish,
+    ) -> Result<Vec<ItemOutcome>, ViewError> {
+        if self.config.follows {
+            // The sender has a stale view, and another cluster now writes the stream. Do not consume the producer
+            // sequence.
+            let refusal = PublishRejection::StreamChanged {
+                revision: self.revision.get(),
+            };
+            return Ok(vec![ItemOutcome::Refused(refusal); publish.items.len()]);
+        }
+        self.in_entry(view, (level, term), |shard, entry, scratch| {
+            shard.publish(entry, sink, publish, scratch)
+        })
+    }
+
+    /// Runs a part of an apply with the entry's feature level in `written.level`, for the rules that choose a storage format.
+    pub(super) fn at_level<T>(&mut self, level: u32, apply: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = std::mem::replace(&mut self.written.level, level);
+        let result = apply(self);
+        self.written.level = outer;
+        result
+    }
+
+    /// Runs `store` with empty buffers, for an entry that starts at the current tail.
+    fn in_entry<T>(
+        &mut self,
+        view: &dyn ShardView,
+        (level, term): (u32, Term),
+        store: impl FnOnce(&mut Self, &Entry<'_>, &mut Scratch) -> T,
+    ) -> T {
+        let entry = Entry {
+            view,
+            level,
+            term,
+            base: self.tail,
+        };
+        SCRATCH.with_borrow_mut(|scratch| {
+            scratch.subjects.clear();
+            let stored = self.at_level(level, |shard| store(shard, &entry, scratch));
+            scratch.subjects.clear();
+            stored
+        })
+    }
+
+    fn publish(
+        &mut self,
+        entry: &Entry<'_>,
+        sink: &mut dyn ShardSink,
+        publish: &pb::Publish,
+        scratch: &mut Scratch,
+    ) -> Result<Vec<ItemOutcome>, ViewError> {
+        self.clock = self.clock.max(TimeUs::new(publish.time_us));
+        let earliest = match publish.window_us {
+            0 => publish.time_us,
+            time => time.min(publish.time_us),
+        };
+        self.advance_window(sink, entry.level, TimeUs::new(publish.time_us), TimeUs::new(earliest));
+        self.ids.forget(self.window, self.config.duplicate_window_us);
+        if self.has_just_taken_over() {
+            // A mirror applies no expiry entries. The former writer has expired these producers, so they may have
+            // restarted at sequence 1.
+            let (shard, idle_us) = (self.shard, self.config.producer_idle_us);
+            self.producers
+                .forget(self.window, idle_us, |id| sink.drop_producer(shard, id));
+        }
+        self.store_all(entry, sink, &publish.items, scratch)
+    }
+
+    /// Stores items that the shard generates itself, such as delete markers, at the shard's current time.
+    pub(super) fn publish_own(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        at: (u32, Term),
+        items: &[pb::PublishItem],
+    ) -> Result<Vec<ItemOutcome>, ViewError> {
+        self.in_entry(view, at, |shard, entry, scratch| {
+            shard.store_all(entry, sink, items, scratch)
+        })
+    }
+
+    /// Stores items, then updates the indexes and enforces the limits.
+    fn store_all(
+        &mut self,
+        entry: &Entry<'_>,
+        sink: &mut dyn ShardSink,
+        items: &[pb::PublishItem],
+        scratch: &mut Scratch,
+    ) -> Result<Vec<ItemOutcome>, ViewError> {
+        let mut outcomes = Vec::with_capacity(items.len());
+        for item in items {
+            outcomes.push(self.apply_item(entry, sink, item, scratch)?);
+        }
+        self.remove_replaced(entry.view, sink)?;
+        self.drop_replaced_schedules(entry.view, sink, &mut scratch.subjects, entry.base)?;
+        self.keep_newest(entry.view, sink, &mut scratch.subjects, entry.base)?;
+        self.put_postings(sink, &mut scratch.subjects, entry.base);
+        self.put_timers(sink, entry.base);
+        if let Some(block) = self.ids.close_block(entry.base, self.stamped) {
+            sink.put_ids(self.shard, entry.base, &block);
+        }
+        let shard = self.shard;
+        for id in self.producers.take_evicted() {
+            sink.drop_producer(shard, id);
+        }
+        self.producers
+            .write_dirty(self.tail, entry.term, |id, record| sink.put_producer(shard, id, record));
+        let mut work = WorkBudget::of(entry.level, &self.config);
+        self.trim(entry.view, sink, Rule::Limits, &mut work)?;
+        self.drop_unwanted(entry.view, sink, entry.base)?;
+        self.write(sink);
+        Ok(outcomes)
+    }
+
+    /// Writes one posting for each subject of an entry.
+    pub(super) fn put_postings(&self, sink: &mut dyn ShardSink, subjects: &mut Subjects, base: Sequence) {
+        for (subject, offsets, size) in subjects.sorted() {
+            if let Some(location) = self.location_of_last(base, offsets, size) {
+                sink.put_located_posting(self.shard, subject, base, offsets, location);
+                continue;
+            }
+            let mut parts = offsets.chunks(POSTING_OFFSETS_MAX);
+            sink.put_posting(self.shard, subject, base, parts.next().unwrap_or_default());
+            // Only an entry with many highly compressed batches gets here.
+            for part in parts {
+                let first = part[0];
+                let rebased: Vec<u32> = part.iter().map(|offset| offset - first).collect();
+                sink.put_posting(self.shard, subject, base.plus(u64::from(first)), &rebased);
+            }
+        }
+    }
+
+    fn apply_item(
+        &mut self,
+        entry: &Entry<'_>,
+        sink: &mut dyn ShardSink,
+        item: &pb::PublishItem,
+        scratch: &mut Scratch,
+    ) -> Result<ItemOutcome, ViewError> {
+        if entry.level >= 2 {
+            item.closed.iter().for_each(|stamp| self.producers.close(stamp));
+        }
+        let changed = self.changed_since(item);
+        let Some(stamp) = &item.producer else {
+            let source = item.source.as_ref().filter(|_| entry.level >= 2);
+            if let Some(refusal) = changed.or_else(|| self.check_source(source?)) {
+                return Ok(ItemOutcome::Rejected(refusal));
+            }
+            if let Some(stamp) = source.filter(|_| item.batch.is_empty()) {
+                return Ok(self.skip_source(stamp, entry.term));
+            }
+            let outcome = self.store(entry, sink, item, scratch)?;
+            if source.is_some() {
+                self.note_source(item, &outcome);
+            }
+            return Ok(outcome);
+        };
+        let digest = Digest::of(entry.level, item);
+        let limits = ProducerLimits {
+            level: entry.level,
+            max: self.config.producers_max,
+            idle_us: self.config.producer_idle_us,
+            slowest: self.window,
+        };
+        match self.producers.check(stamp, digest, self.stamped, limits) {
+            Check::Next => {
+                if let Some(refusal) = changed {
+                    return Ok(ItemOutcome::Rejected(refusal));
+                }
+            }
+            Check::Retry(response) => return self.replay_response(entry, item, response),
+            Check::Rejected(refusal) => return Ok(ItemOutcome::Rejected(refusal)),
+        }
+        let tail_before = self.tail;
+        let outcome = self.store(entry, sink, item, scratch)?;
+        let response = match &outcome {
+            ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => Some(BatchResponse::Stored {
+                first: tail_before,
+                count: self.tail.since(tail_before),
+                time: self.clock,
+                term: entry.term,
+            }),
+            ItemOutcome::Rejected(refusal) => match refusal.retry() {
+                RetryClass::CannotWork => Some(BatchResponse::Rejected(*refusal)),
+                RetryClass::DidNotHappen | RetryClass::MayHaveHappened => None,
+            },
+        };
+        if let Some(response) = response {
+            self.producers
+                .record_response(stamp.producer_id, self.stamped, response, digest);
+        }
+        Ok(outcome)
+    }
+
+    /// Rejects an item that was validated against different stream settings.
+    ///
+    /// In the sender's view, the stream may not have been removed yet, may have had subjects that now belong to another
+    /// stream, or may have allowed a feature that this shard does not allow.
+    fn changed_since(&self, item: &pb::PublishItem) -> Option<PublishRejection> {
+        let is_old = item.stream_revision < self.config.publish_revision;
+        let instructions = item.instructions.as_ref();
+        let is_forbidden = instructions.is_some_and(|asked| self.forbids(asked));
+        (self.config.closed || is_old || is_forbidden).then_some(PublishRejection::StreamChanged {
+            revision: self.revision.get(),
+        })
+    }
+
+    /// Stores an item or rejects it. A rejection changes nothing.
+    fn store(
+        &mut self,
+        entry: &Entry<'_>,
+        sink: &mut dyn ShardSink,
+        item: &pb::PublishItem,
+        scratch: &mut Scratch,
+    ) -> Result<ItemOutcome, ViewError> {
+        let fresh_before = self.ids.fresh();
+        let checked = match self.scan(item, scratch, fresh_before) {
+            Ok(found) => match self.check(entry, item, scratch, &found)? {
+                Some(refusal) => Err(refusal),
+                None => self.counted(entry, item, scratch, found)?,
+            },
+            Err(refusal) => Err(refusal),
+        };
+        // If the revisions differ, a limit violation is retriable. Either the limit was raised and this shard has not
+        // applied that yet, or it was lowered and the client's node will have the batch split once it learns that.
+        let revision = self.revision.get();
+        let is_other = item.stream_revision > revision || (item.divisible && item.stream_revision < revision);
+        let checked = checked.map_err(|refusal| {
+            let is_limit = matches!(refusal, Refusal::MessageTooLarge { .. } | Refusal::TooManyIds { .. });
+            match entry.level >= 2
+                && is_other
+                && (is_limit || (item.divisible && refusal == PublishRejection::LargerThanStream))
+            {
+                true => PublishRejection::StreamChanged {
+                    revision: self.revision.get(),
+                },
+                false => refusal,
+            }
+        });
+        Ok(match checked {
+            Ok(found) if found.duplicates.len() == found.view.len() as usize => {
+                ItemOutcome::AllDuplicates(DuplicateItem {
+                    tail: self.tail,
+                    append_time: self.clock,
+                    term: entry.term,
+                    duplicates: found.duplicates,
+                    whole_duplicate: false,
+                    totals: found.totals,
+                })
+            }
+            Ok(found) => ItemOutcome::Stored(self.commit(entry, sink, item, found, scratch)?),
+            Err(refusal) => {
+                self.ids.roll_back(fresh_before);
+                ItemOutcome::Rejected(refusal)
+            }
+        })
+    }
+
+    /// Scans each record once for its size, subject group and message id.
+    fn scan(
+        &mut self,
+        item: &pb::PublishItem,
+        scratch: &mut Scratch,
+        fresh_before: usize,
+    ) -> Result<ScannedItem, PublishRejection> {
+        let view = BatchView::trusted(item.batch.clone()).map_err(|_| PublishRejection::BadBatch)?;
+        let mut duplicates = Vec::new();
+        let mut duplicate_bytes = 0;
+        scratch.groups.clear();
+        scratch.groups.reserve(view.len() as usize);
+        scratch.sizes.clear();
+        scratch.sizes.reserve(view.len() as usize);
+        let max = match replaces_existing(item) {
+            true => u64::MAX,
+            false => self.bounds.message_bytes_max,
+        };
+        let with_ids = self.config.duplicate_window_us > 0;
+        let mut next = self.tail;
+        for brief in view.briefs() {
+            let brief = brief.map_err(|_| PublishRejection::BadBatch)?;
+            if u64::from(brief.size) > max {
+                return Err(PublishRejection::MessageTooLarge { max });
+            }
+            let group = scratch
+                .subjects
+                .group(brief.subject)
+                .map_err(|_| PublishRejection::BadBatch)?;
+            scratch.groups.push(group);
+            scratch.sizes.push(brief.size);
+            if with_ids && let Some(id) = brief.message_id {
+                let id = std::str::from_utf8(id).map_err(|_| PublishRejection::BadBatch)?;
+                if let Err(original) = self.ids.insert(self.written.level, id, next) {
+                    duplicates.push(Duplicate {
+                        position: brief.position,
+                        original: (original >= self.floor).then_some(original),
+                    });
+                    duplicate_bytes += u64::from(brief.size);
+                    continue;
+                }
+            }
+            next = next.plus(1);
+        }
+        Ok(ScannedItem {
+            view,
+            duplicates,
+            duplicate_bytes,
+            fresh_before,
+            totals: Vec::new(),
+        })
+    }
+
+    /// For a counter stream, writes the new totals into the batch.
+    fn counted(
+        &self,
+        entry: &Entry<'_>,
+        item: &pb::PublishItem,
+        scratch: &Scratch,
+        found: ScannedItem,
+    ) -> Result<Result<ScannedItem, PublishRejection>, ViewError> {
+        if !self.config.counters {
+            return Ok(Ok(found));
+        }
+        let records = (&scratch.subjects, scratch.groups.as_slice());
+        let batch = (&found.view, found.duplicates.as_slice());
+        let counted = self.count(entry.view, entry.base, records, batch, item)?;
+        Ok(counted.map(|counted| ScannedItem {
+            view: counted.view,
+            totals: counted.totals,
+            ..found
+        }))
+    }
+
+    /// Checks a well-formed item against the stream's rules and limits.
+    fn check(
+        &mut self,
+        entry: &Entry<'_>,
+        item: &pb::PublishItem,
+        scratch: &Scratch,
+        found: &ScannedItem,
+    ) -> Result<Option<PublishRejection>, ViewError> {
+        let messages = u64::from(found.view.len()) - found.duplicates.len() as u64;
+        if let Some(position) = partial_duplicate(item, &found.duplicates, messages) {
+            return Ok(Some(PublishRejection::PartlyDuplicate { position }));
+        }
+        if messages == 0 {
+            return Ok(None);
+        }
+        if self.config.sealed {
+            return Ok(Some(PublishRejection::Sealed));
+        }
+        let subjects = &scratch.subjects;
+        if let Some(expect) = &item.expect
+            && let Some(refusal) = self.check_expectation(entry, expect, subjects)?
+        {
+            return Ok(Some(refusal));
+        }
+        let max = self.config.duplicate_ids_max;
+        let fresh = self.ids.fresh() - found.fresh_before;
+        if fresh > max as usize {
+            return Ok(Some(PublishRejection::TooManyIds { max }));
+        }
+        if fresh > 0 && self.ids.len() > max as usize {
+            return Ok(Some(PublishRejection::IdsFull { max }));
+        }
+        if self.bounds.discard_new && !replaces_existing(item) {
+            let bytes = found.view.message_bytes() - found.duplicate_bytes;
+            let max_messages = self.bounds.max_messages.unwrap_or(u64::MAX);
+            let max_bytes = self.bounds.max_bytes.unwrap_or(u64::MAX);
+            if messages > max_messages || bytes > max_bytes {
+                return Ok(Some(PublishRejection::LargerThanStream));
+            }
+            if self.messages + messages > max_messages || self.bytes + bytes > max_bytes {
+                return Ok(Some(PublishRejection::StreamFull));
+            }
+        }
+        let divisible = item.divisible && found.view.len() > 1;
+        let (groups, duplicates) = (scratch.groups.as_slice(), found.duplicates.as_slice());
+        if let Some(position) = self.first_over_subject_limit(entry.view, subjects, groups, duplicates)? {
+            return Ok(Some(PublishRejection::SubjectFull { position, divisible }));
+        }
+        let too_large = self.find_replaced(entry.view, item, (subjects, groups), duplicates)?;
+        Ok(too_large.map(|position| PublishRejection::RollupTooLarge { position, divisible }))
+    }
+
+    /// Assigns sequences to an accepted item and stores it.
+    fn commit(
+        &mut self,
+        entry: &Entry<'_>,
+        sink: &mut dyn ShardSink,
+        item: &pb::PublishItem,
+        found: ScannedItem,
+        scratch: &mut Scratch,
+    ) -> Result<StoredItem, ViewError> {
+        let all = self.clear_for_rollup(entry.view, sink, item, (found.view.len(), &found.duplicates))?;
+        let first = self.tail;
+        let mut offset = first.since(entry.base) as u32;
+        let mut rejected = found.duplicates.iter().map(|duplicate| duplicate.position).peekable();
+        for (position, &group) in scratch.groups.iter().enumerate() {
+            if rejected.next_if_eq(&(position as u32)).is_none() {
+                scratch.subjects.push(group, offset, scratch.sizes[position]);
+                offset += 1;
+            }
+        }
+        let batch = StoredBatch {
+            base: first,
+            append_time: self.clock,
+            term: entry.term,
+            record_count: found.view.len(),
+            rejected: found.duplicates.iter().map(|duplicate| duplicate.position).collect(),
+            batch: found.view.encoded().clone(),
+            // Nodes at cluster version 1 cannot decode a batch with a producer number.
+            producer: number_of(item).filter(|_| entry.level >= 2),
+        };
+        self.tail = batch.end();
+        if self.messages == 0 {
+            self.first_time = Some(self.clock);
+        }
+        self.messages += batch.stored_count();
+        self.bytes += found.view.message_bytes() - found.duplicate_bytes;
+        self.last_time = self.clock;
+        self.collect_timers(item.instructions.as_ref(), &batch);
+        self.put_batch(sink, batch);
+        let records = (&mut scratch.subjects, scratch.groups.as_slice());
+        self.apply_rollups(entry.view, sink, (item, all), entry.base, records)?;
+        Ok(StoredItem {
+            first,
+            last: Sequence::new(self.tail.get() - 1),
+            tail: self.tail,
+            append_time: self.clock,
+            term: entry.term,
+            duplicates: found.duplicates,
+            whole_duplicate: false,
+            totals: found.totals,
+        })
+    }
+
+    /// Rebuilds the original outcome for a retried batch.
+    fn replay_response(
+        &self,
+        entry: &Entry<'_>,
+        item: &pb::PublishItem,
+        response: BatchResponse,
+    ) -> Result<ItemOutcome, ViewError> {
+        let (first, count, append_time, term) = match response {
+            BatchResponse::Rejected(refusal) => return Ok(ItemOutcome::Rejected(refusal)),
+            BatchResponse::Stored {
+                first,
+                count,
+                time,
+                term,
+            } => (first, count, time, term),
+        };
+        // The duplicates are either all records, or those that the stored batch lists as rejected.
+        let positions = match count {
+            0 => BatchView::trusted(item.batch.clone()).map_or(vec![], |view| (0..view.len()).collect()),
+            // Replicas drop batches below the floor at different times, so reading one would not be deterministic.
+            _ if first.plus(count) <= self.floor => vec![],
+            _ => match self.batch_at_or_before(entry.view, first)? {
+                Some(batch) if batch.base == first => batch.rejected,
+                Some(_) | None => return Err(ViewError(format!("shard {}: no batch at {first}", self.shard))),
+            },
+        };
+        let duplicates = positions
+            .into_iter()
+            .map(|position| Duplicate {
+                position,
+                original: None,
+            })
+            .collect();
+        Ok(match count {
+            0 => ItemOutcome::AllDuplicates(DuplicateItem {
+                tail: self.tail,
+                append_time,
+                term,
+                duplicates,
+                whole_duplicate: true,
+                totals: Vec::new(),
+            }),
+            _ => ItemOutcome::Stored(StoredItem {
+                first,
+                last: first.plus(count - 1),
+                tail: self.tail,
+                append_time,
+                term,
+                duplicates,
+                whole_duplicate: true,
+                totals: Vec::new(),
+            }),
+        })
+    }
+}

@@ -1,0 +1,466 @@
+//! Makes publishes idempotent by tracking each producer's sequence and recent responses.
+//!
+//! A retried batch gets the original response, provided that its bytes are identical. A different batch with the same
+//! producer sequence is rejected.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+
+use prost::Message;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use crate::machine::LoadError;
+use crate::machine::outcome::PublishRejection;
+use crate::model::limits::{PRODUCER_ANSWERS_MAX, PRODUCER_IDLE_PARTS};
+use crate::model::{Sequence, Term, TimeUs};
+use crate::wire::internal::v1 as pb;
+
+/// The stored response to a producer's batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BatchResponse {
+    /// `count` messages were stored starting at `first`. If `count` is 0, all were duplicates, and `first` was the
+    /// tail.
+    Stored {
+        first: Sequence,
+        count: u64,
+        time: TimeUs,
+        term: Term,
+    },
+    /// A rejection that consumed the producer sequence.
+    Rejected(PublishRejection),
+}
+
+/// Identifies the batch that consumed a producer sequence. The digest is stored with the response, because the batch
+/// itself may have been trimmed or rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Digest(u64);
+
+impl Digest {
+    /// The digest of a batch written at feature level 1, or of an empty placeholder that carries no digest.
+    pub const UNKNOWN: Self = Self(0);
+
+    /// Returns the digest of the batch that the producer sent, for an entry at feature level `level`.
+    pub fn of(level: u32, item: &pb::PublishItem) -> Self {
+        match item.digest {
+            _ if level < 2 => Self::UNKNOWN,
+            Some(digest) => Self(digest),
+            None if item.batch.is_empty() => Self::UNKNOWN,
+            None => Self(batch_digest(&item.batch)),
+        }
+    }
+
+    /// Returns the digest of a stored batch.
+    pub fn of_batch(batch: &[u8]) -> Self {
+        Self(batch_digest(batch))
+    }
+
+    /// Returns whether both digests can belong to the same batch.
+    fn matches(self, other: Self) -> bool {
+        self == other || self == Self::UNKNOWN || other == Self::UNKNOWN
+    }
+}
+
+/// Returns the digest that identifies a retried batch. The digest is never 0 and is part of the disk format.
+pub fn batch_digest(batch: &[u8]) -> u64 {
+    xxh3_64(batch).max(1)
+}
+
+/// How long a closed producer is safe from eviction. No publish stays in flight this long, because forwarded requests
+/// time out.
+const CLOSED_EVICTION_DELAY_US: u64 = 20_000_000;
+
+/// The limits on the producers that a shard tracks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ProducerLimits {
+    /// Feature level of the entry. Level 1 never evicts a producer to admit a new one.
+    pub level: u32,
+    pub max: u32,
+    /// A producer expires after this idle time, even if the table is not full.
+    pub idle_us: u64,
+    /// The time of the slowest clock, against which the idle time of open producers is measured. It can stall for
+    /// hours.
+    pub slowest: TimeUs,
+}
+
+/// The result of checking a batch's producer stamp.
+pub(crate) enum Check {
+    /// The batch has the next sequence and should be applied.
+    Next,
+    /// The batch is a retry and gets this stored response.
+    Retry(BatchResponse),
+    /// The batch must not be applied.
+    Rejected(PublishRejection),
+}
+
+#[derive(Debug)]
+struct Producer {
+    epoch: u64,
+    /// The last consumed sequence.
+    sequence: u64,
+    time: TimeUs,
+    /// The responses to `sequence`, `sequence - 1`, and so on, each with the digest of its batch.
+    responses: VecDeque<(BatchResponse, Digest)>,
+    /// The producer closed its session after receiving all responses, and has sent nothing since.
+    closed: bool,
+    /// Changed by the publish being applied.
+    dirty: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Producers {
+    known: HashMap<u64, Producer>,
+    by_time: BTreeSet<(TimeUs, u64)>,
+    /// The closed producers.
+    closed: BTreeSet<(TimeUs, u64)>,
+    /// Producers that were evicted but are still on disk.
+    evicted: Vec<u64>,
+    /// Changed producers, in the order of their first change.
+    dirty: Vec<u64>,
+}
+
+impl Producers {
+    pub fn load<'a>(records: impl IntoIterator<Item = (u64, &'a [u8])>) -> Result<Self, LoadError> {
+        let mut producers = Self::default();
+        for (id, bytes) in records {
+            let fail = |why: &str| LoadError::new(format!("producer {id}"), why);
+            let record = pb::ProducerRecord::decode(bytes).map_err(|error| fail(&error.to_string()))?;
+            let digests = record.digests.len();
+            if record.producer_id != id
+                || record.answers.len() % 4 != 0
+                || (digests != 0 && digests * 4 != record.answers.len())
+            {
+                return Err(fail("the record is malformed or belongs to another producer"));
+            }
+            let digests = record.digests.iter().copied().chain(std::iter::repeat(0));
+            let answers = record
+                .answers
+                .chunks_exact(4)
+                .zip(digests.map(Digest))
+                .map(|(numbers, digest)| Some((decode_response(&record, numbers)?, digest)))
+                .collect::<Option<VecDeque<_>>>()
+                .ok_or_else(|| fail("a stored response is of an unknown kind"))?;
+            let time = TimeUs::new(record.time_us);
+            producers.by_time.insert((time, id));
+            if record.closed {
+                producers.closed.insert((time, id));
+            }
+            producers.known.insert(
+                id,
+                Producer {
+                    epoch: record.epoch,
+                    sequence: record.sequence,
+                    time,
+                    responses: answers,
+                    closed: record.closed,
+                    dirty: false,
+                },
+            );
+        }
+        Ok(producers)
+    }
+
+    pub fn len(&self) -> usize {
+        self.known.len()
+    }
+
+    /// Returns a producer's epoch and its last consumed sequence.
+    pub fn get(&self, id: u64) -> Option<(u64, u64)> {
+        self.known.get(&id).map(|producer| (producer.epoch, producer.sequence))
+    }
+
+    /// Decides whether a batch with this stamp should be applied.
+    ///
+    /// A new producer or epoch is registered even if the batch is later rejected without consuming its sequence, so
+    /// that the following batches are detected as out of order.
+    pub fn check(&mut self, stamp: &pb::ProducerStamp, digest: Digest, time: TimeUs, limits: ProducerLimits) -> Check {
+        let pb::ProducerStamp {
+            producer_id,
+            epoch,
+            sequence,
+        } = *stamp;
+        if sequence == 0 {
+            return Check::Rejected(PublishRejection::ProducerSequenceZero);
+        }
+        let Some(producer) = self.known.get_mut(&producer_id) else {
+            if sequence != 1 {
+                return Check::Rejected(PublishRejection::UnknownProducer);
+            }
+            if self.known.len() >= limits.max as usize && !self.evict_one(time, limits) {
+                return Check::Rejected(PublishRejection::TooManyProducers { max: limits.max });
+            }
+            let producer = Producer {
+                epoch,
+                sequence: 0,
+                time,
+                responses: VecDeque::new(),
+                closed: false,
+                dirty: true,
+            };
+            self.known.insert(producer_id, producer);
+            self.by_time.insert((time, producer_id));
+            self.dirty.push(producer_id);
+            return Check::Next;
+        };
+        if epoch < producer.epoch {
+            return Check::Rejected(PublishRejection::Fenced { epoch: producer.epoch });
+        }
+        if epoch > producer.epoch {
+            if sequence != 1 {
+                return Check::Rejected(PublishRejection::OutOfOrder { expected: 1 });
+            }
+            producer.epoch = epoch;
+            producer.sequence = 0;
+            producer.answers.clear();
+            self.touch(producer_id, time);
+            return Check::Next;
+        }
+        let expected = producer.sequence + 1;
+        if sequence > expected {
+            return Check::Rejected(PublishRejection::OutOfOrder { expected });
+        }
+        if sequence == expected {
+            return Check::Next;
+        }
+        let back = producer.sequence - sequence;
+        match usize::try_from(back).ok().and_then(|back| producer.answers.get(back)) {
+            Some((answer, known)) if known.fits(digest) => Check::Retry(*answer),
+            Some(_) => Check::Rejected(PublishRejection::ProducerSequenceReused),
+            None => Check::Rejected(PublishRejection::ResponseEvicted {
+                oldest: expected - producer.answers.len() as u64,
+            }),
+        }
+    }
+
+    /// Consumes the sequence of a batch that passed [`Producers::check`], and stores its response.
+    pub fn record_response(&mut self, id: u64, time: TimeUs, response: BatchResponse, digest: Digest) {
+        let producer = self
+            .known
+            .get_mut(&id)
+            .expect("a producer that passed the check is known");
+        producer.sequence += 1;
+        producer.answers.push_front((response, digest));
+        producer.answers.truncate(PRODUCER_ANSWERS_MAX);
+        self.touch(id, time);
+    }
+
+    /// Records a batch that the origin of a mirror has stored. Skipped sequences were rejected at the origin or held
+    /// only duplicates, so their responses are unknown here.
+    pub fn follow(
+        &mut self,
+        stamp: &pb::ProducerStamp,
+        time: TimeUs,
+        response: BatchResponse,
+        digest: Digest,
+        max: u32,
+    ) {
+        let id = stamp.producer_id;
+        while !self.known.contains_key(&id) && self.known.len() >= max.max(1) as usize {
+            self.forget_oldest();
+        }
+        let producer = self.known.entry(id).or_insert_with(|| {
+            self.by_time.insert((time, id));
+            Producer {
+                epoch: stamp.epoch,
+                sequence: 0,
+                time,
+                responses: VecDeque::new(),
+                closed: false,
+                dirty: false,
+            }
+        });
+        // Each batch is mirrored only once. If its sequence was already consumed here, the origin has reused it.
+        if stamp.epoch < producer.epoch || stamp.sequence == 0 {
+            return;
+        }
+        if stamp.epoch > producer.epoch || stamp.sequence != producer.sequence + 1 {
+            producer.answers.clear();
+        }
+        producer.epoch = stamp.epoch;
+        producer.sequence = stamp.sequence - 1;
+        self.record_response(id, time, response, digest);
+    }
+
+    fn forget_oldest(&mut self) {
+        if let Some((time, id)) = self.by_time.pop_first() {
+            self.closed.remove(&(time, id));
+            self.known.remove(&id);
+            self.evicted.push(id);
+        }
+    }
+
+    /// Marks a producer as closed. It has ended its session and received all responses up to `stamp`.
+    pub fn close(&mut self, stamp: &pb::ProducerStamp) {
+        let Some(producer) = self.known.get_mut(&stamp.producer_id) else {
+            return;
+        };
+        // A producer that this entry has changed is active again.
+        let is_last = (producer.epoch, producer.sequence) == (stamp.epoch, stamp.sequence);
+        if is_last && !producer.closed && !producer.dirty {
+            producer.closed = true;
+            producer.dirty = true;
+            self.closed.insert((producer.time, stamp.producer_id));
+            self.dirty.push(stamp.producer_id);
+        }
+    }
+
+    /// Evicts a producer to admit a new one. Prefers the longest idle closed producer, and otherwise takes the longest
+    /// idle of all.
+    ///
+    /// An attempt of the producer's first batch may still be in flight and would then be stored twice, so a producer is
+    /// kept for a minimum time. That time is longer for an open producer, which may still retry the batch.
+    fn evict_one(&mut self, now: TimeUs, limits: ProducerLimits) -> bool {
+        let is_over = |&(time, _): &(TimeUs, u64)| {
+            time.plus_us(CLOSED_EVICTION_DELAY_US.min(limits.idle_us / PRODUCER_IDLE_PARTS / 2)) <= now
+        };
+        let closed = self.closed.first().copied().filter(is_over);
+        let is_idle = |&(time, _): &(TimeUs, u64)| time.plus_us(limits.idle_us / PRODUCER_IDLE_PARTS) <= limits.slowest;
+        let idle = || self.by_time.first().copied().filter(is_idle);
+        let Some(last_used) = closed.or_else(idle).filter(|_| limits.level >= 2) else {
+            return false;
+        };
+        self.by_time.remove(&last_used);
+        self.closed.remove(&last_used);
+        self.known.remove(&last_used.1);
+        self.evicted.push(last_used.1);
+        true
+    }
+
+    /// Returns the evicted producers. The caller must delete them from disk before it writes any producer record.
+    pub fn take_evicted(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.evicted)
+    }
+
+    fn touch(&mut self, id: u64, time: TimeUs) {
+        let producer = self.known.get_mut(&id).expect("a producer that is touched is known");
+        if std::mem::take(&mut producer.closed) {
+            self.closed.remove(&(producer.time, id));
+        }
+        if producer.time != time {
+            self.by_time.remove(&(producer.time, id));
+            self.by_time.insert((time, id));
+            producer.time = time;
+        }
+        if !producer.dirty {
+            producer.dirty = true;
+            self.dirty.push(id);
+        }
+    }
+
+    /// Passes the record of each producer that changed since the last call to `write`.
+    pub fn write_dirty(&mut self, tail: Sequence, term: Term, mut write: impl FnMut(u64, &[u8])) {
+        let mut buffer = Vec::new();
+        for id in self.dirty.drain(..) {
+            // A producer that this entry closed may have been evicted since.
+            let Some(producer) = self.known.get_mut(&id) else {
+                continue;
+            };
+            producer.dirty = false;
+            let mut record = pb::ProducerRecord {
+                producer_id: id,
+                epoch: producer.epoch,
+                sequence: producer.sequence,
+                time_us: producer.time.get(),
+                answers: Vec::with_capacity(producer.answers.len() * 4),
+                term: term.get(),
+                tail: tail.get(),
+                digests: Vec::new(),
+                closed: producer.closed,
+            };
+            for (response, _) in &producer.answers {
+                let numbers = encode_response(&record, response);
+                record.answers.extend_from_slice(&numbers);
+            }
+            if producer.answers.iter().any(|(_, digest)| *digest != Digest::UNKNOWN) {
+                record.digests = producer.answers.iter().map(|(_, digest)| digest.0).collect();
+            }
+            buffer.clear();
+            record.encode(&mut buffer).expect("encoding into a Vec cannot fail");
+            write(id, &buffer);
+        }
+    }
+
+    /// Forgets producers that were idle for `idle_us`, and passes each to `dropped`.
+    pub fn forget(&mut self, clock: TimeUs, idle_us: u64, mut dropped: impl FnMut(u64)) -> u64 {
+        let mut count = 0;
+        while let Some(&(time, id)) = self.by_time.first() {
+            if time.plus_us(idle_us) > clock {
+                break;
+            }
+            self.by_time.pop_first();
+            self.closed.remove(&(time, id));
+            self.known.remove(&id);
+            dropped(id);
+            count += 1;
+        }
+        count
+    }
+
+    /// Moves activity timestamps later than `time` back to `time`.
+    pub fn backdate(&mut self, time: TimeUs) {
+        let later: Vec<u64> = self.by_time.range((time.plus_us(1), 0)..).map(|(_, id)| *id).collect();
+        for id in later {
+            let is_closed = self.known.get(&id).is_some_and(|producer| producer.closed);
+            self.touch(id, time);
+            if is_closed && let Some(producer) = self.known.get_mut(&id) {
+                producer.closed = true;
+                self.closed.insert((time, id));
+            }
+        }
+    }
+
+    /// Adds each remembered producer to a digest.
+    pub fn digest(&self, hash: &mut Xxh3) {
+        for (time, id) in &self.by_time {
+            let (epoch, sequence) = self.get(*id).unwrap_or_default();
+            for number in [time.get(), *id, epoch, sequence] {
+                hash.update(&number.to_le_bytes());
+            }
+        }
+        for (_, id) in &self.closed {
+            hash.update(&id.to_le_bytes());
+        }
+    }
+
+    /// Returns the last activity time of the producer that has been idle longest.
+    pub fn oldest(&self) -> Option<TimeUs> {
+        self.by_time.first().map(|(time, _)| *time)
+    }
+}
+
+fn encode_response(record: &pb::ProducerRecord, response: &BatchResponse) -> [u64; 4] {
+    match *response {
+        BatchResponse::Stored {
+            first,
+            count,
+            time,
+            term,
+        } => [
+            count * 2,
+            record.tail - first.get(),
+            record.time_us.wrapping_sub(time.get()),
+            // The subtraction can wrap after a shard move, because each Raft group counts its own terms.
+            record.term.wrapping_sub(term.get()),
+        ],
+        BatchResponse::Rejected(refusal) => {
+            let (code, value) = refusal
+                .to_stored()
+                .expect("only rejections that consume a sequence are stored");
+            [code * 2 + 1, value, 0, 0]
+        }
+    }
+}
+
+fn decode_response(record: &pb::ProducerRecord, numbers: &[u64]) -> Option<BatchResponse> {
+    let &[kind, value, time, term] = numbers else {
+        return None;
+    };
+    if kind % 2 == 1 {
+        return PublishRejection::from_stored(kind / 2, value).map(BatchResponse::Rejected);
+    }
+    Some(BatchResponse::Stored {
+        first: Sequence::new(record.tail.checked_sub(value)?),
+        count: kind / 2,
+        // The append time can be later than the record's time, which may have been backdated.
+        time: TimeUs::new(record.time_us.wrapping_sub(time)),
+        term: Term::new(record.term.wrapping_sub(term)),
+    })
+}

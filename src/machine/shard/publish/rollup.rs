@@ -1,0 +1,162 @@
+//! Rollups: messages that replace the earlier messages of their subject or of the whole shard.
+//!
+//! The earlier messages are deleted in the entry that stores the rollup, so readers see both changes atomically.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
+
+use super::per_subject::single;
+use super::subjects::Subjects;
+use crate::machine::outcome::Duplicate;
+use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::machine::shard::ShardMachine;
+use crate::machine::shard::lookup::cache::MessageLocation;
+use crate::machine::shard::lookup::history::{SubjectHistory, all_of_subject};
+use crate::machine::shard::retention::trim::{Rule, WorkBudget, batches_max};
+use crate::machine::shard::retention::ttl::positions;
+use crate::model::Sequence;
+use crate::wire::internal::v1 as pb;
+
+/// The messages that the rollups of the current entry replace.
+#[derive(Debug, Default)]
+pub(crate) struct RollupState {
+    /// The messages that each subject had before the entry. A subject's history is emptied when it moves to `gone`.
+    before: BTreeMap<String, SubjectHistory>,
+    gone: Vec<Range<u64>>,
+    /// The messages of `gone` that can be deleted without reading their batches.
+    located: Vec<MessageLocation>,
+}
+
+/// Returns whether a batch contains a rollup.
+fn replaces(instructions: &pb::Instructions) -> bool {
+    !instructions.replace_subject.is_empty() || !instructions.replace_all.is_empty()
+}
+
+impl ShardMachine {
+    /// Returns whether a batch contains a rollup that the stream does not allow.
+    pub(crate) fn forbids_rollup(&self, instructions: &pb::Instructions) -> bool {
+        replaces(instructions) && !self.config.allow_rollup
+    }
+
+    /// Finds the messages of earlier entries that an item replaces. Returns the position of the first rollup at which
+    /// their number exceeds the limit for one publish.
+    pub(crate) fn find_replaced(
+        &mut self,
+        view: &dyn ShardView,
+        item: &pb::PublishItem,
+        (subjects, groups): (&Subjects, &[u32]),
+        duplicates: &[Duplicate],
+    ) -> Result<Option<u32>, ViewError> {
+        let Some(instructions) = &item.instructions else {
+            return Ok(None);
+        };
+        let mut left = batches_max(&self.config);
+        let mut counted = HashSet::new();
+        for position in positions(&instructions.replace_subject, groups.len() as u32) {
+            let group = groups[position as usize];
+            let is_duplicate = duplicates.binary_search_by_key(&position, |one| one.position).is_ok();
+            if is_duplicate || !counted.insert(group) {
+                continue;
+            }
+            let subject = subjects.of_group(group).0;
+            let known = self
+                .written
+                .rollup
+                .before
+                .get(subject)
+                .map(|before| before.messages.len());
+            let count = match known {
+                Some(count) => count,
+                None => {
+                    let deleted = self.has_holes().then_some(&self.written.holes);
+                    let Some(before) = all_of_subject(view, (self.shard, self.floor), subject, deleted, left)? else {
+                        return Ok(Some(position));
+                    };
+                    let count = before.messages.len();
+                    self.written.rollup.before.insert(subject.to_owned(), before);
+                    count
+                }
+            };
+            left = match left.checked_sub(count) {
+                Some(left) => left,
+                None => return Ok(Some(position)),
+            };
+        }
+        Ok(None)
+    }
+
+    /// Deletes all messages if the item that is about to be stored contains a whole-shard rollup. Returns the position
+    /// of the last such rollup.
+    pub(crate) fn clear_for_rollup(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        item: &pb::PublishItem,
+        (count, duplicates): (u32, &[Duplicate]),
+    ) -> Result<Option<u32>, ViewError> {
+        let asked = item.instructions.as_ref();
+        let mut found = asked.into_iter().flat_map(|asked| positions(&asked.replace_all, count));
+        let is_new = |position: &u32| duplicates.binary_search_by_key(position, |one| one.position).is_err();
+        let last = found.rfind(is_new);
+        if last.is_some() {
+            // Moving the floor takes constant time, regardless of the number of messages.
+            self.jump_to(view, sink, self.tail)?;
+            self.written.rollup = RollupState::default();
+        }
+        Ok(last)
+    }
+
+    /// Applies the rollups of an item whose batch has just been stored.
+    ///
+    /// Messages replaced by subject are collected and deleted at the end of the entry, whose postings start at `base`.
+    /// `all` is the position of the last whole-shard rollup.
+    pub(crate) fn apply_rollups(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        (item, all): (&pb::PublishItem, Option<u32>),
+        base: Sequence,
+        (subjects, groups): (&mut Subjects, &[u32]),
+    ) -> Result<(), ViewError> {
+        let asked = item.instructions.as_ref().filter(|asked| replaces(asked));
+        let (Some(asked), Some(batch)) = (asked, self.written.batches.last().cloned()) else {
+            return Ok(());
+        };
+        if let Some(at) = all.and_then(|all| batch.sequence_of(all)) {
+            subjects.drop_before(at.since(base) as u32);
+            self.trim(view, sink, Rule::Below(at), &mut WorkBudget::unlimited(&self.config))?;
+        }
+        // Start at the end, because a subject's last rollup covers its earlier ones.
+        for position in positions(&asked.replace_subject, batch.record_count).rev() {
+            let Some(at) = batch.sequence_of(position) else {
+                continue;
+            };
+            let group = groups[position as usize];
+            let replaced = &mut self.written.rollup;
+            let earlier = subjects.take_before(group, at.since(base) as u32);
+            replaced
+                .gone
+                .extend(earlier.map(|offset| single(base.plus(u64::from(offset)))));
+            let subject = subjects.of_group(group).0;
+            let before = replaced.before.get_mut(subject).map(std::mem::take).unwrap_or_default();
+            replaced.gone.extend(before.messages.into_iter().map(single));
+            replaced.located.extend(before.located);
+            // Drop the postings, so that later lookups and rollups need not skip them.
+            for posting in before.postings {
+                sink.drop_posting(self.shard, subject, posting);
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the messages that the entry's rollups have replaced.
+    pub(crate) fn remove_replaced(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
+        let RollupState { gone, mut located, .. } = std::mem::take(&mut self.written.rollup);
+        if gone.is_empty() {
+            return Ok(());
+        }
+        located.sort_unstable_by_key(|last| last.sequence);
+        located.iter().for_each(|last| self.last_messages.forget(last.sequence));
+        self.delete_located(view, sink, gone, &located)
+    }
+}

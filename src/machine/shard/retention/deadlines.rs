@@ -1,0 +1,76 @@
+//! Tells the leader when to propose the next expiry entry.
+
+use crate::machine::shard::ShardMachine;
+use crate::model::TimeUs;
+
+/// Maximum delay after the first message or id is due. Expiry waits for a sixteenth of the age limit, up to this value,
+/// so that one entry deletes many messages.
+const EXPIRY_SLACK_MAX_US: u64 = 1_000_000;
+
+/// The next deadline for each kind of expiry, or `None` if there is none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ExpiryDeadlines {
+    /// Messages that exceed the age limit or another limit.
+    pub messages: Option<TimeUs>,
+    /// TTLs and scheduled deliveries.
+    pub timed: Option<TimeUs>,
+    pub ids: Option<TimeUs>,
+    pub producers: Option<TimeUs>,
+}
+
+impl ExpiryDeadlines {
+    pub const NEVER: Self = Self {
+        messages: None,
+        timed: None,
+        ids: None,
+        producers: None,
+    };
+}
+
+impl ShardMachine {
+    /// Returns the times at which an expiry would delete enough to justify a log entry.
+    ///
+    /// The leader should propose `Expire` with its current time once a deadline has passed. Any applied entry can
+    /// change the deadlines.
+    pub fn due(&self) -> ExpiryDeadlines {
+        // A mirror deletes only what its origin has deleted.
+        if self.seal.is_some() || self.config.follows {
+            return ExpiryDeadlines::NEVER;
+        }
+        let slack =
+            |time: TimeUs, after_us: u64| time.plus_us(after_us).plus_us((after_us / 16).min(EXPIRY_SLACK_MAX_US));
+        let age = match (self.first_time, self.bounds.max_age_us) {
+            (Some(first), Some(age)) => Some(slack(first, age)),
+            (Some(_), None) | (None, Some(_)) | (None, None) => None,
+        };
+        let over = self.has_pending_work().then_some(self.clock);
+        ExpiryDeadlines {
+            messages: age.into_iter().chain(over).min(),
+            timed: self.due_by_ttl().into_iter().chain(self.due_for_delivery()).min(),
+            ids: self
+                .ids
+                .oldest()
+                .map(|time| slack(time, self.config.duplicate_window_us)),
+            producers: self
+                .producers
+                .oldest()
+                .map(|time| slack(time, self.config.producer_idle_us)),
+        }
+    }
+
+    /// Returns the earliest expiry deadline, if any.
+    pub fn next_expiry(&self) -> Option<TimeUs> {
+        let ExpiryDeadlines {
+            messages,
+            timed,
+            ids,
+            producers,
+        } = self.due();
+        [messages, timed, ids, producers].into_iter().flatten().min()
+    }
+
+    /// Returns whether an expiry at `now` would delete enough to justify a log entry.
+    pub fn needs_expiry(&self, now: TimeUs) -> bool {
+        self.next_expiry().is_some_and(|due| due <= now)
+    }
+}

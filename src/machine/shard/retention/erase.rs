@@ -1,0 +1,97 @@
+//! Reclaims the space of deleted messages.
+//!
+//! Only the oldest batches are ever dropped, so a single retained message keeps all later batches on disk. A batch with
+//! few remaining messages is therefore rewritten without the content of the deleted ones. From feature level 3, a batch
+//! with no remaining messages shrinks to a stub of about 60 bytes.
+
+use bytes::Bytes;
+
+use crate::machine::port::{ShardSink, ViewError};
+use crate::machine::shard::ShardMachine;
+use crate::model::batch::erased_batch;
+use crate::model::{Sequence, StoredBatch};
+
+/// Smaller batches are not rewritten, because they cost little more than the storage engine's overhead.
+const BATCH_BYTES_MIN: usize = 512;
+/// Smaller batches are not replaced by a stub.
+const STUBBED_BYTES_MIN: usize = 128;
+
+/// Returns whether a batch of `all` messages should be rewritten now that `left` remain instead of `before`.
+///
+/// A batch is rewritten each time it shrinks to a quarter, and when it becomes empty. All rewrites together therefore
+/// cost less than the original write.
+fn is_due(all: u64, before: u64, left: u64) -> bool {
+    left == 0 || (all / before.max(1)).max(1).ilog(4) < (all / left).max(1).ilog(4)
+}
+
+impl ShardMachine {
+    /// Returns whether a batch should be rewritten, size permitting. It was stored with `all` messages. `holes` lists
+    /// the deleted ones, of which `new` were just deleted.
+    pub(crate) fn should_erase(&self, base: Sequence, all: u64, holes: &[u32], new: usize) -> bool {
+        let left = all.saturating_sub(holes.len() as u64);
+        // The batch at the floor will be dropped soon anyway.
+        base > self.floor && is_due(all, left + new as u64, left)
+    }
+
+    /// Rewrites a batch without its deleted messages, unless the batch is too small to be worth it.
+    pub(crate) fn erase(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        batch: &StoredBatch,
+        holes: &[u32],
+        level: u32,
+    ) -> Result<(), ViewError> {
+        if level >= 3 && holes.len() as u64 == batch.stored_count() {
+            if batch.batch.len() >= STUBBED_BYTES_MIN {
+                let stub = erased_batch(batch.record_count).filter(|stub| stub.len() < batch.batch.len());
+                self.shrink(sink, batch, stub);
+            }
+            return Ok(());
+        }
+        if batch.batch.len() < BATCH_BYTES_MIN {
+            return Ok(());
+        }
+        let mut holes = holes.iter().copied().peekable();
+        let mut rejected = batch.rejected.iter().copied().peekable();
+        let mut offset = 0;
+        let gone = (0..batch.record_count).filter(|position| {
+            if rejected.next_if_eq(position).is_some() {
+                return true;
+            }
+            offset += 1;
+            holes.next_if_eq(&(offset - 1)).is_some()
+        });
+        let smaller = self.open(batch)?.erase(gone, batch.batch.len() / 2);
+        let smaller = smaller.map_err(|error| self.damaged(batch, error))?;
+        self.shrink(sink, batch, smaller);
+        Ok(())
+    }
+
+    /// Replaces the records of a batch, if there is a smaller encoding.
+    fn shrink(&mut self, sink: &mut dyn ShardSink, batch: &StoredBatch, smaller: Option<Bytes>) {
+        let Some(smaller) = smaller else { return };
+        let batch = StoredBatch {
+            batch: smaller,
+            ..batch.clone()
+        };
+        sink.replace_batch(self.shard, &batch);
+        self.written.replaced.insert(batch.base, batch);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_is_rewritten_each_time_it_quarters() {
+        let mut times = Vec::new();
+        for left in (0..1_000).rev() {
+            if is_due(1_000, left + 1, left) {
+                times.push(left);
+            }
+        }
+        assert_eq!(times, [250, 62, 15, 3, 0]);
+        assert!(is_due(1_000, 1_000, 100) && !is_due(1_000, 1_000, 300) && is_due(1, 1, 0));
+    }
+}

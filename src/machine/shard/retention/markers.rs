@@ -1,0 +1,64 @@
+//! The expiry of delete markers, from feature level 3 on.
+//!
+//! A marker hides the earlier values of its subject, so those values are deleted together with it. The shard also
+//! records the highest sequence of an expired marker, because a watch that has not read that far may have missed a
+//! deletion.
+
+use std::collections::BTreeMap;
+
+use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::machine::shard::ShardMachine;
+use crate::machine::shard::lookup::history::newest_of_subject;
+use crate::machine::shard::publish::per_subject::single;
+use crate::model::Sequence;
+use crate::model::batch::RecordView;
+use crate::model::instruction::is_removal;
+
+/// The subjects whose delete markers an entry expires, each with the sequence of its newest such marker.
+#[derive(Debug, Default)]
+pub(crate) struct ExpiredMarkers(BTreeMap<String, Sequence>);
+
+impl ExpiredMarkers {
+    /// Records an expiring message if it is a delete marker.
+    pub fn note(&mut self, sequence: Sequence, record: &RecordView<'_>) {
+        if is_removal(record.headers) {
+            let newest = self.0.entry(record.subject.to_owned()).or_default();
+            *newest = sequence.max(*newest);
+        }
+    }
+}
+
+impl ShardMachine {
+    /// Completes the expiry of markers that the current entry has removed.
+    pub(crate) fn finish_markers(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        markers: ExpiredMarkers,
+    ) -> Result<(), ViewError> {
+        let Some(highest) = markers.0.values().max().filter(|_| level >= 3) else {
+            return Ok(());
+        };
+        self.expired_marker = self.expired_marker.max(highest.get());
+        let history = self.config.max_per_subject as usize;
+        if history <= 1 {
+            return Ok(());
+        }
+        let mut hidden = Vec::new();
+        for (subject, marker) in &markers.0 {
+            let deleted = self.has_holes().then_some(&self.written.holes);
+            let mut values = newest_of_subject(view, (self.shard, self.floor), subject, deleted, history)?;
+            // A key that was written again keeps its history.
+            if values.first().is_some_and(|newest| newest.sequence > *marker) {
+                continue;
+            }
+            hidden.extend(values.iter().map(|value| single(value.sequence)));
+            values.dedup_by_key(|value| value.posting);
+            for value in values {
+                sink.drop_posting(self.shard, subject, value.posting);
+            }
+        }
+        self.delete_ranges(view, sink, hidden)
+    }
+}

@@ -1,0 +1,600 @@
+//! `mainstem dev --nodes N`: runs a local development cluster, with one process per node. With `--regions`, runs
+//! several linked clusters.
+
+mod banner;
+mod regions;
+mod restarted;
+
+use std::fs::File;
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use futures_util::future::{join_all, select_all};
+use tokio::process::{Child, Command};
+
+use self::banner::banner;
+use self::regions::Region;
+use super::config::{DevArgs, ServerArgs};
+use super::console::{print_error, print_line};
+use super::run::Exit;
+use super::signals::{self, StopSignals};
+use crate::storage::IDENTITY_FILE;
+use crate::wire::v1;
+use v1::cluster_service_client::ClusterServiceClient;
+
+/// Client port of the first node, if it is free. Each further node's ports are `PORTS_APART` higher.
+const FIRST_PORT: u16 = 7411;
+const PORTS_APART: u16 = 10;
+/// Maximum time for all nodes to become ready and form a healthy cluster.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time for a node to stop. It is longer than the node's drain timeout.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of log lines shown when a node exits.
+const LOG_LINES: usize = 8;
+
+/// Flags that are set per node, and so are not passed through.
+const PER_NODE_FLAGS: [&str; 12] = [
+    "data-dir",
+    "name",
+    "zone",
+    "listen",
+    "monitor-listen",
+    "peer-listen",
+    "bootstrap",
+    "join",
+    "ports-file",
+    "prometheus-listen-on",
+    "gateway-listen",
+    "gateway-advertise",
+];
+
+/// The listen addresses of a node. Port 0 selects any free port.
+#[derive(Debug, Clone, Copy, serde::Serialize, serde::Deserialize)]
+struct Addresses {
+    client: SocketAddr,
+    monitor: SocketAddr,
+    peer: SocketAddr,
+    /// Set only with `--regions`.
+    #[serde(default)]
+    gateway: Option<SocketAddr>,
+}
+
+/// The contents of a node's ports file.
+#[derive(Debug, serde::Deserialize)]
+struct PortsFile {
+    client: SocketAddr,
+    monitor: SocketAddr,
+    peer: Option<SocketAddr>,
+    gateway: Option<SocketAddr>,
+    pid: u32,
+}
+
+struct Member {
+    name: String,
+    dir: PathBuf,
+    log: PathBuf,
+    ports_file: PathBuf,
+    args: Vec<String>,
+    child: Option<Child>,
+    ports: Option<PortsFile>,
+}
+
+/// Returns the value of a server flag, if it was passed.
+fn flag_value<'a>(args: &'a ServerArgs, flag: &str) -> Option<&'a str> {
+    let found = args.settings.iter().find(|(setting, _)| setting.flag == flag);
+    found.map(|(_, text)| text.as_str())
+}
+
+/// Runs the cluster in `dir` until a signal arrives or all nodes have exited. `kept` means that the directory is not
+/// temporary.
+pub(super) async fn run(args: &DevArgs, dir: &Path, kept: bool) -> Exit {
+    let mut ends = match StopSignals::watch(!signals::ignore_others()) {
+        Ok(ends) => ends,
+        Err(error) => {
+            print_error(format_args!("cannot install signal handlers: {error}"));
+            return Exit::Failed;
+        }
+    };
+    let started = tokio::select! {
+        started = regions::start(args, dir, kept) => started,
+        // Dropping the child handles kills the processes.
+        () = ends.next() => return Exit::Failed,
+    };
+    match started {
+        Ok(members) => supervise(args, members, dir, kept, ends).await,
+        Err((members, text)) => {
+            print_error(text);
+            stop(members).await;
+            Exit::Failed
+        }
+    }
+}
+
+fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], port))
+}
+
+/// Chooses the nodes' addresses: those of the previous run, or the default ports if all are free, or else any free
+/// ports.
+fn choose_addresses(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, String> {
+    let (nodes, dir) = (u16::from(args.nodes), region.dir.as_path());
+    let saved = addresses_file(dir);
+    if let Ok(text) = std::fs::read(&saved) {
+        let places: Vec<Addresses> = serde_json::from_slice(&text).map_err(|e| {
+            format!(
+                "cannot read {}: {e}; remove the file, or use another directory",
+                saved.display()
+            )
+        })?;
+        if places.len() != usize::from(nodes) {
+            return Err(format!(
+                "{} holds a cluster of {count} nodes: start it with --nodes {count}, or use another directory",
+                dir.display(),
+                count = places.len()
+            ));
+        }
+        return Ok(places);
+    }
+    if holds_node(dir) {
+        return Err(format!(
+            "{dir} holds the data of a single node: start it with `mainstem dev --data-dir {dir}`, or use another \
+             directory for a cluster",
+            dir = dir.display()
+        ));
+    }
+    let first = match flag_value(&args.server, "listen") {
+        None => loopback(FIRST_PORT),
+        Some(text) => text
+            .parse()
+            .map_err(|_| format!("--listen must be ADDRESS:PORT such as 127.0.0.1:7411, got {text}"))?,
+    };
+    let anywhere = vec![
+        Addresses {
+            client: SocketAddr::new(first.ip(), 0),
+            monitor: loopback(0),
+            peer: loopback(0),
+            gateway: region.name.as_ref().map(|_| loopback(0)),
+        };
+        usize::from(nodes)
+    ];
+    if first.port() == 0 {
+        return Ok(anywhere);
+    }
+    let usual: Option<Vec<Addresses>> = (0..nodes)
+        .map(|i| {
+            let port = first.port().checked_add(region.ports + i * PORTS_APART)?;
+            Some(Addresses {
+                client: SocketAddr::new(first.ip(), port),
+                peer: loopback(port.checked_add(1)?),
+                monitor: loopback(port.checked_add(2)?),
+                gateway: match region.name {
+                    Some(_) => Some(loopback(port.checked_add(3)?)),
+                    None => None,
+                },
+            })
+        })
+        .collect();
+    let free = |place: &Addresses| {
+        let all = [place.client, place.monitor, place.peer];
+        all.iter()
+            .chain(&place.gateway)
+            .all(|address| TcpListener::bind(address).is_ok())
+    };
+    Ok(usual.filter(|places| places.iter().all(free)).unwrap_or(anywhere))
+}
+
+fn addresses_file(dir: &Path) -> PathBuf {
+    dir.join("dev-cluster.json")
+}
+
+/// Returns whether `dir` is the data directory of a node.
+fn holds_node(dir: &Path) -> bool {
+    dir.join(IDENTITY_FILE).exists()
+}
+
+/// Returns an error message if `dir` holds a development cluster. A single node started there would appear to have lost
+/// the cluster's data.
+pub(super) fn single_node_conflict(dir: &Path) -> Option<String> {
+    if let Err(text) = regions::check(dir, &[]) {
+        return Some(text);
+    }
+    if holds_node(dir) {
+        return None;
+    }
+    let text = std::fs::read(addresses_file(dir)).ok()?;
+    let nodes = serde_json::from_slice::<Vec<Addresses>>(&text).ok()?.len();
+    Some(format!(
+        "{dir} holds a cluster of {nodes} nodes: start it with `mainstem dev --nodes {nodes} --data-dir {dir}`, or \
+         use another directory",
+        dir = dir.display()
+    ))
+}
+
+type Started = Result<Vec<Member>, (Vec<Member>, String)>;
+
+async fn start(args: &DevArgs, region: &Region, kept: bool) -> Started {
+    let (mut members, dir) = (Vec::new(), region.dir.as_path());
+    let places = match choose_addresses(args, region) {
+        Ok(places) => places,
+        Err(text) => return Err((members, text)),
+    };
+    let is_restart = addresses_file(dir).exists();
+    for (i, place) in places.iter().enumerate() {
+        let member = Member::new(i, region, *place, args);
+        members.push(member);
+    }
+    let started = Instant::now();
+    // In a new cluster, the first node bootstraps and the others join it. Existing nodes start in parallel.
+    let first_peer = places.first().map(|place| place.peer).filter(|peer| peer.port() != 0);
+    for i in 0..members.len() {
+        let role = match (i, first_peer, members[0].ports.as_ref().and_then(|ports| ports.peer)) {
+            (0, _, _) => vec!["--bootstrap".to_owned()],
+            (_, Some(peer), _) | (_, None, Some(peer)) => vec!["--join".to_owned(), peer.to_string()],
+            (_, None, None) => {
+                return Err((members, "the first node did not report its peer address".to_owned()));
+            }
+        };
+        members[i].args.extend(role);
+        if let Err(error) = members[i].launch() {
+            let text = format!("cannot start {}: {error}", members[i].name);
+            return Err((members, text));
+        }
+        // Start new nodes one at a time, so that their ids follow the order of their names.
+        if !is_restart && let Err(text) = members[i].ready(started).await {
+            return Err((members, text));
+        }
+    }
+    for i in 0..members.len() {
+        if let Err(text) = members[i].ready(started).await {
+            return Err((members, text));
+        }
+    }
+    if kept && let Err(text) = save(&members, dir) {
+        return Err((members, text));
+    }
+    if let Err(text) = wait_until_healthy(&members, started).await {
+        print_error(format_args!(
+            "the nodes are running, but the cluster is not healthy yet: {text}"
+        ));
+    }
+    Ok(members)
+}
+
+/// Saves the nodes' addresses, so that they find each other after a restart.
+fn save(members: &[Member], dir: &Path) -> Result<(), String> {
+    let addresses = members.iter().filter_map(|member| {
+        let ports = member.ports.as_ref()?;
+        Some(Addresses {
+            client: ports.client,
+            monitor: ports.monitor,
+            peer: ports.peer?,
+            gateway: ports.gateway,
+        })
+    });
+    let path = addresses_file(dir);
+    let text = serde_json::to_vec_pretty(&addresses.collect::<Vec<_>>()).map_err(|e| e.to_string())?;
+    std::fs::write(&path, text).map_err(|e| format!("cannot write {}: {e}", path.display()))
+}
+
+impl Member {
+    fn new(index: usize, region: &Region, place: Addresses, args: &DevArgs) -> Self {
+        let (dir, prefix) = (region.dir.as_path(), region.name.as_deref().unwrap_or("n"));
+        let name = format!("{prefix}{}", index + 1);
+        let data = dir.join(&name);
+        let ports_file = dir.join(format!("{name}.ports.json"));
+        let zone = char::from(b'a' + index as u8).to_string();
+        let mut flags = vec!["server".to_owned()];
+        for (flag, value) in [
+            ("--data-dir", data.display().to_string()),
+            ("--name", name.clone()),
+            ("--zone", zone),
+            ("--listen", place.client.to_string()),
+            ("--monitor-listen", place.monitor.to_string()),
+            ("--peer-listen", place.peer.to_string()),
+            ("--ports-file", ports_file.display().to_string()),
+        ] {
+            flags.extend([flag.to_owned(), value]);
+        }
+        if let (Some(cluster), Some(gateway)) = (&region.name, place.gateway) {
+            let gateway = gateway.to_string();
+            flags.extend([
+                "--cluster-name".to_owned(),
+                cluster.clone(),
+                "--gateway-listen".to_owned(),
+                gateway,
+            ]);
+        }
+        if flag_value(&args.server, "drain-timeout").is_none() {
+            flags.extend(["--drain-timeout".to_owned(), "3s".to_owned()]);
+        }
+        if let Some(config) = &args.server.config {
+            flags.extend(["--config".to_owned(), config.display().to_string()]);
+        }
+        for (setting, value) in &args.server.settings {
+            let is_regions = region.name.is_some() && setting.flag == "cluster-name";
+            if !PER_NODE_FLAGS.contains(&setting.flag) && !is_regions {
+                flags.push(format!("--{}={value}", setting.flag));
+            }
+        }
+        Self {
+            log: dir.join(format!("{name}.log")),
+            dir: data,
+            name,
+            ports_file,
+            args: flags,
+            child: None,
+            ports: None,
+        }
+    }
+
+    fn launch(&mut self) -> std::io::Result<()> {
+        // Remove the previous process's ports file, so that it is not mistaken for this one's.
+        match std::fs::remove_file(&self.ports_file) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
+        let log = File::options().create(true).append(true).open(&self.log)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command
+            .args(&self.args)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            // Use a separate process group, so that Ctrl-C reaches only the supervisor, which forwards it once.
+            .process_group(0)
+            .kill_on_drop(true);
+        terminate_with_parent(&mut command);
+        self.child = Some(command.spawn()?);
+        Ok(())
+    }
+
+    /// Waits until the node has written its ports file.
+    async fn ready(&mut self, begun: Instant) -> Result<(), String> {
+        loop {
+            if let Ok(text) = std::fs::read(&self.ports_file) {
+                let ports = serde_json::from_slice(&text)
+                    .map_err(|e| format!("cannot read {}: {e}", self.ports_file.display()))?;
+                self.ports = Some(ports);
+                return Ok(());
+            }
+            if let Some(child) = &mut self.child
+                && let Ok(Some(status)) = child.try_wait()
+            {
+                self.child = None;
+                return Err(self.exit_report(&status.to_string()));
+            }
+            if begun.elapsed() > START_TIMEOUT {
+                return Err(format!(
+                    "{} is not ready after {START_MAX:?}:\n{}",
+                    self.name,
+                    self.last_lines()
+                ));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn exit_report(&self, how: &str) -> String {
+        format!(
+            "{} exited unexpectedly ({how}); last lines of {}:\n{}",
+            self.name,
+            self.log.display(),
+            self.last_lines()
+        )
+    }
+
+    fn last_lines(&self) -> String {
+        let text = std::fs::read(&self.log).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text);
+        let lines: Vec<_> = text.lines().collect();
+        let from = lines.len().saturating_sub(LOG_LINES);
+        lines[from..]
+            .iter()
+            .fold(String::new(), |all, line| all + "    " + line + "\n")
+    }
+
+    /// Returns the shell command that restarts the node.
+    fn command_line(&self) -> String {
+        let quoted = self.args.iter().map(|arg| {
+            let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,%".contains(c);
+            if arg.chars().all(plain) && !arg.is_empty() {
+                arg.clone()
+            } else {
+                format!("'{}'", arg.replace('\'', r"'\''"))
+            }
+        });
+        format!("mainstem {}", quoted.collect::<Vec<_>>().join(" "))
+    }
+}
+
+/// Makes the child receive SIGTERM when this process exits, even if this process is killed.
+// There is no safe wrapper in `std`.
+#[allow(unsafe_code)]
+fn terminate_with_parent(command: &mut Command) {
+    let parent = std::process::id();
+    // SAFETY: the closure only makes two system calls, which are async-signal-safe.
+    unsafe {
+        command.pre_exec(move || {
+            if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM) != 0 {
+                return Err(std::io::Error::last_os_error());
+            }
+            // The parent may have exited before `prctl` took effect.
+            if libc::getppid() as u32 != parent {
+                return Err(std::io::Error::other("the parent process has exited"));
+            }
+            Ok(())
+        });
+    }
+}
+
+/// Returns the number of catalog voters for this many nodes: an odd number, at most five.
+fn meta_voters(nodes: usize) -> u32 {
+    match nodes {
+        0..=2 => 1,
+        3 | 4 => 3,
+        _ => 5,
+    }
+}
+
+/// Waits until all nodes are online, the catalog has all its voters, and no problem is reported.
+async fn wait_until_healthy(members: &[Member], begun: Instant) -> Result<(), String> {
+    let address = match members.first().and_then(|member| member.ports.as_ref()) {
+        Some(ports) => ports.client,
+        None => return Err("no node has reported its address".to_owned()),
+    };
+    loop {
+        let wrong = match fetch_report(address).await {
+            Ok(report) => {
+                let live = report.summary.map_or(0, |summary| summary.live_nodes) as usize;
+                let voters = report.meta.as_ref().map_or(0, |meta| meta.voters);
+                match report.problems.first() {
+                    Some(problem) => problem.text.clone(),
+                    None if live < members.len() => format!("{live} of {} nodes are online", members.len()),
+                    None if voters < meta_voters(members.len()) => format!("the catalog has only {voters} voters"),
+                    None => return Ok(()),
+                }
+            }
+            Err(error) => error,
+        };
+        if begun.elapsed() > START_TIMEOUT {
+            return Err(wrong);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn fetch_report(address: SocketAddr) -> Result<v1::GetReportResponse, String> {
+    let request = async {
+        let mut client = ClusterServiceClient::connect(format!("http://{address}"))
+            .await
+            .map_err(|e| e.to_string())?;
+        let report = client.get_report(v1::GetReportRequest::default()).await;
+        report
+            .map(tonic::Response::into_inner)
+            .map_err(|status| status.message().to_owned())
+    };
+    let late = |_| format!("{address} does not respond");
+    tokio::time::timeout(Duration::from_secs(5), request)
+        .await
+        .map_err(late)?
+}
+
+/// Supervises the nodes until a signal arrives or all have exited.
+async fn supervise(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: bool, mut ends: StopSignals) -> Exit {
+    print_line(match args.regions.as_slice() {
+        [] => banner(&members, dir, kept),
+        regions => regions::banner(regions, &members, dir, kept),
+    });
+    loop {
+        if members.iter().all(|member| member.child.is_none()) {
+            if restarted::find(&members).is_empty() {
+                print_error("all nodes have exited");
+                return Exit::Failed;
+            }
+            tokio::select! {
+                () = ends.next() => break,
+                () = tokio::time::sleep(POLL_INTERVAL) => continue,
+            }
+        }
+        let running: Vec<_> = members
+            .iter_mut()
+            .enumerate()
+            .filter_map(|(i, member)| Some((i, member.child.as_mut()?)))
+            .map(|(i, child)| child.wait().map(move |status| (i, status)).boxed())
+            .collect();
+        let (i, status) = tokio::select! {
+            () = ends.next() => break,
+            (ended, _, _) = select_all(running) => ended,
+        };
+        members[i].child = None;
+        let how = status.map_or_else(|e| e.to_string(), |status| status.to_string());
+        let (ended, line) = (members[i].ended(&how), members[i].command_line());
+        print_error(format_args!("{ended}  restart it with:\n    {line}"));
+    }
+    print_error(format_args!("stopping {} nodes", members.len()));
+    // Also stop the nodes that the user restarted, because their directories may be removed next.
+    let revived = restarted::find(&members);
+    let exit = tokio::select! {
+        ((), ()) = async { tokio::join!(stop(members), restarted::stop(&revived)) } => Exit::Done,
+        () = ends.next() => {
+            print_error("received a second signal: exiting immediately");
+            Exit::Failed
+        }
+    };
+    restarted::kill(&revived);
+    exit
+}
+
+/// Sends SIGTERM to every node and waits. Dropping the handles then kills any node that is still running.
+// There is no safe wrapper in `std`.
+#[allow(unsafe_code)]
+async fn stop(members: Vec<Member>) {
+    let waits = members.into_iter().filter_map(|member| {
+        let mut child = member.child?;
+        let pid = i32::try_from(child.id()?).ok()?;
+        // SAFETY: `kill` takes no pointers. The child has not been reaped, so its pid is not reused.
+        unsafe { libc::kill(pid, libc::SIGTERM) };
+        Some(async move {
+            if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+                let name = member.name;
+                print_error(format_args!("{name} did not stop within {STOP_MAX:?}; killing it"));
+            }
+        })
+    });
+    // Collect first, so that all nodes are signalled before any is awaited.
+    let waits: Vec<_> = waits.collect();
+    join_all(waits).await;
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn voters_are_odd() {
+        let voters: Vec<_> = (1..=7).map(meta_voters).collect();
+        assert_eq!(voters, [1, 1, 3, 3, 5, 5, 5]);
+    }
+
+    #[test]
+    fn saved_ports_are_reused_and_node_count_must_match() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = |nodes| DevArgs {
+            nodes,
+            ..DevArgs::default()
+        };
+        let place = |port| Addresses {
+            client: loopback(port),
+            monitor: loopback(port + 1),
+            peer: loopback(port + 2),
+            gateway: None,
+        };
+        let text = serde_json::to_vec(&[place(1000), place(2000), place(3000)]).unwrap();
+        std::fs::write(addresses_file(dir.path()), &text).unwrap();
+        let saved = choose_addresses(&args(3), &Region::only(dir.path())).unwrap();
+        assert_eq!((saved.len(), saved[2].peer.port()), (3, 3002));
+        let refused = choose_addresses(&args(4), &Region::only(dir.path())).unwrap_err();
+        assert!(refused.contains("--nodes 3"), "{refused}");
+        let refused = single_node_conflict(dir.path()).unwrap();
+        assert!(refused.contains("--nodes 3"), "{refused}");
+
+        // A single node's directory is rejected for a cluster. A directory that holds both can start either.
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(IDENTITY_FILE), "").unwrap();
+        let refused = choose_addresses(&args(3), &Region::only(dir.path())).unwrap_err();
+        assert!(refused.contains("data of a single node"), "{refused}");
+        std::fs::write(addresses_file(dir.path()), text).unwrap();
+        assert_eq!(
+            (
+                places(&args(3), &Region::only(dir.path())).unwrap().len(),
+                refuse_one(dir.path())
+            ),
+            (3, None)
+        );
+    }
+}

@@ -1,0 +1,146 @@
+//! Fast failover: replaces a leader whose process has exited without waiting for its lease to expire.
+//!
+//! A follower normally rejects votes until the leader's lease has expired, so that a slow leader is not disrupted. If
+//! the sessions to and from the leader's node have closed and its peer listener refuses connections, the leader is
+//! gone. Each follower then drops the lease, and the followers take turns to start a pre-vote. A follower grants the
+//! pre-vote only if it has also detected the exit, so one broken link cannot depose a leader.
+//!
+//! A dropped lease is not renewed until the next term, even if the leader sends heartbeats again. For that reason it is
+//! dropped only if the leader's node has also closed its own sessions to this node.
+//!
+//! Safety does not depend on this detection. The election is an ordinary one that starts earlier, and no read relies on
+//! the lease. Reads rely only on a replica not voting for another leader within [`VOTE_DELAY`] of its last response to
+//! the current one. See `docs/internals/replication.md`.
+
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use openraft::raft::{TransferLeaderRequest, VoteRequest};
+
+use super::Group;
+use super::membership::members_of;
+use crate::model::ReplicaId;
+use crate::raft::transport::VOTE_DELAY;
+use crate::raft::types::Vote;
+
+/// Delay before the first candidate's turn, so that the other followers can detect the exit too. Probing the listener
+/// takes up to 20 ms. A candidate that starts too early is rejected and must wait for all other turns.
+const FIRST_TURN_DELAY: Duration = Duration::from_millis(30);
+/// Interval between candidates' turns, long enough for a pre-vote and a vote including their fsyncs. Concurrent
+/// candidates could split the vote. Later turns are needed because the first candidate's log may be out of date.
+const TURN_INTERVAL: Duration = Duration::from_millis(40);
+/// Number of attempts per candidate. After that, the normal election timeout applies.
+const ATTEMPTS: usize = 5;
+/// A placeholder id that no replica has.
+const NO_REPLICA: u64 = 0;
+/// A leadership transfer has failed if the old leader has not seen a new term after this time.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// State of a replica's leadership transfers.
+#[derive(Debug, Default)]
+pub(crate) struct TransferState {
+    /// When a transfer was last requested.
+    pub requested_at: Option<Instant>,
+    /// The leader's vote and the time when the current transfer started.
+    started: Option<(Vote, Instant)>,
+}
+
+impl TransferState {
+    /// Records the start of a transfer. Repeating a transfer in the same term does not extend its timeout.
+    pub fn begin(&mut self, vote: Vote) {
+        let earlier = self.started.filter(|(earlier, _)| *earlier == vote);
+        self.started = earlier.or(Some((vote, Instant::now())));
+    }
+}
+
+impl Group {
+    /// Ends the term of a leader whose leadership transfer has timed out.
+    ///
+    /// During a transfer, openraft lets the leader neither accept proposals nor start an election, and the target's
+    /// vote request may never arrive. Voting for [`NO_REPLICA`] in the next term makes the leader a follower, and a
+    /// normal election follows.
+    pub(crate) fn abort_stalled_transfer(&self) {
+        let Some((former, at)) = self.transfer.lock().begun else {
+            return;
+        };
+        if self.metrics().vote != former {
+            self.transfer.lock().begun.take_if(|(vote, _)| *vote == former);
+        } else if at.elapsed() >= TRANSFER_TIMEOUT {
+            let request = VoteRequest {
+                vote: Vote::new(former.leader_id.term + 1, NO_REPLICA),
+                last_log_id: self.log().last(),
+                leadership_transfer: true,
+            };
+            // Do not wait for the response, which needs a disk write. If the request was not queued, the next check
+            // retries.
+            drop(self.raft().vote(request).now_or_never());
+        }
+    }
+}
+
+/// Elects a successor to the leader `dead`, whose process has exited.
+pub(crate) async fn replace_dead_leader(group: Group, dead: ReplicaId) {
+    let metrics = group.metrics();
+    let voters = members_of(&metrics).voters;
+    if metrics.current_leader != Some(dead.get()) || !voters.contains(&group.replica) {
+        return;
+    }
+    let former = metrics.vote;
+    // If the leader is in fact alive, it may still rely on this replica's last response.
+    tokio::time::sleep(VOTE_DELAY).await;
+    // A transfer request makes openraft drop the leader's lease. The request names no replica, so it starts no
+    // election.
+    let drop_lease = TransferLeaderRequest::new(former, NO_REPLICA, None);
+    if group.raft().handle_transfer_leader(drop_lease).await.is_err() {
+        // The local replica has stopped.
+        return;
+    }
+    let candidates: Vec<ReplicaId> = voters.into_iter().filter(|id| *id != dead).collect();
+    let Some(turn) = turn_of(&candidates, group.replica, group.id.get()) else {
+        return;
+    };
+    tokio::time::sleep(FIRST_TURN_DELAY + TURN_INTERVAL * turn).await;
+    let round = TURN_INTERVAL * u32::try_from(candidates.len()).unwrap_or(u32::MAX);
+    for _ in 0..ATTEMPTS {
+        // Another replica has started an election or become the leader.
+        if group.metrics().vote != former {
+            return;
+        }
+        if group.raft().trigger().elect(true).await.is_err() {
+            return;
+        }
+        tokio::time::sleep(round).await;
+    }
+}
+
+/// Returns this replica's position in the order of turns. The order varies by group to spread the new leaders over the
+/// nodes.
+fn turn_of(candidates: &[ReplicaId], own: ReplicaId, group: u64) -> Option<u32> {
+    let place = candidates.iter().position(|id| *id == own)?;
+    let first = usize::try_from(group).unwrap_or(0) % candidates.len();
+    u32::try_from((place + candidates.len() - first) % candidates.len()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn every_candidate_has_a_distinct_turn() {
+        for candidates in 1..6u64 {
+            let ids: Vec<ReplicaId> = (1..=candidates).map(|n| ReplicaId::new(10 * n)).collect();
+            let mut first = std::collections::BTreeSet::new();
+            for group in 0..candidates {
+                let mut turns: Vec<u32> = ids.iter().map(|id| turn_of(&ids, *id, group).unwrap()).collect();
+                first.insert(turns.iter().position(|turn| *turn == 0).unwrap());
+                turns.sort_unstable();
+                let all: Vec<u32> = (0..u32::try_from(candidates).unwrap()).collect();
+                assert_eq!(turns, all);
+            }
+            assert_eq!(first.len() as u64, candidates);
+        }
+        assert_eq!(turn_of(&[], ReplicaId::new(1), 3), None);
+        assert_eq!(turn_of(&[ReplicaId::new(2)], ReplicaId::new(1), 3), None);
+    }
+}

@@ -1,0 +1,40 @@
+//! Bootstraps a new group when its designated founder is unavailable.
+
+use std::collections::BTreeSet;
+use std::sync::Weak;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::Groups;
+use crate::model::ReplicaId;
+use crate::raft::group::Group;
+
+/// Time that the other initial voters wait for the founder to bootstrap the group.
+const FOUNDER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Bootstraps the group from this voter if the designated founder never starts, or fails before replicating an entry.
+///
+/// A replica that has already voted for the founder cannot bootstrap while it runs. It is stopped here, and bootstraps
+/// when the reconciler restarts it.
+pub(crate) async fn bootstrap_after_timeout(
+    groups: Weak<Groups>,
+    group: Group,
+    members: BTreeSet<ReplicaId>,
+    token: CancellationToken,
+) {
+    let wait = || token.run_until_cancelled(tokio::time::sleep(FOUNDER_TIMEOUT));
+    if wait().await.is_none() {
+        return;
+    }
+    if let Err(error) = group.bootstrap(&members).await {
+        tracing::warn!(group = %group.id, %error, "failed to bootstrap the group on this node");
+    }
+    if wait().await.is_some()
+        && group.log().has_only_voted()
+        && let Some(groups) = groups.upgrade()
+    {
+        tracing::warn!(group = %group.id, "received no entries from the founder; restarting the replica to bootstrap the group");
+        groups.stop(group.id).await;
+    }
+}

@@ -1,0 +1,605 @@
+//! The view of each shard that the upper layers read: positions, statistics and cached recent batches.
+//!
+//! Only the state machine writes to this view.
+
+pub(super) mod consumer_statuses;
+pub(super) mod in_flight;
+pub(super) mod subscriptions;
+
+use std::collections::{HashMap, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use tokio::sync::watch;
+
+use crate::machine::{ConsumerStatus, Epochs, ExpiryDeadlines, ShardMachine};
+use crate::model::{GroupId, Revision, Sequence, ShardId, StoredBatch, Term, TimeUs};
+use crate::wire::internal::SourceStamp;
+use consumer_statuses::ConsumerStatuses;
+use in_flight::InFlightPublishes;
+use subscriptions::Subscriptions;
+
+/// The state of a shard as of the last applied entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Positions {
+    /// First retained sequence. Advanced by trims.
+    pub floor: Sequence,
+    /// Next sequence to be written. Advanced by publishes.
+    pub tail: Sequence,
+    /// Term of the last applied entry that touched the shard.
+    pub term: Term,
+    /// Number of retained messages.
+    pub messages: u64,
+    /// Stored size of the retained messages.
+    pub bytes: u64,
+    /// Append time of the oldest retained message.
+    pub first_time: Option<TimeUs>,
+    /// Append time of the newest message, retained or not.
+    pub last_time: Option<TimeUs>,
+    /// Revision of the current configuration.
+    pub revision: Revision,
+    /// Deadlines at which an expire entry would next remove something.
+    pub due: ExpiryDeadlines,
+    /// Whether the stream is deleted but can still be restored. A closed shard rejects writes and linearizable reads.
+    pub closed: bool,
+    /// Maximum message age in microseconds.
+    pub max_age_us: Option<u64>,
+    /// How long message ids and idle producers are remembered for deduplication.
+    pub duplicate_window_us: u64,
+    pub producer_idle_us: u64,
+    /// Whether the shard has been removed. A removed shard rejects all reads and writes.
+    pub removed: bool,
+    /// The value of [`removed_messages`](Self::removed_messages) at or after the last deletion above the floor. A read
+    /// made at this value or later reflects every deletion.
+    pub last_deletion: u64,
+    /// Number of message ids in the deduplication window.
+    pub ids: u64,
+    /// Number of message ids purged so far. Copies in other clusters must purge them too.
+    pub ids_purged: u64,
+    /// Whether the shard may hold scheduled messages.
+    pub has_schedules: bool,
+}
+
+impl Positions {
+    /// Returns the state of a shard before its first entry.
+    pub const fn initial() -> Self {
+        Self {
+            floor: Sequence::FIRST,
+            tail: Sequence::FIRST,
+            term: Term::new(0),
+            messages: 0,
+            bytes: 0,
+            first_time: None,
+            last_time: None,
+            revision: Revision::new(0),
+            due: ExpiryDeadlines::NEVER,
+            closed: false,
+            max_age_us: None,
+            duplicate_window_us: 0,
+            producer_idle_us: 0,
+            removed: false,
+            last_deletion: 0,
+            ids: 0,
+            ids_purged: 0,
+            has_schedules: false,
+        }
+    }
+
+    /// Returns the state after an entry of `term`. Conservatively assumes that the entry deleted messages.
+    pub(super) fn of(machine: &ShardMachine, term: Term) -> Self {
+        let positions = Self {
+            floor: machine.floor(),
+            tail: machine.tail(),
+            term,
+            messages: machine.messages(),
+            bytes: machine.bytes(),
+            first_time: machine.first_time(),
+            last_time: machine.last_time(),
+            revision: machine.revision(),
+            due: machine.due(),
+            max_age_us: machine.config().limits.unwrap_or_default().max_age_us,
+            duplicate_window_us: machine.config().duplicate_window_us,
+            producer_idle_us: machine.config().producer_idle_us,
+            closed: machine.is_closed(),
+            removed: false,
+            last_deletion: 0,
+            ids: machine.ids() as u64,
+            ids_purged: machine.ids_purged(),
+            has_schedules: machine.has_schedules(),
+        };
+        Self {
+            last_deletion: positions.removed_messages(),
+            ..positions
+        }
+    }
+
+    /// Returns the number of messages trimmed or deleted so far. The count never decreases, and is equal on all
+    /// replicas that have applied the same entries.
+    pub fn removed_messages(&self) -> u64 {
+        self.tail.since(Sequence::FIRST).saturating_sub(self.messages)
+    }
+}
+
+/// Memory budget shared by the recent-batch caches of all shards on a node.
+#[derive(Debug)]
+pub struct RecentBudget {
+    used: AtomicUsize,
+    limit: usize,
+}
+
+impl RecentBudget {
+    /// Creates a budget of `limit` bytes.
+    pub fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self {
+            used: AtomicUsize::new(0),
+            limit,
+        })
+    }
+
+    /// Returns the number of bytes in use.
+    pub fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+}
+
+/// Cache of a shard's newest batches. The batches are contiguous and end at the tail.
+#[derive(Debug, Default)]
+struct RecentBatches {
+    batches: VecDeque<StoredBatch>,
+    bytes: usize,
+    /// Set by each push and cleared by each sweep. The cache is freed if there is no push between two sweeps.
+    fresh: bool,
+}
+
+/// Placeholder owner of a shard whose replica has left this node. No real group has this id.
+const NO_GROUP: GroupId = GroupId::new(u64::MAX);
+
+/// The handle through which the upper layers observe a shard on this node.
+#[derive(Debug)]
+pub struct ShardHandle {
+    pub shard: ShardId,
+    /// The group that owns the shard on this node. Changes when another group adopts the shard.
+    group: AtomicU64,
+    /// The previous owner, or 0 if there is none.
+    former: AtomicU64,
+    /// The group that will adopt the shard, or 0 if the shard is not sealed.
+    target: AtomicU64,
+    /// Id of the last shard move that the catalog is known to have aborted, or 0.
+    aborted_move: AtomicU64,
+    positions: watch::Sender<Positions>,
+    /// Epochs of all messages below the published tail.
+    epochs: Mutex<Epochs>,
+    consumers: RwLock<ConsumerStatuses>,
+    /// Position reached in each source stream, as of the published tail or earlier.
+    source_positions: Mutex<Arc<[SourceStamp]>>,
+    recent: Mutex<RecentBatches>,
+    budget: Arc<RecentBudget>,
+    /// Publishes that this node has proposed as the leader and not yet applied.
+    pub in_flight: Arc<InFlightPublishes>,
+    pub subscriptions: Arc<Subscriptions>,
+}
+
+impl ShardHandle {
+    pub fn new(shard: ShardId, group: GroupId, budget: Arc<RecentBudget>) -> Arc<Self> {
+        Arc::new(Self {
+            shard,
+            group: AtomicU64::new(group.get()),
+            former: AtomicU64::new(0),
+            target: AtomicU64::new(0),
+            aborted_move: AtomicU64::new(0),
+            positions: watch::Sender::new(Positions::initial()),
+            epochs: Mutex::default(),
+            consumers: RwLock::default(),
+            source_positions: Mutex::new(Arc::default()),
+            recent: Mutex::default(),
+            budget,
+            in_flight: Arc::default(),
+            subscriptions: Arc::default(),
+        })
+    }
+
+    /// Returns the group that owns the shard, according to the entries applied on this node.
+    pub fn group(&self) -> GroupId {
+        GroupId::new(self.group.load(Ordering::Acquire))
+    }
+
+    /// Returns whether the shard moved from `group` to its current owner.
+    pub fn came_from(&self, group: GroupId) -> bool {
+        let owner = self.group();
+        self.former.load(Ordering::Acquire) == group.get() && owner != group && owner != NO_GROUP
+    }
+
+    /// Returns the group that will adopt the shard, if the shard is sealed and not yet adopted.
+    pub fn target(&self) -> Option<GroupId> {
+        Some(self.target.load(Ordering::Acquire))
+            .filter(|id| *id != 0)
+            .map(GroupId::new)
+    }
+
+    /// Records that the catalog aborted the moves up to `move_id`. No replica has adopted the shard for those moves,
+    /// and none will.
+    pub fn mark_move_aborted(&self, move_id: u64) {
+        self.aborted_move.fetch_max(move_id, Ordering::AcqRel);
+    }
+
+    pub(super) fn is_move_aborted(&self, move_id: u64) -> bool {
+        move_id <= self.aborted_move.load(Ordering::Acquire)
+    }
+
+    /// Marks the shard as sealed for another group.
+    pub(super) fn mark_sealed(&self, target: GroupId) {
+        self.target.store(target.get(), Ordering::Release);
+    }
+
+    /// Sets the owning group, and the move target if the shard is sealed. Readers are not interrupted.
+    ///
+    /// The target is stored last, so a reader that sees no target also sees the new owner.
+    pub(super) fn set_owner(&self, to: GroupId, target: Option<GroupId>) {
+        let from = self.group.swap(to.get(), Ordering::AcqRel);
+        if from != to.get() {
+            self.former.store(from, Ordering::Release);
+        }
+        self.target.store(target.map_or(0, GroupId::get), Ordering::Release);
+    }
+
+    /// Returns the group that has adopted or will adopt the shard, unless that group is `asked`.
+    pub fn moved_to(&self, asked: GroupId) -> Option<GroupId> {
+        let target = self.target();
+        let owner = self.group();
+        target.or(Some(owner)).filter(|next| *next != asked)
+    }
+
+    /// Detaches the handle after the shard's local data was removed, and sends its readers to another replica. The
+    /// handle is never written again, even if the group gets a new replica on this node.
+    pub(super) fn detach(&self) {
+        self.set_owner(NO_GROUP, None);
+        self.clear_recent();
+        self.wake_readers();
+    }
+
+    /// Wakes waiting readers without a change, so that they notice that the replica has left this node.
+    pub(super) fn wake_readers(&self) {
+        self.positions.send_modify(|_| ());
+    }
+
+    /// Returns the state as of the last applied entry.
+    pub fn positions(&self) -> Positions {
+        *self.positions.borrow()
+    }
+
+    /// Returns a receiver that is notified when the positions change.
+    pub fn watch(&self) -> watch::Receiver<Positions> {
+        self.positions.subscribe()
+    }
+
+    /// Returns a tail and the epochs of all messages below it.
+    pub fn epochs(&self) -> (Epochs, Sequence) {
+        // Read the tail first, because epochs are published before it.
+        let tail = self.positions().tail;
+        (self.epochs.lock().clone(), tail)
+    }
+
+    /// Returns the position reached in each source stream. Every message up to those positions is below the current
+    /// tail.
+    pub fn source_positions(&self) -> Arc<[SourceStamp]> {
+        self.source_positions.lock().clone()
+    }
+
+    /// Returns the source positions together with a tail that covers them.
+    pub fn source_positions_and_tail(&self) -> (Arc<[SourceStamp]>, Sequence) {
+        let gathered = self.source_positions();
+        (gathered, self.positions().tail)
+    }
+
+    /// Publishes the source positions. The state machine calls this after [`publish`](Self::publish).
+    pub(super) fn publish_source_positions(&self, machine: &ShardMachine) {
+        if machine.has_source_positions() {
+            *self.source_positions.lock() = machine.source_positions().into();
+        }
+    }
+
+    /// Publishes the epochs. The state machine calls this before [`publish`](Self::publish).
+    pub(super) fn publish_epochs(&self, epochs: &Epochs) {
+        let mut known = self.epochs.lock();
+        if *known != *epochs {
+            known.clone_from(epochs);
+        }
+    }
+
+    /// Publishes the positions. The state machine calls this after writing to `state/` and before responding.
+    pub(super) fn publish(&self, positions: Positions) {
+        self.subscriptions.advance(positions.tail, || {
+            self.positions
+                .send_if_modified(|known| std::mem::replace(known, positions) != positions);
+        });
+    }
+
+    /// Returns a consumer's status as of the last applied entry.
+    pub fn consumer(&self, id: u64) -> Option<Arc<ConsumerStatus>> {
+        self.consumers.read().get(id)
+    }
+
+    /// Returns up to `max` consumers in name order, starting at `from`.
+    pub fn consumers_by_name(&self, from: Bound<&str>, max: usize) -> Vec<Arc<ConsumerStatus>> {
+        self.consumers.read().by_name(from, max)
+    }
+
+    /// Returns all consumers in id order.
+    pub fn consumers(&self) -> Vec<Arc<ConsumerStatus>> {
+        self.consumers.read().all()
+    }
+
+    /// Publishes the status of the `changed` consumers.
+    pub(super) fn publish_consumers(&self, machine: &ShardMachine, changed: &[u64]) {
+        if changed.is_empty() {
+            return;
+        }
+        self.consumers.write().update(machine, changed);
+    }
+
+    /// Publishes the status of every consumer.
+    pub(super) fn publish_all_consumers(&self, machine: &ShardMachine) {
+        *self.consumers.write() = ConsumerStatuses::of(machine);
+    }
+
+    /// Caches a batch that has just been written.
+    pub(super) fn push_recent(&self, batch: StoredBatch) {
+        self.subscriptions.record(&batch);
+        let mut recent = self.recent.lock();
+        if recent.batches.back().is_some_and(|b| b.end() != batch.base) {
+            self.clear_locked(&mut recent);
+        }
+        let size = batch.batch.len() + 128;
+        recent.bytes += size;
+        recent.fresh = true;
+        recent.batches.push_back(batch);
+        self.budget.used.fetch_add(size, Ordering::Relaxed);
+        while self.budget.used() > self.budget.limit {
+            let Some(front) = recent.batches.pop_front() else { break };
+            let size = front.batch.len() + 128;
+            recent.bytes -= size;
+            self.budget.used.fetch_sub(size, Ordering::Relaxed);
+        }
+    }
+
+    fn clear_locked(&self, recent: &mut RecentBatches) {
+        self.budget.used.fetch_sub(recent.bytes, Ordering::Relaxed);
+        recent.bytes = 0;
+        recent.batches.clear();
+    }
+
+    /// Empties the cache of recent batches, for example after a snapshot replaced the shard's data.
+    pub(super) fn clear_recent(&self) {
+        self.clear_locked(&mut self.recent.lock());
+    }
+
+    /// Frees the cache if no batch was added since the previous call. Called periodically.
+    pub(super) fn sweep_recent(&self) {
+        let mut recent = self.recent.lock();
+        if !std::mem::take(&mut recent.fresh) {
+            self.clear_locked(&mut recent);
+        }
+    }
+
+    /// Returns about `bytes_max` of cached batches, starting with the one that contains `from`. Returns `None` if that
+    /// batch is not cached.
+    pub fn recent_from(&self, from: Sequence, bytes_max: usize) -> Option<Vec<StoredBatch>> {
+        let recent = self.recent.lock();
+        if recent.batches.front().is_none_or(|b| b.base > from) {
+            return None;
+        }
+        let start = recent.batches.partition_point(|b| b.end() <= from);
+        let mut out = Vec::new();
+        let mut bytes = 0;
+        for batch in recent.batches.iter().skip(start) {
+            if !out.is_empty() && bytes + batch.batch.len() > bytes_max {
+                break;
+            }
+            bytes += batch.batch.len();
+            out.push(batch.clone());
+        }
+        (!out.is_empty()).then_some(out)
+    }
+}
+
+impl Drop for ShardHandle {
+    fn drop(&mut self) {
+        self.clear_locked(&mut self.recent.lock());
+    }
+}
+
+/// Number of lock stripes shared by all shards.
+const APPLY_LOCKS: usize = 1_024;
+
+/// The shards that have a replica on this node. A shard keeps its handle when it moves between groups.
+#[derive(Debug)]
+pub struct ShardDirectory {
+    shards: RwLock<HashMap<ShardId, Arc<ShardHandle>>>,
+    /// Striped locks, held while a replica changes a shard, so that two groups never change it concurrently.
+    apply_locks: Box<[Mutex<()>]>,
+    /// Shards that are hidden while a snapshot is installed, with the group that is installing it.
+    installing: Mutex<HashMap<ShardId, GroupId>>,
+}
+
+impl Default for ShardDirectory {
+    fn default() -> Self {
+        Self {
+            shards: RwLock::default(),
+            apply_locks: std::iter::repeat_with(Mutex::default).take(APPLY_LOCKS).collect(),
+            installing: Mutex::default(),
+        }
+    }
+}
+
+impl ShardDirectory {
+    pub fn get(&self, shard: ShardId) -> Option<Arc<ShardHandle>> {
+        self.shards.read().get(&shard).cloned()
+    }
+
+    pub fn all(&self) -> Vec<Arc<ShardHandle>> {
+        self.shards.read().values().cloned().collect()
+    }
+
+    /// Locks the shard. No other replica can change its data or published state until the guard is dropped.
+    pub(crate) fn lock(&self, shard: ShardId) -> MutexGuard<'_, ()> {
+        self.apply_locks[shard.get() as usize % APPLY_LOCKS].lock()
+    }
+
+    /// Returns whether an entry may have been written to `state/` without its positions being published yet.
+    pub fn is_applying(&self, shard: ShardId) -> bool {
+        self.apply_locks[shard.get() as usize % APPLY_LOCKS].is_locked()
+    }
+
+    /// Blocks until the shard's published positions cover everything that has been read from `state/` so far.
+    pub fn wait_for_apply(&self, shard: ShardId) {
+        drop(self.lock(shard));
+    }
+
+    /// Returns the shard's handle and assigns it to `group`. An existing handle is reused, so that its readers
+    /// continue. The caller must hold the shard's [lock](Self::lock).
+    pub(super) fn handle(
+        &self,
+        shard: ShardId,
+        (group, target): (GroupId, Option<GroupId>),
+        budget: &Arc<RecentBudget>,
+        positions: Positions,
+    ) -> Arc<ShardHandle> {
+        if let Some(handle) = self.get(shard) {
+            handle.hand_over(group, target);
+            return handle;
+        }
+        let handle = ShardHandle::new(shard, group, budget.clone());
+        handle.hand_over(group, target);
+        handle.publish(positions);
+        self.shards.write().insert(shard, handle.clone());
+        handle
+    }
+
+    pub(super) fn remove(&self, shard: ShardId) {
+        self.shards.write().remove(&shard);
+    }
+
+    /// Hides a shard whose data is about to be replaced by a snapshot of `group`, so that readers move to another
+    /// replica and do not mistake missing data for deletions. The caller must hold the shard's lock.
+    pub(super) fn begin_install(&self, shard: ShardId, group: GroupId) {
+        self.installing.lock().insert(shard, group);
+        self.detach_if(shard, |_| true);
+    }
+
+    /// Marks the group's snapshot installation as finished. All of its shards must have been published again.
+    pub(super) fn end_install(&self, group: GroupId) {
+        self.installing.lock().retain(|_, to| *to != group);
+    }
+
+    /// Returns the group that owns the shard on this node or is installing it from a snapshot.
+    pub(super) fn owner(&self, shard: ShardId) -> Option<GroupId> {
+        let arriving = || self.installing.lock().get(&shard).copied();
+        self.get(shard).map(|handle| handle.group()).or_else(arriving)
+    }
+
+    /// Detaches a shard whose local data was removed, if `group` owns it.
+    pub(super) fn detach(&self, shard: ShardId, group: GroupId) {
+        let _applying = self.lock(shard);
+        self.detach_if(shard, |owner| owner == group);
+    }
+
+    /// Detaches the shard if its owner satisfies `is_owner`. The caller must hold the shard's lock.
+    fn detach_if(&self, shard: ShardId, is_owner: impl FnOnce(GroupId) -> bool) {
+        if let Some(handle) = self.get(shard).filter(|handle| is_owner(handle.group())) {
+            self.remove(shard);
+            handle.abandon();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+
+    fn batch(base: u64, count: u32, size: usize) -> StoredBatch {
+        StoredBatch {
+            base: Sequence::new(base),
+            append_time: TimeUs::new(base),
+            term: Term::new(1),
+            record_count: count,
+            rejected: vec![],
+            batch: Bytes::from(vec![0; size]),
+            producer: None,
+        }
+    }
+
+    #[test]
+    fn recent_batches_are_bounded_and_found_by_sequence() {
+        let budget = RecentBudget::new(3_000);
+        let shard = ShardHandle::new(ShardId::new(1), GroupId::new(2), budget.clone());
+        for n in 0..10 {
+            shard.push_recent(batch(1 + n * 10, 10, 872));
+        }
+        assert_eq!(budget.used(), 3_000);
+        assert!(shard.recent_from(Sequence::new(1), 1 << 20).is_none());
+        let found = shard.recent_from(Sequence::new(95), 1 << 20).expect("newest batch");
+        assert_eq!(found[0].base, Sequence::new(91));
+        let found = shard.recent_from(Sequence::new(71), 1_000).expect("oldest kept batch");
+        assert_eq!((found[0].base, found.len()), (Sequence::new(71), 1));
+        assert!(shard.recent_from(Sequence::new(101), 1 << 20).is_none());
+        shard.sweep_recent();
+        assert!(shard.recent_from(Sequence::new(95), 1 << 20).is_some());
+        shard.sweep_recent();
+        assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn gap_clears_recent_batches() {
+        let budget = RecentBudget::new(1 << 20);
+        let shard = ShardHandle::new(ShardId::new(1), GroupId::new(2), budget.clone());
+        shard.push_recent(batch(1, 10, 100));
+        shard.push_recent(batch(21, 10, 100));
+        assert!(shard.recent_from(Sequence::new(1), 1 << 20).is_none());
+        drop(shard);
+        assert_eq!(budget.used(), 0);
+    }
+
+    /// The directory always holds the handle that is written to, even if a group regains a shard after its local
+    /// replica was replaced.
+    #[test]
+    fn shard_has_one_live_handle() {
+        let budget = RecentBudget::new(1 << 20);
+        let directory = ShardDirectory::default();
+        let (shard, a, b) = (ShardId::new(1), GroupId::new(7), GroupId::new(8));
+        let show = |group| directory.handle(shard, (group, None), &budget, Positions::initial());
+        let first = show(a);
+        assert!(Arc::ptr_eq(&first, &show(b)));
+        assert_eq!((first.group(), first.came_from(a)), (b, true));
+        first.push_recent(batch(1, 10, 100));
+        // Only the owning group can detach the shard.
+        directory.abandon(shard, a);
+        assert!(directory.get(shard).is_some());
+        directory.abandon(shard, b);
+        assert!(directory.get(shard).is_none());
+        let second = show(b);
+        second.leave_to(a);
+        assert_eq!((second.target(), second.went_on_from(b)), (Some(a), Some(a)));
+        assert!(Arc::ptr_eq(&second, &show(a)));
+        assert_eq!(
+            (second.group(), second.went_on_from(a), second.went_on_from(b)),
+            (a, None, Some(a))
+        );
+        assert!(Arc::ptr_eq(
+            &second,
+            &directory.get(shard).expect("the shard is in the directory")
+        ));
+        // The old handle stays detached, although its group has a local replica again.
+        assert!(first.group() != a && first.group() != b && !first.came_from(b));
+        assert_eq!(budget.used(), 0);
+        // A shard that is being installed from a snapshot is hidden, but its owner is known.
+        directory.begin_arrival(shard, b);
+        assert!(directory.get(shard).is_none());
+        assert_eq!((directory.owner(shard), second.group()), (Some(b), NOWHERE));
+        show(b);
+        directory.end_arrivals(b);
+        assert_eq!(directory.owner(shard), Some(b));
+    }
+}

@@ -1,0 +1,163 @@
+//! Notifies observers of changes to the catalog (the state of the metadata Raft group).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::machine::{MetaMachine, MetaOutcome};
+use crate::model::{GroupId, StreamId};
+use crate::wire::internal as pb;
+
+/// A change to the catalog.
+#[derive(Debug, Clone, PartialEq)]
+pub enum MetaChange {
+    Cluster(Arc<pb::ClusterRecord>),
+    Node(Arc<pb::NodeRecord>),
+    Group(Arc<pb::GroupRecord>),
+    GroupForgotten(GroupId),
+    /// The complete set of existing groups.
+    Groups(BTreeSet<GroupId>),
+    Stream(Arc<pb::StreamRecord>),
+    StreamForgotten(StreamId),
+    /// The complete set of existing streams.
+    Streams(BTreeSet<StreamId>),
+}
+
+/// Receives every catalog change, in order, after it has been applied.
+pub trait MetaObserver: Send + Sync + 'static {
+    /// Called once at startup with the whole catalog, then with each change. Must return quickly and must not block.
+    fn changed(&self, changes: &[MetaChange]);
+}
+
+/// Forwards changes from the local catalog replica to the observer.
+///
+/// A replica that replaces an earlier one on this node replays entries that the observer has already seen. Those
+/// entries are skipped, so the node's view of the cluster never moves backwards.
+pub struct CatalogPublisher {
+    observer: Arc<dyn MetaObserver>,
+    published: Mutex<Published>,
+}
+
+#[derive(Default)]
+struct Published {
+    /// Log index up to which the observer has seen the catalog.
+    index: u64,
+    /// Whether the current replica has yet to reach `index`.
+    behind: bool,
+}
+
+impl CatalogPublisher {
+    pub fn new(observer: Arc<dyn MetaObserver>) -> Self {
+        Self {
+            observer,
+            published: Mutex::default(),
+        }
+    }
+
+    /// Publishes the whole catalog as of log index `at`. Called when a replica starts or installs a snapshot.
+    pub fn publish_all(&self, meta: &MetaMachine, at: u64) {
+        let mut published = self.published.lock();
+        published.behind = at < published.index;
+        if !published.behind {
+            published.index = at;
+            self.observer.changed(&whole_catalog(meta));
+        }
+    }
+
+    /// Publishes the changes of an applied entry.
+    pub fn publish_changes(&self, meta: &MetaMachine, at: u64, changes: &[MetaChange]) {
+        let mut published = self.published.lock();
+        if at <= published.index {
+            return;
+        }
+        published.index = at;
+        match std::mem::take(&mut published.behind) {
+            // This is the first entry that the observer has not seen. The replica may have skipped changes to get here,
+            // so send the whole catalog.
+            true => self.observer.changed(&whole_catalog(meta)),
+            false => self.observer.changed(changes),
+        }
+    }
+}
+
+/// Returns the whole catalog as changes. The lists of groups and streams let an observer drop deleted records.
+fn whole_catalog(meta: &MetaMachine) -> Vec<MetaChange> {
+    let cluster = meta.cluster().cloned().map(MetaChange::Cluster);
+    let streams = meta.streams().filter_map(|s| StreamId::parse(&s.stream_id));
+    cluster
+        .into_iter()
+        .chain(meta.nodes().cloned().map(MetaChange::Node))
+        .chain(meta.groups().cloned().map(MetaChange::Group))
+        .chain(meta.streams().cloned().map(MetaChange::Stream))
+        .chain([groups_of(meta), MetaChange::Streams(streams.collect())])
+        .collect()
+}
+
+fn groups_of(meta: &MetaMachine) -> MetaChange {
+    MetaChange::Groups(meta.groups().map(|g| GroupId::new(g.group_id)).collect())
+}
+
+/// Derives the changes that a catalog command made from its outcome. Reporting extra changes is harmless.
+pub(crate) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChange> {
+    let mut out: Vec<MetaChange> = meta.cluster().cloned().map(MetaChange::Cluster).into_iter().collect();
+    let stream = match outcome {
+        MetaOutcome::Rejected(_) | MetaOutcome::StreamExisted(_) => return Vec::new(),
+        // These outcomes can affect any record. A new cluster version changes which shards a stream waits for, removing
+        // a node can lose groups, and a rescue can lose streams.
+        MetaOutcome::ClusterInitialised { .. }
+        | MetaOutcome::NodeRegistered { .. }
+        | MetaOutcome::NodeChanged(_)
+        | MetaOutcome::ClusterChanged(_) => return whole_catalog(meta),
+        MetaOutcome::GroupChanged(group) => {
+            let id = GroupId::new(group.group_id);
+            out.push(group_change(meta, id));
+            return out;
+        }
+        MetaOutcome::ShardMoved { stream, from, to } => {
+            out.extend([*from, *to].map(|id| group_change(meta, id)));
+            stream
+        }
+        MetaOutcome::ShardMoving(stream)
+        | MetaOutcome::StreamCreated(stream)
+        | MetaOutcome::StreamActivated(stream)
+        | MetaOutcome::StreamUpdated(stream)
+        | MetaOutcome::StreamRemoved(stream)
+        | MetaOutcome::StreamUndeleted(stream)
+        | MetaOutcome::StreamDoomed(stream)
+        | MetaOutcome::StreamForgotten(stream) => stream,
+    };
+    for shard in &stream.shards {
+        let moving = shard.moving.iter().flat_map(|m| [m.from_group, m.to_group]);
+        for id in moving.chain([shard.group_id]) {
+            out.push(group_change(meta, GroupId::new(id)));
+        }
+    }
+    if matches!(outcome, MetaOutcome::StreamForgotten(_)) {
+        // Lost groups that held no other shards were replaced, and their replacements are the newest groups.
+        let newest = meta.groups().rev().take(stream.shards.len());
+        out.extend(newest.cloned().map(MetaChange::Group));
+        // The source and target groups of the stream's shard moves may have been removed too.
+        out.push(groups_of(meta));
+    }
+    // Creating a copy may have quarantined an existing stream, which keeps the old shards. Publish it in the same batch
+    // so that those shards never appear orphaned.
+    let aside = stream.copy.as_ref().and_then(|copy| StreamId::parse(&copy.aside_id));
+    let aside = aside.filter(|_| matches!(outcome, MetaOutcome::StreamCreated(_)));
+    out.extend(aside.and_then(|id| meta.stream(id)).cloned().map(MetaChange::Stream));
+    // A cached outcome of a retried request holds an old version of the stream, so look up the current one.
+    if let Some(id) = StreamId::parse(&stream.stream_id) {
+        out.push(match meta.stream(id) {
+            Some(now) => MetaChange::Stream(now.clone()),
+            None => MetaChange::StreamForgotten(id),
+        });
+    }
+    out
+}
+
+fn group_change(meta: &MetaMachine, id: GroupId) -> MetaChange {
+    match meta.group(id) {
+        Some(group) => MetaChange::Group(group.clone()),
+        None => MetaChange::GroupForgotten(id),
+    }
+}

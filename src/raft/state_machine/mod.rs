@@ -1,0 +1,605 @@
+//! Implements openraft's state machine on top of the pure state machines in [`machine`].
+//!
+//! Each entry results in one atomic write to `state/`, which includes the applied marker. `state/` has no WAL, so after
+//! a crash it is behind the log and openraft replays the difference. Replay is deterministic, because the writes depend
+//! only on the entries and the group's own state.
+
+mod builder;
+pub(super) mod catalog;
+pub(super) mod load;
+pub(super) mod recording;
+pub(super) mod snapshot;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
+use openraft::alias::{SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::Notify;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use self::builder::Builder;
+use super::codec;
+use super::group::digests::LatestDigests;
+use super::log::GroupLog;
+use super::log::purge::PurgeHold;
+use super::shard::{Positions, RecentBudget, ShardDirectory, ShardHandle};
+use super::types::{Applied, LogId, Mainstem, StoredMembership};
+use crate::base::blocking::{TimeSlice, run_blocking, runs_in_place};
+use crate::base::metric_names as names;
+use crate::machine::{self, GroupOutcome, ShardMachine};
+use crate::model::{GroupId, LogIndex, ShardId, Term};
+use crate::storage::{StateBatch, StateDb, StorageError};
+use crate::wire::internal as pb;
+use catalog::{CatalogPublisher, changes};
+use load;
+use recording::{EntryChanges, RecordingSink, shard_of};
+use snapshot::{Content, GroupSnapshot, PinnedView};
+
+type SnapshotMeta = SnapshotMetaOf<Mainstem>;
+type Snapshot = SnapshotOf<Mainstem, GroupSnapshot>;
+
+fn io_error(e: StorageError) -> io::Error {
+    io::Error::other(e)
+}
+
+async fn flush(state: &StateDb) -> io::Result<()> {
+    let state = state.clone();
+    run_blocking(move || state.flush())
+        .await
+        .map_err(io::Error::other)?
+        .map_err(io_error)
+}
+
+/// Writes of at least this size may be slow or wait for a flush, so they must not block the thread's other tasks.
+const BLOCKING_BYTES: usize = 64 << 10;
+
+fn write(state: &StateDb, batch: StateBatch) -> io::Result<()> {
+    if (batch.bytes() < BLOCKING_BYTES && !state.may_stall()) || runs_in_place() {
+        state.write(batch)
+    } else {
+        tokio::task::block_in_place(|| state.write(batch))
+    }
+    .map_err(io_error)
+}
+
+fn machine_error(group: GroupId, id: &LogId, e: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{group}: entry {id}: {e}"))
+}
+
+/// How often a replica that waits for another group's seal rechecks without being notified.
+const SEAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Node-wide resources shared by all groups.
+#[derive(Clone)]
+pub struct GroupContext {
+    pub state: StateDb,
+    pub directory: Arc<ShardDirectory>,
+    pub recent: Arc<RecentBudget>,
+    /// Used only by the catalog group.
+    pub catalog: Arc<CatalogPublisher>,
+    /// Notified when a local replica applies a seal or installs a snapshot, which another replica may be waiting for.
+    pub seals: Arc<Notify>,
+    /// Cancels waits that would otherwise outlive their replica.
+    pub token: CancellationToken,
+}
+
+/// The applied state of one group on this node.
+pub struct GroupStateMachine {
+    group: GroupId,
+    context: GroupContext,
+    log: GroupLog,
+    machine: machine::GroupMachine,
+    /// The actual position of `state/`. Entries at or below it are skipped.
+    applied: Option<LogId>,
+    /// The last entry that openraft knows to be applied. A snapshot beyond it would make openraft purge too much.
+    known_applied: Option<LogId>,
+    membership: StoredMembership,
+    /// The last installed snapshot. The log starts after it.
+    installed: Option<LogId>,
+    /// The part of the log that must be kept for other replicas.
+    hold: Arc<PurgeHold>,
+    /// The snapshot up to which openraft may purge.
+    snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
+    digests: Arc<LatestDigests>,
+    apply_duration: metrics::Histogram,
+    /// Cancelled to stop the replica.
+    stop: CancellationToken,
+    /// Cancelled when this replica has stopped writing.
+    stopped: CancellationToken,
+    _stopped_guard: DropGuard,
+}
+
+impl GroupStateMachine {
+    /// Loads the group's state from `state/`.
+    pub fn open(group: GroupId, context: GroupContext, log: GroupLog) -> io::Result<Self> {
+        let state = &context.state;
+        let marker = match state.applied(group).map_err(io_error)? {
+            None => codec::AppliedMarker {
+                applied: None,
+                membership: StoredMembership::default(),
+                installed: None,
+            },
+            Some((_, raw)) => codec::AppliedMarker::decode(&raw)?,
+        };
+        let (applied, membership) = (marker.applied, marker.membership);
+        let machine = load::machine(group, state, &context.directory)?;
+        let (stop, ended) = (context.token.child_token(), CancellationToken::new());
+        if let Some(meta) = machine.meta() {
+            context.catalog.show(meta, applied.map_or(0, |id| id.index));
+        }
+        // openraft requires a snapshot if the log has been purged. At startup, everything in `state/` is durable.
+        let reported = reported(applied, marker.installed, &log);
+        let snapshot = log.purged().and(reported).map(|id| SnapshotMeta {
+            last_log_id: Some(id),
+            last_membership: members_at(reported, &membership),
+        });
+        let opened = Self {
+            group,
+            context,
+            log,
+            machine,
+            applied,
+            known_applied: reported,
+            membership,
+            installed: marker.installed,
+            hold: Arc::default(),
+            snapshot: Arc::new(Mutex::new(snapshot)),
+            digests: Arc::default(),
+            apply_duration: metrics::histogram!(names::RAFT_APPLY_DURATION_SECONDS),
+            stop,
+            _stopped_guard: ended.clone().drop_guard(),
+            stopped: ended,
+        };
+        opened.publish_all()?;
+        // Clean up after a snapshot installation that was interrupted before it changed anything.
+        opened.context.directory.end_arrivals(group);
+        Ok(opened)
+    }
+
+    /// Returns the token that stops the replica and interrupts its waits.
+    pub fn stop_token(&self) -> CancellationToken {
+        self.stop.clone()
+    }
+
+    /// Returns the token that is cancelled once the replica has stopped writing.
+    pub fn stopped_token(&self) -> CancellationToken {
+        self.stopped.clone()
+    }
+
+    /// Returns the last installed snapshot. The log must be aligned with it before the replica starts.
+    pub fn installed(&self) -> Option<LogId> {
+        self.installed
+    }
+
+    /// Returns the membership as of the last applied entry.
+    pub fn membership(&self) -> &StoredMembership {
+        &self.membership
+    }
+
+    /// Returns the tracker of log entries that other replicas need. [`Group`](crate::raft::Group) keeps it up to date.
+    pub fn hold(&self) -> Arc<PurgeHold> {
+        self.hold.clone()
+    }
+
+    /// Returns the digests from the latest consistency check.
+    pub fn digests(&self) -> Arc<LatestDigests> {
+        self.digests.clone()
+    }
+
+    /// Defers committed entries that depend on another group, so that this replica can start before that group does.
+    pub fn defer_blocked_entries(&self) -> io::Result<()> {
+        match load::first_blocked_entry(&self.log, self.applied, &self.context.state)? {
+            Some(index) => self.log.forget_committed(index),
+            None => Ok(()),
+        }
+    }
+
+    fn reported(&self) -> Option<LogId> {
+        reported(self.applied, self.installed, &self.log)
+    }
+
+    /// Reloads and republishes the group's state after a snapshot has replaced it.
+    fn reload(&mut self) -> io::Result<()> {
+        let loaded = load::machine(self.group, &self.context.state, &self.context.directory)?;
+        let before = std::mem::replace(&mut self.machine, loaded);
+        for shard in before.shards().map(ShardMachine::shard) {
+            if self.machine.shard(shard).is_none() {
+                let _applying = self.context.directory.applying(shard);
+                self.retire(shard);
+            }
+        }
+        self.publish_all()?;
+        self.context.directory.end_arrivals(self.group);
+        if let Some(meta) = self.machine.meta() {
+            self.context.catalog.show(meta, self.applied.map_or(0, |id| id.index));
+        }
+        Ok(())
+    }
+
+    /// Publishes every shard that `state/` assigns to this group.
+    fn publish_all(&self) -> io::Result<()> {
+        let term = self.applied.map_or(Term::new(0), |a| Term::new(a.leader_id.term));
+        for machine in self.machine.shards() {
+            let shard = machine.shard();
+            let _applying = self.context.directory.applying(shard);
+            // Another group's replica may have adopted it since it was loaded.
+            if self.context.state.owner_of(shard).map_err(io_error)? != Some(self.group) {
+                continue;
+            }
+            let at = Positions::of(machine, term);
+            let handle = self.handle(shard, machine, at);
+            handle.clear_recent();
+            handle.publish_epochs(machine.epochs());
+            handle.publish_all_consumers(machine);
+            handle.publish(at);
+            handle.publish_gathered(machine);
+        }
+        Ok(())
+    }
+
+    fn handle(&self, shard: ShardId, machine: &ShardMachine, at: Positions) -> Arc<ShardHandle> {
+        let context = &self.context;
+        let target = machine.seal().map(|seal| GroupId::new(seal.to_group));
+        context
+            .directory
+            .handle(shard, (self.group, target), &context.recent, at)
+    }
+
+    /// Removes a shard from the directory, unless another group has adopted it.
+    fn retire(&self, shard: ShardId) {
+        let directory = &self.context.directory;
+        if let Some(handle) = directory.get(shard).filter(|handle| handle.group() == self.group) {
+            let mut last = handle.positions();
+            last.removed = true;
+            handle.clear_recent();
+            handle.publish(last);
+            directory.remove(shard);
+        }
+    }
+
+    /// Waits until the local replica of another group has applied the entry that `command` depends on, if any.
+    async fn wait_for_dependency(&self, command: &pb::GroupCommand) -> io::Result<()> {
+        loop {
+            let mut woken = std::pin::pin!(self.context.seals.notified());
+            woken.as_mut().enable();
+            let Some(group) = load::waits_for(command, &self.context.state)? else {
+                return Ok(());
+            };
+            tokio::select! {
+                () = woken => {}
+                () = tokio::time::sleep(SEAL_POLL_INTERVAL) => {}
+                () = self.stop.cancelled() => {
+                    return Err(io::Error::other(format!("{}: stopped while waiting for {group}", self.group)));
+                }
+            }
+        }
+    }
+
+    /// Checks the invariant that another group adopts a shard only after this replica has applied its seal.
+    fn check_ownership(&self, id: &LogId, shard: ShardId) -> io::Result<()> {
+        let owner = self.context.directory.owner(shard);
+        let elsewhere = owner.is_some_and(|owner| owner != self.group);
+        let open = |machine: &ShardMachine| machine.seal().is_none();
+        if elsewhere && self.machine.shard(shard).is_some_and(open) {
+            let why = format!("{shard} belongs to another group but was not sealed in this one");
+            return Err(machine_error(self.group, id, why));
+        }
+        Ok(())
+    }
+
+    /// Applies a command and writes its changes together with the applied marker.
+    fn apply_command(&mut self, id: &LogId, command: &pb::GroupCommand, mut batch: StateBatch) -> io::Result<Applied> {
+        let shard = command.op.as_ref().and_then(shard_of);
+        let directory = self.context.directory.clone();
+        let _applying = shard.map(|shard| directory.applying(shard));
+        if let Some(shard) = shard {
+            self.check_ownership(id, shard)?;
+        }
+        let (applied, entry_changes) = self.run_command(id, command, shard, &mut batch)?;
+        self.write_applied(id, batch)?;
+        self.publish(entry_changes);
+        if matches!(applied, Applied::Command(GroupOutcome::Sealed { .. })) {
+            self.context.seals.notify_waiters();
+        }
+        self.digests.note(id.index, &applied);
+        Ok(applied)
+    }
+
+    fn write_applied(&mut self, id: &LogId, mut batch: StateBatch) -> io::Result<()> {
+        self.applied = Some(*id);
+        batch.set_applied(self.group, LogIndex::new(id.index), &self.marker());
+        write(&self.context.state, batch)
+    }
+
+    fn run_command(
+        &mut self,
+        id: &LogId,
+        command: &pb::GroupCommand,
+        shard: Option<ShardId>,
+        batch: &mut StateBatch,
+    ) -> io::Result<(Applied, EntryChanges)> {
+        let term = Term::new(id.leader_id.term);
+        let mut entry_changes = EntryChanges {
+            term,
+            shard,
+            ..EntryChanges::default()
+        };
+        let mut sink = RecordingSink {
+            inner: batch,
+            batches: &mut entry_changes.batches,
+            holes: &mut entry_changes.holes,
+            consumers: &mut entry_changes.consumers,
+        };
+        let outcome = self
+            .machine
+            .apply(&self.context.state.apply_view(), &mut sink, term, command)
+            .map_err(|e| machine_error(self.group, id, e))?;
+        entry_changes.is_adopted = matches!(outcome, GroupOutcome::Adopted { .. });
+        if let GroupOutcome::Meta(outcome) = &outcome
+            && let Some(meta) = self.machine.meta()
+        {
+            entry_changes.meta = changes(meta, outcome);
+        }
+        Ok((Applied::Command(outcome), entry_changes))
+    }
+
+    /// Publishes an entry's changes after they have been written.
+    fn publish(&mut self, entry_changes: EntryChanges) {
+        if let Some(shard) = entry_changes.shard {
+            match self.machine.shard(shard) {
+                None => self.retire(shard),
+                Some(machine) => {
+                    if let Some(seal) = machine.seal() {
+                        // A sealed shard no longer changes in this group, and another group may already own its handle.
+                        let handle = self.context.directory.get(shard);
+                        if let Some(handle) = handle.filter(|handle| handle.group() == self.group) {
+                            handle.leave_to(GroupId::new(seal.to_group));
+                        }
+                        return;
+                    }
+                    let mut at = Positions::of(machine, entry_changes.term);
+                    let handle = self.handle(shard, machine, at);
+                    // Deletions do not invalidate cached batches, because readers look up deletions separately.
+                    if !entry_changes.holes {
+                        at.last_deletion = handle.positions().last_deletion;
+                    }
+                    for batch in entry_changes.batches {
+                        handle.push_recent(batch);
+                    }
+                    handle.publish_epochs(machine.epochs());
+                    match entry_changes.is_adopted {
+                        true => handle.publish_all_consumers(machine),
+                        false => handle.publish_consumers(machine, &entry_changes.consumers),
+                    }
+                    handle.publish(at);
+                    handle.publish_gathered(machine);
+                }
+            }
+        }
+        if let Some(meta) = self.machine.meta().filter(|_| !entry_changes.meta.is_empty()) {
+            let at = self.applied.map_or(0, |id| id.index);
+            self.context.catalog.changed(meta, at, &entry_changes.meta);
+        }
+    }
+
+    fn marker(&self) -> Bytes {
+        codec::encode_marker(self.applied.as_ref(), &self.membership, self.installed.as_ref())
+    }
+}
+
+/// Returns the applied position to report to openraft.
+///
+/// After a power failure `state/` may be ahead of the log, and openraft would purge the log up to that position. The
+/// position is therefore clamped to the end of the log, provided that the log is aligned with the installed snapshot.
+fn reported(applied: Option<LogId>, installed: Option<LogId>, log: &GroupLog) -> Option<LogId> {
+    if log.has_intact_start() && installed <= log.purged() {
+        applied.min(log.last())
+    } else {
+        applied
+    }
+}
+
+/// Returns the membership to report, with its log id clamped to `reported`. Otherwise openraft would treat the log's
+/// entry for the same change as outdated.
+fn members_at(reported: Option<LogId>, members: &StoredMembership) -> StoredMembership {
+    StoredMembership::new(reported.min(*members.log_id()), members.membership().clone())
+}
+
+impl RaftStateMachine<Mainstem> for GroupStateMachine {
+    type SnapshotData = GroupSnapshot;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembershipOf<Mainstem>), io::Error> {
+        self.known_applied = self.reported();
+        Ok((self.known_applied, members_at(self.known_applied, &self.membership)))
+    }
+
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
+    where
+        Strm: Stream<Item = Result<EntryResponder<Mainstem>, io::Error>> + Unpin + OptionalSend,
+    {
+        let mut slice = TimeSlice::start();
+        while let Some(next) = entries.next().await {
+            let (entry, responder) = next?;
+            let id = entry.log_id;
+            self.known_applied = Some(id);
+            // Do not drain a long queue: once stopped, this data may be opened by another replica or deleted.
+            if self.stop.is_cancelled() {
+                return Err(io::Error::other(format!(
+                    "{}: stopped before {id} was applied",
+                    self.group
+                )));
+            }
+            if self.applied >= Some(id) {
+                if let Some(responder) = responder {
+                    responder.send(Applied::Done);
+                }
+                continue;
+            }
+            if let Some(last) = self.applied.filter(|last| last.index + 1 != id.index)
+                && self.log.purged().is_some_and(|purged| purged.index > last.index)
+            {
+                let why = format!(
+                    "it does not follow the last applied entry, {last}, and the entries in between have been purged"
+                );
+                return Err(machine_error(self.group, &id, why));
+            }
+            let batch = self.context.state.batch();
+            let applied = match entry.payload {
+                EntryPayload::Blank => {
+                    self.write_applied(&id, batch)?;
+                    Applied::Done
+                }
+                EntryPayload::Membership(membership) => {
+                    self.membership = StoredMembership::new(Some(id), membership);
+                    self.write_applied(&id, batch)?;
+                    Applied::Done
+                }
+                EntryPayload::Normal(proposal) => {
+                    let command =
+                        pb::GroupCommand::decode(proposal.0).map_err(|e| machine_error(self.group, &id, e))?;
+                    self.wait_for_dependency(&command).await?;
+                    self.apply_command(&id, &command, batch)?
+                }
+            };
+            self.log.set_applied(id.index);
+            if let Some(responder) = responder {
+                responder.send(applied);
+            }
+            slice.yield_if_spent().await;
+        }
+        self.apply_duration.record(slice.elapsed().as_secs_f64());
+        Ok(())
+    }
+
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
+        if !force {
+            // Triggered after a flush. The snapshot covers only durable state, so nothing has to be written.
+            let durable = self.context.state.durable_applied(self.group)?.get();
+            let index = self.hold.limit(durable.min(self.known_applied?.index))?;
+            let upto = |made: &SnapshotMeta| Some(made.last_log_id?.index);
+            let current = self.snapshot.lock().as_ref().and_then(upto);
+            if current >= Some(index) {
+                return None;
+            }
+            if self.membership.log_id().is_some_and(|id| id.index > index) {
+                // The membership at that index is no longer known. Wait for the next flush.
+                return None;
+            }
+            let last_log_id = match self.log.id_at(index) {
+                Ok(id) => Some(id),
+                Err(e) => {
+                    tracing::warn!(group = %self.group, error = %e, "the log cannot be purged up to the flushed state");
+                    return None;
+                }
+            };
+            return Some(Builder {
+                meta: SnapshotMeta {
+                    last_log_id,
+                    last_membership: self.membership.clone(),
+                },
+                shards: self.machine.shards().len(),
+                snapshot: self.snapshot.clone(),
+                flush: None,
+            });
+        }
+        Some(Builder {
+            meta: SnapshotMeta {
+                last_log_id: self.applied.min(self.known_applied),
+                last_membership: self.membership.clone(),
+            },
+            shards: self.machine.shards().len(),
+            snapshot: self.snapshot.clone(),
+            flush: Some(self.context.state.clone()),
+        })
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        self.try_create_snapshot_builder(true)
+            .await
+            .expect("a forced snapshot builder is always created")
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: GroupSnapshot) -> Result<(), io::Error> {
+        self.known_applied = self.known_applied.max(meta.last_log_id);
+        if self.applied >= meta.last_log_id {
+            if let Content::Received(staged) = snapshot.content {
+                staged.discard();
+            }
+            // openraft still purges the log up to the snapshot. The purged entries must therefore be durable, and this
+            // replica needs a snapshot that covers them in case it becomes the leader.
+            flush(&self.context.state).await?;
+            advance_snapshot(&self.snapshot, meta);
+            return Ok(());
+        }
+        let staged = match snapshot.content {
+            Content::Received(staged) => staged,
+            Content::Pinned(pin) => pin.copy_to(&self.context.state).await?,
+            Content::Local => {
+                let what = format!("{}: a snapshot without its data cannot be installed", self.group);
+                return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+            }
+        };
+        self.applied = meta.last_log_id;
+        self.membership = meta.last_membership.clone();
+        self.installed = meta.last_log_id;
+        let index = LogIndex::new(meta.last_log_id.map_or(0, |l| l.index));
+        // A shard that is sealed here but absent from the snapshot has been adopted on the sender. Keep it, because the
+        // local replica of its new group may not have applied the adoption yet.
+        let sealed = self.machine.shards().filter(|shard| shard.seal().is_some());
+        let sealed: BTreeSet<ShardId> = sealed.map(ShardMachine::shard).collect();
+        // From here on, no other local replica changes these shards.
+        for shard in staged.shard_ids() {
+            let _applying = self.context.directory.applying(shard);
+            self.context.directory.begin_arrival(shard, self.group);
+        }
+        let (state, marker) = (self.context.state.clone(), self.marker());
+        let switch = run_blocking(move || state.install_group(staged, &sealed, index, &marker));
+        switch.await.map_err(io::Error::other)?.map_err(io_error)?;
+        self.reload()?;
+        *self.snapshot.lock() = Some(meta.clone());
+        self.log.set_applied(index.get());
+        self.context.seals.notify_waiters();
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
+        if self.snapshot.lock().is_none() {
+            return Ok(None);
+        }
+        // Take a view of the current state. No entry is applied concurrently.
+        let Some(pin) = PinnedView::new(&self.context.state, &self.context.directory, self.group).await? else {
+            return Ok(None);
+        };
+        Ok(Some(Snapshot {
+            meta: SnapshotMeta {
+                last_log_id: self.reported(),
+                last_membership: self.membership.clone(),
+            },
+            snapshot: GroupSnapshot {
+                shards: self.machine.shards().len(),
+                bytes: self.machine.shards().map(ShardMachine::bytes).sum(),
+                content: Content::Pinned(pin),
+            },
+        }))
+    }
+}
+
+/// Records `meta` as the current snapshot, unless there already is a later one.
+fn advance_snapshot(snapshot: &Mutex<Option<SnapshotMeta>>, meta: &SnapshotMeta) {
+    let mut current = snapshot.lock();
+    if current.as_ref().and_then(|m| m.last_log_id) < meta.last_log_id {
+        *current = Some(meta.clone());
+    }
+}
+
+/// The registry's groups, by id.
+pub(super) type GroupMap = BTreeMap<GroupId, super::group::Group>;

@@ -1,0 +1,5 @@
+//! DESCRIBE THIS MODULE.
+
+pub(crate) mod progress;
+pub(crate) mod receive;
+pub(crate) mod send;

@@ -1,0 +1,274 @@
+//! Cluster administration: status, events, node management and settings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{broadcast, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::streams::check_request_id;
+use crate::base::reason;
+use crate::broker::namespace_or_default;
+use crate::control::operations::{DEFAULT_TIMEOUT, ReportQuery, TIMEOUT_MAX, Target};
+use crate::control::reports::Watcher;
+use crate::model::GroupId;
+use crate::model::limits::PAGE_SIZE_MAX;
+use crate::service::{Service, ServiceError, SessionKind, SessionStream, drained};
+use crate::wire::{internal as pb, v1};
+
+const DEFAULT_PAGE_SIZE: u32 = PAGE_SIZE_MAX;
+/// Largest page size that a client may request, for compatibility. The page is still capped at `PAGE_SIZE_MAX`.
+const REQUESTED_PAGE_SIZE_MAX: u32 = 10_000;
+/// Maximum number of events buffered for one client.
+const EVENTS_MAX: usize = 256;
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// Delay between a change and its evaluation, so that a leader election is reported as one event.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
+
+fn bad(message: impl Into<String>) -> ServiceError {
+    ServiceError::new(reason::BAD_REQUEST, message)
+}
+
+fn timeout(requested: Option<u64>) -> Result<Duration, ServiceError> {
+    match requested.map(Duration::from_micros) {
+        None => Ok(DEFAULT_TIMEOUT),
+        Some(requested) if requested <= TIMEOUT_MAX => Ok(requested),
+        Some(requested) => Err(bad(format!(
+            "patience_us must be at most {} s, not {} s",
+            TIMEOUT_MAX.as_secs(),
+            requested.as_secs()
+        ))),
+    }
+}
+
+fn require_node(node: &str) -> Result<(), ServiceError> {
+    if node.is_empty() {
+        return Err(bad("specify a node by name or ID; `mainstem cluster nodes` lists them"));
+    }
+    Ok(())
+}
+
+fn no_target() -> ServiceError {
+    bad("specify a shard (stream and index) or a group")
+}
+
+/// Compares the cluster state at each interval and sends the differences, until the client disconnects or the node
+/// stops.
+async fn watch(
+    service: Arc<Service>,
+    interval: Duration,
+    output: mpsc::Sender<Result<v1::ClusterEvent, ServiceError>>,
+) {
+    let mut draining = service.draining.clone();
+    let mut changes = service.broker.view().watch();
+    let mut local = service.operations.groups().events();
+    let mut watcher = Watcher::default();
+    let poll = async {
+        service
+            .operations
+            .events(&mut watcher, interval.min(DEFAULT_TIMEOUT))
+            .await;
+        let first = v1::ClusterEvent {
+            time_us: service.broker.clock().now_us(),
+            text: "watching".to_owned(),
+            kind: Some(v1::cluster_event::Kind::Watching(v1::Watching {
+                revision: service.broker.view().cluster().map_or(0, |c| c.revision),
+            })),
+        };
+        if output.send(Ok(first)).await.is_err() {
+            return;
+        }
+        loop {
+            tokio::select! {
+                () = output.closed() => return,
+                () = tokio::time::sleep(interval) => {}
+                changed = changes.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    tokio::time::sleep(DEBOUNCE_DELAY).await;
+                }
+                event = local.recv() => {
+                    if matches!(event, Err(broadcast::error::RecvError::Closed)) {
+                        return;
+                    }
+                    tokio::time::sleep(DEBOUNCE_DELAY).await;
+                }
+            }
+            changes.borrow_and_update();
+            local = local.resubscribe();
+            for event in service
+                .operations
+                .events(&mut watcher, interval.min(DEFAULT_TIMEOUT))
+                .await
+            {
+                if output.send(Ok(event)).await.is_err() {
+                    return;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        () = poll => {}
+        () = drained(&mut draining) => {
+            // The client may have disconnected or stopped reading.
+            let _ = output.try_send(Err(ServiceError::stopping()));
+        }
+    }
+}
+
+impl Service {
+    /// Streams the cluster's events from now on.
+    pub fn watch_events(
+        self: &Arc<Self>,
+        request: &v1::WatchEventsRequest,
+    ) -> Result<SessionStream<ReceiverStream<Result<v1::ClusterEvent, ServiceError>>>, ServiceError> {
+        let interval = request.interval_us.map_or(DEFAULT_INTERVAL, Duration::from_micros);
+        if !(INTERVAL_MIN..=INTERVAL_MAX).contains(&interval) {
+            return Err(bad(format!(
+                "interval_us must be {} ms to {} s, not {} ms",
+                INTERVAL_MIN.as_millis(),
+                INTERVAL_MAX.as_secs(),
+                interval.as_millis()
+            )));
+        }
+        let permit = self.open_session(SessionKind::Watch)?;
+        let (output, events) = mpsc::channel(EVENTS_MAX);
+        self.tasks.spawn("watch", watch(self.clone(), interval, output));
+        Ok(SessionStream {
+            responses: ReceiverStream::new(events),
+            _permit: permit,
+        })
+    }
+}
+
+impl Service {
+    pub async fn get_cluster(&self, _: v1::GetClusterRequest) -> Result<v1::GetClusterResponse, ServiceError> {
+        self.ensure_member()?;
+        Ok(self.operations.cluster().await)
+    }
+
+    pub async fn list_nodes(&self, request: v1::ListNodesRequest) -> Result<v1::ListNodesResponse, ServiceError> {
+        self.ensure_member()?;
+        let timeout = timeout(request.patience_us)?;
+        let nodes = self.operations.nodes(request.include_removed, timeout).await;
+        Ok(v1::ListNodesResponse { nodes })
+    }
+
+    pub async fn get_report(&self, request: v1::GetReportRequest) -> Result<v1::GetReportResponse, ServiceError> {
+        self.ensure_member()?;
+        if request.stream.is_empty() && !request.shards.is_empty() {
+            return Err(bad("shard indexes require a stream name"));
+        }
+        let query = ReportQuery {
+            stream: (!request.stream.is_empty())
+                .then(|| (namespace_or_default(&request.namespace).to_owned(), request.stream)),
+            shards: request.shards,
+            page_size: match request.page_size {
+                0 => DEFAULT_PAGE_SIZE,
+                n if n <= REQUESTED_PAGE_SIZE_MAX => n.min(PAGE_SIZE_MAX),
+                n => {
+                    return Err(bad(format!(
+                        "page_size is 1 to {PAGE_SIZE_MAX} (0 means {PAGE}), not {n}"
+                    )));
+                }
+            } as usize,
+            after: request.page_token,
+            page_only: request.page_only,
+            timeout: timeout(request.patience_us)?,
+        };
+        let report = self.operations.report(&query).await.map_err(ServiceError::from)?;
+        Ok(report)
+    }
+
+    pub async fn step_down(&self, request: v1::StepDownRequest) -> Result<v1::StepDownResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let target = match request.target.ok_or_else(no_target)? {
+            v1::step_down_request::Target::Shard(shard) => Target::Shard(shard),
+            v1::step_down_request::Target::GroupId(group) => Target::Group(GroupId::new(group)),
+        };
+        let done = self.operations.step_down(&target, &request.to_node).await;
+        done.map_err(ServiceError::from)
+    }
+
+    pub async fn move_replica(&self, request: v1::MoveReplicaRequest) -> Result<v1::MoveReplicaResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let target = match request.target.ok_or_else(no_target)? {
+            v1::move_replica_request::Target::Shard(shard) => Target::Shard(shard),
+            v1::move_replica_request::Target::GroupId(group) => Target::Group(GroupId::new(group)),
+        };
+        require_node(&request.from_node)?;
+        require_node(&request.to_node)?;
+        let done = self
+            .operations
+            .move_replica(
+                &target,
+                &request.from_node,
+                &request.to_node,
+                request.whole_group,
+                check_request_id(request.request_id)?,
+            )
+            .await;
+        done.map_err(ServiceError::from)
+    }
+
+    pub async fn drain_node(&self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        require_node(&request.node)?;
+        let id = check_request_id(request.request_id)?;
+        let operations = &self.operations;
+        let node = operations.drain_node(&request.node, request.leaders_only, id).await;
+        Ok(v1::DrainNodeResponse {
+            node: Some(node.map_err(ServiceError::from)?),
+        })
+    }
+
+    pub async fn undrain_node(&self, request: v1::UndrainNodeRequest) -> Result<v1::UndrainNodeResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        require_node(&request.node)?;
+        let id = check_request_id(request.request_id)?;
+        let node = self.operations.undrain_node(&request.node, id).await;
+        Ok(v1::UndrainNodeResponse {
+            node: Some(node.map_err(ServiceError::from)?),
+        })
+    }
+
+    pub async fn remove_node(&self, request: v1::RemoveNodeRequest) -> Result<v1::RemoveNodeResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        require_node(&request.node)?;
+        let id = check_request_id(request.request_id)?;
+        let node = self
+            .operations
+            .remove_node(&request.node, request.force, request.accept_loss, id)
+            .await;
+        Ok(v1::RemoveNodeResponse {
+            node: Some(node.map_err(ServiceError::from)?),
+        })
+    }
+
+    pub async fn update_settings(
+        &self,
+        request: v1::UpdateSettingsRequest,
+    ) -> Result<v1::UpdateSettingsResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let update = pb::UpdateSettings {
+            meta_voters_max: request.meta_voters_max,
+            replace_after_us: request.replace_after_us,
+            moves_per_node_max: request.moves_per_node_max,
+        };
+        if update == pb::UpdateSettings::default() {
+            return Err(bad("specify at least one setting to change"));
+        }
+        let id = check_request_id(request.request_id)?;
+        let settings = self.operations.update_settings(update, id).await;
+        Ok(v1::UpdateSettingsResponse {
+            settings: Some(settings.map_err(ServiceError::from)?),
+        })
+    }
+
+    pub async fn plan(&self, _: v1::PlanRequest) -> Result<v1::PlanResponse, ServiceError> {
+        Ok(self.operations.plan().await)
+    }
+}

@@ -1,0 +1,363 @@
+//! Mirror administration: create, list, promote, rejoin and detach.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::streams::check_request_id;
+use crate::base::reason;
+use crate::broker::namespace_or_default;
+use crate::control::failover;
+use crate::control::mirrors::localize_sources;
+use crate::control::view::StreamView;
+use crate::service::{Service, ServiceError};
+use crate::wire::internal::CopyRole;
+use crate::wire::{internal as pb, spec, v1};
+
+/// Time to wait for a promotion to take effect.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time that a planned promotion waits for a lagging mirror.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
+/// Number of epochs that a forced promotion skips after a rescue. It exceeds the number that a rescue can have lost.
+const EPOCHS_SKIPPED: u64 = 1_000;
+/// Maximum lag for a planned promotion. The stream cannot be written until the mirror has caught up.
+const LAG_US_MAX: u64 = 5_000_000;
+
+fn failed(why: impl Into<String>) -> ServiceError {
+    ServiceError::new(reason::MIRROR_FAILED, why)
+}
+
+fn role_of(copy: &pb::StreamCopy) -> v1::MirrorRole {
+    match copy.role() {
+        CopyRole::Writer => v1::MirrorRole::Writer,
+        CopyRole::Mirror => v1::MirrorRole::Mirror,
+        CopyRole::Fenced => v1::MirrorRole::Fenced,
+        CopyRole::HandingOver => v1::MirrorRole::HandingOver,
+        CopyRole::Aside => v1::MirrorRole::Aside,
+    }
+}
+
+impl Service {
+    pub async fn create_mirror(
+        &self,
+        request: v1::CreateMirrorRequest,
+    ) -> Result<v1::CreateMirrorResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let request_id = check_request_id(request.request_id)?;
+        let namespace = namespace_or_default(&request.namespace);
+        let origin = self.operations.describe_in(&request.cluster, namespace, &request.name);
+        let origin = origin.await.map_err(|why| {
+            failed(format!(
+                "stream {:?} of cluster {:?} cannot be mirrored: {why}",
+                request.name, request.cluster
+            ))
+        })?;
+        let Some(wanted) = origin.spec else {
+            return Err(failed(format!(
+                "cluster {:?} did not return the stream's settings",
+                request.cluster
+            )));
+        };
+        let nodes = u32::try_from(self.nodes().len()).unwrap_or(u32::MAX).max(1);
+        let own = self.broker.view().cluster().unwrap_or_default().cluster_name;
+        let wanted = v1::StreamSpec {
+            replicas: match request.replicas {
+                0 => wanted.replicas.min(nodes),
+                some => some,
+            },
+            placement: request.placement,
+            sources: localize_sources(&wanted, (&request.cluster, &own)),
+            ..wanted
+        };
+        let wanted = spec::normalise(&wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
+        let allowed = self.operations.may_mirror(&request.cluster, &origin.stream_id).await;
+        allowed.map_err(|why| failed(format!("stream {:?} cannot be mirrored: {why}", request.name)))?;
+        let copy = pb::StreamCopy {
+            role: CopyRole::Mirror.into(),
+            cluster: request.cluster.clone(),
+            ..pb::StreamCopy::default()
+        };
+        let created = self.control.create_mirror(wanted, origin.stream_id, copy, request_id);
+        let (mut stream, existed) = created.await.map_err(ServiceError::from)?;
+        if existed {
+            let follow = |own: &pb::StreamCopy| failover::follow(own, &request.cluster);
+            let changed = self
+                .control
+                .change_copy(stream.id, follow)
+                .await
+                .map_err(ServiceError::from)?;
+            let cannot = |why| {
+                failed(format!(
+                    "mirror {:?} cannot follow another cluster: {why}",
+                    request.name
+                ))
+            };
+            stream = changed.map_err(cannot)?.unwrap_or(stream);
+        }
+        Ok(v1::CreateMirrorResponse {
+            mirror: Some(self.mirror(&stream).await),
+        })
+    }
+
+    pub async fn list_mirrors(&self, request: v1::ListMirrorsRequest) -> Result<v1::ListMirrorsResponse, ServiceError> {
+        self.ensure_member()?;
+        let namespace = namespace_or_default(&request.namespace);
+        let copied = self.operations.copied().await;
+        let is_requested = |source: &v1::GatheredSource| {
+            source.namespace == namespace && (request.name.is_empty() || source.name == request.name)
+        };
+        let streams = match request.name.is_empty() {
+            true => {
+                let copies = self.broker.view().copies().into_iter();
+                let mut copies: Vec<_> = copies.filter(|stream| stream.spec.namespace == namespace).collect();
+                copies.sort_by_key(|stream| stream.spec.name.clone());
+                copies
+            }
+            false => vec![self.stream(namespace, &request.name).await?],
+        };
+        Ok(v1::ListMirrorsResponse {
+            mirrors: self.mirrors(&streams, copied.mirrored).await,
+            silent_nodes: copied.silent,
+            sources: copied.gathered.into_iter().filter(is_requested).collect(),
+        })
+    }
+
+    async fn mirrors(&self, streams: &[Arc<StreamView>], followed: Vec<pb::MirroredShard>) -> Vec<v1::Mirror> {
+        let mut shards: HashMap<String, Vec<v1::MirrorShard>> = HashMap::new();
+        for shard in followed {
+            shards.entry(shard.stream_id).or_default().extend(shard.shard);
+        }
+        let described = self
+            .describe_all(&streams.iter().map(|s| &**s).collect::<Vec<_>>())
+            .await;
+        let mirrors = streams.iter().zip(described).map(|(stream, described)| {
+            let copy = stream.copy.clone().unwrap_or_default();
+            let followed = shards.remove(&described.stream_id).unwrap_or_default();
+            let is_followed = copy.role() == CopyRole::Mirror;
+            let shard_of = |shard: &v1::Shard| {
+                let known = followed.iter().find(|followed| followed.index == shard.index).cloned();
+                known.unwrap_or_else(|| v1::MirrorShard {
+                    index: shard.index,
+                    tail: shard.tail,
+                    problem: match is_followed {
+                        true => "replication has not started: the shard's leader is unknown".into(),
+                        false => String::new(),
+                    },
+                    ..v1::MirrorShard::default()
+                })
+            };
+            v1::Mirror {
+                namespace: stream.spec.namespace.clone(),
+                name: stream.spec.name.clone(),
+                stream_id: described.stream_id.clone(),
+                role: role_of(&copy).into(),
+                epoch: failover::epoch_of(copy.epoch).number,
+                promoting: copy.hand_over != 0 && is_followed,
+                cluster: copy.cluster,
+                shards: described.shards.iter().map(shard_of).collect(),
+            }
+        });
+        mirrors.collect()
+    }
+
+    async fn mirror(&self, stream: &Arc<StreamView>) -> v1::Mirror {
+        let followed = self.operations.copied().await.mirrored;
+        let mirrors = self.mirrors(std::slice::from_ref(stream), followed).await;
+        mirrors.into_iter().next().unwrap_or_default()
+    }
+
+    pub async fn promote_mirror(
+        &self,
+        request: v1::PromoteMirrorRequest,
+    ) -> Result<v1::PromoteMirrorResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let stream = self.stream(&request.namespace, &request.name).await?;
+        let token = rand::random_range(1..=u64::MAX);
+        let cannot = |why: String| failed(format!("stream {:?} cannot be promoted: {why}", request.name));
+        if !request.force
+            && let Some(copy) = stream.copy.as_ref().filter(|_| stream.written_elsewhere().is_some())
+        {
+            failover::request_promotion(copy, token).map_err(cannot)?;
+            self.wait_up_to_date(&stream).await?;
+            let origin = &copy.cluster;
+            let conflict = self.operations.retention_conflict(&stream, origin).await;
+            let conflict = conflict.map_err(|why| {
+                cannot(format!(
+                    "its consumers cannot be compared with those in cluster {origin:?}: {why}. Try again, or use --force if \
+                     that cluster is lost"
+                ))
+            })?;
+            if let Some(conflict) = conflict {
+                return Err(cannot(conflict));
+            }
+        }
+        if stream.spec.retention() == v1::RetentionPolicy::Interest && !self.has_consumers(&stream).await? {
+            return Err(cannot(
+                "it has interest retention and no consumers in this cluster, so every message would be deleted; create them first"
+                    .into(),
+            ));
+        }
+        // Other clusters may know epochs of this cluster that the rescue has lost.
+        let skipped = if stream.rescued_revision == 0 {
+            0
+        } else {
+            EPOCHS_SKIPPED
+        };
+        let decide = |own: &pb::StreamCopy| match request.force {
+            true => failover::force_promotion(own, token).map(|mut copy| {
+                copy.epoch.iter_mut().for_each(|epoch| epoch.number += skipped);
+                Some(copy)
+            }),
+            false => failover::request_promotion(own, token).map(Some),
+        };
+        let decided = self
+            .control
+            .change_copy(stream.id, decide)
+            .await
+            .map_err(ServiceError::from)?;
+        decided.map_err(cannot)?;
+        let stream = self.wait_promoted(&stream).await?;
+        tracing::warn!(stream = %stream.spec.name, forced = request.force, "the stream is now written in this cluster");
+        Ok(v1::PromoteMirrorResponse {
+            mirror: Some(self.mirror(&stream).await),
+        })
+    }
+
+    /// Waits briefly until a mirror lags by at most `LAG_US_MAX`.
+    async fn wait_up_to_date(&self, stream: &Arc<StreamView>) -> Result<(), ServiceError> {
+        let started = Instant::now();
+        let is_late = |shard: &v1::MirrorShard| {
+            !shard.problem.is_empty() || shard.behind_us.is_none_or(|behind| behind > LAG_US_MAX)
+        };
+        loop {
+            let mirror = self.mirror(stream).await;
+            let Some(late) = mirror.shards.into_iter().find(is_late) else {
+                return Ok(());
+            };
+            if started.elapsed() < CATCH_UP_TIMEOUT {
+                tokio::time::sleep(CATCH_UP_TIMEOUT / 20).await;
+                continue;
+            }
+            let why = match late.problem.is_empty() {
+                true => format!("it is {} s behind", late.behind_us.unwrap_or_default() / 1_000_000),
+                false => late.problem,
+            };
+            return Err(failed(format!(
+                "shard {} of stream {:?} is not up to date: {why}. Wait for it to catch up, or use force, which \
+                 leaves the unreplicated messages in the other cluster",
+                late.index, stream.spec.name
+            )));
+        }
+    }
+
+    /// Waits until the stream is writable in this cluster.
+    async fn wait_promoted(&self, stream: &StreamView) -> Result<Arc<StreamView>, ServiceError> {
+        let view = self.broker.view();
+        let mut changes = view.watch();
+        let wait = async {
+            loop {
+                changes.borrow_and_update();
+                let now = view
+                    .stream_by_id(stream.id)
+                    .ok_or_else(|| failed("the stream was removed"))?;
+                let copy = now.copy.clone().unwrap_or_default();
+                match copy.role() {
+                    CopyRole::Writer if now.is_copy_settled() => return Ok(now),
+                    CopyRole::Mirror if copy.hand_over == 0 => {
+                        return Err(failed(format!(
+                            "the other cluster rejected the failover: {}",
+                            copy.refused
+                        )));
+                    }
+                    CopyRole::Writer
+                    | CopyRole::Mirror
+                    | CopyRole::Fenced
+                    | CopyRole::HandingOver
+                    | CopyRole::Aside => {}
+                }
+                if changes.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        let timeout = tokio::time::timeout(PROMOTION_TIMEOUT, wait).await;
+        timeout.unwrap_or_else(|_| {
+            let message = format!(
+                "the promotion did not take effect within {} s; it continues in the background, and `mainstem mirror \
+                 status` shows its progress",
+                PROMOTION.as_secs()
+            );
+            Err(ServiceError::new(reason::NOT_SETTLED, message))
+        })
+    }
+
+    pub async fn rejoin_mirror(
+        &self,
+        request: v1::RejoinMirrorRequest,
+    ) -> Result<v1::RejoinMirrorResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let cannot = |why: String| failed(format!("stream {:?} cannot rejoin: {why}", request.name));
+        self.control.catch_up().await.map_err(ServiceError::from)?;
+        let stream = self.stream(&request.namespace, &request.name).await?;
+        let stream = self.with_copy_settled(stream).await;
+        let own = stream.copy.clone().unwrap_or_default();
+        let next = failover::rejoin(&own).map_err(cannot)?;
+        if !stream.is_copy_settled() {
+            return Err(cannot(
+                "some of its shards do not know yet that another cluster writes it: try again".into(),
+            ));
+        }
+        let compared = self.operations.compare_copies(&stream, &own.cluster);
+        let compared = compared.await.map_err(cannot)?;
+        let own_messages = compared.iter().map(|(tail, common)| tail.since(*common)).sum();
+        let aside_from = (0..).zip(&compared).filter(|(_, (tail, common))| tail > common);
+        let aside_from = aside_from.map(|(shard, (_, common))| (shard, common.get())).collect();
+        let (stream, aside) = match own_messages {
+            0 => {
+                // The comparison is valid only if the copy has not changed since.
+                let changed = self.control.change_copy(stream.id, |now| match *now == own {
+                    true => Ok(Some(next.clone())),
+                    false => Err("it was changed concurrently: try again".to_owned()),
+                });
+                let changed = changed.await.map_err(ServiceError::from)?.map_err(cannot)?;
+                (changed.unwrap_or(stream), String::new())
+            }
+            _ => {
+                let view = self.broker.view();
+                let name = |n: u64| format!("{}-aside-{n}", stream.spec.name);
+                let is_free = |n: &u64| view.stream(&stream.spec.namespace, &name(*n)).is_none();
+                let aside = (1..).find(is_free).map(name).unwrap_or_default();
+                let set = self.control.set_aside(&stream, aside.clone(), next).await;
+                (set.map_err(ServiceError::from)?, aside)
+            }
+        };
+        tracing::warn!(stream = %stream.spec.name, cluster = own.cluster, aside, "the stream now mirrors another cluster");
+        Ok(v1::RejoinMirrorResponse {
+            mirror: Some(self.mirror(&stream).await),
+            aside,
+            aside_messages: own_messages,
+            aside_from,
+        })
+    }
+
+    pub async fn detach_mirror(
+        &self,
+        request: v1::DetachMirrorRequest,
+    ) -> Result<v1::DetachMirrorResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let stream = self.stream(&request.namespace, &request.name).await?;
+        let token = rand::random_range(1..=u64::MAX);
+        let detach = |own: &pb::StreamCopy| failover::detach(own, token).map(Some);
+        let detached = self
+            .control
+            .change_copy(stream.id, detach)
+            .await
+            .map_err(ServiceError::from)?;
+        detached.map_err(|why| failed(format!("stream {:?} cannot be detached: {why}", request.name)))?;
+        let stream = self.wait_promoted(&stream).await?;
+        tracing::warn!(stream = %stream.spec.name, "the mirror is now an independent stream");
+        Ok(v1::DetachMirrorResponse {
+            mirror: Some(self.mirror(&stream).await),
+        })
+    }
+}

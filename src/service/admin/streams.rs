@@ -1,0 +1,434 @@
+//! Stream administration: create, describe, list, update, delete and purge.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use prost::{Message, length_delimiter_len};
+
+use crate::base::reason;
+use crate::broker::error::PublishError;
+use crate::broker::read::lookup::Consistency;
+use crate::broker::{ShardAccess, namespace_or_default};
+use crate::control::PurgeUpto;
+use crate::control::reports::ClusterState;
+use crate::control::view::StreamView;
+use crate::model::limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX, REQUEST_ID_BYTES_MAX};
+use crate::model::{GroupId, Sequence, StreamId};
+use crate::service::outgoing::RESPONSE_BYTES_MAX;
+use crate::service::{Service, ServiceError};
+use crate::wire::{spec, v1};
+
+const PAGE: u32 = PAGE_SIZE_DEFAULT;
+const PAGE_MAX: u32 = PAGE_SIZE_MAX;
+/// Size of a page without its streams, which is mostly the next page token.
+const PAGE_OVERHEAD: usize = 1 << 10;
+
+impl Service {
+    /// Returns the shards to purge, each with its tail after a read barrier. The barrier detects a stale view of the
+    /// stream's name. Messages after the tail are kept, however late the purge is applied.
+    async fn shards_to_purge(
+        &self,
+        request: &v1::PurgeStreamRequest,
+    ) -> Result<Vec<(ShardAccess, Sequence)>, ServiceError> {
+        let broker = &self.broker;
+        let pauses = broker.clock().standstills();
+        let mut retries = 0;
+        let mut expected_id = request.stream_id.clone();
+        loop {
+            let stream = self.stream(&request.namespace, &request.name).await?;
+            let id = stream.id.to_string();
+            if !expected_id.is_empty() && expected_id != id {
+                let message = format!(
+                    "the name {:?} now belongs to another stream; nothing was purged",
+                    request.name
+                );
+                return Err(ServiceError::new(reason::STREAM_NOT_FOUND, message));
+            }
+            expected_id = id;
+            self.check_writes(&stream)?;
+            let shards = broker.shards_of(&stream, &request.shards)?;
+            let barriers = shards
+                .iter()
+                .map(|shard| broker.ready(shard, Consistency::Linearizable));
+            match try_join_all(barriers).await {
+                // During the pause, the client may have repeated the purge on another node and then published.
+                Ok(_) if broker.clock().standstills() != pauses => {
+                    let message = "the node has just resumed from a pause; nothing was purged, try again";
+                    return Err(ServiceError::new(reason::STOPPING, message));
+                }
+                Ok(shards) => {
+                    let with_tail = |access: ShardAccess| {
+                        let tail = access.positions().tail;
+                        (access, tail)
+                    };
+                    return Ok(shards.into_iter().map(with_tail).collect());
+                }
+                Err(error) => self.refresh_view_or_fail(error.into(), &mut retries).await?,
+            }
+        }
+    }
+
+    /// Converts a purge error. A shard also reports "removed" if another cluster has just become the writer of its
+    /// stream.
+    fn purge_error(&self, access: &ShardAccess, error: PublishError) -> ServiceError {
+        if matches!(error, PublishError::Removed)
+            && let Some(stream) = self.broker.view().stream_of(access.place.shard)
+            && stream.state == v1::StreamState::Active
+            && let Err(refusal) = self.check_writes(&stream)
+        {
+            return refusal;
+        }
+        error.into()
+    }
+
+    /// Describes a stream, including the statistics of its shards.
+    async fn describe(&self, stream: &StreamView) -> v1::Stream {
+        let described = self.describe_all(&[stream]).await;
+        described.into_iter().next().unwrap_or_default()
+    }
+
+    /// Describes several streams. Shard statistics come from the leaders, or else from any replica that responds in
+    /// time.
+    pub(crate) async fn describe_all(&self, streams: &[&StreamView]) -> Vec<v1::Stream> {
+        let operations = &self.operations;
+        let places: Vec<_> = streams.iter().flat_map(|s| s.shards.iter().copied()).collect();
+        let groups: BTreeSet<GroupId> = places.iter().map(|place| place.group).collect();
+        let gathered = operations.gather_shards(&places).await;
+        let cluster = ClusterState::new(&gathered);
+        let reports: HashMap<GroupId, v1::GroupReport> = groups
+            .iter()
+            .filter_map(|group| Some((*group, operations.group_report(&cluster, *group)?)))
+            .collect();
+        streams.iter().map(|s| stream_of(s, &cluster, &reports)).collect()
+    }
+}
+
+impl Service {
+    /// Builds a page of at most `size` streams that fits in one response. Sets the next page token if any of `found`
+    /// are left over.
+    async fn page(
+        &self,
+        found: &mut Vec<Arc<StreamView>>,
+        size: usize,
+        key: impl Fn(&StreamView) -> String,
+    ) -> v1::ListStreamsResponse {
+        let before = found.len();
+        found.truncate(size);
+        let mut streams = self.describe_all(&found.iter().map(|s| &**s).collect::<Vec<_>>()).await;
+        streams.truncate(fitting(&streams, RESPONSE_BYTES_MAX - PAGE_OVERHEAD));
+        let more = streams.len() < before;
+        v1::ListStreamsResponse {
+            next_page_token: next_token(more, streams.len().checked_sub(1).and_then(|last| found.get(last)), key),
+            streams,
+        }
+    }
+}
+
+/// Returns how many leading messages fit in `bytes_max`, but at least one.
+fn fitting<M: Message>(messages: &[M], bytes_max: usize) -> usize {
+    let mut bytes = 0;
+    let fits = |message: &&M| {
+        let size = message.encoded_len();
+        bytes += 1 + length_delimiter_len(size) + size;
+        bytes <= bytes_max
+    };
+    messages.iter().take_while(fits).count().max(1)
+}
+
+fn stream_of(
+    stream: &StreamView,
+    cluster: &ClusterState<'_>,
+    groups: &HashMap<GroupId, v1::GroupReport>,
+) -> v1::Stream {
+    let shards = stream.shards.iter().map(|place| {
+        let mut shard = v1::Shard {
+            index: place.index,
+            shard_id: place.shard.get(),
+            group_id: place.group.get(),
+            floor: 1,
+            tail: 1,
+            message_ids_max: Some(spec::ids_max(&stream.spec).into()),
+            ..v1::Shard::default()
+        };
+        if let Some(at) = cluster.shard(place.group, place.shard.get()) {
+            shard.floor = at.floor;
+            shard.tail = at.tail;
+            shard.messages = at.messages;
+            shard.bytes = at.bytes;
+            shard.first_time_us = at.first_time_us;
+            shard.last_time_us = at.last_time_us;
+            shard.message_ids = at.message_ids;
+        }
+        if let Some(group) = groups.get(&place.group) {
+            shard.leader_node = group.leader_node;
+            shard.term = group.term;
+            shard.replicas = group.replicas.iter().map(replica_of).collect();
+        }
+        shard
+    });
+    v1::Stream {
+        spec: Some(stream.spec.clone()),
+        stream_id: stream.id.to_string(),
+        epoch: stream.epoch.get(),
+        revision: stream.revision.get(),
+        created_us: stream.created.get(),
+        state: stream.state.into(),
+        removed_until_us: (stream.state == v1::StreamState::Removed).then(|| stream.removed_until.get()),
+        map: Some(v1::ShardMap::from(&stream.map)),
+        shards: shards.collect(),
+        written_in: stream
+            .written_elsewhere()
+            .map(|copy| copy.cluster.clone())
+            .unwrap_or_default(),
+    }
+}
+
+fn replica_of(replica: &v1::ReplicaReport) -> v1::Replica {
+    let state = match replica.state() {
+        v1::ReplicaState::Current => "current",
+        v1::ReplicaState::Lagging => "lagging",
+        v1::ReplicaState::Offline => "offline",
+        v1::ReplicaState::Damaged => "damaged",
+        v1::ReplicaState::NotRunning => "starting",
+        v1::ReplicaState::Waiting => "waiting",
+        v1::ReplicaState::Unspecified => "unknown",
+    };
+    v1::Replica {
+        replica_id: replica.replica_id,
+        node_id: replica.node_id,
+        leader: replica.leader,
+        state: state.to_owned(),
+        lag_entries: replica.lag_entries.unwrap_or(0),
+        lag_bytes: replica.lag_bytes.unwrap_or(0),
+        lag_us: replica.lag_us.unwrap_or(0),
+        node_name: replica.node_name.clone(),
+        learner: !replica.voter,
+    }
+}
+
+impl Service {
+    pub async fn create_stream(
+        &self,
+        request: v1::CreateStreamRequest,
+    ) -> Result<v1::CreateStreamResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let spec = request
+            .spec
+            .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "a stream needs a spec with at least a name"))?;
+        let spec = self.with_bucket_defaults(spec).await?;
+        let (stream, existed) = self
+            .control
+            .create_stream(spec, check_request_id(request.request_id)?)
+            .await
+            .map_err(ServiceError::from)?;
+        Ok(v1::CreateStreamResponse {
+            stream: Some(self.describe(&stream).await),
+            existed,
+        })
+    }
+
+    pub async fn get_stream(&self, request: v1::GetStreamRequest) -> Result<v1::GetStreamResponse, ServiceError> {
+        self.ensure_member()?;
+        let stream = self
+            .control
+            .find(namespace_or_default(&request.namespace), &request.name)
+            .await
+            .map_err(ServiceError::from)
+            .map_err(|refusal| {
+                self.with_cluster_hint(refusal, namespace_or_default(&request.namespace), &request.name)
+            })?;
+        Ok(v1::GetStreamResponse {
+            stream: Some(self.describe(&stream).await),
+        })
+    }
+
+    pub async fn list_streams(&self, request: v1::ListStreamsRequest) -> Result<v1::ListStreamsResponse, ServiceError> {
+        self.ensure_member()?;
+        let size = match request.page_size {
+            0 => PAGE,
+            n if n <= PAGE_MAX => n,
+            n => {
+                return Err(ServiceError::new(
+                    reason::BAD_REQUEST,
+                    format!("page_size is 1 to {PAGE_MAX} (0 means {PAGE}), not {n}"),
+                ));
+            }
+        } as usize;
+        let namespace = namespace_or_default(&request.namespace);
+        let view = self.broker.view();
+        if request.include_removed {
+            // Removed streams are not in the name index. There are few, so sort them together with the active streams.
+            let mut all: Vec<_> = view
+                .all_streams()
+                .into_iter()
+                .filter(|s| s.spec.namespace == namespace && s.spec.name.starts_with(&request.name_prefix))
+                .collect();
+            all.sort_by_key(|s| (s.spec.name.clone(), s.id));
+            let mut page: Vec<_> = all
+                .into_iter()
+                .skip_while(|s| !request.page_token.is_empty() && page_key(s) <= request.page_token)
+                .take(size + 1)
+                .collect();
+            return Ok(self.page(&mut page, size, page_key).await);
+        }
+        let after = (!request.page_token.is_empty()).then_some(request.page_token.as_str());
+        let mut page = view.list(namespace, &request.name_prefix, after, size + 1);
+        Ok(self.page(&mut page, size, |s| s.spec.name.clone()).await)
+    }
+
+    pub async fn update_stream(
+        &self,
+        request: v1::UpdateStreamRequest,
+    ) -> Result<v1::UpdateStreamResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let spec = request
+            .spec
+            .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "an update needs a spec with the stream's name"))?;
+        let paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
+        let stream = self
+            .control
+            .update_stream(
+                spec,
+                &paths,
+                (&request.stream_id, request.expected_revision),
+                check_request_id(request.request_id)?,
+            )
+            .await
+            .map_err(ServiceError::from)?;
+        Ok(v1::UpdateStreamResponse {
+            stream: Some(self.describe(&stream).await),
+        })
+    }
+
+    pub async fn delete_stream(
+        &self,
+        request: v1::DeleteStreamRequest,
+    ) -> Result<v1::DeleteStreamResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let stream = self
+            .control
+            .remove_stream(
+                namespace_or_default(&request.namespace),
+                &request.name,
+                request.grace_us,
+                (request.stream_id, request.expected_revision),
+                check_request_id(request.request_id)?,
+            )
+            .await
+            .map_err(ServiceError::from)?;
+        Ok(v1::DeleteStreamResponse {
+            stream: Some(self.describe(&stream).await),
+        })
+    }
+
+    pub async fn undelete_stream(
+        &self,
+        request: v1::UndeleteStreamRequest,
+    ) -> Result<v1::UndeleteStreamResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        if let Some(id) = &request.stream_id
+            && StreamId::parse(id).is_none()
+        {
+            return Err(ServiceError::new(
+                reason::BAD_REQUEST,
+                format!("{id:?} is not a stream id: expected 32 hex digits"),
+            ));
+        }
+        let stream = self
+            .control
+            .undelete_stream(
+                namespace_or_default(&request.namespace),
+                &request.name,
+                request.stream_id,
+                check_request_id(request.request_id)?,
+            )
+            .await
+            .map_err(ServiceError::from)?;
+        Ok(v1::UndeleteStreamResponse {
+            stream: Some(self.describe(&stream).await),
+        })
+    }
+
+    pub async fn purge_stream(&self, request: v1::PurgeStreamRequest) -> Result<v1::PurgeStreamResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let upto = match request.upto {
+            None => PurgeUpto::Everything,
+            Some(v1::purge_stream_request::Upto::BeforeSequence(n)) => PurgeUpto::Before(Sequence::new(n)),
+            Some(v1::purge_stream_request::Upto::Keep(n)) => PurgeUpto::Keep(n),
+            Some(v1::purge_stream_request::Upto::OnlySequence(n)) => PurgeUpto::Only(Sequence::new(n)),
+        };
+        if matches!(upto, PurgeUpto::Only(_)) {
+            self.require_version_2("removing a single message")?;
+        }
+        let shards = self.shards_to_purge(&request).await?;
+        if matches!(upto, PurgeUpto::Only(_)) && (shards.len() != 1 || !request.filter.is_empty()) {
+            let what = "to remove a single message, specify exactly one shard and no filter";
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
+        }
+        let mut purged = 0;
+        for (done, (access, tail)) in shards.iter().enumerate() {
+            let shard = access.place.shard;
+            let purge = upto
+                .for_shard(shard, &request.filter, *tail)
+                .map_err(ServiceError::from)?;
+            let purging = self.broker.purge_at_leader(access, purge);
+            let result = purging.await.map_err(|error| self.purge_error(access, error));
+            purged += result.map_err(|refusal| match done {
+                0 => refusal,
+                // A retry would also purge the messages published to the earlier shards since.
+                _ => refusal.half_done(),
+            })?;
+        }
+        Ok(v1::PurgeStreamResponse {
+            purged_messages: purged,
+        })
+    }
+}
+
+/// Checks the length of a request ID, which the catalog keeps for deduplication.
+pub(crate) fn check_request_id(request_id: String) -> Result<String, ServiceError> {
+    if request_id.len() > REQUEST_ID_BYTES_MAX {
+        return Err(ServiceError::new(
+            reason::BAD_REQUEST,
+            format!(
+                "a request id may have at most {REQUEST_ID_BYTES_MAX} bytes, not {}; use a UUID, for example",
+                request_id.len()
+            ),
+        ));
+    }
+    Ok(request_id)
+}
+
+fn page_key(stream: &StreamView) -> String {
+    format!("{} {}", stream.spec.name, stream.id)
+}
+
+fn next_token(more: bool, last: Option<&Arc<StreamView>>, key: impl Fn(&StreamView) -> String) -> String {
+    match last {
+        Some(last) if more => key(last),
+        Some(_) | None => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_fits_in_client_message_limit() {
+        let stream = |bytes| v1::Stream {
+            stream_id: "x".repeat(bytes),
+            ..v1::Stream::default()
+        };
+        let streams = [stream(1_000), stream(1_000), stream(1_000)];
+        let whole = v1::ListStreamsResponse {
+            streams: streams.to_vec(),
+            ..v1::ListStreamsResponse::default()
+        };
+        let bytes = whole.encoded_len();
+        assert_eq!(fitting(&streams, bytes), 3);
+        assert_eq!(fitting(&streams, bytes - 1), 2);
+        assert_eq!(fitting(&streams, 10), 1, "at least one stream is always sent");
+    }
+}

@@ -1,0 +1,518 @@
+//! Claims messages from one shard's leader for a client, and reads them.
+//!
+//! The leader assigns only sequences. The claimer reports back those that do not match the consumer's filters or have
+//! been deleted.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::broker::error::ReadError;
+use crate::broker::read::reader::{Delivery, ShardReader, Step};
+use crate::broker::{Broker, ShardAccess};
+use crate::machine::Claimed;
+use crate::model::Sequence;
+use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
+use crate::service::ServiceError;
+use crate::service::read::filters_of;
+use crate::wire::{internal as pb, v1};
+use pb::SettledKind;
+use pb::relay_consumer::What;
+use pb::relay_consumer_answer::Result as Answered;
+
+/// Initial and maximum number of sequences per claim of a filtered consumer. The window adapts to the match rate.
+const WINDOW_MIN: u64 = 1_024;
+const WINDOW_MAX: u64 = 1 << 20;
+/// Claimed runs are read in one pass if the gap between them is at most this many sequences.
+const GAP_MAX: u64 = 4_096;
+/// Time to wait for the replica to apply the messages that the leader has assigned.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for scanning a claim for matching messages.
+const SCAN_TIME_LIMIT: Duration = Duration::from_secs(3);
+/// A claim that takes longer than both this and a tenth of the ack wait is returned and made again. Clients measure the
+/// ack wait from the arrival of a message, and allow only that much margin.
+const CLAIM_DURATION_LIMIT: Duration = Duration::from_secs(1);
+
+pub(super) enum ClaimError {
+    /// The shard does not have the consumer.
+    NoConsumer,
+    Read(ReadError),
+}
+
+/// Returns the shortest time after which an unacknowledged message is redelivered.
+pub(super) fn ack_wait(spec: &v1::ConsumerSpec) -> Duration {
+    let waits = spec.backoff_us.iter().copied();
+    let shortest = waits.min().or(spec.ack_wait_us).unwrap_or(ACK_WAIT_DEFAULT_US);
+    Duration::from_micros(shortest)
+}
+
+impl From<ReadError> for ClaimError {
+    fn from(error: ReadError) -> Self {
+        ClaimError::Read(error)
+    }
+}
+
+/// Messages to deliver, with their delivery count including this delivery.
+pub(super) struct ClaimedBatch {
+    pub delivery: Delivery,
+    pub attempt: u32,
+}
+
+/// Claims and reads the messages of one shard for one client.
+pub(super) struct Claimer {
+    broker: Arc<Broker>,
+    pub access: ShardAccess,
+    reader: ShardReader,
+    consumer: u64,
+    /// The session ID, or 0 for a unary request.
+    session: u64,
+    number: u64,
+    has_filters: bool,
+    window: u64,
+    claimed: VecDeque<Claimed>,
+    /// Earliest time at which the ack wait of the last claim can have started.
+    pub claimed_at: Instant,
+    ack_wait: Duration,
+    /// Number of deliveries after which a message becomes a dead letter, or 0 for no limit. Also 0 without filters,
+    /// because the leader then enforces the limit.
+    max_deliver: u32,
+    /// Ranges that do not match, to be reported with the next claim together with the dead letters in `dead`.
+    skipped: Vec<u64>,
+    dead: Vec<u64>,
+    /// Ranges that were claimed but not delivered, until the leader confirms their return.
+    unused: Vec<u64>,
+    /// Number of messages of the current claim that may still be delivered. A filtered consumer claims more sequences
+    /// than `max_ack_pending` allows messages.
+    deliverable: u64,
+    pending_max: u64,
+    /// The generation and start time of a claim that got no response.
+    unconfirmed_claim: Option<(u64, Instant)>,
+    /// Bytes that the rate limit still allows for the current claim. The last message may exceed it.
+    allowed: Option<i64>,
+    /// The session's priority, thresholds and credit.
+    pub standing: Option<pb::Standing>,
+    /// The leader's last response.
+    pub last_response: pb::RelayConsumed,
+    /// The consumer's revision at the last claim. Acks for that claim are ignored after a reset.
+    claim_revision: u64,
+    /// Number of consecutive calls that did not reach the leader.
+    pub failed_calls: u32,
+}
+
+impl Claimer {
+    pub fn new(
+        broker: &Arc<Broker>,
+        access: ShardAccess,
+        consumer: &pb::ConsumerRecord,
+        session: u64,
+    ) -> Result<Self, ServiceError> {
+        let spec = consumer.spec.clone().unwrap_or_default();
+        let filters = match spec.sharing() {
+            // The shard's leader has read the subjects.
+            v1::ConsumerSharing::Keyed => None,
+            v1::ConsumerSharing::Unspecified | v1::ConsumerSharing::Shared | v1::ConsumerSharing::Exclusive => {
+                filters_of(&spec.filters)?
+            }
+        };
+        let has_filters = filters.is_some();
+        let reader = broker.reader(&access, access.positions().tail, filters).but_waiting();
+        Ok(Self {
+            broker: broker.clone(),
+            access,
+            reader,
+            consumer: consumer.id,
+            session,
+            number: 0,
+            has_filters,
+            window: if has_filters { WINDOW_MIN } else { 0 },
+            claimed: VecDeque::new(),
+            claimed_at: Instant::now(),
+            ack_wait: ack_wait(&spec),
+            max_deliver: if has_filters { spec.max_deliver } else { 0 },
+            skipped: Vec::new(),
+            dead: Vec::new(),
+            unused: Vec::new(),
+            deliverable: 0,
+            pending_max: match (has_filters, spec.max_ack_pending) {
+                (false, _) => u64::MAX,
+                (true, 0) => ACK_PENDING_DEFAULT,
+                (true, max) => max.into(),
+            },
+            unconfirmed_claim: None,
+            allowed: None,
+            standing: None,
+            last_response: pb::RelayConsumed::default(),
+            claim_revision: 0,
+            failed_calls: 0,
+        })
+    }
+
+    /// Divides the read-ahead budget among `claimers` shards.
+    pub fn share_read_ahead(mut self, claimers: usize) -> Self {
+        self.reader = self.reader.share_read_ahead(claimers);
+        self
+    }
+
+    /// Applies byte limits to the decompressed size of the messages.
+    pub fn decoding(mut self) -> Self {
+        self.reader = self.reader.decoding();
+        self
+    }
+
+    async fn call(
+        &mut self,
+        settled: Vec<pb::Settled>,
+        claim: Option<pb::Claim>,
+        wait: Duration,
+    ) -> Result<(), ClaimError> {
+        // A claim for zero messages only waits.
+        let claims = claim.as_ref().is_some_and(|claim| claim.max > 0);
+        let consume = pb::RelayConsume {
+            unspent: self.allowed.take().unwrap_or_default(),
+            standing: self.standing.clone(),
+            consumer: self.consumer,
+            settled,
+            claim,
+            wait_us: u64::try_from(wait.as_micros()).unwrap_or(u64::MAX),
+        };
+        self.failed_calls += 1;
+        let response = self.broker.ask_consumer(&self.access, What::Consume(consume)).await?;
+        self.failed_calls = 0;
+        match response {
+            Answered::Consumed(consumed) => {
+                self.allowed = consumed.bytes.map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+                self.claim_revision = if claims { consumed.revision } else { self.claim_revision };
+                self.last_response = consumed;
+                Ok(())
+            }
+            Answered::NoConsumer(_) => Err(ClaimError::NoConsumer),
+            Answered::Elsewhere(_) | Answered::Set(_) | Answered::Removed(_) | Answered::Consumers(_) => {
+                Err(ReadError::Unreachable("another node sent an unexpected response".into()).into())
+            }
+        }
+    }
+
+    /// Waits up to `wait` for messages to become available, and returns whether there may be some.
+    pub async fn wait(&mut self, wait: Duration) -> Result<bool, ClaimError> {
+        let claim = pb::Claim {
+            session: self.session,
+            number: u64::MAX,
+            ..pb::Claim::default()
+        };
+        self.call(Vec::new(), Some(claim), wait).await?;
+        Ok(self.last_response.has_any)
+    }
+
+    /// Claims up to `messages` messages, waiting up to `wait`. Returns `false` if there were none. See [`pb::Claim`]
+    /// for `generation`.
+    pub async fn claim(&mut self, messages: u64, generation: u64, wait: Duration) -> Result<bool, ClaimError> {
+        if !self.claimed.is_empty() {
+            return Ok(true);
+        }
+        self.claim_once(messages, generation, wait).await?;
+        let is_slow = self.claimed_at.elapsed() > CLAIM_DURATION_LIMIT.max(self.ack_wait / 10);
+        if is_slow && self.session != 0 && !self.claimed.is_empty() {
+            self.give_back().await?;
+            self.claim_once(messages, generation, wait).await?;
+        }
+        Ok(!self.claimed.is_empty())
+    }
+
+    async fn claim_once(&mut self, messages: u64, generation: u64, wait: Duration) -> Result<(), ClaimError> {
+        if !self.unused.is_empty() {
+            self.give_back().await?;
+        }
+        // A failed claim is retried with the same number, so the shard returns the same result.
+        let number = self.number + 1;
+        let claim = pb::Claim {
+            session: self.session,
+            number,
+            max: match self.has_filters || self.reader.may_skip_scheduled() {
+                true => self.window.max(messages).min(WINDOW_MAX),
+                false => messages,
+            },
+            takes_over: false,
+            generation,
+        };
+        let first = self.unconfirmed_claim.filter(|_| self.session != 0);
+        let started = first.map_or_else(Instant::now, |(_, begun)| begun);
+        self.unconfirmed_claim = Some((generation, started));
+        self.call(self.pending_reports(), Some(claim), wait).await?;
+        self.unconfirmed_claim = None;
+        self.clear_pending_reports();
+        (self.number, self.claimed_at, self.deliverable) = (number, started, self.pending_max);
+        self.claimed = Claimed::from_numbers(&self.last_response.claimed).into();
+        Ok(())
+    }
+
+    fn pending_reports(&self) -> Vec<pb::Settled> {
+        let kinds = [(SettledKind::Passed, &self.skipped), (SettledKind::Dead, &self.dead)];
+        let kinds = kinds.into_iter().filter(|(_, ranges)| !ranges.is_empty());
+        kinds.map(|(kind, ranges)| self.settled(kind, ranges.clone())).collect()
+    }
+
+    fn clear_pending_reports(&mut self) {
+        self.skipped.clear();
+        self.dead.clear();
+    }
+
+    /// Returns `true` if there are undelivered messages whose ack wait has not expired.
+    pub fn has_any(&self) -> bool {
+        !self.claimed.is_empty() && !self.is_overdue()
+    }
+
+    /// Returns `true` if the ack wait of the last claim has expired.
+    pub fn is_overdue(&self) -> bool {
+        self.claimed_at.elapsed() >= self.ack_wait
+    }
+
+    /// Drops the claimed messages, which will be redelivered to another client.
+    pub fn forget(&mut self) {
+        self.claimed.clear();
+    }
+
+    /// Drops the claimed messages if their ack wait has expired, because another client may have received or
+    /// acknowledged them. Call this after every await.
+    pub fn forget_if_overdue(&mut self) -> bool {
+        let is_overdue = self.is_overdue();
+        if is_overdue {
+            // The leader's ack wait may have started later. Return the messages before the next claim, so that they are
+            // redelivered before newer ones.
+            if self.session != 0 {
+                self.mark_unused();
+            }
+            self.forget();
+        }
+        is_overdue
+    }
+
+    fn mark_unused(&mut self) {
+        let claimed = self.claimed.drain(..);
+        self.unused.extend(claimed.flat_map(|run| [run.first.get(), run.count]));
+    }
+
+    fn settled(&self, kind: SettledKind, ranges: Vec<u64>) -> pb::Settled {
+        pb::Settled {
+            kind: kind.into(),
+            ranges,
+            session: self.session,
+            of_calls: self.session == 0,
+            // Acks and dead letters apply regardless of who holds the message, so they carry the revision to be ignored
+            // after a reset.
+            revision: match matches!(kind, SettledKind::Done | SettledKind::Dead) {
+                true => self.claim_revision,
+                false => 0,
+            },
+            ..pb::Settled::default()
+        }
+    }
+
+    /// Returns the next claimed ranges that can be read in one pass.
+    fn next_ranges(&self) -> Vec<(Sequence, Sequence)> {
+        let mut ranges: Vec<(Sequence, Sequence)> = Vec::new();
+        let mut attempt = None;
+        for run in &self.claimed {
+            let is_near = ranges
+                .last()
+                .is_none_or(|(_, end)| *end <= run.first && run.first.since(*end) <= GAP_MAX);
+            if !is_near || attempt.is_some_and(|attempt| attempt != run.attempt) {
+                break;
+            }
+            attempt = Some(run.attempt);
+            ranges.push((run.first, run.first.plus(run.count)));
+        }
+        ranges
+    }
+
+    /// Records the parts of `ranges` below `next` that were not delivered. Gaps between the ranges are left alone,
+    /// because the client may hold those messages.
+    fn record_skipped(&mut self, ranges: &[(Sequence, Sequence)], next: Sequence, delivered: &[(Sequence, Sequence)]) {
+        let mut delivered = delivered.iter().copied().peekable();
+        for (first, end) in ranges {
+            let (mut at, end) = (*first, next.min(*end));
+            while at < end {
+                while delivered.next_if(|(_, to)| *to <= at).is_some() {}
+                let (from, to) = delivered.peek().copied().unwrap_or((end, end));
+                let from = from.min(end);
+                if at < from {
+                    self.skipped.extend([at.get(), from.since(at)]);
+                }
+                at = from.max(to.min(end));
+            }
+        }
+    }
+
+    /// Returns `true` if the claim's share of the rate limit is used up.
+    pub fn is_spent(&self) -> bool {
+        matches!(self.allowed, Some(..=0))
+    }
+
+    /// Charges sent bytes to the claim's share of the rate limit.
+    pub fn sent(&mut self, bytes: u64) {
+        if let Some(allowed) = &mut self.allowed {
+            *allowed = allowed.saturating_sub_unsigned(bytes);
+        }
+    }
+
+    /// Reads the next claimed messages. Returns `None` if none are left or the rate limit allows no more.
+    pub async fn next(&mut self, messages: u64, bytes: u64) -> Result<Option<ClaimedBatch>, ClaimError> {
+        self.forget_if_overdue();
+        let bytes = match self.allowed {
+            Some(..=0) => return Ok(None),
+            Some(allowed) => bytes.min(allowed.unsigned_abs()),
+            None => bytes,
+        };
+        if self.deliverable == 0 {
+            self.give_back().await?;
+        }
+        let messages = messages.min(self.deliverable);
+        while let Some(run) = self.claimed.front().copied() {
+            let ranges = self.next_ranges();
+            let end = ranges.last().map_or(run.first, |(_, end)| *end);
+            self.reader.read_ranges(&ranges);
+            let step = self.reader.step(messages, bytes).await;
+            let step = match step {
+                Ok(step) => step,
+                Err(error) => {
+                    let error = self.broker.record_damage(self.reader.shard(), error);
+                    if matches!(error, ReadError::Unreachable(_)) {
+                        // Another replica has the messages too.
+                        self.reader.switch_replica().await?;
+                    }
+                    return Err(error.into());
+                }
+            };
+            if self.forget_if_overdue() {
+                return Ok(None);
+            }
+            let next = self.reader.next().min(end);
+            match step {
+                Step::Deliver(delivery) => {
+                    self.record_skipped(&ranges, next, &delivery.ranges());
+                    self.advance(ranges.len(), next);
+                    self.window = match next < end {
+                        // Next time, claim twice the sequences that were needed.
+                        true if self.has_filters => self.window.min(next.since(run.first) * 2),
+                        // The reader is past the scheduled messages. Stop over-claiming: if this node failed, claimed
+                        // but unsent messages would count as delivered.
+                        true => 0,
+                        false => self.window,
+                    };
+                    let attempt = run.attempt;
+                    if self.max_deliver > 0 && attempt > self.max_deliver {
+                        let dead = delivery.ranges();
+                        self.dead
+                            .extend(dead.iter().flat_map(|(from, to)| [from.get(), to.since(*from)]));
+                        continue;
+                    }
+                    let delivered = delivery.ranges().iter().map(|(from, to)| to.since(*from)).sum();
+                    self.deliverable = self.deliverable.saturating_sub(delivered);
+                    return Ok(Some(ClaimedBatch { delivery, attempt }));
+                }
+                Step::Skipped | Step::Truncated { .. } => {
+                    self.record_skipped(&ranges, next, &[]);
+                    self.advance(ranges.len(), next);
+                    if self.claimed_at.elapsed() >= SCAN_TIME_LIMIT.min(self.ack_wait / 2) {
+                        // Report the skipped ranges before their ack wait expires.
+                        self.window = (self.window / 2).max(WINDOW_MIN);
+                        self.give_back().await?;
+                        return Ok(None);
+                    }
+                    self.window = (self.window * 2).clamp(WINDOW_MIN, WINDOW_MAX);
+                }
+                // The replica has not yet applied all the messages that the leader assigned.
+                Step::AtTail(_) => {
+                    if tokio::time::timeout(CATCH_UP_TIMEOUT, self.reader.wait_for_message())
+                        .await
+                        .is_err()
+                    {
+                        self.reader.switch_replica().await?;
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Removes everything below `next` from the first `runs` claimed runs, which are in ascending order.
+    fn advance(&mut self, runs: usize, next: Sequence) {
+        for _ in 0..runs {
+            let Some(run) = self.claimed.front_mut().filter(|run| run.first < next) else {
+                return;
+            };
+            run.count -= next.since(run.first).min(run.count);
+            run.first = next;
+            if run.count > 0 {
+                return;
+            }
+            self.claimed.pop_front();
+        }
+    }
+
+    /// Puts messages that were read but not delivered back at the front of the claim.
+    pub fn put_back(&mut self, first: Sequence, end: Sequence, attempt: u32) {
+        self.claimed.push_front(Claimed {
+            first,
+            count: end.since(first),
+            attempt,
+        });
+    }
+
+    /// Reports the skipped ranges to the leader, and returns the undelivered messages to it.
+    pub async fn give_back(&mut self) -> Result<(), ClaimError> {
+        let mut settled = self.pending_reports();
+        // Never deliver them after this point: the leader may reassign them even if its response is lost. In that case
+        // they are returned again before the next claim.
+        self.mark_unused();
+        if !self.unused.is_empty() {
+            settled.push(self.settled(SettledKind::Unused, self.unused.clone()));
+        }
+        if !settled.is_empty() {
+            let returned = self.call(settled, None, Duration::ZERO).await;
+            // A unary request has no session ID, so a retry could take the messages away from another client.
+            if returned.is_ok() || self.session == 0 {
+                self.unused.clear();
+            }
+            returned?;
+        }
+        self.clear_pending_reports();
+        Ok(())
+    }
+
+    /// Like [`give_back`](Self::give_back), but also returns `ranges`, which were read but never reached the client.
+    pub async fn give_back_with(&mut self, ranges: Vec<u64>) -> Result<(), ClaimError> {
+        self.unused.extend(ranges);
+        self.give_back().await
+    }
+
+    /// Drops the read-ahead while nothing is claimed.
+    pub fn drop_read_ahead(&mut self) {
+        self.reader.drop_read_ahead();
+    }
+
+    /// Acknowledges delivered messages on behalf of a consumer whose ack policy is `none`.
+    pub async fn acknowledge(&mut self, ranges: Vec<u64>) -> Result<(), ClaimError> {
+        let settled = self.settled(SettledKind::Done, ranges);
+        let allowed = self.allowed.take();
+        self.call(vec![settled], None, Duration::ZERO).await?;
+        self.allowed = allowed;
+        Ok(())
+    }
+
+    /// Returns everything that was claimed and not sent, including a claim whose response was lost.
+    pub async fn return_unsent(&mut self) -> Result<(), ClaimError> {
+        if let Some((generation, _)) = self.unconfirmed_claim {
+            // Repeat the claim to learn its result.
+            self.claim_once(1, generation, Duration::ZERO).await?;
+        }
+        self.give_back().await
+    }
+
+    /// Ends the session with these kinds of [`pb::Settled`]. `received` is a message that the application is known to have received.
+    pub async fn end(&mut self, kinds: &[SettledKind], received: Option<u64>) -> Result<(), ClaimError> {
+        self.return_unsent().await?;
+        let ranges = received.map_or_else(Vec::new, |sequence| vec![sequence, 1]);
+        let settled = kinds.iter().map(|kind| self.settled(*kind, ranges.clone())).collect();
+        self.call(settled, None, Duration::ZERO).await
+    }
+}

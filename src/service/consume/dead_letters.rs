@@ -1,0 +1,191 @@
+//! Lists, replays and drops dead letters.
+//!
+//! A dead letter is a message that reached `max_deliver` or that a client rejected. It stays in the stream, subject to
+//! normal retention, and its shard records that it is dead.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+
+use super::{ResolvedConsumer, unexpected};
+use crate::base::reason;
+use crate::broker::ShardAccess;
+use crate::broker::error::ReadError;
+use crate::broker::read::get::MessageSelector;
+use crate::broker::read::lookup::Consistency;
+use crate::machine::Claimed;
+use crate::model::Sequence;
+use crate::model::limits::DEAD_REASON_BYTES_MAX;
+use crate::service::outgoing::RESPONSE_BYTES_MAX;
+use crate::service::read::message_of;
+use crate::service::{Service, ServiceError};
+use crate::wire::internal as pb;
+use crate::wire::v1;
+use pb::SettledKind;
+use pb::relay_consumer::What;
+use pb::relay_consumer_answer::Result as Answered;
+
+const DEFAULT_PAGE_SIZE: u32 = 100;
+const PAGE_SIZE_MAX: u32 = 1_000;
+const NAMED_MAX: usize = 100_000;
+/// Upper bound on the size of a dead letter without its message.
+const LETTER_OVERHEAD: usize = DEAD_REASON_BYTES_MAX + 64;
+
+impl Service {
+    /// Returns one page of a shard's dead letters at or after `from`, with the reasons that clients gave.
+    async fn dead_letters(
+        &self,
+        known: &ResolvedConsumer,
+        access: &ShardAccess,
+        from: u64,
+    ) -> Result<pb::RelayConsumers, ServiceError> {
+        let look = pb::RelayConsumerLook {
+            name: known.spec().name,
+            max: 1,
+            dead_from: from.max(1),
+            ..pb::RelayConsumerLook::default()
+        };
+        self.query_consumers(access, look).await
+    }
+
+    pub async fn list_dead_letters(
+        &self,
+        request: v1::ListDeadLettersRequest,
+    ) -> Result<v1::ListDeadLettersResponse, ServiceError> {
+        self.ensure_member()?;
+        let max = match request.max_messages {
+            0 => DEFAULT_PAGE_SIZE,
+            max if max <= PAGE_SIZE_MAX => max,
+            max => {
+                let what = format!("max_messages must be 1 to {LETTERS_MAX} (0 means {LETTERS}), not {max}");
+                return Err(ServiceError::new(reason::BAD_REQUEST, what));
+            }
+        };
+        let known = self
+            .consumer(&request.namespace, &request.stream, &request.name)
+            .await?;
+        let after = request.after.unwrap_or_default();
+        let (mut response, mut bytes) = (v1::ListDeadLettersResponse::default(), 0);
+        let _memory = self.reserve_memory(RESPONSE_BYTES_MAX)?;
+        for access in known.shards.iter().skip(after.shard as usize) {
+            let shard = access.place.index;
+            let mut from = if shard == after.shard {
+                after.sequence.saturating_add(1)
+            } else {
+                1
+            };
+            loop {
+                let mut letters = self.dead_letters(&known, access, from).await?;
+                let runs = Claimed::from_numbers(&letters.dead);
+                let sequences = runs.iter().flat_map(|run| {
+                    let all = run.first.get().max(from)..run.first.get() + run.count;
+                    all.map(|sequence| (sequence, run.attempt))
+                });
+                for (sequence, attempt) in sequences {
+                    if response.letters.len() >= max as usize {
+                        return Ok(response);
+                    }
+                    let wanted = MessageSelector::Sequence(Sequence::new(sequence));
+                    let found = self
+                        .broker
+                        .get(&known.stream, access, wanted, Consistency::Linearizable);
+                    let message = match found.await {
+                        Ok(found) => message_of(shard, found.sequence, found.append_time, found.record),
+                        // The message is no longer retained.
+                        Err(ReadError::NotRetained { .. } | ReadError::Deleted(_)) => continue,
+                        Err(error) => return Err(error.into()),
+                    };
+                    bytes += message.encoded_len() + LETTER_OVERHEAD;
+                    if bytes > RESPONSE_BYTES_MAX && !response.letters.is_empty() {
+                        return Ok(response);
+                    }
+                    response.letters.push(v1::Delivery {
+                        message: Some(message),
+                        retry_delay_us: None,
+                        reason: letters.reasons.remove(&sequence).unwrap_or_default(),
+                        // A filtered consumer claims a message once more than `max_deliver`, to check that it matches.
+                        attempt: match known.spec().max_deliver {
+                            0 => attempt,
+                            max => attempt.min(max),
+                        },
+                    });
+                    response.next = Some(v1::MessagePosition { shard, sequence });
+                }
+                match runs.last() {
+                    Some(last) => from = last.first.get() + last.count,
+                    None => break,
+                }
+            }
+        }
+        response.next = None;
+        Ok(response)
+    }
+
+    pub async fn settle_dead_letters(
+        &self,
+        request: v1::SettleDeadLettersRequest,
+    ) -> Result<v1::SettleDeadLettersResponse, ServiceError> {
+        self.ensure_accepting_changes()?;
+        let known = self
+            .consumer(&request.namespace, &request.stream, &request.name)
+            .await?;
+        let mut settled = 0;
+        match self.settle_letters(&known, &request, &mut settled).await {
+            Ok(()) => Ok(v1::SettleDeadLettersResponse { settled }),
+            Err(refusal) if settled > 0 => Err(refusal.half_done()),
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Replays or drops dead letters, and adds their number to `settled` even if a later step fails.
+    async fn settle_letters(
+        &self,
+        known: &ResolvedConsumer,
+        request: &v1::SettleDeadLettersRequest,
+        settled: &mut u64,
+    ) -> Result<(), ServiceError> {
+        let mut named: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
+        for letter in &request.letters {
+            named.entry(letter.shard).or_default().extend([letter.sequence, 1]);
+        }
+        if request.letters.len() > NAMED_MAX {
+            let what =
+                format!("at most {NAMED_MAX} dead letters can be listed in one request; list none to select all");
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
+        }
+        let kind = match request.drop {
+            true => SettledKind::Dropped,
+            false => SettledKind::Revived,
+        };
+        for access in &known.shards {
+            // Move only forward, so that replayed messages that become dead letters again are left alone.
+            let mut from = 1;
+            loop {
+                let ranges = match request.letters.is_empty() {
+                    true => Claimed::from_numbers(&self.dead_letters(known, access, from).await?.dead),
+                    false => Vec::new(),
+                };
+                from = ranges.last().map_or(from, |last| last.first.get() + last.count);
+                let mut ranges: Vec<u64> = ranges.iter().flat_map(|run| [run.first.get(), run.count]).collect();
+                ranges.extend(named.remove(&access.place.index).unwrap_or_default());
+                if ranges.is_empty() {
+                    break;
+                }
+                let consume = pb::RelayConsume {
+                    consumer: known.record.id,
+                    settled: vec![pb::Settled {
+                        kind: kind.into(),
+                        ranges,
+                        ..pb::Settled::default()
+                    }],
+                    ..pb::RelayConsume::default()
+                };
+                let Answered::Consumed(done) = self.broker.ask_consumer(access, What::Consume(consume)).await? else {
+                    return Err(unexpected());
+                };
+                *settled += done.settled;
+            }
+        }
+        Ok(())
+    }
+}

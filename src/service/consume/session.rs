@@ -1,0 +1,366 @@
+//! A consumer session: receives credit and acks, and sends messages.
+//!
+//! Each shard has one future that claims messages and another that forwards acks, so that neither waits for the other.
+
+mod deliver;
+mod isolation;
+mod open;
+mod serve;
+mod shard_state;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Mutex, mpsc, watch};
+
+use self::isolation::Isolation;
+use self::shard_state::ShardState;
+use super::ResolvedConsumer;
+use super::claimer::{ClaimError, Claimer};
+use super::flow::{Confirmations, Credit};
+use super::unary::acks_by_shard;
+use crate::base::{RetryClass, reason};
+use crate::broker::error::ReadError;
+use crate::service::outgoing::{self, Frames, outgoing};
+use crate::service::{Input, Service, ServiceError, SessionKind};
+use crate::wire::internal as pb;
+use crate::wire::settled::{ENTRY_WEIGHT, weight};
+use crate::wire::v1::consume_session_request::Frame as In;
+use crate::wire::v1::consume_session_response::Frame as Out;
+use crate::wire::v1::{self, AckPolicy, ConsumerSharing};
+use pb::relay_consumer::What;
+use pb::relay_consumer_answer::Result as Answered;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before retrying a shard that could not be served.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Number of consecutive failed calls to a leader, each of which takes seconds, after which the client is sent to
+/// another node.
+const FAILED_CALLS_MAX: u32 = 2;
+/// How long the other shards get to catch up before a shard's acks are confirmed separately.
+const SHARD_CONFIRMATION_DELAY: Duration = Duration::from_millis(100);
+/// Maximum number of ack frames queued per shard. When the queue is full, the session stops reading from the client.
+const QUEUED_ACKS_MAX: usize = 1_024;
+
+/// The `go_away` reason that tells the client of an exclusive consumer to stop processing its prefetched messages.
+const TAKEN_AWAY: &str = "the exclusive consumer was taken away";
+const OUT_OF_REACH: &str = "this node cannot reach the leaders of the stream";
+/// The `go_away` reason that makes the client reload the consumer's settings, which it also depends on.
+const CHANGED: &str = "the consumer's settings were changed";
+
+type SessionResponse = Result<v1::ConsumeSessionResponse, ServiceError>;
+type Output = outgoing::Sender<SessionResponse>;
+
+fn response(frame: Out) -> v1::ConsumeSessionResponse {
+    v1::ConsumeSessionResponse { frame: Some(frame) }
+}
+
+/// The reason that a session ended.
+enum End {
+    /// The client has closed its side.
+    Closed,
+    /// The client has disconnected.
+    Disconnected,
+    GoAway(&'static str),
+    Rejected(ServiceError),
+}
+
+impl From<ServiceError> for End {
+    fn from(refusal: ServiceError) -> Self {
+        End::Rejected(refusal)
+    }
+}
+
+struct Session {
+    service: Arc<Service>,
+    consumer: ResolvedConsumer,
+    spec: v1::ConsumerSpec,
+    id: u64,
+    output: Output,
+    /// The session's priority and thresholds. The credit is filled in for each call.
+    standing: pb::Standing,
+    credit: Credit,
+    confirmations: Confirmations,
+    /// For an exclusive consumer, the generation in which this session holds it in the first shard, or 0 if it does
+    /// not.
+    generation: watch::Sender<u64>,
+    /// Delivery state, by shard.
+    shard_states: Vec<ShardState>,
+    /// Set only for a consumer with `max_deliver` and acks.
+    isolation: Option<Isolation>,
+    /// Set to ask the client to leave, without interrupting its acks.
+    go_away: watch::Sender<Option<&'static str>>,
+    /// The consumer has changed since the session opened. It may have been reset, so no more acks are confirmed.
+    is_outdated: AtomicBool,
+}
+
+/// Acks for one shard, with the ticket and the client's number of their frame.
+type ShardAcks = (Vec<pb::Settled>, u64, u64);
+
+impl Service {
+    /// Opens a consumer session.
+    pub fn consume_session(
+        self: &Arc<Self>,
+        input: Input<v1::ConsumeSessionRequest>,
+    ) -> Result<Frames<SessionResponse>, ServiceError> {
+        let permit = self.open_session(SessionKind::Consume)?;
+        let (output, frames) = outgoing(self.read_memory.clone(), permit);
+        self.tasks.spawn("consume session", run(self.clone(), input, output));
+        Ok(frames)
+    }
+}
+
+async fn run(service: Arc<Service>, mut input: Input<v1::ConsumeSessionRequest>, output: Output) {
+    let (known, open) = match open::open(&service, &mut input).await {
+        Ok(opened) => opened,
+        Err(End::Rejected(refusal)) => return output.send_last(Err(refusal)),
+        Err(End::Closed | End::Disconnected | End::GoAway(_)) => return,
+    };
+    let session = Session {
+        id: rand::random_range(1..=u64::MAX),
+        spec: known.spec(),
+        standing: pb::Standing {
+            priority: open.priority,
+            min_behind: open.min_behind,
+            min_ack_pending: open.min_ack_pending,
+            credit: 0,
+            client: match open.client.as_str() {
+                "" => format!("a client of {}", service.facts.node_name),
+                client => format!("{client}, at {}", service.facts.node_name),
+            },
+        },
+        credit: Credit::default(),
+        confirmations: Confirmations::default(),
+        generation: watch::Sender::new(0),
+        shard_states: known.shards.iter().map(|_| ShardState::default()).collect(),
+        isolation: Isolation::of(&known.spec()),
+        go_away: watch::Sender::new(None),
+        is_outdated: AtomicBool::new(false),
+        service,
+        consumer: known,
+        output,
+    };
+    session.credit.grant(open.credit.unwrap_or_default());
+    let shards = session.consumer.shards.len();
+    let claimers: Result<Vec<_>, _> = (0..shards)
+        .map(|shard| session.claimer(shard).map(Mutex::new))
+        .collect();
+    let claimers = match claimers {
+        Ok(claimers) => claimers,
+        Err(refusal) => return session.output.send_last(Err(refusal)),
+    };
+    session.run(&mut input, &claimers).await;
+}
+
+impl Session {
+    async fn handle_input(
+        &self,
+        input: &mut Input<v1::ConsumeSessionRequest>,
+        senders: Vec<mpsc::Sender<ShardAcks>>,
+    ) -> End {
+        loop {
+            let frame = match input.message().await {
+                Ok(Some(frame)) => frame.frame,
+                Ok(None) => {
+                    // Commit the remaining acks before ending.
+                    drop(senders);
+                    self.confirmations.all().await;
+                    return End::Closed;
+                }
+                Err(refusal) => return refusal.into(),
+            };
+            match frame {
+                Some(In::Credit(credit)) => self.credit.grant(credit),
+                Some(In::Acks(acks)) => {
+                    if let Err(refusal) = self.handle_acks(acks, &senders).await {
+                        return refusal.into();
+                    }
+                }
+                Some(In::Open(_)) => {
+                    let what = "a session is opened once, by its first frame";
+                    return ServiceError::new(reason::ALREADY_OPEN, what).into();
+                }
+                None => {
+                    let what =
+                        "the frame is neither `open`, `credit` nor `acks`; this server may be older than the client";
+                    return ServiceError::new(reason::UNKNOWN_FRAME, what).into();
+                }
+            }
+        }
+    }
+
+    async fn handle_acks(
+        &self,
+        acks: v1::ConsumeAcks,
+        senders: &[mpsc::Sender<ShardAcks>],
+    ) -> Result<(), ServiceError> {
+        if acks.stop {
+            self.credit.stop();
+            // Wait for sends in progress, so that no message follows the confirmation of `stop`.
+            for returned in &self.shard_states {
+                drop(returned.sending.lock().await);
+            }
+        }
+        let mut all = Vec::with_capacity(acks.acks.len());
+        for ack in acks.acks {
+            if let (AckPolicy::All, Some(state)) = (self.spec.ack(), self.shard_states.get(ack.shard as usize)) {
+                all.extend(state.sent.lock().earlier(&ack, self.id));
+            }
+            all.push(ack);
+        }
+        if let Some(isolation) = &self.isolation {
+            isolation.settle(&all);
+        }
+        let settled = acks_by_shard(all, senders.len())?;
+        let ticket = self.confirmations.add(acks.number, settled.len());
+        if settled.is_empty() {
+            self.confirm_frames(&[]).await;
+        }
+        for (shard, settled) in settled {
+            self.mark_returned(shard as usize, &settled);
+            if let Some(sender) = senders.get(shard as usize) {
+                let _ = sender.send((settled, ticket, acks.number)).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn mark_returned(&self, shard: usize, settled: &[pb::Settled]) {
+        let is_returned = |settled: &pb::Settled| settled.kind() == pb::SettledKind::Returned;
+        if self.spec.sharing() == ConsumerSharing::Keyed && settled.iter().any(is_returned) {
+            self.shard_states[shard].is_new.store(true, Ordering::Relaxed);
+        }
+    }
+
+    async fn confirm_frames(&self, tickets: &[u64]) {
+        if let Some(through) = self.confirmations.confirm(tickets) {
+            let acked = v1::ConsumeAcked {
+                through,
+                ..v1::ConsumeAcked::default()
+            };
+            self.send_acked(acked).await;
+        }
+    }
+
+    async fn send_acked(&self, acked: v1::ConsumeAcked) {
+        if !self.is_outdated.load(Ordering::Relaxed) {
+            // Ignore the error if the client has disconnected.
+            let _ = self.output.send(Ok(response(Out::Acked(acked))), None).await;
+        }
+    }
+
+    /// Confirms acks shard by shard while an unavailable shard holds up the confirmation of whole frames.
+    async fn confirm_by_shard(&self) -> End {
+        loop {
+            for acked in self.confirmations.held_back(SHARD_CONFIRMATION_DELAY).await {
+                self.send_acked(acked).await;
+            }
+        }
+    }
+
+    /// Forwards acks to a shard's leader. All queued acks are combined into one call.
+    async fn forward_acks(&self, shard: usize, mut acks: mpsc::Receiver<ShardAcks>) -> End {
+        let access = &self.consumer.shards[shard];
+        while let Some((mut settled, ticket, mut number)) = acks.recv().await {
+            let (mut tickets, mut call_weight) = (vec![ticket], weight(&settled));
+            while call_weight < ENTRY_WEIGHT
+                && let Ok((more, ticket, later)) = acks.try_recv()
+            {
+                call_weight += weight(&more);
+                settled.extend(more);
+                tickets.push(ticket);
+                number = number.max(later);
+            }
+            let revision = self.consumer.record.revision;
+            settled.iter_mut().for_each(|settled| settled.revision = revision);
+            let consume = pb::RelayConsume {
+                consumer: self.consumer.record.id,
+                settled,
+                ..pb::RelayConsume::default()
+            };
+            let is_unused = |settled: &pb::Settled| settled.kind() == pb::SettledKind::Unused;
+            let unused = match consume.settled.iter().any(is_unused) {
+                true => Some(self.shard_states[shard].unused.lock().await),
+                false => None,
+            };
+            let mut failed_calls = 0;
+            loop {
+                match self
+                    .service
+                    .broker
+                    .ask_consumer(access, What::Consume(consume.clone()))
+                    .await
+                {
+                    Ok(Answered::Consumed(consumed)) => {
+                        if consumed.revision > revision {
+                            // A reset voids the acks. The client learns of it in its next session, or resends them
+                            // there.
+                            self.is_outdated.store(true, Ordering::Relaxed);
+                            self.go_away.send_replace(Some(CHANGED));
+                        }
+                        drop(unused);
+                        let sending = self.shard_states[shard].sending.lock().await;
+                        // The client returns its later messages when it receives the confirmation, so the rest of the
+                        // current claim must not be sent after that.
+                        self.mark_returned(shard, &consume.settled);
+                        drop(sending);
+                        self.confirm_frames(&tickets).await;
+                        break self.confirmations.confirm_shard(access.place.index, number);
+                    }
+                    Ok(_) => {
+                        return self
+                            .consumer
+                            .shard_claim_error(access.place.index, ClaimError::NoConsumer)
+                            .into();
+                    }
+                    // Acks are idempotent, so they can be retried here or in the client's next session.
+                    Err(error) if error.retry_class() == RetryClass::DidNotHappen => {
+                        failed_calls += 1;
+                        if failed_calls >= FAILED_CALLS_MAX && !self.other_addresses().is_empty() {
+                            self.go_away.send_replace(Some(OUT_OF_REACH));
+                        }
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                    Err(error) => return ServiceError::from(error).into(),
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Sends heartbeats and node address changes to the client, and ends the session if the client stalls.
+    async fn send_heartbeats(&self) -> End {
+        let mut addresses = self.service.broker.view().watch_addresses();
+        loop {
+            let frame = tokio::select! {
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => Out::Heartbeat(v1::ConsumeHeartbeat {
+                    time_us: self.service.broker.clock().now_us(),
+                }),
+                Ok(()) = addresses.changed() => Out::Nodes(v1::ServerNodes {
+                    nodes: self.service.nodes(),
+                }),
+            };
+            let is_required = matches!(frame, Out::Nodes(_));
+            if (is_required || self.output.has_capacity()) && self.output.send(Ok(response(frame)), None).await.is_err()
+            {
+                return End::Disconnected;
+            }
+            if self.output.is_stalled() {
+                self.output.clear();
+                let seconds = outgoing::STALL_TIMEOUT.as_secs();
+                return ServiceError::from(ReadError::NotReading { seconds }).into();
+            }
+        }
+    }
+
+    fn other_addresses(&self) -> Vec<String> {
+        self.service.other_addresses(&self.consumer.stream.shards)
+    }
+
+    fn claimer(&self, shard: usize) -> Result<Claimer, ServiceError> {
+        let access = self.consumer.shards[shard].clone();
+        let claimer = Claimer::new(&self.service.broker, access, &self.consumer.record, self.id)?;
+        Ok(claimer.among(self.consumer.shards.len()))
+    }
+}

@@ -1,0 +1,305 @@
+//! Claims the messages of one shard, and sends them to the session's client.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use prost::Message;
+use tokio::sync::Mutex;
+
+use super::isolation::Permit;
+use super::{CHANGED, End, FAILED_CALLS_MAX, OUT_OF_REACH, Out, RETRY_DELAY, Session, TAKEN_AWAY, response};
+use crate::base::RetryClass;
+use crate::broker::consume::{key_of, silence_timeout};
+use crate::broker::error::ReadError;
+use crate::broker::read::reader::Delivery;
+use crate::machine::consumer::ack_wait_us;
+use crate::service::consume::claimer::{ClaimError, Claimer};
+use crate::service::consume::headers_only::without_payloads;
+use crate::service::read::session::frame_of;
+use crate::wire::consumer_spec::retry_delay_us;
+use crate::wire::internal as pb;
+use crate::wire::v1::{self, AckPolicy, ConsumerSharing};
+
+/// Duration of one long poll to a leader.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between attempts to acquire an exclusive consumer, or to use a shard that has not caught up.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which a session that is waiting for its client calls the leaders.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// Time that a claim waits for messages, which saves a call if one arrives soon. It is short, because the claim holds
+/// credit that another shard could use.
+const CLAIM_TIMEOUT: Duration = Duration::from_millis(20);
+/// Upper bound on the size of a frame without its batch.
+const FRAME_OVERHEAD: usize = 6;
+
+impl Session {
+    /// Delivers the messages of one shard.
+    pub(super) async fn deliver(&self, shard: usize, claimer: &Mutex<Claimer>) -> End {
+        let mut claimer = claimer.lock().await;
+        loop {
+            let mut credit = v1::ReadCredit::default();
+            let end = self.deliver_from(shard, &mut claimer, &mut credit).await;
+            self.grant_back(credit.messages);
+            match end {
+                Ok(end) => return end,
+                Err(ClaimError::Read(_))
+                    if claimer.unheard >= FAILED_CALLS_MAX && !self.other_addresses().is_empty() =>
+                {
+                    return End::GoAway(OUT_OF_REACH);
+                }
+                // The other shards continue while this one has no leader.
+                Err(ClaimError::Read(error)) if error.retry_class() == RetryClass::DidNotHappen => {
+                    tracing::debug!(shard, %error, "a consumer's shard cannot be served now");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                // Only the first shard is authoritative for whether the consumer exists. This one catches up soon.
+                Err(ClaimError::NoConsumer) if shard > 0 => tokio::time::sleep(RECHECK_INTERVAL).await,
+                Err(error) => return self.consumer.claim_error(error).into(),
+            }
+        }
+    }
+
+    /// Runs the delivery loop of one shard. On return, `credit` holds the credit that was taken but not used.
+    async fn deliver_from(
+        &self,
+        shard: usize,
+        claimer: &mut Claimer,
+        credit: &mut v1::ReadCredit,
+    ) -> Result<End, ClaimError> {
+        let is_exclusive = self.spec.sharing() == ConsumerSharing::Exclusive;
+        let shards = self.consumer.shards.len() as u64;
+        let (mut has_none, mut isolate) = (false, false);
+        loop {
+            // Wait for messages without holding credit that another shard could use.
+            if has_none && self.credit.messages() > 0 {
+                claimer.drop_read_ahead();
+                self.update_standing(claimer);
+                let has_any = claimer.wait(POLL_TIMEOUT).await?;
+                if let Some(end) = self.end_reason(claimer) {
+                    return Ok(end);
+                }
+                if !has_any {
+                    continue;
+                }
+            }
+            let generation = match is_exclusive && shard > 0 {
+                true => self.wait_for_generation().await,
+                false => 0,
+            };
+            *credit = match self.keep_alive(claimer, self.credit.take(shards)).await? {
+                Ok(credit) => credit,
+                Err(end) => return Ok(end),
+            };
+            let permit = match &self.isolation {
+                Some(isolation) => match self.keep_alive(claimer, isolation.permit(isolate)).await? {
+                    Ok(permit) => Some(permit),
+                    Err(end) => return Ok(end),
+                },
+                None => None,
+            };
+            self.update_standing(claimer);
+            let has_some = {
+                let _unused = self.shard_states[shard].unused.lock().await;
+                claimer.claim(credit.messages, generation, CLAIM_TIMEOUT).await?
+            };
+            if let Some(end) = self.end_reason(claimer) {
+                return Ok(end);
+            }
+            if self.is_behind(claimer.last_response.revision) {
+                claimer.give_back().await?;
+                drop(permit);
+                self.grant_back(std::mem::take(credit).messages);
+                tokio::time::sleep(RECHECK_INTERVAL).await;
+                continue;
+            }
+            if is_exclusive && shard == 0 {
+                let is_ours = claimer.last_response.holder == self.id;
+                self.generation
+                    .send_replace(if is_ours { claimer.last_response.generation } else { 0 });
+                if !is_ours {
+                    claimer.forget();
+                    drop(permit);
+                    self.grant_back(std::mem::take(credit).messages);
+                    tokio::time::sleep(RECHECK_INTERVAL).await;
+                    continue;
+                }
+            }
+            if is_exclusive && claimer.last_response.generation > generation && shard > 0 {
+                // Another session holds the consumer or is about to. The first shard's loop ends this session.
+                claimer.forget();
+                drop(permit);
+                self.grant_back(std::mem::take(credit).messages);
+                tokio::time::sleep(RECHECK_INTERVAL).await;
+                continue;
+            }
+            has_none = !has_some;
+            isolate = has_some && claimer.last_response.isolate && permit.is_some();
+            if isolate {
+                // Other messages may be unsettled. In that case the claim is returned, and made again with an exclusive permit.
+                let messages = u64::from(permit.as_ref().is_some_and(Permit::is_exclusive));
+                self.grant_back(std::mem::replace(&mut credit.messages, messages) - messages);
+            }
+            if has_some && !self.send_claimed(claimer, credit).await? {
+                return Ok(End::Disconnected);
+            }
+            self.grant_back(std::mem::take(credit).messages);
+            if let Some(permit) = permit.filter(|permit| isolate && permit.is_exclusive())
+                && let Err(end) = self.keep_alive(claimer, permit.release_when_settled()).await?
+            {
+                return Ok(end);
+            }
+        }
+    }
+
+    /// Returns `true` if a shard at `revision` has yet to apply a reset or a pause that the first shard has applied.
+    fn is_behind(&self, revision: u64) -> bool {
+        let (consumer, clock) = (&self.consumer.record, self.service.broker.clock());
+        let is_paused = self.spec.paused_until_us.is_some_and(|until| clock.now_us() < until);
+        revision < consumer.reset_revision || (is_paused && revision < consumer.revision)
+    }
+
+    /// Returns the ordering key of each message, for a keyed consumer.
+    fn keys_of(&self, delivery: &Delivery) -> Result<Vec<u32>, ReadError> {
+        let mut keys = Vec::new();
+        if self.spec.sharing() == ConsumerSharing::Keyed {
+            let partitioning = &self.consumer.stream.partitioning;
+            delivery.visit(|_, record| keys.push(key_of(partitioning, record.subject, record.key)))?;
+        }
+        Ok(keys)
+    }
+
+    /// Returns the reason to end the session, if the leader's last response shows one.
+    fn end_reason(&self, claimer: &Claimer) -> Option<End> {
+        if self.spec.sharing() == ConsumerSharing::Exclusive && self.has_lost_exclusive(claimer) {
+            return Some(End::GoAway(TAKEN_AWAY));
+        }
+        (claimer.last_response.revision > self.consumer.record.revision).then_some(End::GoAway(CHANGED))
+    }
+
+    /// Returns `true` if the session has lost an exclusive consumer that it held. A delayed release may be visible in
+    /// only one shard.
+    fn has_lost_exclusive(&self, claimer: &Claimer) -> bool {
+        let (known, response) = (*self.generation.borrow(), &claimer.last_response);
+        let is_others = claimer.access.place.index == 0 && response.holder != self.id;
+        // The consumer may have been released and reacquired. A former leader may report an older generation.
+        known > 0 && (response.generation > known || (response.generation == known && is_others))
+    }
+
+    fn update_standing(&self, claimer: &mut Claimer) {
+        let credit = self.credit.messages();
+        claimer.standing = Some(pb::Standing {
+            credit,
+            ..self.standing.clone()
+        });
+    }
+
+    /// Waits for `future` while calling the leader regularly, so that the session is not considered lost.
+    async fn keep_alive<T>(
+        &self,
+        claimer: &mut Claimer,
+        future: impl Future<Output = T>,
+    ) -> Result<Result<T, End>, ClaimError> {
+        let mut future = Box::pin(future);
+        let interval =
+            silence_timeout(&self.spec).map_or(KEEPALIVE_INTERVAL, |timeout| KEEPALIVE_INTERVAL.min(timeout / 2));
+        // Report the exhausted credit immediately, because lower priorities are waiting for that.
+        let mut pause = if claimer.last_response.has_ranks {
+            Duration::ZERO
+        } else {
+            interval
+        };
+        loop {
+            tokio::select! {
+                biased;
+                output = &mut future => return Ok(Ok(output)),
+                () = tokio::time::sleep(pause) => {
+                    claimer.drop_read_ahead();
+                    self.update_standing(claimer);
+                    claimer.wait(Duration::ZERO).await?;
+                    if let Some(end) = self.end_reason(claimer) {
+                        return Ok(Err(end));
+                    }
+                    pause = interval;
+                }
+            }
+        }
+    }
+
+    async fn wait_for_generation(&self) -> u64 {
+        let mut generation = self.generation.subscribe();
+        let known = generation.wait_for(|generation| *generation > 0).await;
+        known.map_or(0, |generation| *generation)
+    }
+
+    fn grant_back(&self, messages: u64) {
+        if messages > 0 {
+            self.credit.grant(v1::ReadCredit { messages, bytes: 0 });
+        }
+    }
+
+    /// Sends claimed messages within the credit, and returns the rest to the leader. Returns `false` if the client has
+    /// disconnected.
+    async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, ClaimError> {
+        let metrics = self.service.broker.metrics();
+        let state = &self.shard_states[claimer.access.place.index as usize];
+        while credit.messages > 0 && credit.bytes > 0 && !self.credit.is_stopped() {
+            let Ok(permit) = self.output.reserve().await else {
+                return Ok(false);
+            };
+            let Some(taken) = claimer.next(credit.messages, credit.bytes.min(permit.bytes())).await? else {
+                break;
+            };
+            let delivery = match self.spec.headers_only {
+                true => without_payloads(taken.delivery)?,
+                false => taken.delivery,
+            };
+            let (count, size, ranges) = (delivery.messages, delivery.batch.len() as u64, delivery.ranges());
+            let mut batch = v1::ConsumeBatch {
+                keys: self.keys_of(&delivery)?,
+                retry_delay_us: Some(retry_delay_us(&self.spec, taken.attempt)),
+                batch: Some(frame_of(claimer.access.place.index, delivery, bytes::Bytes::new())),
+                attempt: taken.attempt,
+                age_us: u64::MAX,
+            };
+            let Ok(permit) = self.output.fit(permit, batch.encoded_len() + FRAME_OVERHEAD).await else {
+                return Ok(false);
+            };
+            let sending = state.sending.lock().await;
+            if claimer.is_overdue() || self.credit.is_stopped() || state.is_new.swap(false, Ordering::Relaxed) {
+                for (from, to) in ranges.into_iter().rev() {
+                    claimer.put_back(from, to, taken.attempt);
+                }
+                claimer.forget_if_overdue();
+                break;
+            }
+            credit.messages = credit.messages.saturating_sub(count);
+            credit.bytes = credit.bytes.saturating_sub(size);
+            self.credit.spend_bytes(size);
+            claimer.sent(size);
+            metrics.read(count, size);
+            if self.spec.ack() == AckPolicy::All {
+                state.sent.lock().add(&ranges);
+            }
+            if let Some(isolation) = &self.isolation {
+                let ack_wait = Duration::from_micros(ack_wait_us(&self.spec, taken.attempt));
+                isolation.sent(claimer.access.place.index, &ranges, ack_wait);
+            }
+            batch.age_us = u64::try_from(claimer.claimed_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+            if self
+                .output
+                .send(Ok(response(Out::Batch(batch))), Some(permit))
+                .await
+                .is_err()
+            {
+                return Ok(false);
+            }
+            drop(sending);
+            if self.spec.ack() == AckPolicy::None {
+                let delivered = ranges.iter().flat_map(|(from, to)| [from.get(), to.since(*from)]);
+                claimer.acknowledge(delivered.collect()).await?;
+            }
+        }
+        claimer.give_back().await?;
+        Ok(true)
+    }
+}

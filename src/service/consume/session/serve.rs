@@ -1,0 +1,172 @@
+//! Runs a session's tasks, and ends the session.
+
+use std::time::Duration;
+
+use futures_util::future::{join_all, select_all};
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{Instant, timeout};
+
+use super::isolation::Isolation;
+use super::{Answered, CHANGED, End, Out, QUEUED_ACKS_MAX, Session, What, response};
+use crate::broker::error::ReadError;
+use crate::service::consume::claimer::{ClaimError, Claimer};
+use crate::service::{Input, drained};
+use crate::wire::internal::{self as pb, SettledKind};
+use crate::wire::v1::{self, ConsumerSharing};
+
+/// Time limit for each call to the leaders after `go_away`. The client must leave even if they are unreachable.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which acks are accepted after `go_away`. Some gRPC libraries drop unread frames if a write fails because
+/// the call has ended.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Duration of one long poll for changes to the consumer.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between polls, for errors and for older leaders, which respond immediately.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Session {
+    pub(super) async fn run(&self, input: &mut Input<v1::ConsumeSessionRequest>, claimers: &[Mutex<Claimer>]) {
+        let opened = v1::ConsumeOpened {
+            stream_id: self.consumer.stream.id.to_string(),
+            consumer: Some(self.service.report_consumer(&self.consumer, false).await),
+            session: self.id,
+        };
+        if self.output.send(Ok(response(Out::Opened(opened))), None).await.is_err() {
+            return;
+        }
+        let end = {
+            let mut acks = Box::pin(self.serve_acks(input));
+            let end = tokio::select! {
+                end = &mut acks => end,
+                end = self.serve_messages(claimers) => end,
+            };
+            match end {
+                End::GoAway(reason) => self.send_away(reason, acks, claimers).await,
+                End::Closed | End::Disconnected | End::Rejected(_) => end,
+            }
+        };
+        let release = self.release(&end, claimers);
+        let was_sent_away = self.go_away.borrow().is_some();
+        if was_sent_away {
+            let _ = timeout(RELEASE_TIMEOUT, release).await;
+        } else {
+            release.await;
+        }
+        if let End::Rejected(refusal) = end {
+            self.output.send_last(Err(refusal));
+        }
+    }
+
+    /// Handles the client's frames. Never returns [`End::GoAway`].
+    async fn serve_acks(&self, input: &mut Input<v1::ConsumeSessionRequest>) -> End {
+        let shards = self.consumer.shards.len();
+        let (senders, receivers): (Vec<_>, Vec<_>) = (0..shards).map(|_| mpsc::channel(QUEUED_ACKS_MAX)).unzip();
+        let receivers = receivers.into_iter().enumerate();
+        let acknowledging = receivers.map(|(shard, acks)| Box::pin(self.forward_acks(shard, acks)));
+        tokio::select! {
+            end = self.handle_input(input, senders) => end,
+            (end, ..) = select_all(acknowledging) => end,
+            end = self.confirm_by_shard() => end,
+            () = self.output.closed() => End::Disconnected,
+        }
+    }
+
+    async fn serve_messages(&self, claimers: &[Mutex<Claimer>]) -> End {
+        let delivering = claimers.iter().enumerate();
+        let delivering = delivering.map(|(shard, claimer)| Box::pin(self.deliver(shard, claimer)));
+        let (mut draining, mut go_away) = (self.service.draining.clone(), self.go_away.subscribe());
+        let sent_away = async { go_away.wait_for(Option::is_some).await.ok().and_then(|reason| *reason) };
+        tokio::select! {
+            (end, ..) = select_all(delivering) => end,
+            end = self.send_heartbeats() => end,
+            end = self.watch_consumer() => end,
+            Some(reason) = sent_away => End::GoAway(reason),
+            () = drained(&mut draining) => End::GoAway("the node is stopping"),
+            () = self.consumer.stream.removal.cancelled() => End::Rejected(ReadError::Removed.into()),
+            refusal = self.service.taken_over(&self.consumer.stream) => End::Rejected(refusal),
+        }
+    }
+
+    /// Returns when the consumer is changed or deleted. The first shard decides both.
+    async fn watch_consumer(&self) -> End {
+        let look = pb::RelayConsumerLook {
+            ids: vec![self.known.consumer.id],
+            revisions: vec![self.known.consumer.revision + 1],
+            wait_us: WATCH_TIMEOUT.as_micros() as u64,
+            ..pb::RelayConsumerLook::default()
+        };
+        loop {
+            let next_poll = Instant::now() + WATCH_INTERVAL;
+            match self
+                .service
+                .broker
+                .ask_consumer(&self.consumer.shards[0], What::Look(look.clone()))
+                .await
+            {
+                Ok(Answered::Consumers(found)) if found.missing.is_empty() => return End::GoAway(CHANGED),
+                Ok(Answered::NoConsumer(_)) => return self.consumer.claim_error(ClaimError::NoConsumer).into(),
+                Ok(_) | Err(_) => tokio::time::sleep_until(next_poll).await,
+            }
+        }
+    }
+
+    /// Sends `go_away`, and keeps serving `acks` until the client closes its side, so that it can return its prefetched messages.
+    async fn send_away(
+        &self,
+        reason: &'static str,
+        acks: impl Future<Output = End>,
+        claimers: &[Mutex<Claimer>],
+    ) -> End {
+        self.go_away.send_replace(Some(reason));
+        let frame = || {
+            Ok(response(Out::GoAway(v1::ConsumeGoAway {
+                reason: reason.to_owned(),
+                addresses: self.other_addresses(),
+            })))
+        };
+        let announce = async {
+            let returns = claimers
+                .iter()
+                .map(async |claimer| drop(claimer.lock().await.return_unsent().await));
+            let _ = timeout(RELEASE_TIMEOUT, join_all(returns)).await;
+            match timeout(CLOSE_TIMEOUT, self.output.send(frame(), None)).await {
+                Ok(_) => tokio::time::sleep(CLOSE_TIMEOUT).await,
+                // The client is not reading. It receives the frame when it resumes.
+                Err(_) => self.output.send_last(frame()),
+            }
+        };
+        tokio::select! {
+            end = acks => end,
+            () = announce => End::GoAway(reason),
+        }
+    }
+
+    /// Tells the leaders that the session has ended.
+    ///
+    /// A client that has sent `stop` and closed its side has returned its unused messages, and the rest are redelivered
+    /// immediately. Any other client may still process its messages and acknowledge them in its next session, so they
+    /// are not redelivered until the ack wait expires. An exclusive consumer always passes to the next client without
+    /// that delay.
+    async fn release(&self, end: &End, claimers: &[Mutex<Claimer>]) {
+        let kinds: &[SettledKind] = if matches!(end, End::Closed) && self.credit.is_stopped() {
+            &[SettledKind::Ended]
+        } else if self.spec.sharing() == ConsumerSharing::Exclusive {
+            &[SettledKind::Left, SettledKind::Ended]
+        } else {
+            &[SettledKind::Left]
+        };
+        // A client that was sent away did not fail because of a message.
+        let was_sent_away = self.go_away.borrow().is_some();
+        let suspect = self
+            .isolation
+            .as_ref()
+            .filter(|_| !was_sent_away)
+            .and_then(Isolation::sole_message);
+        let ended = claimers.iter().map(async |claimer| {
+            let mut claimer = claimer.lock().await;
+            let suspect = suspect.filter(|(shard, _)| *shard == claimer.access.place.index);
+            drop(claimer.end(kinds, suspect.map(|(_, sequence)| sequence)).await);
+        });
+        join_all(ended).await;
+    }
+}

@@ -1,0 +1,532 @@
+//! Unary publishes, and the entry point of publish sessions.
+
+pub(super) mod acks;
+pub(super) mod claims;
+pub(super) mod producer_usage;
+pub(super) mod session;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{Input, Service, ServiceError, SessionKind, SessionStream};
+use crate::base::RetryClass;
+use crate::base::budget::BytePermit;
+use crate::base::reason;
+use crate::broker::error::PublishError;
+use crate::broker::publish::counters::increments;
+use crate::broker::publish::ingest::{BatchOptions, Ingest, Item, Outcome, ReplyTo, Reservation, work};
+use crate::broker::publish::transform::{slot_of, transform_batch, transform_expectation};
+use crate::broker::publish::validate::{check_subject, validate_batch};
+use crate::control::view::StreamView;
+use crate::machine::{self, ItemOutcome};
+use crate::model::Revision;
+use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordError, RecordFields};
+use crate::model::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
+use crate::wire::{internal as pb, v1};
+use session;
+
+/// Maximum number of frames queued for one client.
+const QUEUED_FRAMES_MAX: usize = 64;
+/// Time allowed for a message to reach its shard, in microseconds.
+const TRANSIT_US_MAX: u64 = 10_000_000;
+
+impl Service {
+    /// Stores messages, and returns once a quorum has written them to disk.
+    pub async fn publish(&self, request: v1::PublishRequest) -> Result<v1::PublishResponse, ServiceError> {
+        let (received, mut retries) = (Instant::now(), 0);
+        loop {
+            self.ensure_accepting_changes()?;
+            match self.publish_messages(&request, received).await {
+                Ok(response) => return Ok(response),
+                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
+            }
+        }
+    }
+
+    /// Opens a publish session.
+    pub fn publish_session(
+        self: &Arc<Self>,
+        input: Input<v1::PublishSessionRequest>,
+    ) -> Result<SessionStream<ReceiverStream<Result<v1::PublishSessionResponse, ServiceError>>>, ServiceError> {
+        let permit = self.open_session(SessionKind::Publish)?;
+        let (tx, rx) = mpsc::channel(QUEUED_FRAMES_MAX);
+        let session = session::run(self.clone(), input, tx);
+        self.tasks.spawn("publish session", session);
+        Ok(SessionStream {
+            responses: ReceiverStream::new(rx),
+            _permit: permit,
+        })
+    }
+}
+
+/// The messages of a request that go to one shard, with their positions in the request.
+struct Part {
+    shard: u32,
+    positions: Vec<usize>,
+    builder: BatchBuilder,
+}
+
+/// A validated part with its memory reserved.
+struct PreparedPart {
+    shard: u32,
+    positions: Vec<usize>,
+    batch: Bytes,
+    increments: Vec<i64>,
+    instructions: Option<pb::Instructions>,
+    work: u32,
+    expect: Option<v1::Expectation>,
+    permit: BytePermit,
+    ingest: Ingest,
+}
+
+impl Service {
+    async fn publish_messages(
+        &self,
+        request: &v1::PublishRequest,
+        received: Instant,
+    ) -> Result<v1::PublishResponse, ServiceError> {
+        let broker = &self.broker;
+        let Some(first) = request.messages.first() else {
+            return Err(ServiceError::new(
+                reason::NO_MESSAGES,
+                "a publish needs 1 to 1,000 messages, it has none",
+            ));
+        };
+        if request.messages.len() > PUBLISH_MESSAGES_MAX {
+            return Err(ServiceError::new(
+                reason::TOO_MANY_MESSAGES,
+                format!(
+                    "a publish accepts 1 to {PUBLISH_MESSAGES_MAX} messages, it has {}; use PublishSession for more",
+                    request.messages.len()
+                ),
+            ));
+        }
+        let stream = if request.stream.is_empty() {
+            crate::model::subject::validate_subject(&first.subject)
+                .map_err(|e| ServiceError::new(reason::BAD_MESSAGE, e.to_string()))?;
+            let found = self.stream_by_subject(&request.namespace, &first.subject);
+            found.await?
+        } else {
+            self.stream(&request.namespace, &request.stream).await?
+        };
+        let stream = match stream.copy {
+            Some(_) => self.await_failover(&stream).await,
+            None => stream,
+        };
+        self.check_writes(&stream)?;
+        // After this point, the shard's worker detects process pauses.
+        let checked = Instant::now();
+        if self.broker.clock().stood_still_since(received) {
+            let why = "the node has just resumed from a pause and rejects requests received before it: try again";
+            return Err(ServiceError::new(reason::STOPPING, why));
+        }
+        let deadline = retry_deadline(&stream, request, received)?;
+        let parts = split(&stream, &request.messages)?;
+        if request.atomic || has_new_expectations(request.expect.as_ref()) {
+            self.require_version_2("an atomic publish, or one that expects several subjects")?;
+        }
+        if request.atomic && parts.len() > 1 {
+            let what = format!(
+                "the messages go to {} shards of stream {:?}, but an atomic publish must stay within one shard",
+                parts.len(),
+                stream.spec.name
+            );
+            return Err(ServiceError::new(reason::SEVERAL_SHARDS, what));
+        }
+        if request.expect.is_some() && parts.len() > 1 {
+            return Err(ServiceError::new(
+                reason::BAD_EXPECTATION,
+                format!(
+                    "an expectation requires all messages to be in one shard, but these go to {}",
+                    parts.len()
+                ),
+            ));
+        }
+        let counted = |refusal: ServiceError| {
+            broker.metrics().refused(refusal.reason.word);
+            refusal
+        };
+        let ready = self.prepare(&stream, parts, request.expect.as_ref()).map_err(counted)?;
+        let (tx, mut rx) = mpsc::channel(ready.len());
+        let submitted = self.submit_all(ready, stream.revision, (request, checked, deadline), &tx);
+        let places = submitted.map_err(counted)?;
+        // Messages may be stored from here on, so do not return early. The channel closes if a reply is lost.
+        drop(tx);
+        let mut acks = vec![v1::MessageAck::default(); request.messages.len()];
+        let mut stored = 0;
+        let mut failures = Vec::new();
+        while stored + failures.len() < places.len() {
+            let Some((tag, outcome)) = rx.recv().await else {
+                failures.push(lost_outcome());
+                break;
+            };
+            let result = match usize::try_from(tag).ok().and_then(|tag| places.get(tag)) {
+                Some((shard, places)) => message_acks(*shard, places, outcome),
+                None => Err(lost_outcome()),
+            };
+            match result {
+                Ok(part) => {
+                    stored += 1;
+                    for (place, ack) in part {
+                        if let Some(slot) = acks.get_mut(place) {
+                            *slot = ack;
+                        }
+                    }
+                }
+                Err(e) => failures.push(e),
+            }
+        }
+        let subject = failures
+            .iter()
+            .find_map(|error| describe_failed_expectation(request.expect.as_ref()?, error));
+        if let Some(mut refusal) = combine_failures(failures, stored > 0) {
+            if let Some(text) = subject {
+                refusal.message = text;
+            }
+            return Err(refusal);
+        }
+        let first = acks.first().and_then(|ack| stream.shards.get(ack.shard as usize));
+        Ok(v1::PublishResponse {
+            leader: first.and_then(|place| self.other_leader_of(place)),
+            stream_id: stream.id.to_string(),
+            epoch: stream.epoch.get(),
+            acks,
+            durability: v1::Durability::QuorumSynced.into(),
+        })
+    }
+
+    /// Validates every part and reserves its memory before any is submitted, so that an error here means that nothing
+    /// was stored.
+    fn prepare(
+        &self,
+        stream: &StreamView,
+        parts: Vec<Part>,
+        expect: Option<&v1::Expectation>,
+    ) -> Result<Vec<PreparedPart>, ServiceError> {
+        let broker = &self.broker;
+        let mut ready = Vec::with_capacity(parts.len());
+        let count = parts.iter().map(|part| part.places.len()).sum();
+        for mut part in parts {
+            let access = broker.shard(stream, part.shard)?;
+            broker.admit(access.place.group)?;
+            let batch = part
+                .builder
+                .build(Codec::None)
+                .ok_or_else(|| ServiceError::new(reason::BAD_MESSAGE, "a part of the publish has no messages"))?;
+            let valid = validate_batch(stream, part.shard, stream.map.epoch(), &batch, broker.clock());
+            let instructions = valid.map_err(|fault| {
+                let record = fault
+                    .records
+                    .first()
+                    .and_then(|record| part.places.get(*record as usize));
+                match record {
+                    Some(place) => message_error(*place, count, fault.error),
+                    None => fault.error.into(),
+                }
+            })?;
+            let expect = expect
+                .map(|expect| transform_expectation(stream, &batch, expect))
+                .transpose()?;
+            if let Some(expect) = &expect {
+                broker.check_expectation(stream, part.shard, expect)?;
+            }
+            let batch = transform_batch(stream, &batch)?.unwrap_or(batch);
+            ready.push(PreparedPart {
+                permit: self.permit(batch.len())?,
+                ingest: broker.ingest(&access),
+                increments: increments(stream, &batch),
+                work: work::of_records(&stream.spec, &batch, instructions.as_ref()),
+                batch,
+                instructions,
+                expect: expect.map(Cow::into_owned),
+                shard: part.shard,
+                positions: part.places,
+            });
+        }
+        Ok(ready)
+    }
+
+    /// Submits all parts, or none if a shard's mailbox is full. Returns each part's shard and positions, indexed by
+    /// tag.
+    fn submit_all(
+        &self,
+        ready: Vec<PreparedPart>,
+        stream_revision: Revision,
+        (request, submitted, deadline): (&v1::PublishRequest, Instant, Option<Instant>),
+        replies: &mpsc::Sender<(u64, Outcome)>,
+    ) -> Result<Vec<(u32, Vec<usize>)>, ServiceError> {
+        let ingests: Vec<Ingest> = ready.iter().map(|part| part.ingest.clone()).collect();
+        let slots: Vec<Reservation<'_>> = ingests.iter().map(Ingest::reserve).collect::<Result<_, _>>()?;
+        let mut places = Vec::with_capacity(ready.len());
+        for ((part, slot), tag) in ready.into_iter().zip(slots).zip(0..) {
+            places.push((part.shard, part.places));
+            slot.submit(Item {
+                batch: part.batch,
+                digest: None,
+                producer: None,
+                expect: part.expect,
+                stream_revision,
+                source: None,
+                options: BatchOptions {
+                    divisible: false,
+                    atomic: request.atomic,
+                    increments: part.increments,
+                    instructions: part.instructions,
+                    work: part.work,
+                },
+                permit: part.permit,
+                relayed: false,
+                deadline,
+                reply: ReplyTo {
+                    tag,
+                    submitted,
+                    channel: replies.clone(),
+                },
+            });
+        }
+        Ok(places)
+    }
+
+    fn permit(&self, bytes: usize) -> Result<BytePermit, ServiceError> {
+        self.broker.publish_memory().try_acquire(bytes).ok_or_else(|| {
+            PublishError::Overloaded {
+                what: "memory for publishes",
+            }
+            .into()
+        })
+    }
+}
+
+/// Rejects a retry whose first attempt may be stored if its message IDs may have left the deduplication window. Returns
+/// the deadline for proposing the messages, or `None` for a first attempt.
+fn retry_deadline(
+    stream: &StreamView,
+    request: &v1::PublishRequest,
+    received: Instant,
+) -> Result<Option<Instant>, ServiceError> {
+    let window = stream.spec.duplicate_window_us.unwrap_or(0);
+    // The messages may take a while to reach the shard.
+    let safe_for = window - (window / 4).min(TRANSIT_US_MAX);
+    let Some(ago) = request.first_sent_us_ago else {
+        return Ok(None);
+    };
+    let left = Duration::from_micros(safe_for.saturating_sub(ago));
+    if received.elapsed() < left {
+        return Ok(received.checked_add(left));
+    }
+    let message = format!(
+        "an earlier attempt may have been stored, and stream {:?} keeps message IDs for only {} s; this attempt \
+         stored nothing",
+        stream.spec.name,
+        window / 1_000_000
+    );
+    Err(ServiceError::new(reason::TOO_LATE_TO_REPEAT, message))
+}
+
+/// Returns `true` if the expectation has conditions that nodes of cluster version 1 do not support.
+pub(super) fn has_new_expectations(expect: Option<&v1::Expectation>) -> bool {
+    expect.is_some_and(|expect| !expect.subjects.is_empty())
+}
+
+/// Describes which of several subject expectations failed.
+fn describe_failed_expectation(expect: &v1::Expectation, error: &PublishError) -> Option<String> {
+    let PublishError::Refused(machine::PublishRejection::OneOfSubjects { index, actual }) = error else {
+        return None;
+    };
+    let expected = expect.subjects.get(*index as usize)?;
+    Some(format!(
+        "the last sequence of subject {:?} is {actual}, not {}; nothing was stored",
+        expected.subject, expected.last_sequence
+    ))
+}
+
+fn lost_outcome() -> PublishError {
+    PublishError::Propose(crate::raft::ProposeError::Unknown {
+        group: crate::model::GroupId::new(0),
+    })
+}
+
+/// Combines the failures of a publish's parts into one error, or returns `None` if there are none.
+///
+/// A permanent error takes precedence. If any part was or may have been stored, the result is "may have happened", so
+/// that the client retries only with the same message IDs.
+fn combine_failures(failures: Vec<PublishError>, stored: bool) -> Option<ServiceError> {
+    let unknown = failures.iter().any(|e| e.retry_class() == RetryClass::MayHaveHappened);
+    let worst = failures.into_iter().min_by_key(|e| match e.retry_class() {
+        RetryClass::CannotWork => 0,
+        RetryClass::MayHaveHappened => 1,
+        RetryClass::DidNotHappen => 2,
+    })?;
+    let mut refusal = ServiceError::from(worst);
+    if stored {
+        refusal.message = format!("some of the messages were stored, but: {}", refusal.message);
+    } else if unknown && refusal.retry != RetryClass::MayHaveHappened {
+        refusal.message = format!("some of the messages may have been stored, but: {}", refusal.message);
+    }
+    if stored || unknown {
+        refusal.retry = RetryClass::MayHaveHappened;
+    }
+    Some(refusal)
+}
+
+/// Converts the error of one message, adding its position if the request has several.
+fn message_error(position: usize, count: usize, error: PublishError) -> ServiceError {
+    let mut refusal = ServiceError::from(error);
+    if count > 1 {
+        refusal.message = format!("message {place}: {}", refusal.message);
+    }
+    refusal
+}
+
+/// Groups messages by shard, in order.
+fn split(stream: &StreamView, messages: &[v1::Message]) -> Result<Vec<Part>, ServiceError> {
+    let mut parts: Vec<Part> = Vec::new();
+    for (place, message) in messages.iter().enumerate() {
+        check_subject(stream, &message.subject).map_err(|e| message_error(place, messages.len(), e))?;
+        let shard = if stream.shards.len() == 1 {
+            0
+        } else {
+            let slot = slot_of(stream, &message.subject, message.key.as_deref());
+            stream
+                .map
+                .shard(slot.map_err(|e| message_error(place, messages.len(), e))?)
+        };
+        let index = match parts.iter().position(|p| p.shard == shard) {
+            Some(index) => index,
+            None => {
+                parts.push(Part {
+                    shard,
+                    positions: Vec::new(),
+                    builder: BatchBuilder::new(),
+                });
+                parts.len() - 1
+            }
+        };
+        let Some(part) = parts.get_mut(index) else { continue };
+        part.places.push(place);
+        part.builder
+            .push(&RecordFields {
+                subject: &message.subject,
+                key: message.key.as_deref(),
+                message_id: message.message_id.as_deref(),
+                event_time: message.event_time_us.map(crate::model::TimeUs::new),
+                headers: &message
+                    .headers
+                    .iter()
+                    .map(|h| (h.name.as_str(), h.value.as_ref()))
+                    .collect::<Vec<_>>(),
+                payload: &message.payload,
+            })
+            .map_err(|e| match e {
+                BuildError::Record(RecordError::TooLarge { bytes }) => {
+                    let (size, max) = (bytes as u64, MESSAGE_BYTES_MAX as u64);
+                    message_error(place, messages.len(), PublishError::MessageTooLarge { size, max })
+                }
+                BuildError::Record(_) => PublishError::BadMessage(format!("message {place}: {e}")).into(),
+                BuildError::Full { .. } => ServiceError::new(
+                    reason::BATCH_TOO_LARGE,
+                    format!(
+                        "the messages of a publish that go to one shard are stored as one batch of at most \
+                         {BATCH_BYTES_MAX} bytes; message {place} exceeds that limit: publish fewer at a time"
+                    ),
+                ),
+            })?;
+    }
+    Ok(parts)
+}
+
+/// Returns one ack for each message of a part.
+fn message_acks(shard: u32, places: &[usize], outcome: Outcome) -> Result<Vec<(usize, v1::MessageAck)>, PublishError> {
+    let (mut next, tail, term, append_time, duplicates, totals) = match outcome? {
+        ItemOutcome::Stored(stored) => (
+            Some(stored.first),
+            stored.tail,
+            stored.term,
+            stored.append_time,
+            stored.duplicates,
+            stored.totals,
+        ),
+        ItemOutcome::AllDuplicates(item) => (
+            None,
+            item.tail,
+            item.term,
+            item.append_time,
+            item.duplicates,
+            item.totals,
+        ),
+        ItemOutcome::Rejected(refusal) => {
+            let place = refusal.record().and_then(|record| places.get(record as usize));
+            let place = place.and_then(|place| u32::try_from(*place).ok());
+            return Err(PublishError::Refused(
+                place.map_or(refusal, |place| refusal.at_position(place)),
+            ));
+        }
+    };
+    let mut duplicates = duplicates.iter().peekable();
+    let mut acks = Vec::with_capacity(places.len());
+    for (position, place) in places.iter().enumerate() {
+        let mut ack = v1::MessageAck {
+            shard,
+            append_time_us: append_time.get(),
+            term: term.get(),
+            tail: tail.get(),
+            total: totals.get(position).copied(),
+            ..v1::MessageAck::default()
+        };
+        if let Some(duplicate) = duplicates.next_if(|d| d.position as usize == position) {
+            ack.duplicate = true;
+            ack.sequence = duplicate.original.map_or(0, |s| s.get());
+        } else if let Some(sequence) = next {
+            ack.sequence = sequence.get();
+            next = Some(sequence.plus(1));
+        }
+        acks.push((*place, ack));
+    }
+    Ok(acks)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A part that may be stored is reported as such, in any order of outcomes and even if another part certainly
+    /// failed.
+    #[test]
+    fn possibly_stored_part_is_never_reported_as_not_stored() {
+        let full = || PublishError::Overloaded { what: "a test" };
+        let wrong = || PublishError::Refused(machine::PublishRejection::BadBatch);
+        use RetryClass::{CannotWork, DidNotHappen, MayHaveHappened};
+        let cases = [
+            (vec![full()], false, reason::OVERLOADED, DidNotHappen),
+            (vec![full()], true, reason::OVERLOADED, MayHaveHappened),
+            (vec![wrong()], false, reason::BAD_BATCH, CannotWork),
+            (vec![wrong()], true, reason::BAD_BATCH, MayHaveHappened),
+            (vec![full(), wrong()], false, reason::BAD_BATCH, CannotWork),
+            (vec![lost_outcome()], false, reason::OUTCOME_UNKNOWN, MayHaveHappened),
+            (
+                vec![lost_outcome(), full()],
+                false,
+                reason::OUTCOME_UNKNOWN,
+                MayHaveHappened,
+            ),
+            (
+                vec![full(), lost_outcome()],
+                false,
+                reason::OUTCOME_UNKNOWN,
+                MayHaveHappened,
+            ),
+            (vec![lost_outcome(), wrong()], false, reason::BAD_BATCH, MayHaveHappened),
+        ];
+        for (failures, stored, reason, retry) in cases {
+            let text = format!("{failures:?} {stored}");
+            let refusal = combine_failures(failures, stored).expect("a failure");
+            assert_eq!((refusal.reason, refusal.retry), (reason, retry), "{text}");
+        }
+        assert!(refusal_of(Vec::new(), true).is_none());
+    }
+}

@@ -1,0 +1,527 @@
+//! A publish session: receives batches and returns acks, in order per shard.
+//!
+//! The session never holds more than its window. If the client stops reading acks, the session stops reading batches.
+
+mod open;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use self::open::open;
+use super::acks::{for_duplicates, for_stored};
+use super::claims::Claim;
+use super::has_new_expectations;
+use super::producer_usage::{ProducerUsage, consumes_sequence};
+use crate::base::RetryClass;
+use crate::base::reason;
+use crate::broker::ShardAccess;
+use crate::broker::error::{PublishError, StreamError};
+use crate::broker::publish::counters::increments;
+use crate::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo, work};
+use crate::broker::publish::transform::{transform_batch, transform_expectation};
+use crate::broker::publish::validate::{is_larger_than_stream, validate_batch};
+use crate::control::view::StreamView;
+use crate::machine::{self, ItemOutcome};
+use crate::model::batch::BatchHeader;
+use crate::model::limits::{BATCH_BYTES_MAX, SESSION_WINDOW_BATCHES_MAX};
+use crate::service::{Input, STALE_VIEW_REASONS, Service, ServiceError};
+use crate::wire::internal as pb;
+use crate::wire::v1;
+use crate::wire::v1::publish_session_request::Frame as In;
+use crate::wire::v1::publish_session_response::Frame as Out;
+
+/// Maximum number of unacknowledged batches per session.
+pub const WINDOW_BATCHES: usize = SESSION_WINDOW_BATCHES_MAX;
+/// Maximum encoded size of the unacknowledged batches of a session.
+pub const WINDOW_BYTES: u64 = 16 << 20;
+/// Time after `go_away` during which the session still accepts batches that were in flight. Later batches are never
+/// read and get no response.
+const GO_AWAY_GRACE_INTERVAL: Duration = Duration::from_millis(500);
+
+type Output = mpsc::Sender<Result<v1::PublishSessionResponse, ServiceError>>;
+
+/// Serves one session until either side ends it.
+pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionRequest>, output: Output) {
+    let mut session = match open(&service, &mut input).await {
+        Ok(Some((session, opened))) => {
+            if send(&output, Out::Opened(opened)).await.is_err() {
+                return;
+            }
+            session
+        }
+        Ok(None) => return,
+        Err(refusal) => {
+            // Ignore the error if the client has disconnected.
+            let _ = output.send(Err(refusal)).await;
+            return;
+        }
+    };
+    let (reply_tx, mut replies) = mpsc::channel(WINDOW_BATCHES);
+    let mut draining = service.draining.clone();
+    let mut addresses = service.broker.view().watch_addresses();
+    let mut asked_to_leave = false;
+    let mut deadline: Option<tokio::time::Instant> = None;
+    let mut reading = true;
+    let mut is_done = false;
+    let mut broken = None;
+    let pauses = service.broker.clock().standstills();
+    while reading || !session.in_flight.is_empty() {
+        tokio::select! {
+            biased;
+            Some((tag, outcome)) = replies.recv() => {
+                if send(&output, session.answer(tag, outcome)).await.is_err() {
+                    return;
+                }
+                if let Some(leader) = session.new_leader.take() {
+                    let leaders = v1::ShardLeaders { leaders: vec![leader] };
+                    if send(&output, Out::Leaders(leaders)).await.is_err() {
+                        return;
+                    }
+                }
+            }
+            () = crate::service::drained(&mut draining), if !asked_to_leave => {
+                asked_to_leave = true;
+                deadline = Some(tokio::time::Instant::now() + GO_AWAY_GRACE_INTERVAL);
+                let away = v1::PublishGoAway {
+                    reason: "the node is stopping".into(),
+                    addresses: service.other_addresses(&session.stream.shards),
+                };
+                if send(&output, Out::GoAway(away)).await.is_err() {
+                    return;
+                }
+            }
+            Ok(()) = addresses.changed() => {
+                if send(&output, Out::Nodes(v1::ServerNodes { nodes: service.nodes() })).await.is_err() {
+                    return;
+                }
+            }
+            () = until(deadline), if reading => reading = false,
+            frame = service.next_frame(&session.stream, &mut input), if reading => match frame {
+                // During the pause, the client may have resent the batch to another node, and its message IDs may have
+                // left the deduplication window.
+                Ok(Some(_)) if service.broker.clock().standstills() != pauses => {
+                    let message = "the node has just resumed from a pause and rejects batches sent before it: open a new session";
+                    let _ = output.send(Err(ServiceError::new(reason::STOPPING, message))).await;
+                    return;
+                }
+                Ok(Some(v1::PublishSessionRequest { frame: Some(In::Done(_)) })) => is_done = session.in_flight.is_empty(),
+                Ok(Some(v1::PublishSessionRequest { frame: Some(In::Batch(batch)) })) => {
+                    is_done = false;
+                    let (shard, sequence) = (batch.shard, batch.producer_sequence);
+                    if let Err(refusal) = session.receive(batch, &reply_tx).await {
+                        // End the session, so that the client reconnects to the cluster that now writes the stream.
+                        if refusal.reason == reason::STREAM_IS_MIRROR {
+                            let _ = output.send(Err(refusal)).await;
+                            return;
+                        }
+                        service.broker.metrics().refused(refusal.reason.word);
+                        let mut frame = refusal.into_frame(shard, sequence);
+                        frame.records = std::mem::take(&mut session.unfit);
+                        if send(&output, Out::Error(frame)).await.is_err() {
+                            return;
+                        }
+                    }
+                }
+                Ok(Some(v1::PublishSessionRequest { frame: Some(In::Open(_)) })) => {
+                    let refusal = ServiceError::new(reason::ALREADY_OPEN, "a session is opened once, by its first frame");
+                    let _ = output.send(Err(refusal)).await;
+                    return;
+                }
+                Ok(Some(v1::PublishSessionRequest { frame: None })) => {
+                    let refusal = ServiceError::new(
+                        reason::UNKNOWN_FRAME,
+                        "the frame is neither `open` nor `batch`; this server may be older than the client",
+                    );
+                    let _ = output.send(Err(refusal)).await;
+                    return;
+                }
+                Ok(None) => reading = false,
+                // For example, an oversized frame. Respond to all earlier batches first.
+                Err(refusal) => {
+                    reading = false;
+                    broken = Some(refusal);
+                }
+            },
+        }
+    }
+    if is_done {
+        session.close();
+    }
+    if let Some(refusal) = broken {
+        // The client may have disconnected.
+        let _ = output.send(Err(refusal)).await;
+    }
+}
+
+async fn until(deadline: Option<tokio::time::Instant>) {
+    match deadline {
+        Some(at) => tokio::time::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn send(output: &Output, frame: Out) -> Result<(), ()> {
+    output
+        .send(Ok(v1::PublishSessionResponse { frame: Some(frame) }))
+        .await
+        .map_err(|_| ())
+}
+
+struct Session {
+    service: Arc<Service>,
+    stream: Arc<StreamView>,
+    producer: u64,
+    epoch: u64,
+    claim: Arc<Claim>,
+    shards: HashMap<u32, ShardAccess>,
+    next_tag: u64,
+    /// Shard, producer sequence and size of each in-flight batch, by tag.
+    in_flight: BTreeMap<u64, (u32, u64, u64)>,
+    bytes_in_flight: u64,
+    /// Errors of the rejected batches that were submitted as empty placeholders, by tag.
+    placeholder_errors: HashMap<u64, ServiceError>,
+    /// Positions of the invalid records in the current batch, if it can be split.
+    invalid_records: Vec<u32>,
+    /// The current batch and its expectation after the subject transform, if that changed them.
+    transformed: Option<(Bytes, Option<v1::Expectation>)>,
+    /// The last consumed producer sequence, by shard.
+    used: BTreeMap<u32, u64>,
+    usage: ProducerUsage,
+    /// The term of the last stored batch and the leader last sent to the client, by shard.
+    leaders: HashMap<u32, (u64, u64)>,
+    /// A leader change that has not been sent to the client yet.
+    new_leader: Option<v1::ShardLeader>,
+    /// This node's view is stale: a shard has rejected a batch because its stream has changed.
+    is_view_stale: bool,
+    /// Arrival time of the current batch. The worker rejects the batch if the process pauses after this time.
+    received: Instant,
+    /// The stream has been removed, according to an up-to-date view.
+    is_removed: bool,
+}
+
+impl Session {
+    /// Catches up with the catalog if the view is known to be stale, or before a batch is first rejected because the
+    /// stream was removed.
+    async fn catch_up(&mut self) -> Result<(), ServiceError> {
+        let view = self.service.broker.view().clone();
+        let is_removed = || {
+            let stream = view.stream_by_id(self.stream.id);
+            stream.is_none_or(|stream| stream.state != v1::StreamState::Active)
+        };
+        let was_removed = std::mem::replace(&mut self.is_removed, is_removed());
+        if self.is_view_stale || (self.is_removed && !was_removed) {
+            self.is_removed = was_removed;
+            self.service.control.catch_up().await?;
+            self.is_removed = is_removed();
+            self.is_view_stale = false;
+        }
+        Ok(())
+    }
+
+    /// Handles a batch from the client. If validation fails in a way that a stale view could explain, catches up with
+    /// the catalog and validates again.
+    async fn receive(
+        &mut self,
+        batch: v1::PublishBatch,
+        replies: &mpsc::Sender<(u64, Outcome)>,
+    ) -> Result<(), ServiceError> {
+        self.received = Instant::now();
+        self.catch_up().await?;
+        if let Some(stream) = self.service.broker.view().stream_by_id(self.stream.id) {
+            self.service.check_writes(&stream)?;
+        }
+        let Some(batch) = self.try_submit(batch, replies, false)? else {
+            return Ok(());
+        };
+        self.is_view_stale = true;
+        // If the catalog is unreachable, use the current view for this batch and the following ones.
+        let _ = self.catch_up().await;
+        self.is_view_stale = false;
+        self.try_submit(batch, replies, true).map(drop)
+    }
+
+    /// Validates a batch and submits it to its shard. An error means that the batch was not processed. Unless
+    /// `is_newest` is set, returns the batch if it may have failed only because of a stale view.
+    ///
+    /// A permanently rejected batch must still consume its producer sequence, so that later batches can proceed. It is
+    /// submitted as an empty placeholder, and the client receives the original error.
+    fn try_submit(
+        &mut self,
+        mut batch: v1::PublishBatch,
+        replies: &mpsc::Sender<(u64, Outcome)>,
+        is_newest: bool,
+    ) -> Result<Option<v1::PublishBatch>, ServiceError> {
+        let claim = self.claim.clone();
+        let Some(_claim) = claim.hold() else {
+            return Err(ServiceError::replaced());
+        };
+        let mut instructions = None;
+        let (refusal, digest) = match self.check(&batch) {
+            Ok(parsed) => {
+                instructions = parsed;
+                (None, None)
+            }
+            Err(refusal) if !is_newest && STALE_VIEW_REASONS.contains(&refusal.reason) => return Ok(Some(batch)),
+            Err(refusal) if batch.divisible && !self.invalid_records.is_empty() => {
+                let retry = RetryClass::DidNotHappen;
+                return Err(ServiceError { retry, ..refusal });
+            }
+            Err(refusal) if refusal.retry == RetryClass::CannotWork && batch.producer_sequence > 0 => {
+                let sent = std::mem::replace(&mut batch.batch, Bytes::new());
+                batch.expect = None;
+                // The batch may have been stored before the stream's settings changed. The digest lets the shard
+                // recognize it.
+                (Some(refusal), Some(machine::batch_digest(&sent)))
+            }
+            Err(refusal) => return Err(refusal),
+        };
+        let submitted = self.submit(batch, (digest, instructions), replies);
+        match (submitted, refusal) {
+            (Ok(tag), Some(refusal)) => {
+                self.placeholder_errors.insert(tag, refusal);
+                Ok(None)
+            }
+            (Ok(_), None) => Ok(None),
+            // The sequence was not consumed, and an earlier attempt may be stored. Only the shard can decide, so the
+            // client must retry.
+            (Err(e), Some(_)) if e.retry == RetryClass::DidNotHappen => Err(e),
+            (Err(_), Some(refusal)) => Err(refusal),
+            (Err(e), None) => Err(e),
+        }
+    }
+
+    fn check(&mut self, batch: &v1::PublishBatch) -> Result<Option<pb::Instructions>, ServiceError> {
+        self.invalid_records.clear();
+        self.transformed = None;
+        let broker = &self.service.broker;
+        let bytes = batch.batch.len() as u64;
+        if bytes > BATCH_BYTES_MAX as u64 {
+            return Err(ServiceError::new(
+                reason::BATCH_TOO_LARGE,
+                format!("an encoded batch of {bytes} bytes exceeds the limit of {BATCH_BYTES_MAX}"),
+            ));
+        }
+        if self.in_flight.len() >= WINDOW_BATCHES
+            || (self.bytes_in_flight + bytes > WINDOW_BYTES && !self.in_flight.is_empty())
+        {
+            return Err(PublishError::Overloaded {
+                what: "the session's window",
+            }
+            .into());
+        }
+        // The stream may have changed or been removed since the session opened.
+        let current = broker.view().stream_by_id(self.stream.id);
+        match current {
+            Some(stream) if stream.state == v1::StreamState::Active => self.stream = stream,
+            // It was removed and is being restored.
+            Some(stream) if stream.state == v1::StreamState::Creating => {
+                let name = stream.spec.name.clone();
+                return Err(StreamError::Creating { name }.into());
+            }
+            Some(_) | None => return Err(PublishError::Removed.into()),
+        }
+        let has_several = BatchHeader::peek(&batch.batch).is_ok_and(|header| header.count > 1);
+        let valid = validate_batch(&self.stream, batch.shard, batch.map_epoch, &batch.batch, broker.clock());
+        let instructions = valid.map_err(|fault| {
+            let mut refusal = ServiceError::from(fault.error);
+            if let Some(first) = fault.records.first().filter(|_| has_several) {
+                refusal.message = format!("record {first}: {}", refusal.message);
+                self.invalid_records = fault.records;
+            }
+            refusal
+        })?;
+        if let Some(place) = self.stream.shards.get(batch.shard as usize) {
+            broker.admit(place.group)?;
+        }
+        if has_new_expectations(batch.expect.as_ref()) {
+            self.service
+                .needs_version_2("a publish that expects several subjects")?;
+        }
+        let expect = batch.expect.as_ref();
+        let expect = expect.map(|expect| transform_expectation(&self.stream, &batch.batch, expect));
+        let expect = expect.transpose()?;
+        if let Some(expect) = &expect {
+            broker.check_expectation(&self.stream, batch.shard, expect)?;
+        }
+        if batch.producer_sequence == 0 {
+            return Err(ServiceError::new(
+                reason::BAD_PRODUCER_SEQUENCE,
+                "producer sequences start at 1 for each shard",
+            ));
+        }
+        let renamed =
+            transform_batch(&self.stream, &batch.batch).map_err(|error| match batch.divisible && has_several {
+                // The transform made the batch too large. Ask the client to split it.
+                true => PublishError::Refused(machine::PublishRejection::StreamFull),
+                false => error,
+            });
+        let renamed = renamed?;
+        let stored = renamed.as_ref().unwrap_or(&batch.batch);
+        let is_too_much_work = || work::is_excessive(&self.stream.spec, stored, instructions.as_ref());
+        if batch.divisible && has_several && (is_larger_than_stream(&self.stream, stored) || is_too_much_work()) {
+            // Ask the client to split the batch, because a part of it may fit.
+            return Err(PublishError::Refused(machine::PublishRejection::StreamFull).into());
+        }
+        self.transformed = renamed.map(|batch| (batch, expect.map(Cow::into_owned)));
+        Ok(instructions)
+    }
+
+    fn submit(
+        &mut self,
+        mut batch: v1::PublishBatch,
+        (mut digest, instructions): (Option<u64>, Option<pb::Instructions>),
+        replies: &mpsc::Sender<(u64, Outcome)>,
+    ) -> Result<u64, ServiceError> {
+        if let Some((renamed, expect)) = self.transformed.take() {
+            digest = Some(machine::batch_digest(&batch.batch));
+            batch.batch = renamed;
+            batch.expect = expect;
+        }
+        let broker = &self.service.broker;
+        let bytes = batch.batch.len() as u64;
+        let access = match self.shards.get(&batch.shard) {
+            Some(access) => access.clone(),
+            None => {
+                let access = broker.shard(&self.stream, batch.shard)?;
+                self.shards.insert(batch.shard, access.clone());
+                access
+            }
+        };
+        let permit = broker
+            .publish_memory()
+            .try_acquire(prost::Message::encoded_len(&batch))
+            .ok_or(PublishError::Overloaded {
+                what: "memory for publishes",
+            })?;
+        let options = BatchOptions {
+            divisible: batch.divisible,
+            atomic: false,
+            increments: increments(&self.stream, &batch.batch),
+            work: work::of_records(&self.stream.spec, &batch.batch, instructions.as_ref()),
+            instructions,
+        };
+        let tag = self.next_tag;
+        self.next_tag += 1;
+        self.in_flight
+            .insert(tag, (batch.shard, batch.producer_sequence, bytes));
+        self.bytes_in_flight += bytes;
+        broker.submit(
+            &access,
+            Item {
+                batch: batch.batch,
+                digest,
+                producer: Some(pb::ProducerStamp {
+                    producer_id: self.producer,
+                    epoch: self.epoch,
+                    sequence: batch.producer_sequence,
+                }),
+                expect: batch.expect,
+                stream_revision: self.stream.revision,
+                source: None,
+                options,
+                permit,
+                relayed: false,
+                deadline: None,
+                reply: ReplyTo {
+                    tag,
+                    submitted: self.received,
+                    channel: replies.clone(),
+                },
+            },
+        );
+        Ok(tag)
+    }
+
+    /// Queues a leader hint for the client if the shard's term has changed and another node now leads it.
+    fn observe_term(&mut self, shard: u32, term: u64) {
+        let known = self.leaders.entry(shard).or_default();
+        if known.0 == term {
+            return;
+        }
+        known.0 = term;
+        let place = self.stream.shards.get(shard as usize);
+        if let Some(leader) = place.and_then(|place| self.service.leader_of(place))
+            && leader.node_id != known.1
+        {
+            known.1 = leader.node_id;
+            self.new_leader = Some(leader);
+        }
+    }
+
+    /// Tells the shards that the producer closed cleanly after receiving every response, so they can forget it sooner.
+    fn close(&self) {
+        let Some(_claim) = self.claim.hold() else { return };
+        for (shard, &sequence) in &self.used {
+            if let Some(access) = self.shards.get(shard) {
+                let stamp = pb::ProducerStamp {
+                    producer_id: self.producer,
+                    epoch: self.epoch,
+                    sequence,
+                };
+                self.service.broker.ingest(access).closed([stamp]);
+            }
+        }
+    }
+
+    /// Returns `true` if this node's view of the stream is at least at `revision`.
+    fn knows(&self, revision: u64) -> bool {
+        let stream = self.service.broker.view().stream_by_id(self.stream.id);
+        stream.is_none_or(|stream| stream.revision.get() >= revision)
+    }
+
+    /// Builds the response frame for the outcome of a batch.
+    fn response_frame(&mut self, tag: u64, outcome: Outcome) -> Out {
+        let (shard, producer_sequence, bytes) = self.in_flight.remove(&tag).unwrap_or_default();
+        self.bytes_in_flight -= bytes;
+        let placeholder_error = self.placeholder_errors.remove(&tag);
+        let is_first = !self.in_flight.range(..tag).any(|(_, before)| before.0 == shard);
+        let outcome = self.usage.map_unknown_producer(shard, outcome, is_first);
+        if consumes_sequence(&outcome) {
+            let used = self.used.entry(shard).or_default();
+            *used = producer_sequence.max(*used);
+        }
+        let error = match outcome {
+            Ok(ItemOutcome::Stored(stored)) => {
+                self.observe_term(shard, stored.term.get());
+                return Out::Ack(for_stored(shard, producer_sequence, &stored));
+            }
+            Ok(ItemOutcome::AllDuplicates(item)) => {
+                return Out::Ack(for_duplicates(shard, producer_sequence, &item));
+            }
+            Ok(ItemOutcome::Rejected(machine)) => match (machine, placeholder_error) {
+                (machine::PublishRejection::BadBatch, Some(refusal)) => {
+                    return Out::Error(refusal.into_frame(shard, producer_sequence));
+                }
+                // The shard and the view agree that the stream is removed. A shard with a newer revision may have restored it.
+                (machine::PublishRejection::StreamChanged { revision }, Some(refusal))
+                    if refusal.reason == reason::STREAM_REMOVED && self.knows(revision) =>
+                {
+                    return Out::Error(refusal.into_frame(shard, producer_sequence));
+                }
+                // This batch passed validation, so the shard is repeating its result for an earlier batch with the same
+                // sequence.
+                (machine::PublishRejection::BadBatch, None) => {
+                    let refusal = ServiceError {
+                        message: "the producer sequence was already used by a rejected batch, and this batch was not \
+                            stored: resend it with the next sequence"
+                            .into(),
+                        ..PublishError::Refused(machine::PublishRejection::ProducerSequenceReused).into()
+                    };
+                    return Out::Error(refusal.into_frame(shard, producer_sequence));
+                }
+                (machine, _) => PublishError::Refused(machine),
+            },
+            Err(e) => e,
+        };
+        self.is_view_stale |= error.reason() == reason::STREAM_CHANGED;
+        let record = error.record();
+        let mut frame = ServiceError::from(error).into_frame(shard, producer_sequence);
+        frame.records.extend(record);
+        Out::Error(frame)
+    }
+}

@@ -1,0 +1,126 @@
+//! Opens a publish session.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{In, Session, WINDOW_BATCHES, WINDOW_BYTES};
+use crate::base::reason;
+use crate::broker::UsedSequences;
+use crate::model::limits::BATCH_BYTES_MAX;
+use crate::service::publish::producer_usage::ProducerUsage;
+use crate::service::{Input, OPEN_TIMEOUT, Service, ServiceError};
+use crate::wire::v1;
+
+/// Time that a new session waits to catch up with the catalog before it uses this node's current view.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
+
+pub(super) async fn open(
+    service: &Arc<Service>,
+    input: &mut Input<v1::PublishSessionRequest>,
+) -> Result<Option<(Session, v1::PublishOpened)>, ServiceError> {
+    let first = match tokio::time::timeout(OPEN_TIMEOUT, input.message()).await {
+        Ok(Ok(Some(frame))) => frame,
+        Ok(Ok(None)) => return Ok(None),
+        Ok(Err(refusal)) => return Err(refusal),
+        Err(_) => {
+            return Err(ServiceError::new(
+                reason::NO_OPEN,
+                "timed out waiting for the session's first frame, `open`",
+            ));
+        }
+    };
+    let Some(In::Open(open)) = first.frame else {
+        return Err(ServiceError::new(
+            reason::NO_OPEN,
+            "a session's first frame must be `open`",
+        ));
+    };
+    if open.producer_id == Some(0) {
+        return Err(ServiceError::new(
+            reason::BAD_PRODUCER,
+            "a producer id must be 1 or more; omit it to have one assigned",
+        ));
+    }
+    // IDs are random, so that different nodes do not assign the same one.
+    let producer = open
+        .producer_id
+        .unwrap_or_else(|| rand::random_range(1..=u64::MAX >> 1));
+    let epoch = open.producer_epoch.unwrap_or(1).max(1);
+    if open.producer_id.is_none() {
+        // The stream may have just been removed and created again. A resuming producer learns that from the shards
+        // instead.
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, service.control.catch_up()).await;
+    }
+    let mut retries = 0;
+    let (stream, claim, last) = loop {
+        let stream = service
+            .decided(&service.stream(&open.namespace, &open.stream).await?)
+            .await;
+        if let Err(refusal) = service.check_writes(&stream) {
+            service.look_again(refusal, &mut retries).await?;
+            continue;
+        }
+        // Take over before the query, so that every batch of an earlier session is queued ahead of it.
+        let claim = service.claims.take_over((stream.id, producer, epoch));
+        if !open.some_shards {
+            // Make the takeover permanent. This may be another process, which relies on the last sequence even if it
+            // continues on another node.
+            drop(claim.hold());
+        }
+        if open.producer_id.is_none() {
+            break (stream, claim, UsedSequences::default());
+        }
+        let used = service
+            .broker
+            .producer_sequences(&stream, producer, epoch, open.some_shards);
+        match used.await {
+            Ok(last) => break (stream, claim, last),
+            Err(refusal) => service.look_again(refusal.into(), &mut retries).await?,
+        }
+    };
+    let leaders: Vec<_> = stream
+        .shards
+        .iter()
+        .filter_map(|place| service.leader_of(place))
+        .collect();
+    let opened = v1::PublishOpened {
+        node_id: service.facts.node_id,
+        stream_id: stream.id.to_string(),
+        epoch: stream.epoch.get(),
+        spec: Some(stream.spec.clone()),
+        map: Some(v1::ShardMap::from(&stream.map)),
+        producer_id: producer,
+        producer_epoch: epoch,
+        window: Some(v1::PublishWindow {
+            batches: u32::try_from(WINDOW_BATCHES).unwrap_or(u32::MAX),
+            bytes: WINDOW_BYTES,
+        }),
+        batch_bytes_max: u32::try_from(BATCH_BYTES_MAX).unwrap_or(u32::MAX),
+        last_producer_sequence: last.used,
+        unanswered_shards: last.unanswered,
+        leaders: leaders.clone(),
+    };
+    let session = Session {
+        service: service.clone(),
+        stream,
+        producer,
+        epoch,
+        claim: Arc::new(claim),
+        shards: HashMap::new(),
+        next_tag: 0,
+        in_flight: BTreeMap::new(),
+        bytes_in_flight: 0,
+        placeholder_errors: HashMap::new(),
+        invalid_records: Vec::new(),
+        transformed: None,
+        used: BTreeMap::new(),
+        usage: ProducerUsage::new(open.producer_id.is_none()),
+        leaders: leaders.iter().map(|l| (l.shard, (0, l.node_id))).collect(),
+        new_leader: None,
+        is_view_stale: false,
+        received: super::Instant::now(),
+        is_removed: false,
+    };
+    Ok(Some((session, opened)))
+}

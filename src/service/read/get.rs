@@ -1,0 +1,212 @@
+//! Point reads of one or several messages.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, stream};
+use prost::Message;
+
+use super::{consistency_of, filters_of, message_of};
+use crate::base::budget::BytePermit;
+use crate::base::{RetryClass, reason};
+use crate::broker::ShardAccess;
+use crate::broker::read::get::{FoundMessage, MessageSelector};
+use crate::broker::read::lookup::Consistency;
+use crate::control::view::StreamView;
+use crate::model::{Sequence, TimeUs};
+use crate::service::outgoing::RESPONSE_BYTES_MAX;
+use crate::service::{Service, ServiceError};
+use crate::wire::v1::{self, get_request::By, get_result};
+
+/// Memory that a read reserves before it knows the size of its result.
+const GET_BYTES: usize = 64 << 10;
+/// Maximum number of messages in one request.
+const GET_MANY_MAX: usize = 1_000;
+/// Maximum number of shards that one request reads concurrently.
+const CONCURRENT_SHARDS_MAX: usize = 8;
+/// Size of a response without its results.
+const RESPONSE_OVERHEAD: usize = 1 << 10;
+/// Size of a result without its message.
+const RESULT_OVERHEAD: usize = 16;
+
+fn no_selector() -> ServiceError {
+    let what = "specify a message by sequence, last_by_subject, first_at_time or next_by_subject";
+    ServiceError::new(reason::BAD_REQUEST, what)
+}
+
+impl Service {
+    /// Reads one message. Hold the returned permit until the response has been sent.
+    pub async fn get(&self, request: v1::GetRequest) -> Result<(v1::GetResponse, BytePermit), ServiceError> {
+        self.ensure_accepting()?;
+        let mut memory = self.reserve_memory(GET_BYTES)?;
+        let mut retries = 0;
+        let response = loop {
+            match self.get_one(&request).await {
+                Ok(response) => break response,
+                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
+            }
+        };
+        let bytes = response.encoded_len();
+        self.resize_permit(&mut memory, bytes)?;
+        self.broker.metrics().read(1, bytes as u64);
+        Ok((response, memory))
+    }
+
+    async fn get_one(&self, request: &v1::GetRequest) -> Result<v1::GetResponse, ServiceError> {
+        let consistency = consistency_of(request.consistency)?;
+        let stream = self
+            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .await?;
+        let (access, wanted) = self.resolve_selector(&stream, request.by.as_ref().ok_or_else(no_selector)?)?;
+        let found = self.broker.get(&stream, &access, wanted, consistency).await;
+        let found = found.map_err(|error| self.broker.record_damage(access.place.shard, error))?;
+        let local = consistency == Consistency::Local;
+        Ok(v1::GetResponse {
+            message: Some(stored(found)),
+            stream_id: stream.id.to_string(),
+            epoch: stream.epoch.get(),
+            leader: self.other_leader_of(&access.place).filter(|_| !local),
+            freshness: self.freshness(&access).filter(|_| local),
+        })
+    }
+
+    /// Reads several messages. Hold the returned permit until the response has been sent.
+    pub async fn get_many(
+        &self,
+        request: v1::GetManyRequest,
+    ) -> Result<(v1::GetManyResponse, BytePermit), ServiceError> {
+        self.ensure_accepting()?;
+        if request.messages.is_empty() || request.messages.len() > GET_MANY_MAX {
+            let what = format!("messages: 1 to {GET_MANY_MAX}, not {}", request.messages.len());
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
+        }
+        let mut memory = self.reserve_memory(GET_BYTES)?;
+        let mut retries = 0;
+        let mut response = loop {
+            match self.get_all(&request).await {
+                Ok(response) => break response,
+                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
+            }
+        };
+        let mut left = RESPONSE_BYTES_MAX - RESPONSE_OVERHEAD;
+        let fitting = response.results.iter().take_while(|result| {
+            let bytes = result.encoded_len() + RESULT_OVERHEAD;
+            let fits = bytes <= left;
+            left = left.saturating_sub(bytes);
+            fits
+        });
+        // Always return at least one message, as a single read would.
+        let fitting = fitting.count().max(1);
+        response.results.truncate(fitting);
+        let bytes = response.encoded_len();
+        self.resize_permit(&mut memory, bytes)?;
+        self.broker.metrics().read(fitting as u64, bytes as u64);
+        Ok((response, memory))
+    }
+
+    async fn get_all(&self, request: &v1::GetManyRequest) -> Result<v1::GetManyResponse, ServiceError> {
+        let consistency = consistency_of(request.consistency)?;
+        let stream = self
+            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .await?;
+        // Group the selectors by shard, with their positions in the response.
+        let mut shards = BTreeMap::new();
+        let mut results = vec![v1::GetResult::default(); request.messages.len()];
+        for (at, by) in request.messages.iter().enumerate() {
+            match self.resolve_selector(&stream, &by.by.clone().ok_or_else(no_selector)?.into()) {
+                Ok((access, wanted)) => {
+                    let of_shard = shards.entry(access.place.index);
+                    let (_, places, all) = of_shard.or_insert_with(|| (access, Vec::new(), Vec::new()));
+                    places.push(at);
+                    all.push(wanted);
+                }
+                Err(refusal) => results[at] = missing(refusal)?,
+            }
+        }
+        // Avoid reading much more than fits in the response: give each shard a share of the size, and read the shards
+        // of the first messages first.
+        let mut shards: Vec<_> = shards.into_values().collect();
+        shards.sort_by_key(|(_, places, _)| places.first().copied());
+        let shards = shards.into_iter().map(async |(access, places, wanted)| {
+            let share = RESPONSE_BYTES_MAX / request.messages.len() * places.len();
+            let (shard, wanted): (_, Arc<[MessageSelector]>) = (access.place.shard, wanted.into());
+            let found = self.broker.get_many(&stream, &access, wanted, share, consistency).await;
+            let found = found.map_err(|error| self.broker.record_damage(shard, error))?;
+            let results = places.into_iter().zip(found).map(|(at, found)| {
+                let found = found.map_err(|error| self.broker.record_damage(shard, error).into());
+                Ok((at, found.map(present).or_else(missing)?))
+            });
+            let results: Vec<_> = results.collect::<Result<_, ServiceError>>()?;
+            Ok::<_, ServiceError>((results, access.place))
+        });
+        let shards: Vec<_> = shards.collect();
+        let mut shards = stream::iter(shards).buffered(CONCURRENT_SHARDS_MAX);
+        let (mut leader, mut bytes) = (None, 0);
+        while bytes < RESPONSE_BYTES_MAX
+            && let Some(read) = shards.next().await
+        {
+            let (found, place) = read?;
+            leader = leader.or_else(|| self.other_leader_of(&place));
+            for (at, result) in found {
+                bytes += result.encoded_len();
+                results[at] = result;
+            }
+        }
+        // Return only a prefix. The client requests the rest again.
+        results.truncate(results.iter().take_while(|result| result.result.is_some()).count());
+        Ok(v1::GetManyResponse {
+            results,
+            stream_id: stream.id.to_string(),
+            epoch: stream.epoch.get(),
+            leader: leader.filter(|_| consistency != Consistency::Local),
+        })
+    }
+
+    /// Converts a selector, and resolves the shard that it refers to.
+    fn resolve_selector(&self, stream: &StreamView, by: &By) -> Result<(ShardAccess, MessageSelector), ServiceError> {
+        let broker = &self.broker;
+        Ok(match by {
+            By::Sequence(by) => (
+                broker.shard(stream, by.shard)?,
+                MessageSelector::Sequence(Sequence::new(by.sequence)),
+            ),
+            By::LastBySubject(by) => (
+                broker.shard_of_subject(stream, &by.subject)?,
+                MessageSelector::LastBySubject(by.subject.clone()),
+            ),
+            By::FirstAtTime(by) => (
+                broker.shard(stream, by.shard)?,
+                MessageSelector::FirstAt(TimeUs::new(by.time_us)),
+            ),
+            By::NextBySubject(by) => {
+                let filter = filters_of(std::slice::from_ref(&by.subject))?;
+                let wanted = MessageSelector::Next(Sequence::new(by.sequence), filter);
+                (broker.shard(stream, by.shard)?, wanted)
+            }
+        })
+    }
+}
+
+fn stored(found: FoundMessage) -> v1::StoredMessage {
+    message_of(found.shard, found.sequence, found.append_time, found.record)
+}
+
+fn present(found: FoundMessage) -> v1::GetResult {
+    v1::GetResult {
+        result: Some(get_result::Result::Message(stored(found))),
+    }
+}
+
+/// Converts a permanent error into a "missing" result. Any other error may be temporary, and fails the whole request.
+fn missing(refusal: ServiceError) -> Result<v1::GetResult, ServiceError> {
+    if refusal.retry != RetryClass::CannotWork {
+        return Err(refusal);
+    }
+    Ok(v1::GetResult {
+        result: Some(get_result::Result::Missing(v1::GetMissing {
+            reason: refusal.reason.word.to_owned(),
+            code: refusal.reason.code as i32,
+            message: refusal.message,
+        })),
+    })
+}

@@ -1,0 +1,489 @@
+//! Paged reads (`Fetch`), start positions, and the entry point of read sessions.
+
+pub(super) mod credit;
+pub(super) mod get;
+pub(super) mod session;
+pub(super) mod subjects;
+pub(super) mod tail_check;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use prost::{Message, length_delimiter_len};
+use tokio::time::Instant;
+
+use super::outgoing::{Frames, RESPONSE_BYTES_MAX, outgoing};
+use super::{Input, Service, ServiceError, SessionKind};
+use crate::base::budget::BytePermit;
+use crate::base::reason;
+use crate::broker::error::ReadError;
+use crate::broker::read::lookup::{Consistency, Start};
+use crate::broker::read::reader::{OwnedRecord, ShardReader, Step};
+use crate::broker::{Broker, READ_TIMEOUT, ShardAccess};
+use crate::control::view::{ShardPlace, StreamView};
+use crate::model::limits::READ_FILTERS_MAX;
+use crate::model::subject::FilterSet;
+use crate::model::{Cursor, Sequence, TimeUs};
+use crate::wire::v1;
+use session;
+use tail_check::CONFIRMATION_AGE_LIMIT;
+
+const FETCH_MESSAGES: u32 = 100;
+const FETCH_MESSAGES_MAX: u32 = 1_000;
+const FETCH_BYTES: usize = 1 << 20;
+const FETCH_WAIT_LIMIT: Duration = Duration::from_secs(30);
+/// Time limit for filling a page. A filter may match nothing for longer than the client is willing to wait.
+const FETCH_SCAN_LIMIT: Duration = Duration::from_secs(1);
+/// Size of a response without its messages. Each shard adds `SHARD_OVERHEAD` for its cursor position, freshness and
+/// gap.
+const PAGE_OVERHEAD: usize = 1 << 10;
+const SHARD_OVERHEAD: usize = 128;
+
+impl Service {
+    /// Reads a page of messages. Hold the returned permit until the response has been sent.
+    pub async fn fetch(
+        &self,
+        request: v1::FetchRequest,
+    ) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
+        self.ensure_accepting()?;
+        let mut retries = 0;
+        loop {
+            match self.fetch_page(request.clone()).await {
+                Ok(page) => return Ok(page),
+                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
+            }
+        }
+    }
+
+    /// Opens a read session.
+    pub fn read_session(
+        self: &Arc<Self>,
+        input: Input<v1::ReadSessionRequest>,
+    ) -> Result<Frames<Result<v1::ReadSessionResponse, ServiceError>>, ServiceError> {
+        let permit = self.open_session(SessionKind::Read)?;
+        let (output, frames) = outgoing(self.read_memory.clone(), permit);
+        let session = session::run(self.clone(), input, output);
+        self.tasks.spawn("read session", session);
+        Ok(frames)
+    }
+}
+
+/// Converts a decoded record.
+pub fn message_of(shard: u32, sequence: Sequence, append_time: TimeUs, record: OwnedRecord) -> v1::StoredMessage {
+    v1::StoredMessage {
+        message: Some(v1::Message {
+            subject: record.subject,
+            payload: record.payload,
+            headers: record
+                .headers
+                .into_iter()
+                .map(|(name, value)| v1::Header { name, value })
+                .collect(),
+            key: record.key,
+            message_id: record.message_id,
+            event_time_us: record.event_time.map(TimeUs::get),
+        }),
+        shard,
+        sequence: sequence.get(),
+        append_time_us: append_time.get(),
+    }
+}
+
+/// Parses the filters of a request. Returns `None` if they match every subject.
+pub fn filters_of(filters: &[String]) -> Result<Option<FilterSet>, ServiceError> {
+    if filters.is_empty() {
+        return Ok(None);
+    }
+    if filters.len() > READ_FILTERS_MAX {
+        let what = format!(
+            "a read may have at most {READ_FILTERS_MAX} filters, not {}",
+            filters.len()
+        );
+        return Err(ServiceError::new(reason::BAD_FILTER, what));
+    }
+    let set = FilterSet::parse(filters).map_err(|e| ServiceError::new(reason::BAD_FILTER, e.to_string()))?;
+    Ok((!set.is_all()).then_some(set))
+}
+
+/// Parses the consistency of a request. The default is linearizable.
+pub fn consistency_of(requested: i32) -> Result<Consistency, ServiceError> {
+    match v1::Consistency::try_from(requested) {
+        Ok(v1::Consistency::Unspecified | v1::Consistency::Linearizable) => Ok(Consistency::Linearizable),
+        Ok(v1::Consistency::Local) => Ok(Consistency::Local),
+        Err(_) => Err(ServiceError::new(
+            reason::BAD_REQUEST,
+            format!("unknown consistency {requested}: expected linearizable (1) or local (2)"),
+        )),
+    }
+}
+
+/// Prepares the shards for reading, and resolves a start position to the first sequence in each.
+pub async fn resolve_start(
+    service: &Service,
+    stream: &StreamView,
+    accesses: &mut [ShardAccess],
+    start: Option<v1::StartPosition>,
+    consistency: Consistency,
+) -> Result<Vec<Sequence>, ServiceError> {
+    use v1::start_position::At;
+    service.broker.all_ready(accesses, consistency).await?;
+    let start = match start.and_then(|s| s.at) {
+        None | Some(At::Beginning(_)) => Start::Beginning,
+        Some(At::New(_)) => Start::New,
+        Some(At::Sequence(sequence)) => Start::Sequence(Sequence::new(sequence)),
+        Some(At::TimeUs(time)) => Start::Time(TimeUs::new(time)),
+        Some(At::Last(n)) => Start::Last(n),
+        Some(At::Cursor(raw)) => {
+            let cursor = Cursor::decode(&raw).map_err(|e| ReadError::BadCursor(e.to_owned()))?;
+            if cursor.stream != stream.id || cursor.epoch != stream.epoch {
+                return Err(ReadError::BadCursor(format!(
+                    "it belongs to stream id {} epoch {}, but stream {:?} has id {} epoch {} (was it created again?)",
+                    cursor.stream, cursor.epoch, stream.spec.name, stream.id, stream.epoch
+                ))
+                .into());
+            }
+            check_epochs(service, stream, accesses, &cursor).await?;
+            // A shard that is not in the cursor starts at its floor.
+            return Ok(accesses
+                .iter()
+                .map(|access| {
+                    cursor
+                        .next
+                        .iter()
+                        .find(|(index, _)| *index == access.place.index)
+                        .map_or(access.positions().floor, |(_, next)| *next)
+                })
+                .collect());
+        }
+    };
+    let mut out = Vec::with_capacity(accesses.len());
+    for access in accesses {
+        out.push(service.broker.start_of(access, start, consistency).await?);
+        // A cursor needs the epoch before its position, and a remote replica reports epochs only with a fetch.
+        if stream.copy.is_some() {
+            service.broker.epochs_of(access).await?;
+        }
+    }
+    Ok(out)
+}
+
+/// Returns the cursor's epoch token if its position is beyond the local tail, which happens after reading in another
+/// cluster.
+pub fn unverified_epoch(start: Option<&v1::StartPosition>, access: &ShardAccess, next: Sequence) -> Option<u64> {
+    let Some(v1::start_position::At::Cursor(raw)) = start?.at.as_ref() else {
+        return None;
+    };
+    let cursor = Cursor::decode(raw).ok()?;
+    let at = cursor.next.iter().position(|(index, _)| *index == access.place.index)?;
+    let token = cursor.marks.get(at).copied().unwrap_or(0);
+    (next > access.positions().tail).then_some(token)
+}
+
+/// Rejects a cursor that is past the point at which another cluster was promoted. The reader would miss the messages
+/// that the new writer stored at those sequences.
+async fn check_epochs(
+    service: &Service,
+    stream: &StreamView,
+    accesses: &[ShardAccess],
+    cursor: &Cursor,
+) -> Result<(), ServiceError> {
+    if stream.copy.is_none() && cursor.marks.is_empty() {
+        return Ok(());
+    }
+    for access in accesses {
+        let at = cursor.next.iter().position(|(index, _)| *index == access.place.index);
+        let Some((index, next)) = at.and_then(|at| cursor.next.get(at)) else {
+            continue;
+        };
+        let token = at.and_then(|at| cursor.marks.get(at)).copied().unwrap_or(0);
+        let epochs = service.broker.epochs_of(access).await?;
+        if !epochs.continues(*next, token) {
+            return Err(ReadError::BadCursor(format!(
+                "its position {next} in shard {index} is after messages that this copy of stream {:?} does not have, \
+                 because another cluster was promoted at an earlier sequence. Start from a time before the promotion",
+                stream.spec.name
+            ))
+            .into());
+        }
+    }
+    Ok(())
+}
+
+impl Service {
+    /// Reserves read memory for a response, or rejects the request.
+    pub(super) fn reserve_memory(&self, bytes: usize) -> Result<BytePermit, ServiceError> {
+        let permit = self.read_memory.try_acquire(bytes);
+        permit.ok_or_else(|| ReadError::NoMemory.into())
+    }
+
+    /// Resizes a permit to the actual size of the response.
+    pub(super) fn resize_permit(&self, memory: &mut BytePermit, bytes: usize) -> Result<(), ServiceError> {
+        match bytes.checked_sub(memory.bytes()) {
+            None => memory.shrink_to(bytes),
+            Some(more) => memory.merge(self.reserve_memory(more)?),
+        }
+        Ok(())
+    }
+
+    async fn fetch_page(
+        &self,
+        request: v1::FetchRequest,
+    ) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
+        let broker = &self.broker;
+        let messages_max = match request.max_messages {
+            0 => FETCH_MESSAGES,
+            n if n <= FETCH_MESSAGES_MAX => n,
+            n => {
+                return Err(ServiceError::new(
+                    reason::BAD_REQUEST,
+                    format!("max_messages is 1 to {FETCH_MESSAGES_MAX} (0 means {FETCH_MESSAGES}), not {n}"),
+                ));
+            }
+        };
+        let wait = Duration::from_micros(request.wait_us).min(FETCH_WAIT_LIMIT);
+        let filters = filters_of(&request.filters)?;
+        let consistency = consistency_of(request.consistency)?;
+        let stream = self
+            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .await?;
+        let mut accesses = broker.shards_of(&stream, &request.shards)?;
+        let bytes_max = match request.max_bytes {
+            0 => FETCH_BYTES,
+            n => n as usize,
+        }
+        .min(RESPONSE_BYTES_MAX - PAGE_OVERHEAD - SHARD_OVERHEAD * accesses.len());
+        let turn = first_shard_of(request.start.as_ref());
+        let start = request.start.clone();
+        let starts = resolve_start(self, &stream, &mut accesses, request.start, consistency).await?;
+        let confirmed = Instant::now();
+        let mut readers: Vec<(ShardPlace, ShardReader)> = accesses
+            .iter()
+            .zip(starts)
+            .map(|(access, next)| {
+                let reader = broker.reader(access, next, filters.clone()).with(consistency);
+                let reader = reader.ahead(unverified_epoch(start.as_ref(), access, next));
+                (access.place, reader.among(accesses.len()).decoding())
+            })
+            .collect();
+        let first = readers.iter().position(|(place, _)| Some(place.index) == turn);
+        readers.rotate_left(first.unwrap_or(0));
+        // Reserve memory only while there is something to read, so that a waiting reader holds none.
+        let mut memory = None;
+        let deadline = Instant::now() + wait;
+        let mut page = Page::new(messages_max, bytes_max);
+        let mut caught_up;
+        loop {
+            if stream.removal.is_cancelled() {
+                return Err(ReadError::Removed.into());
+            }
+            if memory.is_none() && readers.iter().any(|(_, r)| r.has_more()) {
+                memory = Some(self.reserve_memory(bytes_max)?);
+            }
+            page.fill(broker, &mut readers, Instant::now() + FETCH_SCAN_LIMIT)
+                .await?;
+            for (_, reader) in &mut readers {
+                reader.sync_tail().await;
+            }
+            caught_up = all_at_tail(&readers);
+            if !page.messages.is_empty() || !caught_up || Instant::now() >= deadline {
+                break;
+            }
+            memory = None;
+            for (_, reader) in &mut readers {
+                reader.drop_read_ahead();
+            }
+            let mut changes: FuturesUnordered<_> = readers.iter_mut().map(|(_, r)| r.changed()).collect();
+            let mut draining = self.draining.clone();
+            tokio::select! {
+                _ = changes.next() => {}
+                () = stream.removal.cancelled() => {}
+                refusal = self.taken_over(&stream), if consistency == Consistency::Linearizable => return Err(refusal),
+                () = tokio::time::sleep_until(deadline) => break,
+                () = super::drained(&mut draining) => break,
+            }
+        }
+        if caught_up && consistency == Consistency::Linearizable && confirmed.elapsed() > CONFIRMATION_AGE_LIMIT {
+            // After a long wait, confirm the tail again before reporting it as the end.
+            let again = tokio::time::timeout(READ_TIMEOUT, self.confirm(&readers)).await;
+            caught_up = matches!(again, Ok(Ok(()))) && all_at_tail(&readers);
+        }
+        let cursor = Cursor {
+            stream: stream.id,
+            epoch: stream.epoch,
+            next: readers.iter().map(|(place, r)| (place.index, r.next())).collect(),
+            marks: readers.iter().map(|(_, r)| r.mark()).collect(),
+        };
+        let read = page.messages.len() as u64;
+        let response = v1::FetchResponse {
+            messages: page.messages,
+            cursor: cursor.encode(),
+            caught_up,
+            stream_id: stream.id.to_string(),
+            epoch: stream.epoch.get(),
+            freshness: match consistency {
+                Consistency::Linearizable => Vec::new(),
+                Consistency::Local => {
+                    let accesses = readers.iter().filter_map(|(place, r)| r.access(*place).ok());
+                    accesses.filter_map(|a| self.freshness(&a)).collect()
+                }
+            },
+            truncated: page.truncated,
+        };
+        if let Some(memory) = &mut memory {
+            let bytes = response.encoded_len();
+            self.resize_permit(memory, bytes)?;
+            broker.metrics().record_read(read, bytes as u64);
+        }
+        Ok((response, memory))
+    }
+
+    /// Runs a read barrier on each replica that is being read.
+    async fn confirm(&self, readers: &[(ShardPlace, ShardReader)]) -> Result<(), ReadError> {
+        let accesses: Result<Vec<ShardAccess>, ReadError> = readers.iter().map(|(place, r)| r.access(*place)).collect();
+        self.broker.barriers(&accesses?).await
+    }
+}
+
+fn all_at_tail(readers: &[(ShardPlace, ShardReader)]) -> bool {
+    readers.iter().all(|(_, r)| r.next() >= r.positions().tail)
+}
+
+/// Returns the shard that a page starts with, which is the first one in the previous page's cursor.
+fn first_shard_of(start: Option<&v1::StartPosition>) -> Option<u32> {
+    match start?.at.as_ref()? {
+        v1::start_position::At::Cursor(raw) => Some(Cursor::decode(raw).ok()?.next.first()?.0),
+        v1::start_position::At::Beginning(_)
+        | v1::start_position::At::New(_)
+        | v1::start_position::At::Sequence(_)
+        | v1::start_position::At::TimeUs(_)
+        | v1::start_position::At::Last(_) => None,
+    }
+}
+
+/// A `Fetch` response under construction.
+struct Page {
+    messages: Vec<v1::StoredMessage>,
+    truncated: Vec<v1::Truncated>,
+    messages_max: usize,
+    /// Bytes left for encoded messages. Only the first message of a page may exceed this.
+    bytes_left: usize,
+    /// The next message does not fit.
+    is_full: bool,
+}
+
+impl Page {
+    fn new(messages_max: u32, bytes_max: usize) -> Self {
+        Self {
+            messages: Vec::new(),
+            truncated: Vec::new(),
+            messages_max: messages_max as usize,
+            bytes_left: bytes_max,
+            is_full: false,
+        }
+    }
+
+    /// Adds a message if it fits, and returns whether it did.
+    fn try_push(&mut self, message: v1::StoredMessage) -> bool {
+        let bytes = message.encoded_len();
+        let bytes = 1 + length_delimiter_len(bytes) + bytes;
+        if bytes > self.bytes_left && !self.messages.is_empty() {
+            self.is_full = true;
+            return false;
+        }
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.messages.push(message);
+        true
+    }
+
+    /// Adds messages until the page is full or `until` has passed. The shards take one step each in round-robin order.
+    /// On return, the next shard to be read is first in `readers`.
+    async fn fill(
+        &mut self,
+        broker: &Broker,
+        readers: &mut [(ShardPlace, ShardReader)],
+        until: Instant,
+    ) -> Result<(), ServiceError> {
+        let mut at_tail = 0;
+        while at_tail < readers.len() && self.messages.len() < self.messages_max && self.bytes_left > 0 && !self.is_full
+        {
+            let Some((place, reader)) = readers.first_mut() else {
+                break;
+            };
+            let left = (self.messages_max - self.messages.len()) as u64;
+            let step = reader.step(left, self.bytes_left as u64).await;
+            at_tail += 1;
+            match step.map_err(|e| broker.record_damage(reader.shard(), e))? {
+                Step::Deliver(delivery) => {
+                    at_tail = 0;
+                    let before = self.messages.len();
+                    for (sequence, record) in delivery.records()? {
+                        let message = message_of(place.index, sequence, delivery.append_time, record);
+                        if !self.try_push(message) {
+                            reader.go_back(sequence);
+                            break;
+                        }
+                    }
+                    // A shard whose message did not fit keeps its turn. Otherwise a busy shard could starve it.
+                    if self.is_full && self.messages.len() == before {
+                        break;
+                    }
+                }
+                Step::Skipped => at_tail = 0,
+                Step::Truncated { from, to } => {
+                    at_tail = 0;
+                    self.truncated(place.index, from.get(), to.get());
+                }
+                Step::AtTail(_) => {}
+            }
+            readers.rotate_left(1);
+            if Instant::now() >= until {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn truncated(&mut self, shard: u32, from: u64, to: u64) {
+        let before = self.truncated.iter_mut().find(|t| t.shard == shard && t.to == from);
+        match before {
+            Some(before) => before.to = to,
+            None => self.truncated.push(v1::Truncated {
+                shard,
+                from,
+                to,
+                ..v1::Truncated::default()
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::read::reader::tests::TestBroker;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn page_ends_on_time_if_filter_matches_nothing() {
+        let lab = TestBroker::start(1 << 20).await;
+        // More batches than one step examines.
+        for _ in 0..300 {
+            lab.publish(&["a"], 0).await;
+        }
+        lab.publish(&["b"], 0).await;
+        let broker = &lab.broker;
+        let stream = broker.stream("", "s").expect("the stream");
+        let access = broker.shard(&stream, 0).expect("its shard");
+        let filters = filters_of(&["b".to_owned()]).ok().flatten();
+        let reader = broker.reader(&access, Sequence::FIRST, filters).scanning();
+        let mut readers = [(access.place, reader)];
+        let mut page = Page::new(10, 1 << 20);
+        assert!(page.fill(broker, &mut readers, Instant::now()).await.is_ok());
+        let position = readers[0].1.next().get();
+        assert!(page.messages.is_empty() && stands > 1 && stands < 301, "{stands}");
+        let later = Instant::now() + Duration::from_secs(60);
+        assert!(page.fill(broker, &mut readers, later).await.is_ok());
+        assert_eq!(page.messages[0].sequence, 301);
+        lab.shutdown().await;
+    }
+}

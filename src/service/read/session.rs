@@ -1,0 +1,610 @@
+//! A read session: receives credit and sends batches.
+//!
+//! The session reads only if it has credit, its earlier frames have been sent, and the node has memory for another
+//! frame. Nothing is read ahead for a client that has stopped reading.
+
+mod linger;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use prost::Message;
+use tokio::time::Instant;
+
+use super::credit::Credit;
+use super::tail_check::TailCheck;
+use super::{consistency_of, filters_of, resolve_start, unverified_epoch};
+use crate::base::budget::BytePermit;
+use crate::base::reason;
+use crate::broker::ShardAccess;
+use crate::broker::error::ReadError;
+use crate::broker::read::lookup::Consistency;
+use crate::broker::read::reader::{Delivery, ShardReader, Step};
+use crate::control::view::{ShardPlace, StreamView};
+use crate::model::{Cursor, Sequence};
+use crate::service::outgoing;
+use crate::service::outgoing::{Disconnected, FramePermit};
+use crate::service::{Input, Service, ServiceError, unless_drained};
+use crate::wire::v1;
+use crate::wire::v1::read_session_request::Frame as In;
+use crate::wire::v1::read_session_response::Frame as Out;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of consecutive unconfirmed heartbeats after which the client is sent to another node.
+const UNCONFIRMED_MAX: u32 = 2;
+/// A session that waits this long for its client or for memory drops its read-ahead.
+const IDLE: Duration = Duration::from_secs(1);
+const STOPPING: &str = "the node is stopping";
+
+type Output = outgoing::Sender<Result<v1::ReadSessionResponse, ServiceError>>;
+
+struct Session {
+    service: Arc<Service>,
+    stream: Arc<StreamView>,
+    consistency: Consistency,
+    places: Vec<ShardPlace>,
+    /// One reader for each shard.
+    readers: Vec<(u32, ShardReader)>,
+    /// Index of the reader that starts the next round, so that no shard is starved.
+    turn: usize,
+    credit: Credit,
+    stop_at_tail: bool,
+    keep_open: bool,
+    /// The client has closed its side and will grant no more credit.
+    input_ended: bool,
+    /// Time of the last frame sent, or of the last heartbeat skipped because the queue was full.
+    last_sent: Instant,
+    /// Memory held for the readers' read-ahead.
+    ahead: Option<BytePermit>,
+}
+
+/// The reason that a session ended.
+enum End {
+    /// The client has disconnected or has received everything.
+    Done,
+    GoAway(v1::ReadGoAway),
+    Rejected(Box<ServiceError>),
+}
+
+impl From<ServiceError> for End {
+    fn from(refusal: ServiceError) -> Self {
+        End::Rejected(Box::new(refusal))
+    }
+}
+
+/// Serves one session until either side ends it.
+pub async fn run(service: Arc<Service>, mut input: Input<v1::ReadSessionRequest>, output: Output) {
+    let (end, keep_open) = match open(&service, &mut input, &output).await {
+        Ok(mut session) => (session.serve(&mut input, &output).await, session.keep_open),
+        Err(end) => (end, false),
+    };
+    // The last frame is dropped if the client has disconnected.
+    match end {
+        End::Done if keep_open => linger::until_closed(&service, &mut input, &output, None).await,
+        End::Done => {}
+        End::GoAway(away) if keep_open => linger::until_closed(&service, &mut input, &output, Some(away)).await,
+        End::GoAway(away) => output.send_last(Ok(response(Out::GoAway(away)))),
+        End::Rejected(refusal) => output.send_last(Err(*refusal)),
+    }
+}
+
+fn response(frame: Out) -> v1::ReadSessionResponse {
+    v1::ReadSessionResponse { frame: Some(frame) }
+}
+
+async fn send(output: &Output, frame: Out) -> Result<(), End> {
+    unless_stalled(output, output.send(Ok(response(frame)), None)).await
+}
+
+/// Waits for queue capacity or memory, but ends the session if its client stalls.
+async fn unless_stalled<T>(output: &Output, waited: impl Future<Output = Result<T, Disconnected>>) -> Result<T, End> {
+    let mut waited = std::pin::pin!(waited);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut waited => return done.map_err(|_| End::Done),
+            () = tokio::time::sleep(IDLE) => end_if_stalled(output)?,
+        }
+    }
+}
+
+/// Ends the session if its client has stopped reading while other sessions wait for its memory.
+fn end_if_stalled(output: &Output) -> Result<(), End> {
+    if !output.is_stalled() {
+        return Ok(());
+    }
+    output.clear();
+    let seconds = outgoing::STALL_TIMEOUT.as_secs();
+    Err(ServiceError::from(ReadError::NotReading { seconds }).into())
+}
+
+async fn open(
+    service: &Arc<Service>,
+    input: &mut Input<v1::ReadSessionRequest>,
+    output: &Output,
+) -> Result<Session, End> {
+    let first = match tokio::time::timeout(crate::service::OPEN_TIMEOUT, input.message()).await {
+        Ok(Ok(Some(frame))) => frame,
+        Ok(Ok(None)) => return Err(End::Done),
+        Ok(Err(refusal)) => return Err(refusal.into()),
+        Err(_) => {
+            return Err(ServiceError::new(
+                reason::NO_OPEN,
+                "timed out waiting for the session's first frame, `open`",
+            )
+            .into());
+        }
+    };
+    let Some(In::Open(open)) = first.frame else {
+        return Err(ServiceError::new(reason::NO_OPEN, "a session's first frame must be `open`").into());
+    };
+    let filters = filters_of(&open.filters)?;
+    let consistency = consistency_of(open.consistency)?;
+    let mut retries = 0;
+    let (stream, accesses, starts) = loop {
+        let stream = service
+            .stream_to_read(&open.namespace, &open.stream, consistency)
+            .await?;
+        let mut accesses = service
+            .broker
+            .shards_of(&stream, &open.shards)
+            .map_err(ServiceError::from)?;
+        match resolve_start(service, &stream, &mut accesses, open.start.clone(), consistency).await {
+            Ok(starts) => break (stream, accesses, starts),
+            Err(refusal) => service.refresh_view_or_fail(refusal, &mut retries).await?,
+        }
+    };
+    let readers: Vec<(u32, ShardReader)> = accesses
+        .iter()
+        .zip(&starts)
+        .map(|(access, next)| {
+            let reader = service.broker.reader(access, *next, filters.clone()).with(consistency);
+            let mut reader = reader.ahead(unverified_epoch(open.start.as_ref(), access, *next));
+            if let Some(watch) = &open.watch {
+                let end = snapshot_end(watch, open.start.as_ref(), access, *next);
+                reader = reader.watching(&stream, access.place, end, watch.history);
+            }
+            (access.place.index, reader.among(accesses.len()))
+        })
+        .collect();
+    let credit = open.credit.unwrap_or_default();
+    let session = Session {
+        service: service.clone(),
+        stream,
+        consistency,
+        places: accesses.iter().map(|access| access.place).collect(),
+        readers,
+        turn: 0,
+        credit: Credit::new(credit),
+        stop_at_tail: open.stop_at_tail,
+        keep_open: open.keep_open,
+        input_ended: false,
+        last_sent: Instant::now(),
+        ahead: None,
+    };
+    let readers = session.readers.iter();
+    let ends = readers
+        .clone()
+        .filter_map(|(shard, r)| Some(position(*shard, r.snapshot_end()?)));
+    let opened = v1::ReadOpened {
+        snapshot_end: ends.collect(),
+        stream_id: session.stream.id.to_string(),
+        epoch: session.stream.epoch.get(),
+        positions: readers.map(|(shard, r)| position(*shard, r.next())).collect(),
+        cursor: session.cursor(),
+    };
+    send(output, Out::Opened(opened)).await?;
+    Ok(session)
+}
+
+/// Returns the end of a watch's snapshot in a shard that is read from `next`.
+fn snapshot_end(
+    watch: &v1::ReadWatch,
+    start: Option<&v1::StartPosition>,
+    access: &ShardAccess,
+    next: Sequence,
+) -> Sequence {
+    let resumed = watch.snapshot_end.iter().find(|end| end.shard == access.place.index);
+    match (resumed, start.and_then(|start| start.at.as_ref())) {
+        (Some(end), _) => Sequence::new(end.sequence),
+        (None, None | Some(v1::start_position::At::Beginning(_))) => access.positions().tail,
+        (None, Some(_)) => next,
+    }
+}
+
+fn position(shard: u32, sequence: Sequence) -> v1::ShardPosition {
+    v1::ShardPosition {
+        shard,
+        sequence: sequence.get(),
+    }
+}
+
+impl Session {
+    async fn serve(&mut self, input: &mut Input<v1::ReadSessionRequest>, output: &Output) -> End {
+        match self.try_serve(input, output).await {
+            Ok(()) => End::Done,
+            Err(end) => end,
+        }
+    }
+
+    async fn try_serve(&mut self, input: &mut Input<v1::ReadSessionRequest>, output: &Output) -> Result<(), End> {
+        let mut draining = self.service.draining.clone();
+        let removal = self.stream.removal.clone();
+        let outdated = crate::service::regions::takeover_token(&self.stream, self.consistency);
+        let mut addresses = self.service.broker.view().watch_addresses();
+        let mut reported_caught_up = false;
+        let mut tail_check = TailCheck::new(self.consistency);
+        loop {
+            if *draining.borrow() {
+                return Err(self.go_away(STOPPING));
+            }
+            if outdated.is_cancelled() {
+                return Err(self.go_away("another cluster has taken over the stream"));
+            }
+            if removal.is_cancelled() {
+                return Err(ServiceError::from(ReadError::Removed).into());
+            }
+            // Check here too, because a busy reader never reaches the `select!` below. Do not block on a full queue.
+            if output.has_capacity() && addresses.has_changed().is_ok_and(|changed| changed) {
+                addresses.mark_unchanged();
+                self.send_nodes(output).await?;
+            }
+            // A filter may match nothing for a long time.
+            if self.last_sent.elapsed() >= HEARTBEAT_INTERVAL {
+                self.send_heartbeat(&mut tail_check, output).await?;
+            }
+            if self.credit.may_send() && self.round(output).await? {
+                reported_caught_up = false;
+                let failed = tail_check.while_busy(HEARTBEAT_INTERVAL, &self.service, || self.accesses());
+                self.leave_if_cut_off(failed)?;
+                // Pick up new credit and errors even while there is more to send.
+                self.drain_input(input)?;
+                continue;
+            }
+            // "Caught up" must refer to the replica that will be read next, even if there is no credit to read it.
+            self.find_replicas().await?;
+            for (_, reader) in &mut self.readers {
+                reader.settle().await;
+            }
+            let caught_up = self.is_caught_up();
+            if caught_up && !reported_caught_up {
+                if tail_check.is_confirmed() {
+                    reported_caught_up = true;
+                    send(output, Out::CaughtUp(self.caught_up())).await?;
+                    self.last_sent = Instant::now();
+                    tail_check.reset();
+                    if self.stop_at_tail {
+                        return Ok(());
+                    }
+                    continue;
+                }
+                tail_check.begin(&self.service, self.accesses());
+            }
+            if self.credit.is_used_up() && self.input_ended && !(caught_up && self.stop_at_tail) {
+                return Err(End::GoAway(v1::ReadGoAway {
+                    reason: "the credit is used up, and the client has closed its side and cannot grant more".into(),
+                    addresses: Vec::new(),
+                    cursor: self.cursor(),
+                }));
+            }
+            let mut changes: FuturesUnordered<_> = self.readers.iter_mut().map(|(_, r)| r.changed()).collect();
+            let may_send = self.credit.may_send();
+            let heartbeat_at = self.last_sent + HEARTBEAT_INTERVAL;
+            let wake_at = self
+                .credit
+                .coalescing_until()
+                .map_or(heartbeat_at, |at| at.min(heartbeat_at));
+            tokio::select! {
+                _ = changes.next(), if may_send => {}
+                result = tail_check.wait() => {
+                    drop(changes);
+                    // A following reader continues and is notified later, but one that stops at the tail must get the
+                    // error. A removal is always reported, because the shards learn of it before this node's view does.
+                    if let Err(e) = result
+                        && (self.stop_at_tail || matches!(e, ReadError::Removed))
+                        // The reader switches to another replica.
+                        && !matches!(e, ReadError::Left)
+                    {
+                        return Err(ServiceError::from(e).into());
+                    }
+                }
+                frame = input.message(), if !self.input_ended => {
+                    drop(changes);
+                    self.handle_input(frame)?;
+                }
+                // The heartbeat is sent at the start of the next round.
+                () = tokio::time::sleep_until(wake_at) => {}
+                () = crate::service::drained(&mut draining) => {}
+                () = removal.cancelled() => {}
+                () = outdated.cancelled() => {}
+                Ok(()) = addresses.changed(), if output.has_capacity() => {
+                    drop(changes);
+                    self.send_nodes(output).await?;
+                }
+                () = output.closed() => return Ok(()),
+            }
+        }
+    }
+
+    /// Checks that the client and the leaders are still reachable, and sends the tails to the client.
+    async fn send_heartbeat(&mut self, tail_check: &mut TailCheck, output: &Output) -> Result<(), End> {
+        end_if_stalled(output)?;
+        let confirmed = tail_check.for_heartbeat(&self.service, self.accesses()).await;
+        self.leave_if_cut_off(confirmed.map_err(ServiceError::from)?)?;
+        // Skip the heartbeat if the queue is full. The next one checks for a stall again.
+        if output.has_capacity() {
+            let frame = v1::Heartbeat {
+                tails: self.tails(),
+                time_us: self.service.broker.clock().now_us(),
+                freshness: self.freshness(),
+            };
+            send(output, Out::Heartbeat(frame)).await?;
+        }
+        self.last_sent = Instant::now();
+        Ok(())
+    }
+
+    fn leave_if_cut_off(&self, unconfirmed: u32) -> Result<(), End> {
+        match unconfirmed >= UNCONFIRMED_MAX && !self.other_addresses().is_empty() {
+            true => Err(self.go_away("this node cannot reach the leaders of the stream")),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the shards with the replicas that are currently read.
+    fn accesses(&self) -> Result<Vec<ShardAccess>, ReadError> {
+        let readers = self.places.iter().zip(&self.readers);
+        readers.map(|(place, (_, reader))| reader.access(*place)).collect()
+    }
+
+    async fn find_replicas(&mut self) -> Result<(), End> {
+        for (_, reader) in &mut self.readers {
+            match unless_drained(&self.service.draining, reader.find_replica()).await {
+                Some(Ok(())) => {}
+                Some(Err(e)) => return Err(self.failed(e)),
+                None => return Err(self.go_away(STOPPING)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Converts a read error. If the stream was removed, reports that instead, because it is the likely cause.
+    fn failed(&self, e: ReadError) -> End {
+        let e = match self.stream.removal.is_cancelled() {
+            true => ReadError::Removed,
+            false => e,
+        };
+        ServiceError::from(e).into()
+    }
+
+    async fn send_nodes(&self, output: &Output) -> Result<(), End> {
+        let nodes = self.service.nodes();
+        send(output, Out::Nodes(v1::ServerNodes { nodes })).await
+    }
+
+    fn is_caught_up(&self) -> bool {
+        self.readers.iter().all(|(_, r)| r.next() >= r.positions().tail)
+    }
+
+    fn caught_up(&self) -> v1::CaughtUp {
+        // Report no tail beyond the reader's position, because newer messages have not been sent.
+        let tail = |r: &ShardReader| r.positions().tail.min(r.next());
+        v1::CaughtUp {
+            tails: self.readers.iter().map(|(s, r)| position(*s, tail(r))).collect(),
+            cursor: self.cursor(),
+            freshness: self.freshness(),
+        }
+    }
+
+    /// Returns the freshness of each replica, for reads with local consistency.
+    fn freshness(&self) -> Vec<v1::Freshness> {
+        match self.consistency {
+            Consistency::Linearizable => Vec::new(),
+            Consistency::Local => {
+                let accesses = self.accesses().unwrap_or_default();
+                accesses.iter().filter_map(|a| self.service.freshness(a)).collect()
+            }
+        }
+    }
+
+    /// Handles the frames that have already arrived.
+    fn drain_input(&mut self, input: &mut Input<v1::ReadSessionRequest>) -> Result<(), End> {
+        while !self.input_ended
+            && let Some(frame) = input.message().now_or_never()
+        {
+            self.handle_input(frame)?;
+        }
+        Ok(())
+    }
+
+    fn handle_input(&mut self, frame: Result<Option<v1::ReadSessionRequest>, ServiceError>) -> Result<(), End> {
+        match frame {
+            Ok(Some(frame)) => self.handle_frame(frame),
+            // The client may still expect messages for the credit that it has granted.
+            Ok(None) => {
+                self.input_ended = true;
+                self.credit.close();
+                Ok(())
+            }
+            // For example, a malformed frame or a disconnect.
+            Err(refusal) => Err(refusal.into()),
+        }
+    }
+
+    fn handle_frame(&mut self, frame: v1::ReadSessionRequest) -> Result<(), End> {
+        match frame.frame {
+            Some(In::Credit(credit)) => {
+                self.credit.grant(credit);
+                Ok(())
+            }
+            Some(In::Open(_)) => {
+                Err(ServiceError::new(reason::ALREADY_OPEN, "a session is opened once, by its first frame").into())
+            }
+            None => Err(ServiceError::new(
+                reason::UNKNOWN_FRAME,
+                "the frame is neither `open` nor `credit`; this server may be older than the client",
+            )
+            .into()),
+        }
+    }
+
+    fn other_addresses(&self) -> Vec<String> {
+        self.service.other_addresses(&self.stream.shards)
+    }
+
+    fn go_away(&self, reason: &str) -> End {
+        End::GoAway(v1::ReadGoAway {
+            reason: reason.into(),
+            addresses: self.other_addresses(),
+            cursor: self.cursor(),
+        })
+    }
+
+    /// Reserves memory for a frame. Drops the read-ahead during a long wait.
+    async fn reserve_frame(&mut self, output: &Output) -> Result<FramePermit, End> {
+        let mut draining = self.service.draining.clone();
+        let mut reserve = std::pin::pin!(output.room());
+        loop {
+            tokio::select! {
+                biased;
+                room = &mut reserve => return room.map_err(|_| End::Done),
+                () = crate::service::drained(&mut draining) => return Err(self.go_away(STOPPING)),
+                () = tokio::time::sleep(IDLE) => {
+                    self.drop_read_ahead();
+                    end_if_stalled(output)?;
+                }
+            }
+        }
+    }
+
+    fn drop_read_ahead(&mut self) {
+        for (_, reader) in &mut self.readers {
+            reader.forget_ahead();
+        }
+        self.ahead = None;
+    }
+
+    /// Charges the read-ahead to the node's read memory, or drops it if that would leave less than half of the memory
+    /// free.
+    fn account_ahead(&mut self) {
+        let is_scarce = self.service.read_memory.free() < self.service.read_memory.limit() / 2;
+        for (_, reader) in &mut self.readers {
+            reader.set_frugal(is_scarce);
+        }
+        let bytes: usize = self.readers.iter().map(|(_, r)| r.ahead_bytes()).sum();
+        let held = self.ahead.as_ref().map_or(0, BytePermit::bytes);
+        if bytes == 0 {
+            self.ahead = None;
+        } else if bytes <= held {
+            if let Some(permit) = &mut self.ahead {
+                permit.shrink_to(bytes);
+            }
+        } else {
+            let memory = &self.service.read_memory;
+            let more = (memory.free() >= memory.limit() / 2 + bytes - held)
+                .then(|| memory.try_acquire(bytes - held))
+                .flatten();
+            match (more, &mut self.ahead) {
+                (Some(more), Some(permit)) => permit.merge(more),
+                (Some(more), None) => self.ahead = Some(more),
+                (None, _) => self.drop_read_ahead(),
+            }
+        }
+    }
+
+    /// Runs one step in each shard. Returns `true` if any reader advanced.
+    async fn round(&mut self, output: &Output) -> Result<bool, End> {
+        let mut moved = false;
+        let count = self.readers.len();
+        for n in 0..count {
+            if self.credit.is_used_up() {
+                break;
+            }
+            let at = (self.turn + n) % count.max(1);
+            if !self.readers.get(at).is_some_and(|(_, r)| r.has_more()) {
+                continue;
+            }
+            let permit = self.reserve_frame(output).await?;
+            let broker = self.service.broker.clone();
+            let Some((shard, reader)) = self.readers.get_mut(at) else {
+                break;
+            };
+            let shard = *shard;
+            let step = reader.step(self.credit.messages(), self.credit.bytes().min(permit.bytes()));
+            let step = match unless_drained(&self.service.draining, step).await {
+                Some(Ok(step)) => step,
+                Some(Err(e)) => {
+                    let e = broker.record_damage(reader.shard(), e);
+                    return Err(self.failed(e));
+                }
+                None => return Err(self.go_away(STOPPING)),
+            };
+            match step {
+                Step::Deliver(delivery) => {
+                    moved = true;
+                    self.credit.spend(delivery.messages, delivery.batch.len() as u64);
+                    broker.metrics().read(delivery.messages, delivery.batch.len() as u64);
+                    let frame = response(Out::Batch(frame_of(shard, delivery, self.cursor())));
+                    self.account_ahead();
+                    let permit = unless_stalled(output, output.fit(permit, frame.encoded_len())).await?;
+                    output.send(Ok(frame), Some(permit)).await.map_err(|_| End::Done)?;
+                    self.last_sent = Instant::now();
+                }
+                Step::Skipped => moved = true,
+                Step::Truncated { from, to } => {
+                    moved = true;
+                    drop(permit);
+                    let frame = v1::Truncated {
+                        shard,
+                        from: from.get(),
+                        to: to.get(),
+                        cursor: self.cursor(),
+                    };
+                    send(output, Out::Truncated(frame)).await?;
+                    self.last_sent = Instant::now();
+                }
+                Step::AtTail(_) => {}
+            }
+        }
+        self.account_ahead();
+        self.turn = (self.turn + 1) % count.max(1);
+        Ok(moved)
+    }
+
+    fn tails(&self) -> Vec<v1::ShardPosition> {
+        self.readers
+            .iter()
+            .map(|(shard, r)| position(*shard, r.positions().tail))
+            .collect()
+    }
+
+    fn cursor(&self) -> bytes::Bytes {
+        Cursor {
+            stream: self.stream.id,
+            epoch: self.stream.epoch,
+            next: self.readers.iter().map(|(shard, r)| (*shard, r.next())).collect(),
+            marks: self.readers.iter().map(|(_, r)| r.mark()).collect(),
+        }
+        .encode()
+    }
+}
+
+pub(crate) fn frame_of(shard: u32, delivery: Delivery, cursor: bytes::Bytes) -> v1::ReadBatch {
+    v1::ReadBatch {
+        shard,
+        base_sequence: delivery.base.get(),
+        append_time_us: delivery.append_time.get(),
+        term: delivery.term.get(),
+        batch: delivery.batch,
+        absent: delivery.absent,
+        sequence_offsets: delivery.offsets,
+        skip_below: delivery.skip_below.map(Sequence::get),
+        messages: u32::try_from(delivery.messages).unwrap_or(u32::MAX),
+        cursor,
+    }
+}
+
+#[cfg(test)]
+mod tests;

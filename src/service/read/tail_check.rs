@@ -1,0 +1,205 @@
+//! Confirms with the shard leaders that a reader has really reached the tail, throughout its session.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+
+use crate::broker::ShardAccess;
+use crate::broker::error::ReadError;
+use crate::broker::read::lookup::Consistency;
+use crate::service::Service;
+
+/// Minimum interval between two checks, for a reader that catches up repeatedly.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Time for which a confirmation stays valid. A reader that is delivering the messages that arrived meanwhile need not
+/// check again.
+pub(crate) const CONFIRMATION_AGE_LIMIT: Duration = Duration::from_secs(1);
+/// A check that takes longer is repeated, because the process may have been paused after the response arrived.
+const CHECK_DURATION_LIMIT: Duration = Duration::from_secs(10);
+/// Delay after a failed check.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Time that a heartbeat waits for a check, so that it can report the leaders' tails.
+const HEARTBEAT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs read barriers on all shards of a session. Without them, a partitioned or paused replica would report its own
+/// tail as the end of the shard.
+pub(crate) struct TailCheck {
+    consistency: Consistency,
+    in_flight: Option<BoxFuture<'static, Result<(), ReadError>>>,
+    /// Time of the last successful check. The check started after the session opened and after the last "caught up"
+    /// frame, and the replicas have everything that was acknowledged before it.
+    confirmed: Option<tokio::time::Instant>,
+    not_before: tokio::time::Instant,
+    /// Number of heartbeats since the last successful check.
+    unconfirmed: u32,
+    /// Number of failed checks since the last successful one.
+    failed: u32,
+    /// Time at which the last check ended.
+    ended: tokio::time::Instant,
+}
+
+impl TailCheck {
+    pub(crate) fn new(consistency: Consistency) -> Self {
+        Self {
+            consistency,
+            in_flight: None,
+            confirmed: None,
+            not_before: tokio::time::Instant::now(),
+            unconfirmed: 0,
+            failed: 0,
+            ended: tokio::time::Instant::now(),
+        }
+    }
+
+    /// Returns `true` if a recent check succeeded, so that a reader at the tail has caught up.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.consistency == Consistency::Local
+            || self.confirmed.is_some_and(|at| at.elapsed() <= CONFIRMATION_AGE_LIMIT)
+    }
+
+    /// Consumes the confirmation after a "caught up" frame was sent. The next frame needs a new one.
+    pub(crate) fn reset(&mut self) {
+        self.confirmed = None;
+        self.in_flight = None;
+        self.not_before = tokio::time::Instant::now() + CHECK_INTERVAL_MIN;
+    }
+
+    /// Collects the result of the check if it is ready. A busy reader calls this regularly, because the age of a
+    /// confirmation counts from when it is collected.
+    fn poll_result(&mut self) {
+        // The error can be ignored, because the reader checks again when it reaches the tail.
+        let _ = self.wait().now_or_never();
+    }
+
+    /// Starts a check unless one is in flight.
+    pub(crate) fn begin(&mut self, service: &Arc<Service>, accesses: Result<Vec<ShardAccess>, ReadError>) {
+        let service = service.clone();
+        self.start(async move { service.broker.barriers(&accesses?).await });
+    }
+
+    fn start(&mut self, leaders: impl Future<Output = Result<(), ReadError>> + Send + 'static) {
+        if self.in_flight.is_some() {
+            return;
+        }
+        let not_before = self.not_before;
+        self.in_flight = Some(Box::pin(async move {
+            tokio::time::sleep_until(not_before).await;
+            let started = tokio::time::Instant::now();
+            leaders.await?;
+            match started.elapsed() <= CHECK_DURATION_LIMIT {
+                true => Ok(()),
+                false => Err(ReadError::ReplicaUnavailable),
+            }
+        }));
+    }
+
+    /// Runs a check for a heartbeat, and returns the number of consecutive unconfirmed heartbeats, including this one.
+    ///
+    /// Local reads and standalone nodes need no check. Fails if the stream was removed.
+    pub(crate) async fn for_heartbeat(
+        &mut self,
+        service: &Arc<Service>,
+        accesses: Result<Vec<ShardAccess>, ReadError>,
+    ) -> Result<u32, ReadError> {
+        if self.consistency == Consistency::Local || service.broker.is_alone() {
+            return Ok(0);
+        }
+        self.unconfirmed += 1;
+        self.begin(service, accesses);
+        // On timeout the check keeps running, and a late result still counts.
+        match tokio::time::timeout(HEARTBEAT_CHECK_TIMEOUT, self.wait()).await {
+            Ok(Err(e)) if matches!(e, ReadError::Removed) => Err(e),
+            Ok(Ok(()) | Err(_)) | Err(_) => Ok(self.unconfirmed),
+        }
+    }
+
+    /// Runs a check in the background at the given interval, and returns the number of consecutive failures.
+    ///
+    /// This is for a reader that gets no heartbeats because one shard keeps it busy, while another shard may be
+    /// unreachable.
+    pub(crate) fn while_busy(
+        &mut self,
+        every: Duration,
+        service: &Arc<Service>,
+        accesses: impl FnOnce() -> Result<Vec<ShardAccess>, ReadError>,
+    ) -> u32 {
+        let is_due = self.in_flight.is_none() && self.ended.elapsed() >= every;
+        if is_due && self.consistency != Consistency::Local && !service.broker.is_alone() {
+            self.begin(service, accesses());
+        }
+        self.poll_result();
+        self.failed
+    }
+
+    /// Waits for the result of the check. Never completes if no check is in flight. Cancel safe.
+    pub(crate) async fn wait(&mut self) -> Result<(), ReadError> {
+        let Some(check) = &mut self.in_flight else {
+            return std::future::pending().await;
+        };
+        let result = check.await;
+        self.in_flight = None;
+        self.ended = tokio::time::Instant::now();
+        match result {
+            Ok(()) => {
+                self.confirmed = Some(tokio::time::Instant::now());
+                (self.unconfirmed, self.failed) = (0, 0);
+                Ok(())
+            }
+            Err(e) => {
+                // An unavailable replica is not a failure: the reader switches to another one before the next check.
+                let lost_replica = matches!(e, ReadError::Left);
+                let pause = if lost_replica { CHECK_INTERVAL_MIN } else { RETRY_DELAY };
+                self.failed += u32::from(!lost_replica);
+                self.not_before = tokio::time::Instant::now() + pause;
+                Err(e)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn confirmation_ages_from_its_arrival() {
+        let mut confirm = TailCheck::new(Consistency::Linearizable);
+        confirm.start(async {
+            tokio::time::sleep(CONFIRMATION_AGE_LIMIT * 3).await;
+            Ok(())
+        });
+        assert!(!confirm.is_confirmed());
+        assert!(confirm.wait().await.is_ok());
+        assert!(confirm.is_confirmed());
+        tokio::time::advance(CONFIRMATION_AGE_LIMIT * 2).await;
+        assert!(!confirm.is_confirmed(), "the confirmation has expired");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_check_does_not_confirm() {
+        let mut confirm = TailCheck::new(Consistency::Linearizable);
+        confirm.start(async {
+            tokio::time::sleep(CHECK_DURATION_LIMIT * 2).await;
+            Ok(())
+        });
+        assert!(
+            matches!(confirm.wait().await, Err(ReadError::Left)),
+            "the check must be repeated"
+        );
+        assert!(!confirm.is_confirmed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reset_discards_check_in_flight() {
+        let mut confirm = TailCheck::new(Consistency::Linearizable);
+        confirm.start(async { Ok(()) });
+        assert!(confirm.wait().await.is_ok());
+        confirm.start(async { Ok(()) });
+        confirm.reset();
+        let wait = tokio::time::timeout(CONFIRMATION_AGE_LIMIT, confirm.wait());
+        assert!(wait.await.is_err(), "no check is in flight");
+        assert!(!confirm.is_confirmed());
+    }
+}

@@ -1,0 +1,175 @@
+//! Checks whether this cluster may serve or write a stream, and redirects clients to the cluster that does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::{Input, Service, ServiceError};
+use crate::base::reason;
+use crate::broker::error::ReadError;
+use crate::broker::read::lookup::Consistency;
+use crate::control::view::StreamView;
+use crate::wire::internal::CopyRole;
+
+/// Time that a publish waits for a planned region failover to finish before it is rejected.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that an admin request waits for shards to learn that another cluster writes their stream.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns `true` if a planned region failover of the stream is in progress.
+fn is_failing_over(stream: &StreamView) -> bool {
+    let copy = stream.copy.as_ref();
+    copy.is_some_and(|copy| match copy.role() {
+        CopyRole::HandingOver => true,
+        CopyRole::Mirror => copy.hand_over != 0,
+        CopyRole::Writer | CopyRole::Fenced | CopyRole::Aside => false,
+    })
+}
+
+/// Returns the error for a write to a copy in `role`. The error redirects to `cluster`.
+fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), ServiceError> {
+    let redirect = |message: String| {
+        Err(ServiceError {
+            cluster: Some(cluster.into()).filter(|_| !cluster.is_empty()),
+            ..ServiceError::new(reason::STREAM_IS_MIRROR, message)
+        })
+    };
+    match role {
+        CopyRole::Writer => Ok(()),
+        CopyRole::Mirror => redirect(format!(
+            "stream {name:?} is a mirror here; cluster {cluster:?} writes it"
+        )),
+        CopyRole::Fenced => redirect(format!("cluster {cluster:?} has taken over stream {name:?}")),
+        CopyRole::Aside => redirect(format!("stream {name:?} holds quarantined messages and is read-only")),
+        CopyRole::HandingOver => {
+            let message =
+                format!("stream {name:?} is failing over to cluster {cluster:?}; nothing was stored, try again");
+            Err(ServiceError::new(reason::HANDING_OVER, message))
+        }
+    }
+}
+
+/// Returns a token that is cancelled when a read with this consistency must stop using this cluster's copy of the
+/// stream.
+pub(super) fn takeover_token(stream: &StreamView, consistency: Consistency) -> CancellationToken {
+    match consistency {
+        Consistency::Linearizable => stream.takeover.clone(),
+        Consistency::Local => CancellationToken::new(),
+    }
+}
+
+impl Service {
+    /// Rejects reads of a copy that another cluster has taken over. The error names that cluster, and clients retry
+    /// there. Only local state is consulted, so a read never waits for another cluster.
+    pub(super) fn check_current(&self, stream: &StreamView) -> Result<(), ServiceError> {
+        let writer = stream.taken_over_by().map(str::to_owned);
+        let Some(writer) = writer.or_else(|| self.operations.taken_over_by(stream)) else {
+            return Ok(());
+        };
+        let name = &stream.spec.name;
+        let message = format!(
+            "cluster {writer:?} has taken over stream {name:?}, and the copy here is out of date until `mainstem mirror \
+             rejoin {name}`"
+        );
+        Err(ServiceError {
+            cluster: (!writer.is_empty()).then(|| writer.into()),
+            ..ServiceError::new(reason::STREAM_IS_MIRROR, message)
+        })
+    }
+
+    /// Looks up a stream for a read. Only a read with local consistency, which accepts stale data, may use a copy that
+    /// was taken over.
+    pub(super) async fn stream_to_read(
+        &self,
+        namespace: &str,
+        name: &str,
+        consistency: Consistency,
+    ) -> Result<Arc<StreamView>, ServiceError> {
+        let stream = self.stream(namespace, name).await?;
+        if consistency == Consistency::Linearizable {
+            self.check_current(&stream)?;
+        }
+        Ok(stream)
+    }
+
+    /// Waits until another cluster takes over the stream, and returns the error from
+    /// [`check_current`](Self::check_current).
+    pub(super) async fn taken_over(&self, stream: &StreamView) -> ServiceError {
+        let mut takeover = stream.takeover.clone();
+        loop {
+            takeover.cancelled().await;
+            let Some(now) = self.broker.view().stream_by_id(stream.id) else {
+                return ReadError::Removed.into();
+            };
+            if let Err(refusal) = self.check_current(&now) {
+                return refusal;
+            }
+            // The copy has rejoined in the meantime.
+            takeover = now.takeover.clone();
+        }
+    }
+
+    /// Rejects changes to the messages of a stream that this cluster does not write.
+    pub(super) fn check_writes(&self, stream: &StreamView) -> Result<(), ServiceError> {
+        let name = &stream.spec.name;
+        if let Some(copy) = stream.written_elsewhere() {
+            return check_role(name, copy.role(), &copy.cluster);
+        }
+        match self.operations.taken_over_by(stream) {
+            Some(cluster) => check_role(name, CopyRole::Fenced, &cluster),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the current view of a stream, after waiting briefly for a planned region failover to finish. A producer
+    /// that was rejected earlier would have to poll for the result.
+    pub(super) async fn await_failover(&self, stream: &Arc<StreamView>) -> Arc<StreamView> {
+        let view = self.broker.view();
+        let decided = view.stream_when(stream.id, FAILOVER_TIMEOUT, |stream| !is_failing_over(stream));
+        decided.await.unwrap_or_else(|| stream.clone())
+    }
+
+    /// Waits until the stream's shards have applied its role from the catalog, or a timeout expires. In a region that
+    /// has just started, the catalog may learn of a takeover before the shards have leaders.
+    pub(super) async fn with_copy_settled(&self, stream: Arc<StreamView>) -> Arc<StreamView> {
+        let view = self.broker.view();
+        let settled = view.stream_when(stream.id, SETTLE_TIMEOUT, StreamView::is_copy_settled);
+        settled.await.unwrap_or(stream)
+    }
+
+    /// Returns the next frame of a publish session. Waits briefly first if the stream is failing over.
+    pub(super) async fn next_frame<T>(
+        &self,
+        stream: &Arc<StreamView>,
+        input: &mut Input<T>,
+    ) -> Result<Option<T>, ServiceError> {
+        self.await_failover(stream).await;
+        input.message().await
+    }
+
+    /// Extends a "stream not found" error with the linked clusters that have a stream of that name.
+    pub(super) fn with_cluster_hint(&self, refusal: ServiceError, namespace: &str, name: &str) -> ServiceError {
+        if refusal.reason != reason::STREAM_NOT_FOUND {
+            return refusal;
+        }
+        let found = self.operations.clusters_with(namespace, name);
+        let message = match found.as_slice() {
+            [] => return refusal,
+            [one] => format!(
+                "{}; cluster {one:?} has a stream of that name: use --cluster {one}",
+                refusal.message
+            ),
+            several => format!(
+                "{}; these clusters have a stream of that name: {}. Select one with --cluster",
+                refusal.message,
+                several.join(", ")
+            ),
+        };
+        ServiceError {
+            message,
+            cluster: <[String; 1]>::try_from(found).ok().map(|[one]| one.into()),
+            ..refusal
+        }
+    }
+}

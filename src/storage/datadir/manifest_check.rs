@@ -1,0 +1,155 @@
+//! Checks a database's manifest for two faults that RocksDB cannot handle, before RocksDB opens it.
+//!
+//! **A torn last record.** RocksDB fsyncs each record before relying on it. If the power fails first, only some pages
+//! of the record may reach the disk, and RocksDB reports corruption. Such a record never took effect, so it is
+//! truncated. If it was in fact a durable record that later became corrupt, other checks detect the loss: the WAL chain
+//! and the witness for `log/`, and the log's purge markers for `state/`.
+//!
+//! **A recyclable record type.** RocksDB 11.8 interprets a record's header before verifying its checksum. If it finds a
+//! recyclable type in a file that did not start with one, it rereads that record forever. One flipped bit is enough:
+//! type 1 is a full record, and type 5 is its recyclable form. Mainstem never recycles files, so these types always
+//! mean corruption.
+//!
+//! RocksDB detects all other faults itself. The WAL of `log/` has the same format and is verified by `wal_check`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::storage::error::{Area, OpenError};
+use crate::storage::log::wal_check::{BLOCK, FIRST, HEADER, InvalidTail, LAST, MIDDLE, WHOLE, parse, truncate_tail};
+use crate::storage::store::ASIDE_DIR;
+
+/// The record types that RocksDB uses in recycled files.
+const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
+
+/// Atomic write size of the disk.
+const PAGE: usize = 4_096;
+
+/// Checks the manifests of both databases, before either is opened.
+pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
+    for area in [Area::Log, Area::State] {
+        cut_torn_tail(dir, area)?;
+    }
+    if let Some((file, what)) = find(&dir.join(Area::Log.as_str())) {
+        return Err(OpenError::LogDamaged { what, file });
+    }
+    match find(&dir.join(Area::State.as_str())) {
+        None => Ok(()),
+        Some((file, what)) => Err(OpenError::StateDamaged {
+            what,
+            file,
+            groups: Vec::new(),
+        }),
+    }
+}
+
+fn cut_torn_tail(dir: &Path, area: Area) -> Result<(), OpenError> {
+    let torn = read(&dir.join(area.as_str())).and_then(|(file, bytes)| Some((file, torn_tail(&bytes)?)));
+    let Some((file, at)) = torn else { return Ok(()) };
+    let bad = InvalidTail {
+        file,
+        at: at as u64,
+        what: "a torn manifest record".into(),
+    };
+    truncate_tail(&bad, &dir.join(ASIDE_DIR)).map_err(|e| OpenError::Io {
+        dir: dir.to_owned(),
+        what: "truncating a torn manifest record",
+        detail: e.to_string(),
+    })
+}
+
+/// Returns the offset of the last record if that record is incomplete.
+fn torn_tail(bytes: &[u8]) -> Option<usize> {
+    let (mut good_end, mut is_bad, mut is_begun) = (0, false, false);
+    // True if a block ends in zeros and at most one page follows. A flush fsyncs several records together, so an intact
+    // record in that page does not prove that the earlier ones were durable.
+    let mut is_last_page = false;
+    for (number, block) in bytes.chunks(BLOCK).enumerate() {
+        let mut at = 0;
+        while let Some(rest) = block.get(at..).filter(|rest| rest.len() >= HEADER) {
+            let length = usize::from(u16::from_le_bytes([rest[4], rest[5]]));
+            if rest[6] == 0 && length == 0 && !is_bad {
+                // If a record is open, the page that holds its end did not reach the disk.
+                is_bad = is_begun;
+                is_last_page = rest.iter().all(|byte| *byte == 0) && bytes.len() <= (number + 1) * BLOCK + PAGE;
+                break;
+            }
+            let Ok((kind, _)) = parse(rest) else {
+                // The length field may be corrupt, so the next record could start at any offset.
+                (is_bad, at) = (true, at + 1);
+                continue;
+            };
+            at += HEADER + length;
+            // A fragment without a start: the page that holds the start did not reach the disk.
+            is_bad |= matches!(kind, MIDDLE | LAST) && !is_begun;
+            is_begun = matches!(kind, FIRST | MIDDLE);
+            match kind {
+                // An intact record after a bad one means corruption, which RocksDB reports.
+                WHOLE | FIRST if is_bad && !is_last_page => return None,
+                WHOLE | LAST if !is_bad => good_end = number * BLOCK + at,
+                _ => {}
+            }
+        }
+    }
+    (is_bad && good_end > 0).then_some(good_end)
+}
+
+/// Reads the current manifest.
+fn read(dir: &Path) -> Option<(PathBuf, Vec<u8>)> {
+    // RocksDB reports all other faults.
+    let current = fs::read_to_string(dir.join("CURRENT")).ok()?;
+    let path = dir.join(current.trim_end());
+    let bytes = fs::read(&path).ok()?;
+    Some((path, bytes))
+}
+
+/// Returns the path of the manifest and the reason, if RocksDB must not open it.
+fn find(dir: &Path) -> Option<(PathBuf, String)> {
+    let (path, bytes) = read(dir)?;
+    let at = recycled_record(&bytes)?;
+    Some((path, format!("invalid record type at byte {at}")))
+}
+
+/// Returns the offset of the first record with a recyclable type. Like RocksDB, this skips the rest of a block that is
+/// unreadable.
+fn recycled_record(bytes: &[u8]) -> Option<usize> {
+    for (number, block) in bytes.chunks(BLOCK).enumerate() {
+        let mut at = 0;
+        while let Some(header) = block.get(at..at + HEADER) {
+            if RECYCLED.contains(&header[6]) {
+                return Some(number * BLOCK + at);
+            }
+            let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
+            if header[6] == 0 && length == 0 {
+                break;
+            }
+            at += HEADER + length;
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::log::crc32c::crc32c;
+
+    fn record(kind: u8, length: usize) -> Vec<u8> {
+        let content = [vec![kind], vec![7; length]].concat();
+        let crc = crc32c(&content).rotate_right(15).wrapping_add(0xA282_EAD8);
+        [&crc.to_le_bytes()[..], &(length as u16).to_le_bytes(), &content].concat()
+    }
+
+    #[test]
+    fn record_with_missing_page_is_torn() {
+        let whole = record(WHOLE, 100);
+        let first = record(FIRST, BLOCK - whole.len() - HEADER);
+        let (last, zeros) = (record(LAST, 10), vec![0; first.len()]);
+        let torn = |parts: &[&[u8]]| torn_tail(&[&whole[..], &parts.concat()].concat());
+        assert_eq!(torn(&[&first, &last]), None);
+        assert_eq!(torn(&[&zeros, &last]), Some(whole.len()));
+        assert_eq!(torn(&[&first, &zeros[..last.len()]]), Some(whole.len()));
+        assert_eq!(torn(&[&zeros, &last, &whole]), Some(whole.len()), "synced together");
+        assert_eq!(torn(&[&zeros, &last, &whole.repeat(50)]), None, "damage");
+    }
+}

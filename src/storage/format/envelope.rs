@@ -1,0 +1,108 @@
+//! Encoding of a stored batch: a header with its position and time, followed by the producer's bytes, unchanged.
+//!
+//! Payload layout, little endian: base sequence (8), append time (8), term (8), record count (4), length of the list of
+//! rejected records (4), that list (see `offsets`), an optional producer number, and the batch. The producer number is
+//! present if the top bit of the list length is set. It consists of the producer ID (8), then the epoch and sequence as
+//! varints. The frame's CRC covers the whole payload.
+
+use bytes::Bytes;
+
+use super::offsets;
+use super::record::{FRAME_BYTES, corrupt, frame_into, put_varint, take_u32, take_u64, take_varint, unframe};
+use crate::model::{ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
+use crate::storage::error::{Area, StorageError};
+use crate::storage::keys::Key;
+
+const HEAD_BYTES: usize = 32;
+/// Flag in the list length: a producer number follows the list.
+const NUMBERED: u32 = 1 << 31;
+const NUMBER_BYTES: usize = 28;
+
+/// Encodes a batch for its key into a reusable buffer.
+pub fn encode_into(out: &mut Vec<u8>, key: &[u8], batch: &StoredBatch) {
+    out.reserve(FRAME_BYTES + HEAD_BYTES + NUMBER_BYTES + batch.rejected.len() + batch.batch.len() + 8);
+    frame_into(out, key, |out| {
+        out.extend_from_slice(&batch.base.get().to_le_bytes());
+        out.extend_from_slice(&batch.append_time.get().to_le_bytes());
+        out.extend_from_slice(&batch.term.get().to_le_bytes());
+        out.extend_from_slice(&batch.record_count.to_le_bytes());
+        let at = out.len();
+        out.extend_from_slice(&[0; 4]);
+        if !batch.rejected.is_empty() {
+            offsets::encode(out, &batch.rejected);
+        }
+        let mut list = (out.len() - at - 4) as u32;
+        if let Some(number) = &batch.producer {
+            list |= NUMBERED;
+            out.extend_from_slice(&number.producer.to_le_bytes());
+            put_varint(out, number.epoch);
+            put_varint(out, number.sequence);
+        }
+        out[at..at + 4].copy_from_slice(&list.to_le_bytes());
+        out.extend_from_slice(&batch.batch);
+    });
+}
+
+/// Verifies and decodes a value, copying the batch out of RocksDB's buffer once.
+pub fn decode(key: &[u8], value: &[u8]) -> Result<StoredBatch, StorageError> {
+    let (head, batch) = decode_head(key, value)?;
+    Ok(StoredBatch {
+        batch: Bytes::copy_from_slice(batch),
+        ..head
+    })
+}
+
+/// Verifies a value without copying it. Returns the header, with an empty `batch` field, and the bytes of the batch.
+pub fn decode_head<'v>(key: &[u8], value: &'v [u8]) -> Result<(StoredBatch, &'v [u8]), StorageError> {
+    let payload = unframe(Area::State, key, value)?;
+    let bad = |detail: &str| corrupt(Area::State, key, detail);
+    let mut rest = payload;
+    let (base, append_time, term, record_count, list) = (
+        take_u64(&mut rest).ok_or_else(|| bad("too short"))?,
+        take_u64(&mut rest).ok_or_else(|| bad("too short"))?,
+        take_u64(&mut rest).ok_or_else(|| bad("too short"))?,
+        take_u32(&mut rest).ok_or_else(|| bad("too short"))?,
+        take_u32(&mut rest).ok_or_else(|| bad("too short"))?,
+    );
+    let (is_numbered, list) = (list & NUMBERED != 0, list & !NUMBERED);
+    let (list, mut batch) = rest.split_at_checked(list as usize).ok_or_else(|| bad("too short"))?;
+    let producer = match is_numbered {
+        true => Some(take_number(&mut batch).ok_or_else(|| bad("invalid producer number"))?),
+        false => None,
+    };
+    let rejected = if list.is_empty() {
+        Vec::new()
+    } else {
+        offsets::decode(list, offsets::OFFSETS_MAX).ok_or_else(|| bad("bad list of rejected records"))?
+    };
+    if rejected.len() as u64 > u64::from(record_count) || rejected.last().is_some_and(|&last| last >= record_count) {
+        return Err(bad("the list of rejected records is out of range"));
+    }
+    match Key::decode(key) {
+        Some(Key::Batch(_, at)) if at.get() == base => {}
+        _ => return Err(bad("the base sequence does not match the key")),
+    }
+    let head = StoredBatch {
+        base: Sequence::new(base),
+        append_time: TimeUs::new(append_time),
+        term: Term::new(term),
+        record_count,
+        rejected,
+        batch: Bytes::new(),
+        producer,
+    };
+    Ok((head, batch))
+}
+
+fn take_number(bytes: &mut &[u8]) -> Option<ProducerNumber> {
+    Some(ProducerNumber {
+        producer: take_u64(bytes)?,
+        epoch: take_varint(bytes)?,
+        sequence: take_varint(bytes)?,
+    })
+}
+
+/// The key of a batch.
+pub fn key(shard: ShardId, base: Sequence) -> Vec<u8> {
+    Key::Batch(shard, base).encode()
+}

@@ -1,0 +1,8 @@
+//! DESCRIBE THIS MODULE.
+
+pub(super) mod envelope;
+#[cfg(test)]
+mod golden;
+pub(super) mod offsets;
+pub(super) mod record;
+pub(super) mod slots;

@@ -1,0 +1,344 @@
+//! Exports a group's state as a stream of records. The export reads from a RocksDB snapshot, so entries can be applied
+//! concurrently.
+//!
+//! Values keep their frame, and both sender and receiver verify its CRC, so corruption is never propagated. The index
+//! is exported before the batches, each in key order. Records below a floor are omitted.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use rocksdb::{ColumnFamily, ReadOptions};
+
+use super::pieces::{Chunk, Chunker, Digest, ExportRange, Family, Piece};
+use super::stage::StageError;
+use crate::model::{GroupId, LogIndex, Sequence, ShardId};
+use crate::storage::engine;
+use crate::storage::error::{Area, StorageError};
+use crate::storage::format::envelope;
+use crate::storage::format::record::{corrupt, take_u64, unframe};
+use crate::storage::keys;
+use crate::storage::keys::{Key, KeyRange};
+use crate::storage::shared::read_error;
+use crate::storage::state::StateDb;
+use crate::storage::state::floors::{FloorTable, Floors};
+
+/// The totals of an export.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Exported {
+    pub records: u64,
+    pub bytes: u64,
+}
+
+/// Stops durable floors from advancing during an export. This is necessary because the compaction filter ignores
+/// RocksDB snapshots and would remove trimmed records that the export still needs.
+struct ExportGuard<'a>(&'a StateDb);
+
+impl<'a> ExportGuard<'a> {
+    fn new(db: &'a StateDb) -> Self {
+        db.0.exports.fetch_add(1, Ordering::SeqCst);
+        ExportGuard(db)
+    }
+}
+
+impl Drop for ExportGuard<'_> {
+    fn drop(&mut self) {
+        self.0.0.exports.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// The shards of an export, with their floors.
+pub type ExportedShards = BTreeMap<ShardId, Floors>;
+
+/// A consistent view of a group's state. Durable floors do not advance while a view exists.
+pub struct GroupView<'a> {
+    db: &'a StateDb,
+    group: GroupId,
+    snapshot: rocksdb::Snapshot<'a>,
+    applied: Option<(LogIndex, Bytes)>,
+    shards: ExportedShards,
+    _guard: ExportGuard<'a>,
+}
+
+/// A record found while scanning a view.
+pub(crate) enum Visited<'r> {
+    Record(Family, &'r [u8], &'r [u8]),
+    /// An unreadable record.
+    Damaged(Family, &'r [u8], StorageError),
+}
+
+/// Returns the key ranges of these shards in export order, excluding batches below the floor.
+fn ranges_of(group: GroupId, shards: &ExportedShards) -> Vec<(Family, KeyRange)> {
+    let mut ranges = Vec::new();
+    // Keys sort by tag and then by shard.
+    for of_shard in keys::INDEX_OF_SHARD {
+        ranges.extend(shards.keys().map(|shard| (Family::Index, of_shard(*shard))));
+    }
+    if group == GroupId::META {
+        ranges.push((Family::Index, keys::all_meta()));
+    }
+    ranges.extend(shards.iter().map(|(shard, floors)| {
+        let (_, to) = keys::batches_of(*shard);
+        (Family::Batches, (envelope::key(*shard, floors.batches), to))
+    }));
+    ranges
+}
+
+impl<'a> GroupView<'a> {
+    fn new(db: &'a StateDb, group: GroupId) -> Result<Self, StorageError> {
+        let held = ExportGuard::new(db);
+        let mut view = Self {
+            db,
+            group,
+            snapshot: db.0.db.snapshot(),
+            applied: None,
+            shards: ExportedShards::new(),
+            _guard: held,
+        };
+        if let Some(value) = view.get(&Key::Applied(group))? {
+            let mut payload = &value[..];
+            let index = take_u64(&mut payload)
+                .ok_or_else(|| corrupt(Area::State, &Key::Applied(group).encode(), "too short"))?;
+            view.applied = Some((LogIndex::new(index), Bytes::copy_from_slice(payload)));
+        }
+        view.shards = view.shards_of_group()?;
+        Ok(view)
+    }
+
+    /// Returns the group's applied marker, or `None` if the group has never applied an entry.
+    pub fn applied(&self) -> Option<&(LogIndex, Bytes)> {
+        self.applied.as_ref()
+    }
+
+    /// The group's shards in the view.
+    pub fn shards(&self) -> &ExportedShards {
+        &self.shards
+    }
+
+    /// Passes a description of each piece to `sink`. Stops and returns `false` if `sink` returns `false`.
+    pub fn pieces(&self, mut sink: impl FnMut(Piece) -> bool) -> Result<bool, StorageError> {
+        self.cut(&[ExportRange::everything()], |cut| {
+            sink(Piece {
+                bytes: cut.data.len() as u64,
+                digest: Digest::of(&cut.data),
+                from: cut.from,
+            })
+        })
+    }
+
+    /// Exports the given ranges, which must be sorted and merged, one piece at a time. Stops and returns `Ok(None)` if
+    /// `sink` returns `false`.
+    pub fn export(
+        &self,
+        ranges: &[ExportRange],
+        mut sink: impl FnMut(Bytes) -> bool,
+    ) -> Result<Option<Exported>, StorageError> {
+        let mut done = Exported::default();
+        let all = self.cut(ranges, |cut| {
+            done.records += cut.records;
+            done.bytes += cut.data.len() as u64;
+            sink(cut.data)
+        })?;
+        Ok(all.then_some(done))
+    }
+
+    fn cut(&self, ranges: &[ExportRange], mut sink: impl FnMut(Chunk) -> bool) -> Result<bool, StorageError> {
+        let mut cutter = Chunker::default();
+        for stretch in ranges {
+            let mut last = Family::Index;
+            let mut failed = None;
+            let keep_going = self.walk(&self.shards, stretch, |record| match record {
+                Visited::Record(family, key, value) => {
+                    // A piece never spans column families.
+                    let before = (family != last).then(|| cutter.take()).flatten();
+                    last = family;
+                    let cuts = cutter.push(family, key, value);
+                    before.into_iter().chain(cuts.into_iter().flatten()).all(&mut sink)
+                }
+                Visited::Damaged(_, _, error) => {
+                    failed = Some(error);
+                    false
+                }
+            })?;
+            if let Some(error) = failed {
+                return Err(error);
+            }
+            if !keep_going || !cutter.take().is_none_or(&mut sink) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Visits the records of `shards` within a range, until `visit` returns `false`.
+    pub(crate) fn walk(
+        &self,
+        shards: &ExportedShards,
+        stretch: &ExportRange,
+        mut visit: impl FnMut(Visited<'_>) -> bool,
+    ) -> Result<bool, StorageError> {
+        let inner = &*self.db.0;
+        let floors: FloorTable = shards.iter().map(|(shard, floors)| (*shard, *floors)).collect();
+        for (family, (mut from, mut to)) in ranges_of(self.group, shards) {
+            if family < stretch.from.family || (family == stretch.from.family && to[..] <= stretch.from.key[..]) {
+                continue;
+            }
+            if family == stretch.from.family && from[..] < stretch.from.key[..] {
+                from = stretch.from.key.to_vec();
+            }
+            if let Some(end) = &stretch.to {
+                if family > end.family || (family == end.family && from[..] >= end.key[..]) {
+                    break;
+                }
+                if family == end.family && to[..] > end.key[..] {
+                    to = end.key.to_vec();
+                }
+            }
+            let handle: &ColumnFamily = match family {
+                Family::Index => inner.index(),
+                Family::Batches => inner.batches(),
+            };
+            let mut options = ReadOptions::default();
+            options.set_snapshot(&self.snapshot);
+            options.set_iterate_upper_bound(to);
+            options.set_readahead_size(256 << 10);
+            options.fill_cache(false);
+            let mut iter = inner.db.raw_iterator_cf_opt(handle, options);
+            iter.seek(from);
+            while let Some((key, value)) = iter.item() {
+                // Verify stale records too, so that corruption in them is detected.
+                let keep_going = match unframe(Area::State, key, value) {
+                    Err(error) => visit(Visited::Damaged(family, key, error)),
+                    Ok(_) if engine::is_stale(&floors, key, value) => true,
+                    Ok(_) => visit(Visited::Record(family, key, value)),
+                };
+                if !keep_going {
+                    return Ok(false);
+                }
+                iter.next();
+            }
+            iter.status()
+                .map_err(|e| read_error(Area::State, "reading a group", &e))?;
+        }
+        Ok(true)
+    }
+
+    fn get(&self, key: &Key<'_>) -> Result<Option<Vec<u8>>, StorageError> {
+        let key = key.encode();
+        let mut options = ReadOptions::default();
+        options.set_snapshot(&self.snapshot);
+        match self.db.0.db.get_pinned_opt(&key, &options) {
+            Ok(None) => Ok(None),
+            Ok(Some(value)) => unframe(Area::State, &key, &value).map(|p| Some(p.to_vec())),
+            Err(e) => Err(read_error(Area::State, "reading a group", &e)),
+        }
+    }
+
+    fn shards_of_group(&self) -> Result<ExportedShards, StorageError> {
+        let mut shards = ExportedShards::new();
+        self.each_record(|shard, _| {
+            shards.insert(shard, self.floors_of(shard)?);
+            Ok(())
+        })?;
+        Ok(shards)
+    }
+
+    /// Returns the group's shards for which `find` returns a value, given the shard's record.
+    pub fn find_shards<T>(&self, find: impl Fn(&[u8]) -> Option<T>) -> Result<Vec<(ShardId, T)>, StorageError> {
+        let mut found = Vec::new();
+        self.each_record(|shard, record| {
+            found.extend(find(record).map(|it| (shard, it)));
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    /// Visits each shard of the group with its record.
+    fn each_record(
+        &self,
+        mut visit: impl FnMut(ShardId, &[u8]) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let (from, to) = keys::all_shards();
+        let mut options = ReadOptions::default();
+        options.set_snapshot(&self.snapshot);
+        options.set_iterate_upper_bound(to);
+        let mut iter = self.db.0.db.raw_iterator_opt(options);
+        iter.seek(from);
+        while let Some((key, value)) = iter.item() {
+            let mut payload = unframe(Area::State, key, value)?;
+            match (Key::decode(key), take_u64(&mut payload)) {
+                (Some(Key::Shard(shard)), Some(owner)) if owner == self.group.get() => visit(shard, payload)?,
+                (Some(Key::Shard(_)), Some(_)) => {}
+                _ => return Err(corrupt(Area::State, key, "too short")),
+            }
+            iter.next();
+        }
+        iter.status().map_err(|e| read_error(Area::State, "listing shards", &e))
+    }
+
+    fn floors_of(&self, shard: ShardId) -> Result<Floors, StorageError> {
+        let number = |value: Option<Vec<u8>>| value.and_then(|v| take_u64(&mut &v[..])).map(Sequence::new);
+        Ok(Floors {
+            batches: number(self.get(&Key::BatchFloor(shard))?).unwrap_or_default(),
+            ids: number(self.get(&Key::IdFloor(shard))?).unwrap_or_default(),
+        })
+    }
+}
+
+/// Verifies that a received record is intact and belongs to this group and these shards.
+pub(crate) fn check(
+    group: GroupId,
+    family: Family,
+    key: &[u8],
+    value: &[u8],
+    shards: &ExportedShards,
+) -> Result<(), StageError> {
+    let rejected = |what: String| Err(StageError::Rejected(what));
+    let mut payload = unframe(Area::State, key, value).map_err(|e| StageError::Rejected(e.to_string()))?;
+    let Some(key) = Key::decode(key) else {
+        return rejected("unknown key type".into());
+    };
+    if matches!(key, Key::Meta(..)) && group == GroupId::META && family == Family::Index {
+        return Ok(());
+    }
+    let Some(shard) = key.shard() else {
+        return rejected(format!("unexpected {} record", key.kind()));
+    };
+    if matches!(key, Key::Shard(_)) && take_u64(&mut payload) != Some(group.get()) {
+        return rejected(format!("{of} belongs to another group"));
+    }
+    if let Key::BatchFloor(_) | Key::IdFloor(_) = key {
+        let of_batches = matches!(key, Key::BatchFloor(_));
+        let announced = shards.get(&shard).map(|f| if of_batches { f.batches } else { f.ids });
+        if take_u64(&mut payload).map(Sequence::new) != announced {
+            return rejected(format!("a floor of {of} differs from the announced value"));
+        }
+    }
+    let right_family = (family == Family::Batches) == matches!(key, Key::Batch(..));
+    if !right_family || !shards.contains_key(&shard) {
+        return rejected(format!("unexpected {} record for {of}", key.kind()));
+    }
+    Ok(())
+}
+
+impl StateDb {
+    /// Runs `work` on a consistent view of a group. Blocks, so do not call it from an async task.
+    pub fn view_group<T>(
+        &self,
+        group: GroupId,
+        work: impl FnOnce(&GroupView<'_>) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        let result = GroupView::new(self, group).and_then(|view| work(&view));
+        self.0.shared.note(result)
+    }
+
+    /// Exports a group's entire state in chunks of about 512 KiB. Stops and returns `Ok(None)` if `sink` returns
+    /// `false`. Blocks, so do not call it from an async task.
+    pub fn export_group(
+        &self,
+        group: GroupId,
+        sink: impl FnMut(Bytes) -> bool,
+    ) -> Result<Option<Exported>, StorageError> {
+        self.view_group(group, |view| view.export(&[ExportRange::everything()], sink))
+    }
+}

@@ -1,0 +1,383 @@
+//! Replaces a group's state with a staged snapshot.
+//!
+//! Installation is fast, because RocksDB ingests the staged files as they are and batches common to both states stay in
+//! place. Every step is idempotent. The group must not be read or applied to in the meantime.
+//!
+//! 1. If any local data is kept, flush `state/` so that a crash cannot revert that data. Sealed shards are also kept:
+//!    their target group adopts them from this node, and the snapshot may no longer contain them.
+//! 2. Write and fsync the `INSTALL` file. This is the commit point: the installation will complete, either now or at
+//!    the next start.
+//! 3. Delete the group's data except for the kept parts, and flush.
+//! 4. Ingest hard links to the staged files, or copies if hard links are unavailable.
+//! 5. Write and flush the floors and the applied marker, then remove `INSTALL` and the staged files.
+//!
+//! Keeping batches is safe even though entries may be applied between comparison and installation. The sender has
+//! applied those entries too. They can append batches, raise a floor, or rewrite a batch without its deleted records,
+//! and the snapshot already reflects all of that, so a batch that matched cannot have been rewritten since. Index
+//! records can change, so matching index pieces are copied during the comparison.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rocksdb::IngestExternalFileOptions;
+
+use super::export::ExportedShards;
+use super::pieces::{ExportPosition, ExportRange, Family};
+use super::stage::{INCOMING_DIR, INSTALL_FILE, StagedGroup, remove_dir};
+use super::staged_file::{hex, unhex};
+use crate::machine::port::ShardSink as _;
+use crate::model::{GroupId, LogIndex, Sequence, ShardId};
+use crate::storage::datadir::identity;
+use crate::storage::error::{Area, StorageError};
+use crate::storage::keys::KeyRange;
+use crate::storage::state::StateDb;
+use crate::storage::state::floors::Floors;
+
+/// Placeholder applied marker of a group whose old state is deleted and whose snapshot is not yet installed.
+const INSTALLING: &[u8] = b"installing";
+
+/// The contents of the `INSTALL` file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Manifest {
+    group: GroupId,
+    applied: LogIndex,
+    marker: Vec<u8>,
+    shards: ExportedShards,
+    files: Vec<(Family, String)>,
+    /// Sorted key ranges of the local batches to keep. They are valid only if `state/` has not reverted to before
+    /// `base`, the applied index at the start of the installation.
+    kept: Vec<KeyRange>,
+    base: Option<LogIndex>,
+    /// Sealed shards, which are kept in full.
+    sealed: BTreeSet<ShardId>,
+}
+
+impl StateDb {
+    /// Replaces a group's data and applied marker with a staged snapshot, and blocks until the change is durable.
+    ///
+    /// Shards in `sealed` that are not in the snapshot are kept, because their next group adopts them from this node.
+    /// The caller must ensure that the group is not read or applied to in the meantime.
+    ///
+    /// An error after the commit point poisons the store, and the next start completes the installation.
+    pub fn install_group(
+        &self,
+        staged: StagedGroup,
+        sealed: &BTreeSet<ShardId>,
+        applied: LogIndex,
+        marker: &[u8],
+    ) -> Result<(), StorageError> {
+        self.0.shared.check()?;
+        let base = self.0.applied.lock().get(&staged.incoming.group).copied();
+        let manifest = Manifest::of(&staged, sealed, applied, marker, base);
+        if manifest.keeps_data() {
+            self.still_owns(&staged)?;
+            self.flush()?;
+        }
+        let dir = &staged.incoming.dir;
+        let poison = |what, e: &dyn std::fmt::Display| StorageError::from(self.0.shared.poison(what, e));
+        let incoming = self.incoming();
+        // Also fsync the parent directories, whose entries may be new.
+        let above = incoming.parent().unwrap_or(&incoming);
+        identity::write_atomically(dir, INSTALL_FILE, &manifest.to_text())
+            .and_then(|()| identity::sync_dir(&incoming))
+            .and_then(|()| identity::sync_dir(above))
+            .map_err(|e| poison("preparing to install a group", &e))?;
+        // Past the commit point, any error must poison the store. If the store kept running, a later start would
+        // overwrite newer state with this snapshot.
+        self.finish_install(dir, &manifest)
+            .map_err(|e| poison("installing a group", &e))
+    }
+
+    /// Verifies that the group still owns every shard in which batches are kept.
+    fn still_owns(&self, staged: &StagedGroup) -> Result<(), StorageError> {
+        let mut needed: BTreeSet<ShardId> = staged.kept_shards.clone();
+        for (shard, owner, _) in self.shards()? {
+            if owner == staged.incoming.group {
+                needed.remove(&shard);
+            }
+        }
+        match needed.first() {
+            None => Ok(()),
+            Some(shard) => Err(StorageError::Engine {
+                what: "installing a group",
+                detail: format!("{shard} left the group during the transfer; the snapshot must be received again"),
+            }),
+        }
+    }
+
+    fn finish_install(&self, dir: &Path, manifest: &Manifest) -> Result<(), StorageError> {
+        self.remove_replaced(manifest)?;
+        for family in Family::ALL {
+            self.ingest_files(dir, manifest, family)?;
+        }
+        self.set_installed(manifest)?;
+        let poison = |e: &dyn std::fmt::Display| StorageError::from(self.0.shared.poison("installing a group", e));
+        fs::remove_file(dir.join(INSTALL_FILE))
+            .and_then(|()| identity::sync_dir(dir))
+            .map_err(|e| poison(&e))?;
+        remove_dir(dir);
+        Ok(())
+    }
+
+    /// Deletes the group's data, except for the kept parts.
+    fn remove_replaced(&self, manifest: &Manifest) -> Result<(), StorageError> {
+        let mut replaced: BTreeSet<ShardId> = manifest.shards.keys().copied().collect();
+        let of_group = self
+            .shards()?
+            .into_iter()
+            .filter(|(shard, owner, _)| *owner == manifest.group && !manifest.sealed.contains(shard));
+        replaced.extend(of_group.map(|(shard, _, _)| shard));
+        let mut batch = self.batch();
+        for shard in replaced {
+            // A kept range extends to the start of the next piece, so it can cover shards that the sender does not
+            // have.
+            let kept = match manifest.shards.contains_key(&shard) {
+                true => &manifest.kept[..],
+                false => &[],
+            };
+            batch.drop_shard_except(shard, kept);
+        }
+        if manifest.group == GroupId::META {
+            batch.drop_all_meta();
+        }
+        // If `INSTALL` is lost, the remaining data must not be mistaken for the state at that index.
+        batch.set_applied(manifest.group, manifest.interim_index(), INSTALLING);
+        self.write(batch)?;
+        self.flush()
+    }
+
+    fn ingest_files(&self, dir: &Path, manifest: &Manifest, family: Family) -> Result<(), StorageError> {
+        let poison = |e: &dyn std::fmt::Display| StorageError::from(self.0.shared.poison("installing a group", e));
+        let of_family = manifest.files.iter().filter(|(f, _)| *f == family);
+        let files: Vec<PathBuf> = of_family.map(|(_, name)| dir.join(name)).collect();
+        if files.is_empty() {
+            return Ok(());
+        }
+        let mut options = IngestExternalFileOptions::default();
+        let files = match links_to(&files) {
+            Ok(links) => {
+                options.set_move_files(true);
+                links
+            }
+            // Some file systems have no hard links, or do not permit them.
+            Err(error) => {
+                tracing::info!(%error, "cannot hard-link the snapshot files; copying them instead");
+                options.set_move_files(false);
+                files
+            }
+        };
+        let handle = match family {
+            Family::Index => self.0.index(),
+            Family::Batches => self.0.batches(),
+        };
+        self.0
+            .db
+            .ingest_external_file_cf_opts(&handle, &options, files)
+            .map_err(|e| poison(&e))
+    }
+
+    fn set_installed(&self, manifest: &Manifest) -> Result<(), StorageError> {
+        let mut batch = self.batch();
+        for (shard, floors) in &manifest.shards {
+            // The files already contain the floors. Writing them again updates the in-memory copy.
+            batch.drop_batches(*shard, Sequence::new(0), floors.batches);
+            batch.drop_ids(*shard, floors.ids);
+        }
+        batch.set_applied(manifest.group, manifest.applied, &manifest.marker);
+        self.write(batch)?;
+        self.flush()?;
+        // Flush twice. Corruption of the last manifest record is treated as a torn write. If that record were the flush
+        // above, the new data would be opened with the old applied marker.
+        self.flush()
+    }
+
+    /// Verifies at startup, after `recover_incoming`, that no group is left partially installed.
+    pub(crate) fn check_installed(&self) -> Result<(), StorageError> {
+        for (group, _) in self.applied_groups() {
+            if self.applied(group)?.is_some_and(|(_, marker)| marker == INSTALLING) {
+                return Err(StorageError::Corrupt {
+                    area: Area::State,
+                    kind: "install file",
+                    key: group.to_string(),
+                    detail: format!("a snapshot was being installed, but its files in {INCOMING_DIR}/ are missing"),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes interrupted installations at startup. Incomplete transfers are kept so that they can resume.
+    pub(crate) fn recover_incoming(&self) -> Result<(), StorageError> {
+        let io = |e: io::Error| StorageError::Engine {
+            what: "scanning incoming/",
+            detail: e.to_string(),
+        };
+        let dir = self.incoming();
+        let entries = match fs::read_dir(&dir) {
+            Ok(entries) => entries,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(e) => return Err(io(e)),
+        };
+        for entry in entries {
+            let path = entry.map_err(io)?.path();
+            match fs::read(path.join(INSTALL_FILE)) {
+                Ok(bytes) => {
+                    let bad = |detail: &str| StorageError::Corrupt {
+                        area: Area::State,
+                        kind: "install file",
+                        key: path.display().to_string(),
+                        detail: detail.into(),
+                    };
+                    let text = String::from_utf8(bytes).map_err(|_| bad("the file is not valid UTF-8"))?;
+                    let manifest = Manifest::parse(&text).ok_or_else(|| bad("the file is corrupt"))?;
+                    let here = self.0.applied.lock().get(&manifest.group).copied();
+                    let expected = [manifest.base, Some(manifest.index_meanwhile()), Some(manifest.applied)];
+                    if manifest.keeps() && !expected.contains(&here) {
+                        return Err(bad(
+                            "the local state is not the one that the snapshot was compared with",
+                        ));
+                    }
+                    for (_, name) in &manifest.files {
+                        if !path.join(name).try_exists().map_err(io)? {
+                            return Err(bad(&format!("the snapshot file {name} is missing")));
+                        }
+                    }
+                    // Rewrite and fsync the file before acting on it. Being readable does not prove that it is on disk.
+                    identity::write_atomically(&path, INSTALL_FILE, &text)
+                        .and_then(|()| identity::sync_dir(&dir))
+                        .map_err(io)?;
+                    tracing::info!(group = %manifest.group, applied = %manifest.applied, "completing an interrupted snapshot installation");
+                    self.finish_install(&path, &manifest)?;
+                }
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                    tracing::info!(dir = %path.display(), "found a partially received snapshot");
+                }
+                Err(e) if e.kind() == io::ErrorKind::NotADirectory => {}
+                Err(e) => return Err(io(e)),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Manifest {
+    /// Returns the applied index that is stored with [`INSTALLING`].
+    fn interim_index(&self) -> LogIndex {
+        self.base.unwrap_or(LogIndex::new(0))
+    }
+
+    fn of(
+        staged: &StagedGroup,
+        sealed: &BTreeSet<ShardId>,
+        applied: LogIndex,
+        marker: &[u8],
+        base: Option<LogIndex>,
+    ) -> Self {
+        let received = |shard: &ShardId| staged.shards.contains_key(shard);
+        Self {
+            group: staged.incoming.group,
+            applied,
+            marker: marker.to_vec(),
+            shards: staged.shards.clone(),
+            files: staged.files.iter().map(|f| (f.family, f.name.clone())).collect(),
+            kept: staged.kept.iter().map(batches_in).collect(),
+            base,
+            sealed: sealed.iter().filter(|shard| !received(shard)).copied().collect(),
+        }
+    }
+
+    /// Returns whether any local data is kept.
+    fn keeps_data(&self) -> bool {
+        !self.kept.is_empty() || !self.sealed.is_empty()
+    }
+
+    fn to_text(&self) -> String {
+        let mut text = format!(
+            "mainstem-install 3\ngroup {}\napplied {}\nmarker {}\n",
+            self.group.get(),
+            self.applied.get(),
+            hex(&self.marker)
+        );
+        // Writing to a string cannot fail.
+        for (shard, f) in &self.shards {
+            let _ = writeln!(text, "shard {} {} {}", shard.get(), f.batches.get(), f.ids.get());
+        }
+        for (family, name) in &self.files {
+            let _ = writeln!(text, "file {} {name}", family.name());
+        }
+        if let Some(base) = self.base {
+            let _ = writeln!(text, "base {}", base.get());
+        }
+        for (from, to) in &self.kept {
+            let _ = writeln!(text, "kept {} {}", hex(from), hex(to));
+        }
+        for shard in &self.sealed {
+            let _ = writeln!(text, "sealed {}", shard.get());
+        }
+        identity::seal(text)
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let mut lines = identity::unseal(text).ok()?.lines();
+        if lines.next()? != "mainstem-install 3" {
+            return None;
+        }
+        let mut manifest = Self {
+            group: GroupId::new(lines.next()?.strip_prefix("group ")?.parse().ok()?),
+            applied: LogIndex::new(lines.next()?.strip_prefix("applied ")?.parse().ok()?),
+            marker: unhex(lines.next()?.strip_prefix("marker ")?)?,
+            shards: BTreeMap::new(),
+            files: Vec::new(),
+            kept: Vec::new(),
+            base: None,
+            sealed: BTreeSet::new(),
+        };
+        for line in lines {
+            let words: Vec<&str> = line.split(' ').collect();
+            match words[..] {
+                ["shard", shard, batches, ids] => {
+                    let number = |s: &str| s.parse().ok().map(Sequence::new);
+                    let f = Floors {
+                        batches: number(batches)?,
+                        ids: number(ids)?,
+                    };
+                    manifest.shards.insert(ShardId::new(shard.parse().ok()?), f);
+                }
+                ["file", "index", name] => manifest.files.push((Family::Index, name.to_string())),
+                ["file", "batches", name] => manifest.files.push((Family::Batches, name.to_string())),
+                ["base", index] => manifest.base = Some(LogIndex::new(index.parse().ok()?)),
+                ["sealed", shard] => drop(manifest.sealed.insert(ShardId::new(shard.parse().ok()?))),
+                ["kept", from, to] => manifest.kept.push((unhex(from)?, unhex(to)?)),
+                _ => return None,
+            }
+        }
+        Some(manifest)
+    }
+}
+
+/// Creates hard links that RocksDB may move, replacing any links from an earlier attempt.
+fn links_to(files: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
+    let link_to = |file: &PathBuf| {
+        let link = file.with_extension("sst.link");
+        match fs::remove_file(&link) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            Ok(()) | Err(_) => {}
+        }
+        fs::hard_link(file, &link).map(|()| link)
+    };
+    files.iter().map(link_to).collect()
+}
+
+/// Converts a range of the batches column family to a key range.
+fn batches_in(stretch: &ExportRange) -> KeyRange {
+    let end = |place: &ExportPosition| place.key.to_vec();
+    // Sorts after every batch key.
+    let to = stretch.to.as_ref().map_or_else(|| vec![u8::MAX; 32], end);
+    (stretch.from.key.to_vec(), to)
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,162 @@
+//! The view of applied state for one log entry.
+//!
+//! An entry can look up thousands of subjects and batches, and opening a RocksDB iterator costs several times as much as
+//! a seek. A shard does not change while an entry for it is applied, so the lookups of one entry share their iterators
+//! and the lists of deleted records that they have decoded.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use rocksdb::{DBRawIterator, ReadOptions};
+
+use super::StateDb;
+use super::read::decode_posting;
+use crate::machine::port::{Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
+use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
+use crate::storage::format::envelope;
+use crate::storage::keys;
+use crate::storage::keys::Key;
+
+/// The shared iterator is not bounded to one subject, so a seek could run into the tombstones of any number of other
+/// subjects. After skipping this many keys, the lookup is repeated with a bounded iterator.
+const SKIPPED_KEYS_MAX: u64 = 16;
+/// Maximum total number of offsets in the cached lists of deleted records.
+const CACHED_OFFSETS_MAX: usize = 1 << 22;
+
+/// A [`ShardView`] for applying one entry. It must be dropped before the entry's writes are committed.
+pub struct ApplyView<'a> {
+    db: &'a StateDb,
+    postings: RefCell<Option<(ShardId, DBRawIterator<'a>)>>,
+    batches: RefCell<Option<(ShardId, DBRawIterator<'a>)>>,
+    holes: RefCell<HashMap<(ShardId, Sequence), Vec<u32>>>,
+    cached_offsets: Cell<usize>,
+}
+
+impl StateDb {
+    /// Creates the view for applying one entry.
+    pub fn apply_view(&self) -> ApplyView<'_> {
+        ApplyView {
+            db: self,
+            postings: RefCell::default(),
+            batches: RefCell::default(),
+            holes: RefCell::default(),
+            cached_offsets: Cell::new(0),
+        }
+    }
+}
+
+/// Returns the cached iterator for a shard, opening it on first use.
+fn shared<'s, 'a>(
+    slot: &'s mut Option<(ShardId, DBRawIterator<'a>)>,
+    shard: ShardId,
+    open: impl FnOnce() -> DBRawIterator<'a>,
+) -> &'s mut DBRawIterator<'a> {
+    slot.take_if(|(of, _)| *of != shard);
+    &mut slot.get_or_insert_with(|| (shard, open())).1
+}
+
+impl ShardView for ApplyView<'_> {
+    fn batch_at_or_before(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
+        let mut slot = self.batches.borrow_mut();
+        let iter = shared(&mut slot, shard, || self.db.batch_iter(shard, 0));
+        iter.seek_for_prev(envelope::key(shard, sequence));
+        self.db.view(StateDb::batch_here(iter))
+    }
+
+    fn batch(&self, shard: ShardId, base: Sequence) -> Result<Option<StoredBatch>, ViewError> {
+        ShardView::batch(self.db, shard, base)
+    }
+
+    fn batch_at_or_after(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
+        self.db.batch_at_or_after(shard, sequence)
+    }
+
+    fn holes(&self, shard: ShardId, base: Sequence) -> Result<Vec<u32>, ViewError> {
+        let mut cache = self.holes.borrow_mut();
+        if let Some(offsets) = cache.get(&(shard, base)) {
+            return Ok(offsets.clone());
+        }
+        let offsets = self.db.holes(shard, base)?;
+        if self.cached_offsets.get() < CACHED_OFFSETS_MAX {
+            self.cached_offsets.set(self.cached_offsets.get() + offsets.len());
+            cache.insert((shard, base), offsets.clone());
+        }
+        Ok(offsets)
+    }
+
+    fn holes_at_or_before(
+        &self,
+        shard: ShardId,
+        sequence: Sequence,
+    ) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
+        self.db.holes_at_or_before(shard, sequence)
+    }
+
+    fn last_posting(&self, shard: ShardId, subject: &str) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
+        Ok(self.posting(shard, subject, None)?.map(Posting::into_offsets))
+    }
+
+    fn posting_before(
+        &self,
+        shard: ShardId,
+        subject: &str,
+        below: Sequence,
+    ) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
+        Ok(self.posting(shard, subject, Some(below))?.map(Posting::into_offsets))
+    }
+
+    fn posting(&self, shard: ShardId, subject: &str, below: Option<Sequence>) -> Result<Option<Posting>, ViewError> {
+        let Some(last) = below.map_or(Some(u64::MAX), |below| below.get().checked_sub(1)) else {
+            return Ok(None);
+        };
+        let mut slot = self.postings.borrow_mut();
+        let iter = shared(&mut slot, shard, || {
+            let (from, to) = keys::postings_of(shard, b"");
+            let mut options = ReadOptions::default();
+            options.set_iterate_range(from..to);
+            options.set_max_skippable_internal_keys(SKIPPED_KEYS_MAX);
+            self.db.0.db.raw_iterator_opt(options)
+        });
+        let key_at = |base| Key::Posting(shard, subject.as_bytes(), base);
+        // When iterating backwards through a subject's history, step from the previous posting instead of seeking.
+        if below.is_some_and(|below| iter.key().and_then(Key::decode) == Some(key_at(below))) {
+            iter.prev();
+        } else {
+            iter.seek_for_prev(key_at(Sequence::new(last)).encode());
+        }
+        let Some((key, value)) = iter.item() else {
+            // The skip limit was reached or the read failed. The bounded lookup handles both.
+            return match iter.status() {
+                Ok(()) => Ok(None),
+                Err(_) => self.db.posting(shard, subject, below),
+            };
+        };
+        match Key::decode(key) {
+            Some(Key::Posting(_, found, _)) if found != subject.as_bytes() => Ok(None),
+            Some(_) | None => self.db.view(decode_posting(key, value, self.db.batch_floor(shard))),
+        }
+    }
+
+    fn subject_after(&self, shard: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError> {
+        self.db.subject_after(shard, prefix, after)
+    }
+
+    fn due_from(
+        &self,
+        shard: ShardId,
+        what: TimerKind,
+        at: TimeUs,
+        first: Sequence,
+    ) -> Result<Option<TimerEntry>, ViewError> {
+        self.db.due_from(shard, what, at, first)
+    }
+
+    fn shard_state(&self, shard: ShardId) -> Result<Option<ShardState>, ViewError> {
+        self.db.shard_state(shard)
+    }
+
+    fn shard_summary(&self, shard: ShardId) -> Result<Option<(GroupId, Bytes)>, ViewError> {
+        self.db.shard_summary(shard)
+    }
+}

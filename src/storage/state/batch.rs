@@ -1,0 +1,235 @@
+//! Collects the writes of one applied entry, including its applied marker, into one atomic write.
+
+use rocksdb::WriteBatch;
+
+use super::StateDb;
+use super::floors::Floors;
+use crate::machine::port::{Location, MetaKind, ShardSink, TimerKind};
+use crate::model::{GroupId, LogIndex, Sequence, ShardId, StoredBatch, TimeUs};
+use crate::storage::format::envelope;
+use crate::storage::format::offsets;
+use crate::storage::format::record::frame_into;
+use crate::storage::keys;
+use crate::storage::keys::{Key, KeyRange};
+
+/// A change to the in-memory state, applied in order once the batch has been written.
+pub(crate) enum Effect {
+    Applied(GroupId, LogIndex),
+    Floors(ShardId, Floors),
+    DropShard(ShardId),
+    DropApplied(GroupId),
+}
+
+/// A set of writes to `state/` that take effect atomically.
+pub struct StateBatch {
+    db: StateDb,
+    writes: WriteBatch,
+    effects: Vec<Effect>,
+    key: Vec<u8>,
+    value: Vec<u8>,
+}
+
+impl StateBatch {
+    pub(crate) fn new(db: StateDb) -> Self {
+        StateBatch {
+            db,
+            writes: WriteBatch::default(),
+            effects: Vec::new(),
+            key: Vec::new(),
+            value: Vec::new(),
+        }
+    }
+
+    pub(crate) fn into_parts(self) -> (WriteBatch, Vec<Effect>) {
+        (self.writes, self.effects)
+    }
+
+    /// Returns the size of the batch in bytes.
+    pub fn bytes(&self) -> usize {
+        self.writes.size_in_bytes()
+    }
+
+    /// Returns whether the batch contains no writes.
+    pub fn is_empty(&self) -> bool {
+        self.writes.is_empty()
+    }
+
+    /// Sets the group's applied marker: the index of the last entry in this batch, and opaque data from the Raft layer.
+    pub fn set_applied(&mut self, group: GroupId, index: LogIndex, marker: &[u8]) {
+        self.put(&Key::Applied(group), |out| {
+            out.extend_from_slice(&index.get().to_le_bytes());
+            out.extend_from_slice(marker);
+        });
+        self.effects.push(Effect::Applied(group, index));
+    }
+
+    /// Removes the group's applied marker.
+    pub(crate) fn drop_applied(&mut self, group: GroupId) {
+        self.delete(&Key::Applied(group));
+        self.effects.push(Effect::DropApplied(group));
+    }
+
+    fn put(&mut self, key: &Key<'_>, payload: impl FnOnce(&mut Vec<u8>)) {
+        self.key.clear();
+        key.encode_into(&mut self.key);
+        frame_into(&mut self.value, &self.key, payload);
+        self.writes.put(&self.key, &self.value);
+    }
+
+    /// Deletes all catalog records.
+    pub(crate) fn drop_all_meta(&mut self) {
+        self.delete_range(keys::all_meta());
+    }
+
+    /// Deletes a shard and its floors, except for the batches in `kept`. The ranges must be sorted.
+    pub(crate) fn drop_shard_except(&mut self, shard: ShardId, kept: &[KeyRange]) {
+        for of_shard in keys::INDEX_OF_SHARD {
+            self.delete_range(of_shard(shard));
+        }
+        let (mut from, to) = keys::batches_of(shard);
+        let mut drop = |from: &[u8], to: &[u8]| {
+            if from < to {
+                self.writes.delete_range_cf(self.db.0.batches(), from, to);
+            }
+        };
+        let first = kept.partition_point(|(_, end)| *end <= from);
+        for (begin, end) in kept[first..].iter().take_while(|(begin, _)| *begin < to) {
+            drop(&from, begin);
+            from.clone_from(end);
+        }
+        drop(&from, &to);
+        self.effects.push(Effect::DropShard(shard));
+    }
+
+    fn delete(&mut self, key: &Key<'_>) {
+        self.writes.delete(key.encode());
+    }
+
+    fn delete_range(&mut self, (from, to): KeyRange) {
+        // Use a point delete for a single key, because range tombstones slow down reads.
+        match to.strip_prefix(&from[..]) {
+            Some([0]) => self.writes.delete(from),
+            _ => self.writes.delete_range(from, to),
+        }
+    }
+
+    /// Returns the shard's floors, including changes made by this batch.
+    fn floors(&self, shard: ShardId) -> Floors {
+        for effect in self.effects.iter().rev() {
+            match effect {
+                Effect::Floors(s, floors) if *s == shard => return *floors,
+                Effect::DropShard(s) if *s == shard => return Floors::default(),
+                Effect::Applied(..) | Effect::Floors(..) | Effect::DropShard(_) | Effect::DropApplied(_) => {}
+            }
+        }
+        self.db.0.floors.read().get(&shard).copied().unwrap_or_default()
+    }
+}
+
+impl ShardSink for StateBatch {
+    fn put_batch(&mut self, shard: ShardId, batch: &StoredBatch) {
+        self.key.clear();
+        Key::Batch(shard, batch.base).encode_into(&mut self.key);
+        envelope::encode_into(&mut self.value, &self.key, batch);
+        self.writes.put_cf(self.db.0.batches(), &self.key, &self.value);
+    }
+
+    fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch) {
+        self.put_batch(shard, batch);
+    }
+
+    fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, list: &[u32]) {
+        self.put(&Key::Posting(shard, subject.as_bytes(), base), |out| {
+            offsets::encode(out, list);
+        });
+    }
+
+    fn put_located_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, list: &[u32], last: Location) {
+        self.put(&Key::Posting(shard, subject.as_bytes(), base), |out| {
+            offsets::encode_located(out, list, last);
+        });
+    }
+
+    fn drop_posting(&mut self, shard: ShardId, subject: &str, base: Sequence) {
+        self.delete(&Key::Posting(shard, subject.as_bytes(), base));
+    }
+
+    fn put_holes(&mut self, shard: ShardId, base: Sequence, list: &[u32]) {
+        self.put(&Key::Holes(shard, base), |out| offsets::encode(out, list));
+    }
+
+    fn put_ids(&mut self, shard: ShardId, at: Sequence, block: &[u8]) {
+        self.put(&Key::Ids(shard, at), |out| out.extend_from_slice(block));
+    }
+
+    /// Only raises the floor. ID blocks below it become invisible, and a later compaction removes them.
+    fn drop_ids(&mut self, shard: ShardId, below: Sequence) {
+        let mut floors = self.floors(shard);
+        if floors.ids < below {
+            floors.ids = below;
+            self.put(&Key::IdFloor(shard), |out| {
+                out.extend_from_slice(&below.get().to_le_bytes());
+            });
+            self.effects.push(Effect::Floors(shard, floors));
+        }
+    }
+
+    fn put_producer(&mut self, shard: ShardId, producer: u64, record: &[u8]) {
+        self.put(&Key::Producer(shard, producer), |out| out.extend_from_slice(record));
+    }
+
+    fn drop_producer(&mut self, shard: ShardId, producer: u64) {
+        self.delete(&Key::Producer(shard, producer));
+    }
+
+    fn put_consumer(&mut self, shard: ShardId, consumer: u64, part: u64, record: Option<&[u8]>) {
+        let key = Key::Consumer(shard, consumer, part);
+        match record {
+            Some(record) => self.put(&key, |out| out.extend_from_slice(record)),
+            None => self.delete(&key),
+        }
+    }
+
+    fn drop_consumer(&mut self, shard: ShardId, consumer: u64) {
+        self.delete_range(keys::parts_of_consumer(shard, consumer));
+    }
+
+    fn put_due(&mut self, shard: ShardId, what: TimerKind, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
+        let key = Key::awaited(what, shard, at, first);
+        match record {
+            Some(record) => self.put(&key, |out| out.extend_from_slice(record)),
+            None => self.delete(&key),
+        }
+    }
+
+    fn put_shard(&mut self, shard: ShardId, group: GroupId, record: &[u8]) {
+        self.put(&Key::Shard(shard), |out| {
+            out.extend_from_slice(&group.get().to_le_bytes());
+            out.extend_from_slice(record);
+        });
+    }
+
+    /// Only raises the floor. The batches become invisible, and `Reclaim` deletes them once the floor is durable.
+    fn drop_batches(&mut self, shard: ShardId, _from: Sequence, to: Sequence) {
+        let mut floors = self.floors(shard);
+        if floors.batches < to {
+            floors.batches = to;
+            self.put(&Key::BatchFloor(shard), |out| {
+                out.extend_from_slice(&to.get().to_le_bytes());
+            });
+            self.effects.push(Effect::Floors(shard, floors));
+        }
+    }
+
+    fn drop_shard(&mut self, shard: ShardId) {
+        self.drop_shard_except(shard, &[]);
+    }
+
+    fn put_meta(&mut self, kind: MetaKind, key: &[u8], record: &[u8]) {
+        self.put(&Key::Meta(kind as u8, key), |out| out.extend_from_slice(record));
+    }
+
+    fn drop_meta(&mut self, kind: MetaKind, key: &[u8]) {
+        self.delete(&Key::Meta(kind as u8, key));
+    }
+}

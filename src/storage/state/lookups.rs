@@ -1,0 +1,66 @@
+//! Point lookups of messages in a shard. The lookups of one request share their iterators, because opening an iterator
+//! costs more than a seek.
+
+use rocksdb::{DBRawIterator, ReadOptions};
+
+use super::StateDb;
+use crate::model::{Sequence, ShardId, StoredBatch};
+use crate::storage::error::{Area, StorageError};
+use crate::storage::format::envelope;
+use crate::storage::format::offsets;
+use crate::storage::format::record::{corrupt, unframe};
+use crate::storage::keys;
+use crate::storage::keys::Key;
+use crate::storage::shared::read_error;
+
+/// Lookups in one shard. Each method sees the shard as of its own first call. Corruption is returned but not recorded
+/// in the store.
+pub struct Lookups<'a> {
+    db: &'a StateDb,
+    shard: ShardId,
+    postings: Option<DBRawIterator<'a>>,
+    batches: Option<DBRawIterator<'a>>,
+}
+
+impl StateDb {
+    /// Starts a series of lookups. The result pins RocksDB files, so keep it only for one request.
+    pub fn lookups(&self, shard: ShardId) -> Lookups<'_> {
+        Lookups {
+            db: self,
+            shard,
+            postings: None,
+            batches: None,
+        }
+    }
+}
+
+impl Lookups<'_> {
+    /// Returns the sequence of the last message stored with exactly this subject. The message may since have been
+    /// deleted or trimmed.
+    pub fn newest(&mut self, subject: &str) -> Result<Option<Sequence>, StorageError> {
+        let iter = self.postings.get_or_insert_with(|| {
+            let (from, to) = keys::postings_of(self.shard, b"");
+            let mut options = ReadOptions::default();
+            options.set_iterate_range(from..to);
+            self.db.0.db.raw_iterator_opt(options)
+        });
+        iter.seek_for_prev(Key::Posting(self.shard, subject.as_bytes(), Sequence::new(u64::MAX)).encode());
+        let Some((key, value)) = iter.item() else {
+            let status = iter.status().map(|()| None);
+            return status.map_err(|e| read_error(Area::State, "reading postings", &e));
+        };
+        let list = offsets::decode(unframe(Area::State, key, value)?, offsets::OFFSETS_MAX);
+        let (Some(Key::Posting(_, found, base)), Some(list)) = (Key::decode(key), list) else {
+            return Err(corrupt(Area::State, key, "not a posting"));
+        };
+        let last = list.last().filter(|_| found == subject.as_bytes());
+        Ok(last.map(|offset| base.plus(u64::from(*offset))))
+    }
+
+    /// Returns the batch that contains `sequence`.
+    pub fn batch_of(&mut self, sequence: Sequence) -> Result<Option<StoredBatch>, StorageError> {
+        let iter = self.batches.get_or_insert_with(|| self.db.batch_iter(self.shard, 0));
+        iter.seek_for_prev(envelope::key(self.shard, sequence));
+        Ok(StateDb::batch_here(iter)?.filter(|batch| batch.end() > sequence))
+    }
+}

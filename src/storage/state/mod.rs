@@ -1,0 +1,343 @@
+//! The applied state of all groups on a node: batches and their indexes, shard, producer and consumer records, the
+//! catalog, and applied markers.
+//!
+//! This database has no WAL. A crash reverts it to its last flush, and each group's log is then replayed from its
+//! applied marker.
+
+pub(super) mod apply_view;
+pub(super) mod batch;
+pub(super) mod floors;
+pub(super) mod lookups;
+pub(super) mod next_match;
+pub(super) mod open;
+pub(super) mod read;
+pub(super) mod select;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex, RwLock};
+use rocksdb::{ColumnFamily, DB};
+use tokio::sync::watch;
+
+use super::datadir::lock::DirLock;
+use super::engine;
+use super::error::{Area, StorageError};
+use super::format::record::{take_u64, unframe};
+use super::keys::{self, Key};
+use super::metric_names as names;
+use super::shared::{Shared, read_error};
+use super::space::SpaceMeter;
+use crate::machine::port::ShardSink as _;
+use crate::model::{GroupId, LogIndex, ShardId};
+use batch::{Effect, StateBatch};
+use floors::{DurableFloors, FloorTable};
+
+/// Commands for the flusher thread.
+#[derive(Debug, Default)]
+pub(super) struct FlushSignal {
+    pub wanted: bool,
+    pub closing: bool,
+}
+
+pub(super) struct StateInner {
+    // Dropped in this order: the database before the lock on its directory.
+    pub db: DB,
+    pub shared: Arc<Shared>,
+    /// Current trim floors, including unflushed changes.
+    pub floors: RwLock<FloorTable>,
+    pub durable_floors: Arc<DurableFloors>,
+    /// Applied index of each group, including unflushed writes.
+    pub applied: Mutex<BTreeMap<GroupId, LogIndex>>,
+    /// Applied index of each group as of the last flush.
+    pub durable_applied: RwLock<BTreeMap<GroupId, LogIndex>>,
+    /// Bytes written since the last flush began.
+    pub dirty_bytes: AtomicUsize,
+    /// Number of writes started. A write is in progress while this differs from `writes_ended`.
+    pub writes_started: AtomicUsize,
+    pub writes_ended: AtomicUsize,
+    /// A flush is requested when this many bytes are dirty.
+    pub flush_at_bytes: usize,
+    /// Free space below which publishes are rejected.
+    pub min_free_bytes: u64,
+    pub meter: Arc<SpaceMeter>,
+    /// Serializes flushes. Holds the generation of the last flush.
+    pub flushing: Mutex<u64>,
+    pub generation: watch::Sender<u64>,
+    pub flush_signal: Mutex<FlushSignal>,
+    pub flush_wanted: Condvar,
+    /// Held exclusively while dropping a shard or deleting trimmed batches, so that neither deletes data that was just
+    /// written. All other writers hold it shared.
+    pub shard_gate: RwLock<()>,
+    /// For each shard, the sequence below which trimmed batches have been physically deleted. Not persisted.
+    pub removed: Mutex<HashMap<ShardId, u64>>,
+    /// Dropped shards whose space has not been reclaimed yet.
+    pub dropped: Mutex<BTreeSet<ShardId>>,
+    /// Number of snapshot exports in progress. While this is nonzero, durable floors do not advance, so compaction
+    /// cannot remove data that an export still needs.
+    pub exports: AtomicUsize,
+    /// Groups for which a snapshot is being received.
+    pub receiving: Mutex<BTreeSet<GroupId>>,
+    pub _lock: Arc<DirLock>,
+}
+
+/// The applied state of the node. Cheap to clone.
+#[derive(Clone)]
+pub struct StateDb(pub(super) Arc<StateInner>);
+
+impl StateInner {
+    pub fn index(&self) -> &ColumnFamily {
+        self.db
+            .cf_handle("default")
+            .expect("state/ is opened with its default family")
+    }
+
+    pub fn batches(&self) -> &ColumnFamily {
+        self.db
+            .cf_handle(engine::BATCHES)
+            .expect("state/ is opened with its batches family")
+    }
+}
+
+impl StateDb {
+    /// Creates an empty write batch.
+    pub fn batch(&self) -> StateBatch {
+        StateBatch::new(self.clone())
+    }
+
+    /// Writes a batch atomically. The data is readable on return and durable after the next flush. Blocks while the
+    /// write buffers are full.
+    pub fn write(&self, batch: StateBatch) -> Result<(), StorageError> {
+        let inner = &*self.0;
+        inner.shared.check()?;
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let bytes = batch.bytes();
+        let (writes, effects) = batch.into_parts();
+        let drops_shard = effects.iter().any(|e| matches!(e, Effect::DropShard(_)));
+        inner.writes_begun.fetch_add(1, Ordering::Relaxed);
+        let exclusive = drops_shard.then(|| inner.shard_gate.write());
+        let shared = (!drops_shard).then(|| inner.shard_gate.read());
+        let written = inner.db.write_opt(writes, &engine::unlogged());
+        inner.writes_ended.fetch_add(1, Ordering::Relaxed);
+        written.map_err(|e| inner.shared.poison("writing state/", e))?;
+        self.take_effect(effects);
+        drop((exclusive, shared));
+        metrics::counter!(names::STATE_WRITE_BYTES).increment(bytes as u64);
+        inner.shared.accepted_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        let before = inner.dirty_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if before < inner.flush_at_bytes && before + bytes >= inner.flush_at_bytes {
+            inner.flush_signal.lock().wanted = true;
+            inner.flush_wanted.notify_all();
+        }
+        Ok(())
+    }
+
+    /// Returns whether writes are at risk of stalling, because the second write buffer is filling while the first is
+    /// being flushed. Once both are full, every write blocks.
+    pub fn may_stall(&self) -> bool {
+        self.dirty_bytes() >= self.0.flush_at_bytes / 4 && self.0.flushing.is_locked()
+    }
+
+    /// Returns the number of completed writes if a write is in progress. A value that does not change indicates a hung
+    /// disk.
+    pub fn writes_before_pending(&self) -> Option<usize> {
+        let ended = self.0.writes_ended.load(Ordering::Relaxed);
+        (self.0.writes_begun.load(Ordering::Relaxed) != ended).then_some(ended)
+    }
+
+    fn take_effect(&self, effects: Vec<Effect>) {
+        for effect in effects {
+            match effect {
+                Effect::Applied(group, index) => {
+                    self.0.applied.lock().insert(group, index);
+                }
+                Effect::DropApplied(group) => {
+                    self.0.applied.lock().remove(&group);
+                }
+                Effect::Floors(shard, floors) => {
+                    self.0.floors.write().insert(shard, floors);
+                }
+                Effect::DropShard(shard) => {
+                    let mut floors = self.0.floors.write();
+                    floors.remove(&shard);
+                    self.0.durable_floors.forget(shard);
+                    self.0.removed.lock().remove(&shard);
+                    self.0.dropped.lock().insert(shard);
+                }
+            }
+        }
+    }
+
+    /// Returns a group's applied marker, which may not be durable yet.
+    pub fn applied(&self, group: GroupId) -> Result<Option<(LogIndex, Bytes)>, StorageError> {
+        let key = Key::Applied(group).encode();
+        let Some(value) = self.get(&key)? else {
+            return Ok(None);
+        };
+        let mut payload = &value[..];
+        let index =
+            take_u64(&mut payload).ok_or_else(|| super::format::record::corrupt(Area::State, &key, "too short"))?;
+        Ok(Some((LogIndex::new(index), Bytes::copy_from_slice(payload))))
+    }
+
+    /// Returns the group's last flushed applied index. The group's log may be purged up to this index.
+    pub fn durable_applied(&self, group: GroupId) -> Option<LogIndex> {
+        self.0.durable_applied.read().get(&group).copied()
+    }
+
+    /// Returns a group's applied index, which may not be durable yet.
+    pub fn applied_index(&self, group: GroupId) -> Option<LogIndex> {
+        self.0.applied.lock().get(&group).copied()
+    }
+
+    /// Returns the applied index of every group that has one, ordered by group.
+    pub fn applied_groups(&self) -> Vec<(GroupId, LogIndex)> {
+        self.0.applied.lock().iter().map(|(g, i)| (*g, *i)).collect()
+    }
+
+    /// Drops a shard if it belongs to `group` and `should_drop` returns true for its record. The change is durable
+    /// after the next flush.
+    ///
+    /// The caller must hold the shard's lock, because another group's replica may be about to adopt the shard.
+    pub fn drop_shard_of(
+        &self,
+        group: GroupId,
+        shard: ShardId,
+        should_drop: impl FnOnce(&[u8]) -> bool,
+    ) -> Result<(), StorageError> {
+        let found = self.shard_record(shard)?;
+        let mut batch = self.batch();
+        if found.is_some_and(|(owner, record)| owner == group && should_drop(&record)) {
+            batch.drop_shard(shard);
+        }
+        self.write(batch)
+    }
+
+    /// Deletes a group's applied marker and, for the catalog group, the catalog records. Does not delete shards.
+    ///
+    /// Blocks until this and all earlier writes are durable. The caller must ensure that the group is not read or
+    /// applied to in the meantime.
+    pub fn drop_group(&self, group: GroupId) -> Result<(), StorageError> {
+        let mut batch = self.batch();
+        if group == GroupId::META {
+            batch.drop_all_meta();
+        }
+        batch.drop_applied(group);
+        self.write(batch)?;
+        self.flush()
+    }
+
+    /// Returns a channel that is notified after each flush, when `durable_applied` may have advanced.
+    pub fn flush_generation(&self) -> watch::Receiver<u64> {
+        self.0.generation.subscribe()
+    }
+
+    /// Returns whether a snapshot export is in progress. An export pins data that was deleted after it started.
+    pub(super) fn is_exporting(&self) -> bool {
+        self.0.exports.load(Ordering::SeqCst) > 0
+    }
+
+    /// Bytes written since the last flush began.
+    pub fn dirty_bytes(&self) -> usize {
+        self.0.dirty_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Reads and verifies one index record.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        let inner = &*self.0;
+        let found = inner
+            .db
+            .get_pinned(key)
+            .map_err(|e| read_error(Area::State, "reading a record", &e))
+            .and_then(|value| match value {
+                None => Ok(None),
+                Some(value) => unframe(Area::State, key, &value).map(|p| Some(p.to_vec())),
+            });
+        inner.shared.note(found)
+    }
+
+    /// Makes all previous writes durable. Blocks, so do not call it from an async task.
+    ///
+    /// The applied indexes and floors are captured before the flush and published as durable after it.
+    pub fn flush(&self) -> Result<(), StorageError> {
+        let inner = &*self.0;
+        let mut number = inner.flushing.lock();
+        inner.shared.check()?;
+        let started = std::time::Instant::now();
+        let applied = inner.applied.lock().clone();
+        let floors = inner.floors.read().clone();
+        inner.dirty_bytes.store(0, Ordering::Relaxed);
+        *number += 1;
+        // Write a record first. With an empty write buffer, RocksDB could return while an earlier flush is still
+        // running.
+        let key = Key::Flush.encode();
+        let value = super::format::record::frame(&key, 8, |out| out.extend_from_slice(&number.to_le_bytes()));
+        inner
+            .db
+            .put_opt(&key, value, &engine::unlogged())
+            .and_then(|()| {
+                inner
+                    .db
+                    .flush_cfs_opt(&[inner.index(), inner.batches()], &rocksdb::FlushOptions::default())
+            })
+            .map_err(|e| inner.shared.poison("flushing state/", e))?;
+        if !self.is_exporting() {
+            // A shard that was dropped in the meantime must not get its old floor back.
+            let now = inner.floors.read();
+            let still: FloorTable = floors
+                .into_iter()
+                .filter_map(|(shard, captured)| {
+                    let current = now.get(&shard)?;
+                    let floors = floors::Floors {
+                        batches: captured.batches.min(current.batches),
+                        ids: captured.ids.min(current.ids),
+                    };
+                    Some((shard, floors))
+                })
+                .collect();
+            inner.durable_floors.advance(still);
+        }
+        *inner.durable_applied.write() = applied;
+        metrics::histogram!(names::STATE_FLUSH_SECONDS).record(started.elapsed());
+        inner.generation.send_replace(*number);
+        Ok(())
+    }
+
+    /// Loads the in-memory applied indexes and floors at open. They were read from disk, so they are all durable.
+    pub(super) fn load(&self) -> Result<(), StorageError> {
+        let inner = &*self.0;
+        let mut applied = BTreeMap::new();
+        self.scan(keys::all_applied(), |key, mut payload| {
+            if let (Some(Key::Applied(group)), Some(index)) = (Key::decode(key), take_u64(&mut payload)) {
+                applied.insert(group, LogIndex::new(index));
+            }
+            Ok(true)
+        })?;
+        let mut floors = FloorTable::new();
+        self.scan(keys::all_batch_floors(), |key, mut payload| {
+            if let (Some(Key::BatchFloor(shard)), Some(at)) = (Key::decode(key), take_u64(&mut payload)) {
+                floors.entry(shard).or_default().batches = crate::model::Sequence::new(at);
+            }
+            Ok(true)
+        })?;
+        self.scan(keys::all_id_floors(), |key, mut payload| {
+            if let (Some(Key::IdFloor(shard)), Some(at)) = (Key::decode(key), take_u64(&mut payload)) {
+                floors.entry(shard).or_default().ids = crate::model::Sequence::new(at);
+            }
+            Ok(true)
+        })?;
+        *inner.durable_applied.write() = applied.clone();
+        *inner.applied.lock() = applied;
+        inner.durable_floors.advance(floors.clone());
+        *inner.floors.write() = floors;
+        let key = Key::Flush.encode();
+        if let Some(value) = self.get(&key)? {
+            *inner.flushing.lock() = take_u64(&mut &value[..]).unwrap_or(0);
+        }
+        Ok(())
+    }
+}

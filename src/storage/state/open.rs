@@ -1,0 +1,162 @@
+//! Opens `state/`, completes interrupted snapshot installations, and verifies that every purged log entry has been
+//! applied.
+//!
+//! An interrupted installation can leave RocksDB unable to open. RocksDB records an ingested file in its manifest and
+//! fsyncs it. If that fsync fails, it deletes the file although the manifest still lists it. In that case `state/` is
+//! rolled back to the newest version whose files all exist, and the installation is repeated from the staged files. Any
+//! other data lost by the rollback is replayed from the log, or reported as missing by the usual check.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use parking_lot::{Condvar, Mutex, RwLock};
+use rocksdb::{Cache, DB};
+use tokio::sync::watch;
+
+use super::floors::DurableFloors;
+use super::{FlushSignal, StateDb, StateInner};
+use crate::model::{GroupId, LogIndex};
+use crate::storage::datadir::lock::DirLock;
+use crate::storage::engine;
+use crate::storage::engine::OpenMode;
+use crate::storage::error::{Area, FOLDER_MISSING, OpenError};
+use crate::storage::fault;
+use crate::storage::fault::Fault;
+use crate::storage::format::record::{take_u64, unframe};
+use crate::storage::keys::Key;
+use crate::storage::log::LogState;
+use crate::storage::options::StoreOptions;
+use crate::storage::shared::Shared;
+use crate::storage::snapshot::stage::{INCOMING_DIR, INSTALL_FILE};
+use crate::storage::space::SpaceMeter;
+
+/// Opens `state/`. `logs` holds the log state of every group on this node.
+pub(crate) fn open(
+    opts: &StoreOptions,
+    logs: &BTreeMap<GroupId, LogState>,
+    cache: &Cache,
+    shared: &Arc<Shared>,
+    meter: &Arc<SpaceMeter>,
+    lock: &Arc<DirLock>,
+) -> Result<StateDb, OpenError> {
+    let dir = opts.dir.join(Area::State.as_str());
+    let damaged = |what: String| OpenError::StateDamaged {
+        what,
+        file: dir.clone(),
+        groups: Vec::new(),
+    };
+    // An I/O error does not mean that the state is corrupt.
+    let failed = |what, fault, detail: String| match fault {
+        Fault::Damage => damaged(detail),
+        Fault::System => OpenError::Io {
+            dir: opts.dir.clone(),
+            what,
+            detail,
+        },
+    };
+    match fault::is_nonempty_dir(&dir) {
+        Ok(true) => {}
+        Ok(false) => return Err(damaged(FOLDER_MISSING.into())),
+        Err(e) => return Err(failed("looking for state/", Fault::System, e.to_string())),
+    }
+    // Check read-only first. If the manifest has lost records, a normal open would delete the files that they listed,
+    // which may hold the only copy of the data.
+    if !is_installing(&opts.dir)
+        && let Some(applied) = peek_applied(&dir, cache, logs)
+    {
+        check(&applied, logs, opts)?;
+    }
+    let durable_floors = Arc::new(DurableFloors::default());
+    let db = open_db(&dir, opts, cache, &durable_floors)
+        .map_err(|e| failed("opening state/", fault::of_engine(&e), e.to_string()))?;
+    let state = StateDb(Arc::new(StateInner {
+        db,
+        shared: shared.clone(),
+        floors: RwLock::default(),
+        durable_floors,
+        applied: Mutex::default(),
+        durable_applied: RwLock::default(),
+        dirty_bytes: AtomicUsize::new(0),
+        flush_at_bytes: opts.state_write_buffer_bytes,
+        min_free_bytes: opts.min_free_bytes,
+        meter: meter.clone(),
+        flushing: Mutex::new(0),
+        generation: watch::Sender::new(0),
+        flush_signal: Mutex::new(FlushSignal::default()),
+        flush_wanted: Condvar::new(),
+        shard_gate: RwLock::new(()),
+        removed: Mutex::default(),
+        dropped: Mutex::default(),
+        writes_started: AtomicUsize::new(0),
+        writes_ended: AtomicUsize::new(0),
+        exports: AtomicUsize::new(0),
+        receiving: Mutex::default(),
+        _lock: lock.clone(),
+    }));
+    let loaded = state.load().and_then(|()| state.recover_incoming());
+    let loaded = loaded.and_then(|()| state.check_installed());
+    loaded.map_err(|e| failed("reading state/", e.fault(), e.to_string()))?;
+    check(&state.applied_groups().into_iter().collect(), logs, opts)?;
+    Ok(state)
+}
+
+/// Reads the applied indexes without modifying the database. Returns `None` on any error, which the normal open will
+/// then report.
+fn peek_applied(dir: &Path, cache: &Cache, logs: &BTreeMap<GroupId, LogState>) -> Option<BTreeMap<GroupId, LogIndex>> {
+    let db = engine::peek_state(dir, cache).ok()?;
+    let mut applied = BTreeMap::new();
+    for group in logs.keys() {
+        let key = Key::Applied(*group).encode();
+        if let Some(value) = db.get_pinned(&key).ok()? {
+            let index = take_u64(&mut unframe(Area::State, &key, &value).ok()?)?;
+            applied.insert(*group, LogIndex::new(index));
+        }
+    }
+    Some(applied)
+}
+
+fn open_db(dir: &Path, opts: &StoreOptions, cache: &Cache, floors: &Arc<DurableFloors>) -> Result<DB, rocksdb::Error> {
+    let open = |mode| engine::open_state(dir, opts, cache, floors, mode);
+    match open(OpenMode::Open) {
+        Err(error) if fault::of_engine(&error) == Fault::Damage && is_installing(&opts.dir) => {
+            tracing::warn!(%error, "a snapshot installation was interrupted; rolling state/ back and repeating it");
+            drop(open(OpenMode::BestEffort)?);
+            open(OpenMode::Open)
+        }
+        opened => opened,
+    }
+}
+
+/// Returns whether any snapshot installation was interrupted.
+fn is_installing(dir: &Path) -> bool {
+    let groups = fs::read_dir(dir.join(INCOMING_DIR)).into_iter().flatten().flatten();
+    groups.into_iter().any(|group| group.path().join(INSTALL_FILE).exists())
+}
+
+/// Verifies that each group is applied at least up to its purge marker. Otherwise this node has lost data.
+fn check(
+    applied: &BTreeMap<GroupId, LogIndex>,
+    groups: &BTreeMap<GroupId, LogState>,
+    opts: &StoreOptions,
+) -> Result<(), OpenError> {
+    let behind: Vec<_> = groups
+        .iter()
+        .filter(|(_, log)| !log.quarantined)
+        .filter_map(|(group, log)| log.purged.as_ref().map(|(purged, _)| (*group, *purged)))
+        .filter(|(group, purged)| applied.get(group).is_none_or(|a| a < purged))
+        .collect();
+    match behind.first() {
+        None => Ok(()),
+        Some((group, purged)) => Err(OpenError::StateDamaged {
+            what: format!(
+                "{group} is applied up to {}, but its log is purged up to {purged}",
+                applied.get(group).map_or("nothing".into(), ToString::to_string)
+            ),
+            file: opts.dir.join(Area::State.as_str()),
+            groups: behind.iter().map(|(g, _)| *g).collect(),
+        }),
+    }
+}

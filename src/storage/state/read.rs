@@ -1,0 +1,549 @@
+//! Reads of applied state: the state machine's [`ShardView`], and the scans used to load shards and serve readers.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use rocksdb::{DBRawIterator, ReadOptions};
+
+use super::StateDb;
+use crate::machine::port::{MetaKind, Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
+use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
+use crate::storage::error::{Area, StorageError};
+use crate::storage::format::envelope;
+use crate::storage::format::offsets;
+use crate::storage::format::record::{corrupt, take_u64, unframe};
+use crate::storage::keys;
+use crate::storage::keys::{Key, KeyRange};
+use crate::storage::shared::read_error;
+
+/// Number of bytes that a `BatchScan` reads at a time.
+const CHUNK_BYTES: usize = 1 << 20;
+/// Bounds for the readahead size. Many disks need large reads to reach full throughput.
+const READ_MIN: usize = 64 << 10;
+const READ_MAX: usize = 2 << 20;
+/// Minimum size charged per record. A batch of deleted messages is tiny on disk, but its reader still sends one offset
+/// per record.
+const RECORD_BYTES_MIN: usize = 3;
+
+/// Decodes a posting. Returns `None` if all of its messages are below the floor. A posting covers all batches of a log
+/// entry, so its base alone does not determine that.
+pub(crate) fn decode_posting(key: &[u8], value: &[u8], floor: Sequence) -> Result<Option<Posting>, StorageError> {
+    let Some(Key::Posting(_, _, base)) = Key::decode(key) else {
+        return Err(corrupt(Area::State, key, "not a posting"));
+    };
+    let (list, location) = offsets::decode_located(unframe(Area::State, key, value)?, offsets::OFFSETS_MAX)
+        .ok_or_else(|| corrupt(Area::State, key, "bad offsets"))?;
+    Ok((offsets::end(base, &list) > floor).then_some(Posting {
+        base,
+        offsets: list,
+        location,
+    }))
+}
+
+impl StateDb {
+    /// Returns how many times corruption has been detected in this store.
+    pub fn damage_found(&self) -> u64 {
+        self.0.shared.damage_found()
+    }
+
+    /// Returns when corruption was last detected.
+    pub fn last_damage(&self) -> Option<std::time::Instant> {
+        self.0.shared.last_damage()
+    }
+
+    /// Opens an iterator over a shard's batches, with a readahead of about `bytes`.
+    pub(crate) fn batch_iter(&self, shard: ShardId, bytes: usize) -> DBRawIterator<'_> {
+        self.batch_iter_to(shard, keys::batches_of(shard).1, bytes)
+    }
+
+    /// Like `batch_iter`, but limited to keys below `end`.
+    pub(crate) fn batch_iter_to(&self, shard: ShardId, end: Vec<u8>, bytes: usize) -> DBRawIterator<'_> {
+        let mut options = ReadOptions::default();
+        // Hide data below the floor, which may not have been physically deleted yet.
+        options.set_iterate_lower_bound(envelope::key(shard, self.batch_floor(shard)));
+        options.set_iterate_upper_bound(end);
+        options.set_readahead_size(bytes.clamp(READ_MIN, READ_MAX));
+        self.0.db.raw_iterator_cf_opt(self.0.batches(), options)
+    }
+
+    pub(crate) fn batch_here(iter: &DBRawIterator<'_>) -> Result<Option<StoredBatch>, StorageError> {
+        match iter.item() {
+            Some((key, value)) => envelope::decode(key, value).map(Some),
+            None => iter
+                .status()
+                .map(|()| None)
+                .map_err(|e| read_error(Area::State, "reading batches", &e)),
+        }
+    }
+
+    /// Returns the base sequence of the first retained batch, or 0 if the shard has never been trimmed.
+    pub fn batch_floor(&self, shard: ShardId) -> Sequence {
+        self.0.floors.read().get(&shard).map_or(Sequence::new(0), |f| f.batches)
+    }
+
+    /// Returns the shard's batch floor as of the last flush.
+    pub fn durable_floor(&self, shard: ShardId) -> Sequence {
+        self.0
+            .durable_floors
+            .snapshot()
+            .get(&shard)
+            .map_or(Sequence::new(0), |f| f.batches)
+    }
+
+    /// Reads batches starting with the one that contains `from`, or the first one after it. Returns up to `bytes_max`
+    /// bytes, but at least one batch if any exists. Stops before a corrupt batch.
+    pub fn read_batches(
+        &self,
+        shard: ShardId,
+        from: Sequence,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredBatch>, StorageError> {
+        let result = self.read_batches_inner(shard, from, bytes_max);
+        self.0.shared.note(result)
+    }
+
+    fn read_batches_inner(
+        &self,
+        shard: ShardId,
+        from: Sequence,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredBatch>, StorageError> {
+        let mut iter = self.batch_iter(shard, bytes_max);
+        iter.seek_for_prev(envelope::key(shard, from));
+        let mut next = match Self::batch_here(&iter)? {
+            Some(batch) if batch.end() > from => Some(batch),
+            Some(_) => {
+                iter.next();
+                Self::batch_here(&iter)?
+            }
+            None => {
+                iter.seek(envelope::key(shard, from));
+                Self::batch_here(&iter)?
+            }
+        };
+        let mut out = Vec::new();
+        let mut bytes = 0;
+        while let Some(batch) = next {
+            bytes += batch.batch.len().max(batch.record_count as usize * RECORD_BYTES_MIN);
+            if !out.is_empty() && bytes > bytes_max {
+                break;
+            }
+            out.push(batch);
+            iter.next();
+            next = Self::batch_here(&iter).unwrap_or_else(|error| {
+                // Return the intact batches. The next read starts at the corrupt batch and gets the error.
+                self.0.shared.note_error(&error);
+                None
+            });
+        }
+        Ok(out)
+    }
+
+    /// Returns the offsets of the deleted records in the batch at `base`. Returns `None` if the batch has been trimmed,
+    /// because its list of deletions may then have been removed.
+    pub fn deleted_offsets(&self, shard: ShardId, base: Sequence) -> Result<Option<Vec<u32>>, ViewError> {
+        let offsets = self.holes(shard, base)?;
+        // Check the floor last, because the offsets are removed only after the floor is raised.
+        Ok((base >= self.batch_floor(shard)).then_some(offsets))
+    }
+
+    /// Lists the deleted records of each batch from base `from` on, in order. Stops after reaching `records_max`
+    /// records.
+    pub fn deletions(
+        &self,
+        shard: ShardId,
+        from: Sequence,
+        records_max: usize,
+    ) -> Result<Vec<(Sequence, Vec<u32>)>, StorageError> {
+        let (_, to) = keys::holes_of(shard);
+        let from = from.max(self.batch_floor(shard));
+        let (mut out, mut records) = (Vec::new(), 0);
+        self.scan((Key::Holes(shard, from).encode(), to), |key, payload| {
+            let list = offsets::decode(payload, offsets::OFFSETS_MAX);
+            let (Some(Key::Holes(_, base)), Some(list)) = (Key::decode(key), list) else {
+                return Err(corrupt(Area::State, key, "bad offsets"));
+            };
+            records += list.len();
+            out.push((base, list));
+            Ok(records < records_max)
+        })?;
+        Ok(out)
+    }
+
+    /// Iterates over all batches, starting with the one that contains `from`. Reads in chunks and pins nothing between
+    /// them.
+    pub fn batches(&self, shard: ShardId, from: Sequence) -> BatchScan {
+        BatchScan {
+            db: self.clone(),
+            shard,
+            next: from,
+            buffer: VecDeque::new(),
+            ended: false,
+        }
+    }
+
+    /// Finds the first batch appended at or after `time`. Uses binary search, because append times never decrease
+    /// within a shard.
+    pub fn first_batch_at_time(&self, shard: ShardId, time: TimeUs) -> Result<Option<StoredBatch>, StorageError> {
+        let result = self.bisect_time(shard, time);
+        self.0.shared.note(result)
+    }
+
+    fn bisect_time(&self, shard: ShardId, time: TimeUs) -> Result<Option<StoredBatch>, StorageError> {
+        let mut iter = self.batch_iter(shard, READ_MIN);
+        iter.seek_to_last();
+        let Some(last) = Self::batch_here(&iter)? else {
+            return Ok(None);
+        };
+        if last.append_time < time {
+            return Ok(None);
+        }
+        // Invariant: the base of the result is in `low..=found.base`.
+        let mut found = last;
+        let mut low = 0;
+        while low < found.base.get() {
+            let middle = low + (found.base.get() - low) / 2;
+            iter.seek(envelope::key(shard, Sequence::new(middle)));
+            let Some(batch) = Self::batch_here(&iter)? else {
+                return Err(StorageError::Engine {
+                    what: "searching by time",
+                    detail: format!("{shard} lost batch {}", found.base),
+                });
+            };
+            if batch.append_time < time {
+                low = batch.base.get() + 1;
+            } else if batch.base < found.base {
+                found = batch;
+            } else {
+                // There is nothing between the middle and `found`: search before the middle.
+                iter.prev();
+                match Self::batch_here(&iter)? {
+                    Some(before) if before.append_time >= time => found = before,
+                    _ => return Ok(Some(found)),
+                }
+            }
+        }
+        Ok(Some(found))
+    }
+
+    /// Calls `each` with the key and payload of every index record in a range, until it returns `false`.
+    pub(crate) fn scan(
+        &self,
+        (from, to): KeyRange,
+        mut each: impl FnMut(&[u8], &[u8]) -> Result<bool, StorageError>,
+    ) -> Result<(), StorageError> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_upper_bound(to);
+        let mut iter = self.0.db.raw_iterator_opt(options);
+        iter.seek(from);
+        let result = (|| {
+            while let Some((key, value)) = iter.item() {
+                if !each(key, unframe(Area::State, key, value)?)? {
+                    return Ok(());
+                }
+                iter.next();
+            }
+            iter.status()
+                .map_err(|e| read_error(Area::State, "scanning records", &e))
+        })();
+        self.0.shared.note(result)
+    }
+
+    /// Returns every shard with its group and its record.
+    pub fn shards(&self) -> Result<Vec<(ShardId, GroupId, Bytes)>, StorageError> {
+        let mut out = Vec::new();
+        self.scan(keys::all_shards(), |key, mut payload| {
+            match (Key::decode(key), take_u64(&mut payload)) {
+                (Some(Key::Shard(shard)), Some(group)) => {
+                    out.push((shard, GroupId::new(group), Bytes::copy_from_slice(payload)));
+                    Ok(true)
+                }
+                _ => Err(corrupt(Area::State, key, "too short")),
+            }
+        })?;
+        Ok(out)
+    }
+
+    /// Returns the group that owns a shard on this node.
+    pub fn owner_of(&self, shard: ShardId) -> Result<Option<GroupId>, StorageError> {
+        Ok(self.shard_record(shard)?.map(|(group, _)| group))
+    }
+
+    /// Returns a shard's group and record.
+    pub fn shard_record(&self, shard: ShardId) -> Result<Option<(GroupId, Bytes)>, StorageError> {
+        let key = Key::Shard(shard).encode();
+        let Some(value) = self.get(&key)? else { return Ok(None) };
+        let mut record: &[u8] = &value;
+        let group = take_u64(&mut record).ok_or_else(|| corrupt(Area::State, &key, "too short"))?;
+        Ok(Some((GroupId::new(group), Bytes::copy_from_slice(record))))
+    }
+
+    /// Returns the ID and record of every producer of a shard.
+    pub fn producers(&self, shard: ShardId) -> Result<Vec<(u64, Bytes)>, StorageError> {
+        let mut out = Vec::new();
+        self.scan(keys::producers_of(shard), |key, payload| {
+            if let Some(Key::Producer(_, producer)) = Key::decode(key) {
+                out.push((producer, Bytes::copy_from_slice(payload)));
+            }
+            Ok(true)
+        })?;
+        Ok(out)
+    }
+
+    /// Returns all consumer records of a shard, keyed by consumer ID and part.
+    pub fn consumers(&self, shard: ShardId) -> Result<Vec<ConsumerPart>, StorageError> {
+        let mut out = Vec::new();
+        self.scan(keys::consumers_of(shard), |key, payload| {
+            if let Some(Key::Consumer(_, consumer, part)) = Key::decode(key) {
+                out.push(((consumer, part), Bytes::copy_from_slice(payload)));
+            }
+            Ok(true)
+        })?;
+        Ok(out)
+    }
+
+    /// Returns a shard's message ID blocks at or above its ID floor, in order.
+    pub fn id_blocks(&self, shard: ShardId) -> Result<Vec<(Sequence, Bytes)>, StorageError> {
+        let floor = self.0.floors.read().get(&shard).map_or(Sequence::new(0), |f| f.ids);
+        let (_, to) = keys::ids_of(shard);
+        let mut out = Vec::new();
+        self.scan((Key::Ids(shard, floor).encode(), to), |key, payload| {
+            if let Some(Key::Ids(_, at)) = Key::decode(key) {
+                out.push((at, Bytes::copy_from_slice(payload)));
+            }
+            Ok(true)
+        })?;
+        Ok(out)
+    }
+
+    /// Returns the key and value of every catalog record of one kind.
+    pub fn meta_records(&self, kind: MetaKind) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
+        let mut out = Vec::new();
+        self.scan(keys::meta_of(kind as u8), |key, payload| {
+            if let Some(Key::Meta(_, name)) = Key::decode(key) {
+                out.push((Bytes::copy_from_slice(name), Bytes::copy_from_slice(payload)));
+            }
+            Ok(true)
+        })?;
+        Ok(out)
+    }
+
+    /// Returns one catalog record.
+    pub fn meta_record(&self, kind: MetaKind, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.get(&Key::Meta(kind as u8, key).encode())?.map(Bytes::from))
+    }
+
+    /// Calls `each` for every posting whose subject starts with `subject_prefix`, ordered by subject and base, until it
+    /// returns `false`.
+    pub fn postings(
+        &self,
+        shard: ShardId,
+        subject_prefix: &str,
+        mut each: impl FnMut(&str, Sequence, Vec<u32>) -> bool,
+    ) -> Result<(), StorageError> {
+        let floor = self.batch_floor(shard);
+        self.scan(keys::postings_of(shard, subject_prefix.as_bytes()), |key, payload| {
+            let Some(Key::Posting(_, subject, base)) = Key::decode(key) else {
+                return Err(corrupt(Area::State, key, "not a posting"));
+            };
+            let subject =
+                std::str::from_utf8(subject).map_err(|_| corrupt(Area::State, key, "subject is not valid UTF-8"))?;
+            let list = offsets::decode(payload, offsets::OFFSETS_MAX)
+                .ok_or_else(|| corrupt(Area::State, key, "bad offsets"))?;
+            // A posting covers all batches of a log entry, so it is live until its last record is below the floor.
+            Ok(offsets::end(base, &list) <= floor || each(subject, base, list))
+        })
+    }
+
+    /// The last posting of exactly this subject with a base below `below`.
+    fn posting_below(&self, shard: ShardId, subject: &str, below: Sequence) -> Result<Option<Posting>, StorageError> {
+        let floor = self.batch_floor(shard);
+        let Some(last) = below.get().checked_sub(1) else {
+            return Ok(None);
+        };
+        let (from, to) = keys::postings_of_subject(shard, subject.as_bytes());
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(from);
+        options.set_iterate_upper_bound(to);
+        let mut iter = self.0.db.raw_iterator_opt(options);
+        iter.seek_for_prev(Key::Posting(shard, subject.as_bytes(), Sequence::new(last)).encode());
+        while let Some((key, value)) = iter.item() {
+            if !matches!(Key::decode(key), Some(Key::Posting(_, found, _)) if found != subject.as_bytes()) {
+                return decode_posting(key, value, floor);
+            }
+            iter.prev();
+        }
+        iter.status()
+            .map(|()| None)
+            .map_err(|e| read_error(Area::State, "reading postings", &e))
+    }
+
+    pub(crate) fn view<T>(&self, result: Result<T, StorageError>) -> Result<T, ViewError> {
+        self.0.shared.note(result).map_err(|e| ViewError(e.to_string()))
+    }
+}
+
+impl ShardView for StateDb {
+    fn batch_at_or_before(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
+        let mut iter = self.batch_iter(shard, READ_MIN);
+        iter.seek_for_prev(envelope::key(shard, sequence));
+        self.view(Self::batch_here(&iter))
+    }
+
+    /// Uses a point lookup, because an iterator would open every file.
+    fn batch(&self, shard: ShardId, base: Sequence) -> Result<Option<StoredBatch>, ViewError> {
+        if base < self.batch_floor(shard) {
+            return Ok(None);
+        }
+        let key = envelope::key(shard, base);
+        let found = self.0.db.get_pinned_cf(self.0.batches(), &key);
+        let found = found.map_err(|e| read_error(Area::State, "reading a batch", &e));
+        self.view(found.and_then(|value| value.map(|value| envelope::decode(&key, &value)).transpose()))
+    }
+
+    fn batch_at_or_after(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
+        let mut iter = self.batch_iter(shard, READ_MIN);
+        iter.seek(envelope::key(shard, sequence));
+        self.view(Self::batch_here(&iter))
+    }
+
+    fn holes(&self, shard: ShardId, base: Sequence) -> Result<Vec<u32>, ViewError> {
+        if base < self.batch_floor(shard) {
+            return Ok(Vec::new());
+        }
+        let key = Key::Holes(shard, base).encode();
+        let list = self.get(&key).and_then(|value| match value {
+            None => Ok(Vec::new()),
+            Some(value) => {
+                offsets::decode(&value, offsets::OFFSETS_MAX).ok_or_else(|| corrupt(Area::State, &key, "bad offsets"))
+            }
+        });
+        self.view(list)
+    }
+
+    fn holes_at_or_before(
+        &self,
+        shard: ShardId,
+        sequence: Sequence,
+    ) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
+        let (from, to) = keys::holes_of(shard);
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(from);
+        options.set_iterate_upper_bound(to);
+        let mut iter = self.0.db.raw_iterator_opt(options);
+        iter.seek_for_prev(Key::Holes(shard, sequence).encode());
+        let found = || {
+            let Some((key, value)) = iter.item() else {
+                return iter
+                    .status()
+                    .map(|()| None)
+                    .map_err(|e| read_error(Area::State, "reading deleted offsets", &e));
+            };
+            let list = offsets::decode(unframe(Area::State, key, value)?, offsets::OFFSETS_MAX);
+            match (Key::decode(key), list) {
+                (Some(Key::Holes(_, base)), Some(list)) => Ok(Some((base, list))),
+                _ => Err(corrupt(Area::State, key, "bad offsets")),
+            }
+        };
+        self.view(found())
+    }
+
+    fn last_posting(&self, shard: ShardId, subject: &str) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
+        Ok(self.posting(shard, subject, None)?.map(Posting::into_offsets))
+    }
+
+    fn posting_before(
+        &self,
+        shard: ShardId,
+        subject: &str,
+        below: Sequence,
+    ) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
+        Ok(self.posting(shard, subject, Some(below))?.map(Posting::into_offsets))
+    }
+
+    fn posting(&self, shard: ShardId, subject: &str, below: Option<Sequence>) -> Result<Option<Posting>, ViewError> {
+        self.view(self.posting_below(shard, subject, below.unwrap_or(Sequence::new(u64::MAX))))
+    }
+
+    fn shard_summary(&self, shard: ShardId) -> Result<Option<(GroupId, Bytes)>, ViewError> {
+        self.view(self.shard_record(shard))
+    }
+
+    fn subject_after(&self, shard: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError> {
+        self.view(self.find_subject_after(shard, prefix, after))
+    }
+
+    fn due_from(
+        &self,
+        shard: ShardId,
+        what: TimerKind,
+        at: TimeUs,
+        first: Sequence,
+    ) -> Result<Option<TimerEntry>, ViewError> {
+        let (_, to) = match what {
+            TimerKind::Expiry => keys::due_of(shard),
+            TimerKind::Delivery => keys::waiting_of(shard),
+        };
+        let mut found = None;
+        let from = Key::awaited(what, shard, at, first).encode();
+        let scanned = self.scan((from, to), |key, payload| {
+            let Some(Key::Due(_, at, first) | Key::Waiting(_, at, first)) = Key::decode(key) else {
+                return Err(corrupt(Area::State, key, "not a time"));
+            };
+            found = Some((at, first, Bytes::copy_from_slice(payload)));
+            Ok(false)
+        });
+        // `scan` has already recorded any corruption.
+        scanned.map_err(|e| ViewError(e.to_string()))?;
+        Ok(found)
+    }
+
+    fn shard_state(&self, shard: ShardId) -> Result<Option<ShardState>, ViewError> {
+        let state = self.shard_record(shard).and_then(|found| {
+            let Some((group, record)) = found else { return Ok(None) };
+            Ok(Some(ShardState {
+                group,
+                record,
+                producers: self.producers(shard)?,
+                id_blocks: self.id_blocks(shard)?,
+                consumers: self.consumers(shard)?,
+            }))
+        });
+        self.view(state)
+    }
+}
+
+/// A consumer record, keyed by consumer ID and part.
+type ConsumerPart = ((u64, u64), Bytes);
+
+/// An iterator over the batches of a shard. Ends after the last one, or after an error.
+pub struct BatchScan {
+    db: StateDb,
+    shard: ShardId,
+    next: Sequence,
+    buffer: VecDeque<StoredBatch>,
+    ended: bool,
+}
+
+impl Iterator for BatchScan {
+    type Item = Result<StoredBatch, StorageError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.buffer.is_empty() && !self.ended {
+            match self.db.read_batches(self.shard, self.next, CHUNK_BYTES) {
+                Ok(batches) => {
+                    self.ended = batches.is_empty();
+                    if let Some(last) = batches.last() {
+                        self.next = last.end();
+                    }
+                    self.buffer = batches.into();
+                }
+                Err(error) => {
+                    self.ended = true;
+                    return Some(Err(error));
+                }
+            }
+        }
+        self.buffer.pop_front().map(Ok)
+    }
+}

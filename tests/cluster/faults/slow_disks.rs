@@ -1,0 +1,107 @@
+//! Slow and hung fsyncs.
+
+use std::time::{Duration, Instant};
+
+use mainstem::client::{Client, ClientConfig, Message, Start};
+
+use crate::harness::{Cluster, Options};
+use crate::membership::operations::create_replicated;
+
+/// Followers keep responding during an fsync, so the leader keeps its leadership and serves reads.
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_disks_cause_only_latency() {
+    let mut cluster = Cluster::start(3, Options::faulty()).await;
+    let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
+    create_replicated(&client).await;
+    cluster.wait().settled().await;
+    let leader = cluster.wait().leader("s").await;
+    let (mut sent, mut term) = (0, None);
+    // Slow down one follower, then the leader too, then all nodes.
+    for (delay_ms, slow) in [(50, 1), (200, 1), (500, 2), (50, 3), (200, 3), (500, 3)] {
+        for i in 0..slow {
+            cluster[(leader + 1 + 2 * i) % 3].faults(&format!("sync-delay-us {}", delay_ms * 1_000));
+        }
+        let begun = Instant::now();
+        let publisher = client.publisher("s").open().await.unwrap();
+        // Publish continuously, so that an fsync is always pending.
+        let mut acks = Vec::new();
+        while begun.elapsed() < Duration::from_millis(2 * delay_ms) {
+            acks.push(publisher.publish(&Message::new("s", "x")).await.unwrap());
+            let page = client.fetch("s", Start::Sequence(sent + 1), Vec::new(), 1).await;
+            page.expect("the read must wait instead of failing");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        for ack in acks {
+            let ack = ack.await.expect("the publish must wait instead of failing");
+            sent += 1;
+            assert_eq!(ack.sequence, Some(sent));
+            assert_eq!(
+                *term.get_or_insert(ack.term),
+                ack.term,
+                "the leader changed with {slow} disks that sync in {delay_ms} ms"
+            );
+        }
+        publisher.close().await.unwrap();
+    }
+    assert_eq!(cluster.wait().leader("s").await, leader);
+}
+
+/// The followers' disks form a quorum, so the leader would otherwise keep its leadership without ever responding.
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_disk_triggers_a_leadership_transfer() {
+    let mut cluster = Cluster::start(3, Options::faulty()).await;
+    let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
+    create_replicated(&client).await;
+    cluster.wait().settled().await;
+    let leader = cluster.wait().leader("s").await;
+    cluster[leader].faults("sync-delay-us 600000000");
+    let publisher = client.publisher("s").open().await.unwrap();
+    let begun = Instant::now();
+    let mut sent = 0;
+    while cluster.wait().leader("s").await == leader {
+        assert!(
+            begun.elapsed() < Duration::from_secs(60),
+            "the node with the stuck disk still leads"
+        );
+        let ack = publisher.publish(&Message::new("s", "x")).await.unwrap().await;
+        sent += 1;
+        assert_eq!(
+            ack.expect("the publish must wait instead of failing").sequence,
+            Some(sent)
+        );
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let ack = publisher.publish(&Message::new("s", "x")).await.unwrap().await;
+    assert_eq!(ack.unwrap().sequence, Some(sent + 1));
+    // A client that knows only the hung node is still served, through the other nodes.
+    let mut only = ClientConfig::new([cluster.addresses().swap_remove(leader)]);
+    only.learn_nodes = false;
+    let only = Client::new(only).unwrap();
+    let publisher = only.publisher("s").open().await.unwrap();
+    let ack = publisher.publish(&Message::new("s", "x")).await.unwrap().await;
+    assert_eq!(ack.unwrap().sequence, Some(sent + 2));
+    let page = only.fetch("s", Start::Sequence(sent + 2), Vec::new(), 1).await.unwrap();
+    assert_eq!(page.messages.len(), 1);
+}
+
+/// The log keeps syncing, but apply stalls once the state's write buffers are full.
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_state_disk_triggers_a_leadership_transfer() {
+    let options = Options::faulty().flag("--storage-state-write-buffer", "4MiB");
+    let mut cluster = Cluster::start(3, options).await;
+    let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
+    create_replicated(&client).await;
+    cluster.wait().settled().await;
+    let leader = cluster.wait().leader("s").await;
+    cluster[leader].faults("sync-delay-us 600000000 /state/");
+    let publisher = client.publisher("s").open().await.unwrap();
+    for sequence in 1..=40 {
+        let payload: Vec<u8> = (0..1 << 16).flat_map(|_| rand::random::<[u8; 8]>()).collect();
+        let ack = publisher.publish(&Message::new("s", payload)).await.unwrap().await;
+        assert_eq!(
+            ack.expect("the publish must wait instead of failing").sequence,
+            Some(sequence)
+        );
+    }
+    assert!(cluster[leader].has_logged(&["the disk has not completed an fsync"]));
+}

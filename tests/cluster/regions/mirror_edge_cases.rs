@@ -1,0 +1,67 @@
+//! Mirror edge cases: a start position beyond the tail, conflicting subjects, detached streams, and a floor inside a
+//! batch.
+
+use mainstem::client::Message;
+
+use crate::harness::until;
+use crate::regions::forwarding::spec;
+use crate::regions::mirrors::{publish, two_regions};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumer_cannot_start_beyond_the_mirror_tail() {
+    let (eu, us) = two_regions().await;
+    eu.client().create_stream(spec("orders")).await.unwrap();
+    publish(&eu.client(), "orders", (0..5).map(|n| n.to_string())).await;
+    us.says("mirror create orders --from eu");
+    us.wait_for_messages("orders", 5).await;
+    let said = us.says("consumer create orders late --from 7 --timeout 2s");
+    assert!(said.contains("has not reached that position"), "{said}");
+    us.says("consumer create orders next --from 6");
+    assert_eq!(us.client().list_consumers("orders").await.unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mirror_with_conflicting_subjects_still_follows_limits() {
+    let (eu, us) = two_regions().await;
+    eu.says("stream create orders --max-messages 5");
+    us.says("stream create returns");
+    us.says("mirror create orders --from eu");
+    eu.says("stream edit orders --subjects orders,returns --max-messages 500");
+    until("the limit follows", async || {
+        let spec = us.client().get_stream("orders").await.unwrap().spec.unwrap();
+        spec.limits.unwrap().max_messages == Some(500) && !spec.subjects.contains(&"returns".into())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn detached_stream_cannot_be_mirrored() {
+    let (eu, us) = two_regions().await;
+    eu.says("stream create orders");
+    us.says("mirror create orders --from eu");
+    us.says("mirror detach orders --yes");
+    eu.says("stream rm orders --now --yes");
+    let said = eu.says("mirror create orders --from us");
+    assert!(said.contains("was detached"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mirror_receives_deletions_in_the_floor_batch() {
+    let (eu, us) = two_regions().await;
+    eu.says("stream create stock --subjects stock.* --max-per-subject 1");
+    let put = async |keys: &[&str]| {
+        let messages = keys.iter().map(|key| Message::new(format!("stock.{key}"), "x"));
+        eu.client().publish("stock", messages.collect(), None).await.unwrap();
+    };
+    put(&["a", "b", "c"]).await;
+    us.says("mirror create stock --from eu");
+    us.wait_for_messages("stock", 3).await;
+    for key in ["a", "c"] {
+        put(&[key]).await;
+        until("the copies are equal", async || {
+            us.read("stock").await == eu.read("stock").await
+        })
+        .await;
+    }
+    assert!(us.says("mirror promote stock").contains("written here"));
+}

@@ -1,0 +1,11 @@
+//! DESCRIBE THIS MODULE.
+
+pub(super) mod atomic;
+pub(super) mod counters;
+pub(super) mod dedicated;
+pub(super) mod kv;
+pub(super) mod restrictions;
+pub(super) mod rollup;
+pub(super) mod schedules;
+pub(super) mod transforms;
+pub(super) mod ttl;

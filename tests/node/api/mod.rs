@@ -1,0 +1,10 @@
+//! DESCRIBE THIS MODULE.
+
+pub(super) mod admin;
+pub(super) mod admission;
+pub(super) mod cluster;
+pub(super) mod grpc;
+pub(super) mod message_ids;
+pub(super) mod producers;
+pub(super) mod readers;
+pub(super) mod validation;

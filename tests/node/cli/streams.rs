@@ -1,0 +1,94 @@
+//! Warnings and advice of `mainstem stream` about settings.
+
+use crate::cli::Cli;
+use crate::cli::arguments::{assert_contains, words};
+use crate::harness::{Node, Options};
+
+#[tokio::test]
+async fn limits_that_delete_unacknowledged_messages_get_a_warning() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    let warning = cli.stderr("stream create a --retention work-queue --max-per-subject 2 --discard new");
+    assert_contains(&warning, "`--discard new-per-subject` rejects");
+    assert_contains(
+        &cli.stdout("stream info a"),
+        "a full subject deletes its oldest message",
+    );
+    assert_eq!(cli.stderr("stream edit a --discard new-per-subject"), "");
+
+    assert!(!cli.stderr("stream create b --retention interest").contains("warning"));
+    assert_contains(&cli.stderr("stream edit b --max-messages 2"), "`--discard new` rejects");
+    assert_eq!(cli.stderr("stream edit b --discard new"), "");
+    assert_contains(&cli.stderr("stream edit b --max-age 1h"), "older than --max-age");
+    assert!(!cli.stderr("stream create c --max-messages 2").contains("warning"));
+}
+
+#[tokio::test]
+async fn a_source_that_delivers_nothing_gets_a_warning() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream create clicks");
+    assert_contains(&cli.stderr("stream create t --source clikcs"), "did you mean clicks?");
+    assert_eq!(cli.stderr("stream edit t --source clicks"), "");
+    let output = cli.run(&[&words("stream edit t --source")[..], &["clicks views.>"]].concat());
+    assert_contains(
+        &String::from_utf8(output.stderr).unwrap(),
+        "no subject of stream clicks can match views.>",
+    );
+}
+
+#[tokio::test]
+async fn resharding_steps_keep_other_settings() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    let create = words(
+        "stream create s --namespace shop --subjects a.>,b\\,c --max-age 36h --max-bytes 1234567 --max-messages 900 \
+         --max-message-size 1000 --max-per-subject 3 --discard new-per-subject --duplicate-window 90s --duplicate-ids 77 \
+         --metadata owner=$HOME --first-sequence 5 --deny-purge --deny-delete --dedicated",
+    );
+    cli.ok(&[&create[..], &["--description=-it's \"quoted\""]].concat());
+    cli.stdout("pub s x --subject a.1 --namespace shop");
+    let settings = || {
+        let mut info = cli.json(&words("stream info s --namespace shop --format json"));
+        let object = info.as_object_mut().unwrap();
+        let shards = object["shards"].as_array().unwrap().len();
+        object.retain(|key, _| !["stream_id", "revision", "created_us", "shards", "bytes"].contains(&key.as_str()));
+        (shards, info)
+    };
+    let (_, before) = settings();
+
+    let advice = cli.error(2, "stream edit s --shards 3 --namespace shop");
+    let steps: Vec<_> = advice
+        .lines()
+        .filter_map(|line| line.strip_prefix("    mainstem "))
+        .collect();
+    assert_eq!(steps.len(), 5, "{advice}");
+    let template = cli.command(&[]);
+    for step in steps {
+        let output = std::process::Command::new("sh")
+            .args([
+                "-c",
+                &format!("\"$0\" {}", step.replace("stream rm", "stream rm --yes")),
+            ])
+            .arg(template.get_program())
+            .envs(template.get_envs().filter_map(|(name, value)| Some((name, value?))))
+            .current_dir(node.place())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{step}: {output:?}");
+    }
+    assert_eq!(settings(), (3, before));
+}
+
+#[tokio::test]
+async fn message_id_usage_is_shown() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream create s --duplicate-ids 2 --duplicate-window 1h");
+    cli.stdout("pub s x --msg-id a");
+    assert_contains(&cli.stdout("stream info s"), "1 of 2\n");
+    cli.stdout("pub s x --msg-id b");
+    assert_contains(&cli.stdout("stream info s"), "2 of 2; messages with new ids must wait");
+    assert_eq!(cli.json(&words("stream info s --json"))["shards"][0]["message_ids"], 2);
+    assert_contains(&cli.error(4, "pub s x --msg-id c"), "--duplicate-window");
+}

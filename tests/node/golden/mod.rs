@@ -1,0 +1,4 @@
+//! DESCRIBE THIS MODULE.
+
+pub(super) mod consumers;
+pub(super) mod data;

@@ -1,0 +1,7 @@
+//! DESCRIBE THIS MODULE.
+
+pub(super) mod config_file;
+pub(super) mod faults;
+pub(super) mod lifecycle;
+pub(super) mod metrics;
+pub(super) mod process;

@@ -1,0 +1,5 @@
+//! DESCRIBE THIS MODULE.
+
+pub(super) mod disk;
+pub(super) mod host;
+pub(super) mod net;

@@ -1,0 +1,10 @@
+//! DESCRIBE THIS MODULE.
+
+pub(super) mod admin;
+pub(super) mod admin_burst;
+pub(super) mod clients;
+pub(super) mod consumers;
+pub(super) mod membership;
+pub(super) mod replica_failures;
+pub(super) mod shard_moves;
+pub(super) mod trims;
