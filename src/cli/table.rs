@@ -54,7 +54,7 @@ impl Column {
 
 /// Created by [`output::table`](super::output::table), and printed with `Display`.
 #[derive(Debug, Clone)]
-pub(in crate::cli) struct Table {
+pub(crate) struct Table {
     columns: Vec<Column>,
     rows: usize,
 }

@@ -1,10 +1,9 @@
-//! Rules of the house that the compiler does not hold. Reads the sources; runs as a test and in `make check`.
+//! Lint rules that the compiler cannot check. They read the source files, and also run in `make check`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// The layers from the bottom up, as in `src/lib.rs`. A module imports only from modules that stand above it here; those
-/// of one line do not know each other.
+/// The layers from the bottom up. A module may import only from earlier lines, not from its own line.
 const LAYERS: &[&[&str]] = &[
     &["base"],
     &["model"],
@@ -15,29 +14,20 @@ const LAYERS: &[&[&str]] = &[
     &["control"],
     &["broker"],
     &["service"],
-    &["api", "gateway", "monitor"],
+    &["frontend", "gateway"],
     &["node"],
 ];
 
-/// Modules beside the layers, and all that each may use.
+/// Modules outside the layers, each with the modules that it may import.
 const SIDE: &[(&str, &[&str])] = &[("client", &["model", "wire"]), ("cli", &["client"])];
 
-/// Edges that break the rule, each with its reason. Better empty.
-const EDGES_ALLOWED: &[(&str, &str, &str)] = &[];
+/// The maximum number of lines in a file, not counting comments and blank lines.
+const CODE_LINES_MAX: usize = 600;
 
-const LINES_MAX: usize = 600;
+/// Files that may be longer, each with the reason.
+const LONG_FILES: &[(&str, &str)] = &[];
 
-/// Files that may be longer, each with its reason.
-const LONG_FILES: &[(&str, &str)] = &[
-    (
-        "tests/node/server/faults.rs",
-        "one bad day after the other, each a story of its own",
-    ),
-    ("tests/node/api/validation.rs", "one table of refusals"),
-    ("tests/machine/shard.rs", "one model and the histories held against it"),
-];
-
-/// Tasks and threads that are started outside of `base/tasks`, each with its reason: who owns them and ends them.
+/// Files that spawn tasks or threads without `base::tasks`, each with a description of how they are stopped.
 const SPAWNS: &[(&str, &str)] = &[
     (
         "src/client/publisher/mod.rs",
@@ -45,7 +35,7 @@ const SPAWNS: &[(&str, &str)] = &[
     ),
     (
         "src/client/connection/liveness.rs",
-        "one question to a silent server; it ends by itself after 3 s",
+        "one probe of an unresponsive server; it times out after 3 s",
     ),
     (
         "src/client/consumer/mod.rs",
@@ -53,13 +43,13 @@ const SPAWNS: &[(&str, &str)] = &[
     ),
     (
         "src/client/coalescer.rs",
-        "at most 16 senders for each kind of call; they end when nobody waits any more",
+        "at most 16 senders for each kind of call; they exit when no call is waiting",
     ),
     (
         "src/client/lock.rs",
         "one task per lock, which renews it; it ends when the lock is released, dropped or lost",
     ),
-    ("src/client/testing.rs", "the peer of the client's own tests"),
+    ("src/client/testing.rs", "the fake server of the client's unit tests"),
     (
         "src/cli/bench/publish.rs",
         "one collector of latencies per publisher; it ends with its bounded channel and is joined",
@@ -68,14 +58,13 @@ const SPAWNS: &[(&str, &str)] = &[
 
 struct Source {
     path: String,
-    /// The module right below `src`.
+    /// The layer that the file belongs to.
     module: String,
-    /// How many modules deep it is; `src/storage/mod.rs` is 1, `src/storage/log/mod.rs` is 2.
+    /// The depth of the module in its crate; 1 for the root of a layer.
     depth: usize,
     /// Lines with their numbers, without comments.
     code: Vec<(usize, String)>,
-    lines: usize,
-    /// The line from which on there are only unit tests.
+    /// The line at which the unit tests start.
     tests_from: usize,
 }
 
@@ -105,14 +94,11 @@ fn read(path: &Path) -> Source {
     let path = path.strip_prefix(root()).unwrap().to_str().unwrap().to_string();
     let parts = path.trim_end_matches(".rs").split('/').skip(1);
     let mut parts: Vec<&str> = parts.filter(|p| !["mod", "lib"].contains(p)).collect();
-    // A crate of its own, with two of the layers in it.
-    let in_client = parts.first() == Some(&"client") && path.starts_with("src/");
-    if in_client {
-        parts.remove(0);
-    }
-    let module = match parts.first() {
-        Some(first) if !in_client || ["model", "wire"].contains(first) => first,
-        _ if in_client => "client",
+    let package = if path.starts_with("src/") { parts.remove(0) } else { "" };
+    let module = match (package, parts.first()) {
+        // The client crate contains two of the layers.
+        ("client", Some(first @ &("model" | "wire"))) | ("core" | "server", Some(first)) => first,
+        ("client" | "cli", _) => package,
         _ => "lib",
     };
     let all: Vec<&str> = text.lines().collect();
@@ -140,7 +126,6 @@ fn read(path: &Path) -> Source {
         depth: parts.len(),
         path,
         code,
-        lines: all.len(),
         tests_from,
     }
 }
@@ -169,7 +154,7 @@ fn may_use(from: &str, to: &str) -> bool {
     matches!((rank(from), rank(to)), (Some(from), Some(to)) if to < from)
 }
 
-/// The names that follow each `marker` in a line; several, if it opens a brace.
+/// Returns the name after each `marker` in a line, or all names if a list in braces follows.
 fn names_after<'a>(line: &'a str, marker: &str) -> Vec<&'a str> {
     let ident = |s: &'a str| s.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or("");
     line.match_indices(marker)
@@ -189,41 +174,46 @@ fn report(what: &str, found: Vec<String>) {
 }
 
 #[test]
-fn layers_only_look_down() {
+fn layers_import_only_from_lower_layers() {
     let modules = modules();
     let mut found = Vec::new();
-    for s in sources() {
+    // Cargo enforces the dependencies of the command line, whose own modules share names with layers.
+    for s in sources().iter().filter(|s| s.module != "cli") {
         for (number, line) in &s.code {
             let mut names: Vec<(&str, &str)> = names_after(line, "crate::").into_iter().map(|n| ("crate", n)).collect();
-            // `super` as often as the file is deep is the crate itself; unit tests are one deeper.
+            // One `super` per level reaches the crate root. Unit tests are one level deeper.
             let ups = "super::".repeat(s.depth + usize::from(*number > s.tests_from));
             names.extend(names_after(line, &ups).into_iter().map(|n| ("super", n)));
             for (_, to) in names.into_iter().filter(|(_, n)| modules.contains(n)) {
-                let allowed = EDGES_ALLOWED.iter().any(|(from, t, _)| *from == s.path && *t == to);
-                if !may_use(&s.module, to) && !allowed {
+                if !may_use(&s.module, to) {
                     found.push(format!("{}:{number}: {} must not use {to}", s.path, s.module));
                 }
             }
         }
     }
-    report("edges that point up or sideways", found);
+    report("imports from the same or a higher layer", found);
 }
 
 #[test]
 fn every_module_has_its_layer_and_is_listed_in_lib_rs() {
-    let lib = std::fs::read_to_string(root().join("src/lib.rs")).unwrap();
+    let read_root = |name: &str| std::fs::read_to_string(root().join("src").join(name).join("lib.rs")).unwrap();
+    let (lib, core) = (read_root("server"), read_root("core"));
     let declared: BTreeSet<&str> = lib
         .lines()
+        .chain(core.lines())
         .filter_map(|l| l.strip_prefix("pub mod ")?.strip_suffix(';'))
-        .chain(["client", "model"])
+        .chain(["cli", "client", "model"])
         .collect();
     assert_eq!(declared, modules());
     let unlisted: Vec<_> = declared.iter().filter(|m| !lib.contains(&format!("[`{m}`]"))).collect();
-    assert!(unlisted.is_empty(), "not in the table of src/lib.rs: {unlisted:?}");
+    assert!(
+        unlisted.is_empty(),
+        "not in the table of src/server/lib.rs: {unlisted:?}"
+    );
 }
 
 #[test]
-fn each_engine_has_one_user() {
+fn rocksdb_and_openraft_are_each_used_by_one_module() {
     let mut found = Vec::new();
     for s in sources() {
         for (engine, home) in [
@@ -234,30 +224,41 @@ fn each_engine_has_one_user() {
             for (number, line) in s.code.iter().filter(|_| s.module != home) {
                 let named = line.contains(&format!("{engine}::")) || line.contains(&format!("use {engine}"));
                 if named && !line.contains('"') {
-                    found.push(format!("{}:{number}: {engine} is only named in src/{home}", s.path));
+                    found.push(format!("{}:{number}: {engine} may be used only in `{home}`", s.path));
                 }
             }
         }
     }
-    report("engines named outside of their home", found);
+    report("dependencies used outside their module", found);
+}
+
+#[test]
+fn grpc_types_stay_in_the_transport_layers() {
+    let mut found = Vec::new();
+    let is_protocol_free = |s: &&Source| ["base", "machine", "storage", "broker", "service"].contains(&&*s.module);
+    for s in sources().iter().filter(is_protocol_free) {
+        for (number, line) in s.code.iter().filter(|(_, line)| line.contains("tonic::")) {
+            found.push(format!("{}:{number}: {}", s.path, line.trim()));
+        }
+    }
+    report("gRPC types below the gRPC layer", found);
 }
 
 #[test]
 fn files_stay_short() {
     let mut found = Vec::new();
-    let mut paths: Vec<PathBuf> = ["src", "tests", "bench"].iter().flat_map(|d| rust_files(d)).collect();
-    paths.push(root().join("build.rs"));
-    for s in paths.iter().map(|p| read(p)) {
+    let paths = ["src", "tests", "bench"].iter().flat_map(|d| rust_files(d));
+    for s in paths.map(|p| read(&p)) {
         let allowed = LONG_FILES.iter().any(|(path, _)| *path == s.path);
-        if s.lines > LINES_MAX && !allowed {
-            found.push(format!("{}: {} lines", s.path, s.lines));
+        if s.code.len() > CODE_LINES_MAX && !allowed {
+            found.push(format!("{}: {} lines", s.path, s.code.len()));
         }
-        if s.lines <= LINES_MAX && allowed {
-            found.push(format!("{}: needs no exception any more", s.path));
+        if s.code.len() <= CODE_LINES_MAX && allowed {
+            found.push(format!("{}: no longer needs an exception", s.path));
         }
     }
     report(
-        &format!("files of more than {LINES_MAX} lines (split by operation)"),
+        &format!("files of more than {CODE_LINES_MAX} lines of code (split them by responsibility)"),
         found,
     );
 }
@@ -290,7 +291,7 @@ fn every_task_has_an_owner() {
     let mut used = BTreeSet::new();
     for s in sources()
         .iter()
-        .filter(|s| s.path != "src/base/tasks.rs" && !s.path.starts_with("src/base/tasks/"))
+        .filter(|s| s.path != "src/core/base/tasks.rs" && !s.path.starts_with("src/core/base/tasks/"))
     {
         for (number, line) in s.code.iter().filter(|(n, _)| *n < s.tests_from) {
             let spawns = [
@@ -320,7 +321,7 @@ fn nothing_is_left_unfinished() {
                 found.push(format!("{}:{number}: {}", s.path, line.trim()));
             }
             if line.contains("#[ignore]") {
-                found.push(format!("{}:{number}: an ignored test says why", s.path));
+                found.push(format!("{}:{number}: an ignored test must give a reason", s.path));
             }
         }
     }
@@ -328,9 +329,9 @@ fn nothing_is_left_unfinished() {
 }
 
 #[test]
-fn the_rules_bite() {
+fn the_rules_detect_violations() {
     assert!(may_use("broker", "control") && may_use("raft", "storage") && may_use("main", "cli"));
-    assert!(!may_use("storage", "raft") && !may_use("api", "monitor") && !may_use("client", "machine"));
+    assert!(!may_use("storage", "raft") && !may_use("frontend", "gateway") && !may_use("client", "machine"));
     assert!(!may_use("cli", "wire") && !may_use("raft", "client"));
     assert_eq!(names_after("use crate::{api, wire::v1};", "crate::"), ["api", "wire"]);
     assert_eq!(

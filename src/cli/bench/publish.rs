@@ -10,9 +10,9 @@ use tokio::sync::mpsc;
 use super::Load;
 use super::content::{Content, PayloadHeader, now_us};
 use super::report::{Latency, Published};
-use crate::cli::failure::Failure;
-use crate::cli::output;
 use crate::client::{Client, ClientError, Message, PendingAck, Publisher, RecordFields};
+use crate::failure::Failure;
+use crate::output;
 
 /// One in this many messages has its latency measured. With `--sync`, all do.
 const SAMPLE_EVERY: u64 = 32;

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::Load;
 use super::publish::per_second;
-use crate::cli::output;
-use crate::cli::units::{show_count, show_latency_us, show_size};
+use crate::output;
+use crate::units::{show_count, show_latency_us, show_size};
 
 /// Latency histogram in microseconds, with three significant digits and a maximum of ten minutes.
 #[derive(Debug)]

@@ -9,8 +9,8 @@ use indicatif::ProgressBar;
 use super::Load;
 use super::content::{Content, now_us};
 use super::report::{Latency, Read};
-use crate::cli::failure::{Exit, Failure};
 use crate::client::{Client, ReadEvent, Reader, Start};
+use crate::failure::{Exit, Failure};
 
 /// The condition that ends a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

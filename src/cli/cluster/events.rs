@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::{is_transient, json};
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format, FormatArg};
-use crate::cli::units::{self, show_age_us, show_time_ms};
 use crate::client::proto::ClusterEvent;
 use crate::client::{Client, ClientError, ClusterEvents};
+use crate::failure::Failure;
+use crate::output::{self, Format, FormatArg};
+use crate::units::{self, show_age_us, show_time_ms};
 
 /// Delay before each reconnection attempt.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::{is_transient, json, show};
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::output::{self, Format, FormatArg};
-use crate::cli::units;
 use crate::client::proto::{GetReportResponse, Problem, ProblemKind};
 use crate::client::{Client, ClientError};
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format, FormatArg};
+use crate::units;
 
 /// Hints for an unhealthy cluster, for mirror problems, and for a cluster that does not respond.
 const HINT_REPORT: &str = "`mainstem cluster report --problems` shows the affected shards";

@@ -27,7 +27,7 @@ pub(super) fn cluster_json(c: &GetClusterResponse) -> Value {
     })
 }
 
-pub(in crate::cli) fn node_json(n: &Node) -> Value {
+pub(crate) fn node_json(n: &Node) -> Value {
     json!({
         "node_id": n.node_id, "name": n.name, "zone": n.zone, "tags": n.tags, "state": node_state(n), "live": n.live,
         "incarnation": n.incarnation, "client_address": n.client_address, "peer_address": n.peer_address,
@@ -72,11 +72,11 @@ fn group_json(g: &GroupReport) -> Value {
     })
 }
 
-pub(in crate::cli) fn groups_json(report: &GetReportResponse) -> Value {
+pub(crate) fn groups_json(report: &GetReportResponse) -> Value {
     report.groups.iter().map(group_json).collect()
 }
 
-pub(in crate::cli) fn shards_json(report: &GetReportResponse) -> Value {
+pub(crate) fn shards_json(report: &GetReportResponse) -> Value {
     let shards = report.shards.iter().map(|s| {
         json!({
             "namespace": s.namespace, "stream": s.stream, "stream_id": s.stream_id, "index": s.index,

@@ -4,13 +4,13 @@ use clap::Args;
 use serde_json::json as value;
 
 use super::{json, show};
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format, FormatArg};
 use crate::client::Client;
+use crate::failure::Failure;
+use crate::output::{self, Format, FormatArg};
 
 /// List nodes with their replica and leader counts
 #[derive(Debug, Args)]
-pub(in crate::cli) struct NodesArgs {
+pub(crate) struct NodesArgs {
     /// Include removed nodes
     #[arg(long)]
     removed: bool,
@@ -19,7 +19,7 @@ pub(in crate::cli) struct NodesArgs {
 }
 
 impl NodesArgs {
-    pub(in crate::cli) async fn run(self, client: &Client) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let nodes = client.nodes(self.removed).await?;
         match self.format.format {
             Format::Json => output::json(&value!(nodes.iter().map(json::node_json).collect::<Vec<_>>())),

@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::Args;
 
 use super::{is_transient, json, show};
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format, FormatArg};
-use crate::cli::units;
 use crate::client::proto::{GetReportResponse, PlanResponse};
 use crate::client::{Client, ClientError};
+use crate::failure::Failure;
+use crate::output::{self, Format, FormatArg};
+use crate::units;
 
 /// Show the leader, replicas and quorum of every shard, and changes in progress
 #[derive(Debug, Args)]

@@ -6,11 +6,11 @@ use clap::Args;
 use serde_json::json;
 
 use super::json::settings_json;
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format, FormatArg};
-use crate::cli::units::{self, show_duration_us};
 use crate::client::Client;
 use crate::client::proto::{ClusterSettings, UpdateSettingsRequest};
+use crate::failure::Failure;
+use crate::output::{self, Format, FormatArg};
+use crate::units::{self, show_duration_us};
 
 const REPLACE_AFTER: &str = "replace-after";
 const MOVES_PER_NODE: &str = "moves-per-node";

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
-use crate::cli::output::{self, Table};
-use crate::cli::units::{show_age_us, show_count, show_duration_us, show_lag, show_size, show_time_us};
 use crate::client::proto::{
     GetClusterResponse, GetReportResponse, GroupReport, Node, NodeState, PlanResponse, Problem, ReplicaChangeReason,
     ReplicaChangeReport, ReplicaReport, ReplicaState, ShardReport,
 };
+use crate::output::{self, Table};
+use crate::units::{show_age_us, show_count, show_duration_us, show_lag, show_size, show_time_us};
 
 pub(super) fn node_state(node: &Node) -> &'static str {
     match node.state() {
@@ -185,7 +185,7 @@ fn changes_table(report: &GetReportResponse) -> Option<Table> {
 }
 
 /// Formats the quorum as `2 of 3`.
-pub(in crate::cli) fn quorum(group: &GroupReport) -> String {
+pub(crate) fn quorum(group: &GroupReport) -> String {
     let missing = if group.quorum_have < group.quorum_need {
         format!(", {} needed", group.quorum_need)
     } else {
@@ -195,12 +195,12 @@ pub(in crate::cli) fn quorum(group: &GroupReport) -> String {
 }
 
 /// Formats how long the leader has been in office; empty if there is no leader.
-pub(in crate::cli) fn led_for(group: &GroupReport, now_us: u64) -> String {
+pub(crate) fn led_for(group: &GroupReport, now_us: u64) -> String {
     group.leader_since_us.map(|at| ago(at, now_us)).unwrap_or_default()
 }
 
 /// Formats the time of the last quorum ack as `3 ms ago`; empty if it is unknown.
-pub(in crate::cli) fn last_quorum_ack(group: &GroupReport, now_us: u64) -> String {
+pub(crate) fn last_quorum_ack(group: &GroupReport, now_us: u64) -> String {
     let at = group.last_quorum_ack_us;
     at.map(|at| format!("{} ago", ago(at, now_us))).unwrap_or_default()
 }
@@ -252,7 +252,7 @@ fn shard_table<'a>(shards: impl Iterator<Item = &'a ShardReport>, report: &GetRe
 }
 
 /// Formats the shard table and the changes in progress.
-pub(in crate::cli) fn shard_page(report: &GetReportResponse) -> String {
+pub(crate) fn shard_page(report: &GetReportResponse) -> String {
     let mut page = format!("{}\n", shard_table(report.shards.iter(), report));
     if let Some(table) = changes_table(report) {
         page.push_str(&format!("\n{table}\n"));

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::cli::failure::Failure;
 use crate::client::proto::{Ack, AckKind, Delivery};
 use crate::client::{Client, Consumer, Delivered, StoredMessage};
+use crate::failure::Failure;
 
 /// The outcome of processing a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format};
-use crate::cli::units::{show_age_us, show_count, show_duration_us, show_size, show_time_us};
 use crate::client::proto::{AckPolicy, Consumer, ConsumerShard, ConsumerSharing, ConsumerSpec, ReplayPolicy};
+use crate::failure::Failure;
+use crate::output::{self, Format};
+use crate::units::{show_age_us, show_count, show_duration_us, show_size, show_time_us};
 
 /// Sums these counters over all shards: sequences behind the tail, pending, dead letters, delivered, acknowledged.
 fn totals(consumer: &Consumer) -> [u64; 5] {
@@ -20,14 +20,14 @@ fn totals(consumer: &Consumer) -> [u64; 5] {
 }
 
 /// The number of matching messages that have not been delivered yet.
-pub(in crate::cli) struct Backlog {
-    pub(in crate::cli) messages: u64,
+pub(crate) struct Backlog {
+    pub(crate) messages: u64,
     is_upper_bound: bool,
 }
 
 impl Backlog {
     /// Older servers do not report a backlog; the distance to the end of the shard is an upper bound.
-    pub(in crate::cli) fn of<'a>(shards: impl IntoIterator<Item = &'a ConsumerShard>) -> Self {
+    pub(crate) fn of<'a>(shards: impl IntoIterator<Item = &'a ConsumerShard>) -> Self {
         let (mut messages, mut is_upper_bound) = (0, false);
         for shard in shards {
             let count = shard.backlog.unwrap_or(shard.tail.saturating_sub(shard.next));
@@ -40,7 +40,7 @@ impl Backlog {
         }
     }
 
-    pub(in crate::cli) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let bound = if self.is_upper_bound { "up to " } else { "" };
         format!("{bound}{}", show_count(self.messages))
     }
@@ -51,7 +51,7 @@ fn skipped(consumer: &Consumer) -> u64 {
 }
 
 /// A note about the messages that were deleted before the consumer acknowledged them, if there are any.
-pub(in crate::cli) fn skipped_note(consumer: &Consumer) -> Option<String> {
+pub(crate) fn skipped_note(consumer: &Consumer) -> Option<String> {
     let count = skipped(consumer);
     (count > 0).then(|| {
         format!(

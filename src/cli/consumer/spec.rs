@@ -6,12 +6,12 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 
 use super::ConsumerRef;
-use crate::cli::failure::Failure;
-use crate::cli::output::FormatArg;
-use crate::cli::units::{self, Begin, Subjects};
 use crate::client::Client;
 use crate::client::model::limits::ACK_PENDING_MAX;
 use crate::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy, StartPosition};
+use crate::failure::Failure;
+use crate::output::FormatArg;
+use crate::units::{self, Begin, Subjects};
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(super) enum Ack {

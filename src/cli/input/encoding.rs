@@ -2,11 +2,11 @@
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-pub(in crate::cli) type Input = Box<dyn BufRead + Send>;
+pub(crate) type Input = Box<dyn BufRead + Send>;
 
 /// The encoding of an input, as detected from its first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::cli) enum Encoding {
+pub(crate) enum Encoding {
     /// UTF-8, with the length of its byte order mark.
     Utf8(usize),
     Utf16 {
@@ -43,7 +43,7 @@ impl Encoding {
 }
 
 /// Detects the encoding of JSON from its first bytes. Returns the encoding and the complete input.
-pub(in crate::cli) fn detect(mut input: Input) -> io::Result<(Encoding, Input)> {
+pub(crate) fn detect(mut input: Input) -> io::Result<(Encoding, Input)> {
     let mut begin = Vec::new();
     (&mut input).take(2).read_to_end(&mut begin)?;
     if begin == [0xef, 0xbb] {
@@ -56,7 +56,7 @@ pub(in crate::cli) fn detect(mut input: Input) -> io::Result<(Encoding, Input)> 
 const DETECTION_BYTES: usize = 4_096;
 
 /// Like [`detect`], but examines more bytes, as arbitrary text requires.
-pub(in crate::cli) fn detect_text(mut input: Input) -> io::Result<(Encoding, Input)> {
+pub(crate) fn detect_text(mut input: Input) -> io::Result<(Encoding, Input)> {
     let begin = input.fill_buf()?;
     let wide = [false, true]
         .into_iter()
@@ -91,7 +91,7 @@ fn is_likely_utf16(begin: &[u8], is_big: bool) -> bool {
 }
 
 /// Converts JSON from any Unicode encoding to UTF-8 without a byte order mark.
-pub(in crate::cli) fn json(input: Input) -> io::Result<Input> {
+pub(crate) fn json(input: Input) -> io::Result<Input> {
     let (encoding, mut input) = detect(input)?;
     let (Encoding::Utf8(mark) | Encoding::Utf16 { bom_len: mark, .. }) = encoding;
     io::copy(&mut (&mut input).take(mark as u64), &mut io::sink())?;

@@ -11,23 +11,23 @@ use crate::client::Message;
 
 /// Values for messages that do not set them.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::cli) struct Defaults<'a> {
-    pub(in crate::cli) subject: &'a str,
-    pub(in crate::cli) key: Option<&'a str>,
-    pub(in crate::cli) message_id: Option<&'a str>,
+pub(crate) struct Defaults<'a> {
+    pub(crate) subject: &'a str,
+    pub(crate) key: Option<&'a str>,
+    pub(crate) message_id: Option<&'a str>,
     /// Added only if the message has no header with the same name.
-    pub(in crate::cli) headers: &'a [(String, String)],
+    pub(crate) headers: &'a [(String, String)],
 }
 
 /// A parsed line.
 #[derive(Debug)]
-pub(in crate::cli) struct Parsed {
-    pub(in crate::cli) message: Message,
-    pub(in crate::cli) has_subject: bool,
+pub(crate) struct Parsed {
+    pub(crate) message: Message,
+    pub(crate) has_subject: bool,
     /// The line has neither a payload nor headers, which is probably a mistake.
-    pub(in crate::cli) has_no_content: bool,
+    pub(crate) has_no_content: bool,
     /// The line has a sequence, so it was read from a stream.
-    pub(in crate::cli) is_exported: bool,
+    pub(crate) is_exported: bool,
 }
 
 /// A message as `sub`, `consume`, `stream get` and `consumer dlq ls` print it. The fields that describe where it was
@@ -185,7 +185,7 @@ fn explain(e: &serde_json::Error) -> String {
 }
 
 /// Parses one line of `--jsonl` input.
-pub(in crate::cli) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result<Parsed, String> {
+pub(crate) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result<Parsed, String> {
     let line = std::str::from_utf8(line).map_err(|e| {
         let at = e.valid_up_to();
         format!(
@@ -239,8 +239,8 @@ pub(in crate::cli) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::cli::output::message_json;
     use crate::client::StoredMessage;
+    use crate::output::message_json;
 
     fn parse(line: impl AsRef<[u8]>) -> Result<Message, String> {
         let subject = "s";

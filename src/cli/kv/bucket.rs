@@ -6,11 +6,11 @@ use clap::Args;
 use serde_json::json;
 
 use super::failure;
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format};
-use crate::cli::units::{self, show_count, show_duration_us, show_size, show_time_us};
 use crate::client::proto::{Stream, StreamSpec};
 use crate::client::{BucketSettings, Client, EXPIRE_DELETE_MARKERS, StreamConfig};
+use crate::failure::Failure;
+use crate::output::{self, Format};
+use crate::units::{self, show_count, show_duration_us, show_size, show_time_us};
 
 /// The shortest `--max-age` and `--marker-ttl` that the server accepts.
 const MAX_AGE_MIN: Duration = Duration::from_millis(100);

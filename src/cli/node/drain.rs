@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::{find_member, print_result};
-use crate::cli::copy_progress;
-use crate::cli::copy_progress::ProgressPrinter;
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::output::{self, FormatArg};
-use crate::cli::units::{self, show_age_us, show_count, show_size};
 use crate::client::proto::{GetReportResponse, GroupReport, Node, PlanResponse, ReplicaReport, ReplicaState};
 use crate::client::{Client, ClientError};
+use crate::copy_progress;
+use crate::copy_progress::ProgressPrinter;
+use crate::failure::{Exit, Failure};
+use crate::output::{self, FormatArg};
+use crate::units::{self, show_age_us, show_count, show_size};
 
 /// Interval between progress checks. Leadership transfers are faster than replica moves, so they are checked more
 /// often.

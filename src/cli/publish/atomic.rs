@@ -7,12 +7,12 @@ use tokio::task::spawn_blocking;
 
 use super::checks::Checks;
 use super::{PubArgs, Templates};
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::input::encoding::Input;
-use crate::cli::input::{CarriageReturnLines, Records, Separator};
-use crate::cli::output;
-use crate::cli::units::show_count;
 use crate::client::{Client, Expectations, Message};
+use crate::failure::{Exit, Failure};
+use crate::input::encoding::Input;
+use crate::input::{CarriageReturnLines, Records, Separator};
+use crate::output;
+use crate::units::show_count;
 
 /// The server's limit on the size of an atomic batch.
 const MESSAGES_MAX: usize = 1_000;

@@ -3,16 +3,16 @@
 use std::collections::HashSet;
 
 use super::PubArgs;
-use crate::cli::annotations::headers_of;
-use crate::cli::input::{Defaults, parse_json};
-use crate::cli::output;
-use crate::cli::scheduled::{Schedule, Scheduled};
-use crate::cli::units::{overlap, show_time_s};
+use crate::annotations::headers_of;
 use crate::client::model::schedule::TARGET;
 use crate::client::model::subject::validate_subject;
 use crate::client::proto::StreamSpec;
 use crate::client::proto::partitioning::By;
 use crate::client::{Client, Message};
+use crate::input::{Defaults, parse_json};
+use crate::output;
+use crate::scheduled::{Schedule, Scheduled};
+use crate::units::{overlap, show_time_s};
 
 /// The number of schedule names that are remembered to detect replacements.
 const SCHEDULE_NAMES_MAX: usize = 100_000;

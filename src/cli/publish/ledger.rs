@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::{PubArgs, create};
-use crate::cli::failure::Failure;
-use crate::cli::output;
-use crate::cli::units::{show_count, show_duration_us, show_size};
 use crate::client::{BatchReport, ClientError, RetryClass, WaitReport};
+use crate::failure::Failure;
+use crate::output;
+use crate::units::{show_count, show_duration_us, show_size};
 
 /// Maximum number of ranges of records that are listed.
 const RANGES_SHOWN: usize = 5;

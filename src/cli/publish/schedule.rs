@@ -5,11 +5,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 
 use super::PubArgs;
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::scheduled::now_us;
-use crate::cli::{output, units};
 use crate::client::model::schedule;
 use crate::client::{Client, Message};
+use crate::failure::{Exit, Failure};
+use crate::scheduled::now_us;
+use crate::{output, units};
 
 const DAY_US: u64 = 86_400_000_000;
 /// Keeps the start time within the years that the schedule header can express.

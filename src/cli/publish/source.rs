@@ -5,10 +5,10 @@ use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _};
 use std::path::Path;
 
 use super::{PubArgs, RecordSeparator};
-use crate::cli::failure::Failure;
-use crate::cli::input::Separator;
-use crate::cli::input::encoding::{self, Encoding, Input};
-use crate::cli::output;
+use crate::failure::Failure;
+use crate::input::Separator;
+use crate::input::encoding::{self, Encoding, Input};
+use crate::output;
 
 /// The number of bytes at the start of the input that are inspected.
 const SAMPLE_BYTES: usize = 4_096;

@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::ledger::Ledger;
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::signals::{Signals, StopSignal};
-use crate::cli::units::show_duration_us;
 use crate::client::{ClientError, Publisher};
+use crate::failure::{Exit, Failure};
+use crate::signals::{Signals, StopSignal};
+use crate::units::show_duration_us;
 
 /// Time to wait for outstanding acks after a signal.
 pub(super) const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(10);

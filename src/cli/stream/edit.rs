@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cli::output::Format;
 use crate::client::proto::{Limits, Stream, StreamSpec};
 use crate::client::{Client, ClientError};
+use crate::output::Format;
 
 /// Delay before retrying after a revision conflict.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

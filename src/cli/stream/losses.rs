@@ -1,10 +1,10 @@
 //! Estimates how many stored messages a stream's new limits would remove.
 
 use super::edit::Edit;
-use crate::cli::units::show_count;
 use crate::client::proto::get_request::By;
 use crate::client::proto::{DiscardPolicy, GetFirstAtTime, Limits, Shard, Stream};
 use crate::client::{Client, ClientError};
+use crate::units::show_count;
 
 /// The messages that exceed the new limits.
 #[derive(Debug, PartialEq)]

@@ -5,14 +5,14 @@ use std::io::{self, IsTerminal as _};
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::annotations;
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::output::{self, Format, FormatArg, message_json, printable};
-use crate::cli::subscribe::{ConsistencyArg, describe, freshness_json, freshness_note, truncation_note};
-use crate::cli::units::{self, Begin, Moment, Position, Subjects, show_count, show_cursor, show_size, show_time_us};
+use crate::annotations;
 use crate::client::proto::get_request::By;
 use crate::client::proto::{Freshness, GetBySequence, GetFirstAtTime, GetLastBySubject, GetNextBySubject, Truncated};
 use crate::client::{Client, ClientError, Start, StoredMessage};
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format, FormatArg, message_json, printable};
+use crate::subscribe::{ConsistencyArg, describe, freshness_json, freshness_note, truncation_note};
+use crate::units::{self, Begin, Moment, Position, Subjects, show_count, show_cursor, show_size, show_time_us};
 
 /// Maximum payload bytes held in memory. A page ends early when it reaches this size.
 pub(super) const PAGE_BYTES_MAX: usize = 64 << 20;
@@ -157,11 +157,7 @@ fn table(messages: &[StoredMessage]) -> output::Table {
 }
 
 /// Returns an explanation if none of the filters can match any subject of the stream.
-pub(in crate::cli) async fn explain_unmatched_filters(
-    client: &Client,
-    name: &str,
-    filters: &[String],
-) -> Option<String> {
+pub(crate) async fn explain_unmatched_filters(client: &Client, name: &str, filters: &[String]) -> Option<String> {
     if filters.is_empty() {
         return None;
     }
@@ -185,7 +181,7 @@ async fn explain_past_end(client: &Client, name: &str, sequence: u64) -> Option<
 }
 
 /// Describes where shards end, as in `shard 0 ends with sequence 3`. `tails` holds each shard's next sequence.
-pub(in crate::cli) fn describe_tails(tails: &[(u32, u64)]) -> String {
+pub(crate) fn describe_tails(tails: &[(u32, u64)]) -> String {
     const NAMED_MAX: usize = 8;
     let ends = tails.iter().take(NAMED_MAX).map(|(shard, tail)| match tail {
         0 | 1 => format!("shard {shard} has never had a message"),

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cli::copy_progress;
-use crate::cli::copy_progress::ProgressPrinter;
-use crate::cli::failure::{Exit, Failure};
 use crate::client::Client;
 use crate::client::proto::{GetReportResponse, GroupReport, PlanResponse, ReplicaState, ShardReport};
+use crate::copy_progress;
+use crate::copy_progress::ProgressPrinter;
+use crate::failure::{Exit, Failure};
 
 /// Interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

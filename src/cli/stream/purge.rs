@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 
-use crate::cli::confirm::confirm;
-use crate::cli::failure::Failure;
-use crate::cli::output;
-use crate::cli::units::{self, Position, show_count};
 use crate::client::proto::Stream;
 use crate::client::{Client, Purge};
+use crate::confirm::confirm;
+use crate::failure::Failure;
+use crate::output;
+use crate::units::{self, Position, show_count};
 
 /// The confirmation prompt omits the count if the matching subjects fill more pages than this.
 const COUNT_PAGES_MAX: usize = 20;

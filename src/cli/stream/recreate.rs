@@ -3,11 +3,11 @@
 use clap::Args;
 
 use super::show::partitioning;
-use crate::cli::failure::Failure;
-use crate::cli::output::shell_word;
-use crate::cli::units::show_duration_us;
 use crate::client::proto::{DiscardPolicy, Limits, Placement, RetentionPolicy, StreamSpec};
 use crate::client::{Client, DUPLICATE_WINDOW_DEFAULT_US};
+use crate::failure::Failure;
+use crate::output::shell_word;
+use crate::units::show_duration_us;
 
 // The immutable flags of `stream create`. `stream edit` accepts them only to explain why it cannot change them.
 #[derive(Debug, Args)]

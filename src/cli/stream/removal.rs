@@ -3,12 +3,12 @@
 use clap::Args;
 
 use super::show;
-use crate::cli::confirm::confirm;
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::output;
-use crate::cli::units::{self, Position};
 use crate::client::Client;
 use crate::client::proto::StreamSpec;
+use crate::confirm::confirm;
+use crate::failure::{Exit, Failure};
+use crate::output;
+use crate::units::{self, Position};
 
 #[derive(Debug, Args)]
 pub(super) struct SealArgs {

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::cluster::{groups_json, quorum, shard_page, shards_json};
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format, FormatArg, Table};
-use crate::cli::units::{show_count, show_size};
 use crate::client::Client;
 use crate::client::proto::{GetReportResponse, GroupReport, ReplicaState, ShardReport};
+use crate::cluster::{groups_json, quorum, shard_page, shards_json};
+use crate::failure::Failure;
+use crate::output::{self, Format, FormatArg, Table};
+use crate::units::{show_count, show_size};
 
 /// Show the leader, replicas and quorum of a stream's shards, or a summary of all streams
 #[derive(Debug, Args)]

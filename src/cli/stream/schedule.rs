@@ -3,8 +3,8 @@
 use clap::Args;
 
 use super::spec::{OrNone, maybe_duration};
-use crate::cli::units::show_duration_us;
 use crate::client::proto::StreamSpec;
+use crate::units::show_duration_us;
 
 #[derive(Debug, Default, Args)]
 pub(super) struct ScheduleSettings {

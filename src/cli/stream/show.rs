@@ -4,14 +4,14 @@ use serde_json::{Value, json};
 
 use super::roles::Roles;
 use super::schedule;
-use crate::cli::cluster::{last_quorum_ack, led_for, quorum};
-use crate::cli::output::{self, Table};
-use crate::cli::units::{show_count, show_duration_us, show_lag, show_size, show_time_us};
 use crate::client::model::limits::DUPLICATE_IDS_DEFAULT;
 use crate::client::proto::{
     DiscardPolicy, GetReportResponse, GroupReport, Partitioning, Placement, Replica, RetentionPolicy, Shard, Stream,
     StreamState, partitioning::By,
 };
+use crate::cluster::{last_quorum_ack, led_for, quorum};
+use crate::output::{self, Table};
+use crate::units::{show_count, show_duration_us, show_lag, show_size, show_time_us};
 
 fn state(stream: &Stream) -> &'static str {
     match stream.state() {

@@ -9,13 +9,13 @@ use super::edit::{Edit, Metadata};
 use super::micros;
 use super::recreate::ImmutableSettings;
 use super::schedule::ScheduleSettings;
-use crate::cli::failure::Failure;
-use crate::cli::output::{Format, FormatArg};
-use crate::cli::units::{self, Subjects};
 use crate::client::proto::{
     self, DiscardPolicy, Limits, Partitioning, Placement, RetentionPolicy, StreamSource, StreamSpec, SubjectTransform,
     partitioning::By,
 };
+use crate::failure::Failure;
+use crate::output::{Format, FormatArg};
+use crate::units::{self, Subjects};
 
 /// Settings that can be edited after creation.
 #[derive(Debug, Default, Args)]

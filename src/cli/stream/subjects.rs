@@ -3,10 +3,10 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format, FormatArg};
-use crate::cli::units::{self, Subjects, show_count};
 use crate::client::Client;
+use crate::failure::Failure;
+use crate::output::{self, Format, FormatArg};
+use crate::units::{self, Subjects, show_count};
 
 #[derive(Debug, Args)]
 pub(super) struct SubjectsArgs {

@@ -1,9 +1,9 @@
 //! Warnings about stream settings that are valid, but probably do not do what the user expects.
 
 use super::messages::explain_unmatched_filters;
-use crate::cli::{output, suggest};
 use crate::client::Client;
 use crate::client::proto::{DiscardPolicy, RetentionPolicy, StreamSource, StreamSpec};
+use crate::{output, suggest};
 
 /// Warns about limits that delete messages although the other settings suggest that none is lost.
 pub(super) fn about_limits(spec: &StreamSpec) {

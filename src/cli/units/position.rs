@@ -1,16 +1,16 @@
 //! The position of a message, in the form that commands print it.
 
-use crate::cli::failure::Failure;
+use crate::failure::Failure;
 
 /// `SEQUENCE` or `SHARD:SEQUENCE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::cli) struct Position {
-    pub(in crate::cli) shard: Option<u32>,
-    pub(in crate::cli) sequence: u64,
+pub(crate) struct Position {
+    pub(crate) shard: Option<u32>,
+    pub(crate) sequence: u64,
 }
 
 /// Parses `17`, `1,017` or `0:17`.
-pub(in crate::cli) fn position(text: &str) -> Result<Position, String> {
+pub(crate) fn position(text: &str) -> Result<Position, String> {
     let invalid = || format!("expected SEQUENCE or SHARD:SEQUENCE, such as 17 or 0:17, got `{text}`");
     let (shard, sequence) = match text.split_once(':') {
         Some((shard, sequence)) => (Some(shard.parse().map_err(|_| invalid())?), sequence),
@@ -22,12 +22,12 @@ pub(in crate::cli) fn position(text: &str) -> Result<Position, String> {
 
 impl Position {
     /// The shard that the position or `--shard` selects. Fails if they disagree.
-    pub(in crate::cli) fn shard_or(self, flag: Option<u32>) -> Result<Option<u32>, Failure> {
+    pub(crate) fn shard_or(self, flag: Option<u32>) -> Result<Option<u32>, Failure> {
         Ok(self.shards(flag.as_slice())?.first().copied())
     }
 
     /// Like [`Self::shard_or`], for a `--shard` that takes a list.
-    pub(in crate::cli) fn shards(self, flag: &[u32]) -> Result<Vec<u32>, Failure> {
+    pub(crate) fn shards(self, flag: &[u32]) -> Result<Vec<u32>, Failure> {
         match self.shard {
             None => Ok(flag.to_vec()),
             Some(shard) if flag.iter().all(|other| *other == shard) => Ok(vec![shard]),

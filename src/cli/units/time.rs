@@ -6,15 +6,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 
 use super::duration;
-use crate::cli::failure::Failure;
 use crate::client::{Client, Start};
+use crate::failure::Failure;
 
 /// The first moment after the year 9999, in microseconds since the Unix epoch.
 const YEAR_10000_US: u64 = 253_402_300_800_000_000;
 
 /// An absolute or relative time from the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::cli) enum Moment {
+pub(crate) enum Moment {
     /// In microseconds since the Unix epoch.
     At(u64),
     Ago(Duration),
@@ -23,7 +23,7 @@ pub(in crate::cli) enum Moment {
 impl Moment {
     /// Resolves to microseconds since the Unix epoch. A relative time uses the server's clock, which also timestamps
     /// the messages.
-    pub(in crate::cli) async fn time_us(self, client: &Client) -> Result<u64, Failure> {
+    pub(crate) async fn time_us(self, client: &Client) -> Result<u64, Failure> {
         Ok(match self {
             Moment::At(us) => us,
             Moment::Ago(ago) => {
@@ -36,7 +36,7 @@ impl Moment {
 
 /// Parses `2026-01-31`, `2026-01-31T12:00`, `2026-01-31 12:00:00.5+05:30`, `@1769860800` (Unix time), `10m` or
 /// `10m ago`. A time without an offset is UTC.
-pub(in crate::cli) fn moment(text: &str) -> Result<Moment, String> {
+pub(crate) fn moment(text: &str) -> Result<Moment, String> {
     let text = text.trim();
     let ago = text.strip_suffix("ago").unwrap_or(text).trim_end();
     if text == "now" {
@@ -111,13 +111,13 @@ fn offset_us(zone: &str) -> Option<i64> {
 
 /// A start position from the command line. Relative times are not resolved yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::cli) enum Begin {
+pub(crate) enum Begin {
     Start(Start),
     Moment(Moment),
 }
 
 impl Begin {
-    pub(in crate::cli) async fn start(self, client: &Client) -> Result<Start, Failure> {
+    pub(crate) async fn start(self, client: &Client) -> Result<Start, Failure> {
         match self {
             Begin::Start(start) => Ok(start),
             Begin::Moment(moment) => moment.time_us(client).await.map(Start::TimeUs),
@@ -129,12 +129,12 @@ impl Begin {
 const CURSOR: &str = "cursor:";
 
 /// Formats a page's cursor so that [`begin`] can parse it.
-pub(in crate::cli) fn show_cursor(cursor: &[u8]) -> String {
+pub(crate) fn show_cursor(cursor: &[u8]) -> String {
     format!("{CURSOR}{}", BASE64.encode(cursor))
 }
 
 /// Parses `beginning`, `new`, a sequence, `last-N`, a [`moment`], or the output of [`show_cursor`].
-pub(in crate::cli) fn begin(text: &str) -> Result<Begin, String> {
+pub(crate) fn begin(text: &str) -> Result<Begin, String> {
     let text = text.trim();
     let start = match text {
         "beginning" | "first" | "all" => Start::Beginning,
@@ -184,17 +184,17 @@ pub(in crate::cli) fn begin(text: &str) -> Result<Begin, String> {
 }
 
 /// Formats a time as `2026-01-31T12:00:00.000000Z`.
-pub(in crate::cli) fn show_time_us(us: u64) -> String {
+pub(crate) fn show_time_us(us: u64) -> String {
     format_time(us, |time| humantime::format_rfc3339_micros(time).to_string())
 }
 
 /// Formats a time as `2026-01-31T12:00:00.000Z`.
-pub(in crate::cli) fn show_time_ms(us: u64) -> String {
+pub(crate) fn show_time_ms(us: u64) -> String {
     format_time(us, |time| humantime::format_rfc3339_millis(time).to_string())
 }
 
 /// Formats a time as `2026-01-31T12:00:00Z`.
-pub(in crate::cli) fn show_time_s(us: u64) -> String {
+pub(crate) fn show_time_s(us: u64) -> String {
     format_time(us, |time| humantime::format_rfc3339_seconds(time).to_string())
 }
 

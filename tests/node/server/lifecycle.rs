@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use mainstem::base::{AlarmKind, Principal};
-use mainstem::monitor::{DataStatus, StatusSource};
+use mainstem::frontend::http::{DataStatus, StatusSource};
 use mainstem::node::{Config, Context, Engine, Exit, StartError, run};
 use mainstem::wire::v1;
 use mainstem::wire::v1::server_service_client::ServerServiceClient;

@@ -17,10 +17,10 @@ use tracing::Instrument;
 
 use super::accept::Caller;
 use super::tls;
-use crate::api::transport_errors;
 use crate::base::Principal;
 use crate::base::budget::ResponsePermit;
 use crate::base::metric_names as names;
+use crate::frontend::grpc::transport_errors;
 use crate::service::ServiceError;
 use crate::wire::code_name;
 

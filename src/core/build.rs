@@ -1,21 +1,17 @@
-//! Compiles the messages between nodes with protox, so that no protoc needs to be installed. Those of the public protocol are
-//! compiled with the client.
-
-#[path = "deploy/rpath.rs"]
-mod rpath;
+//! Generates the internal protocol messages with protox, so that `protoc` need not be installed. The client crate generates
+//! the public ones.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     if std::env::var("CARGO_CFG_TARGET_OS")? != "linux" {
         return Err("the Mainstem server and command line support Linux only".into());
     }
-    rpath::main();
-    println!("cargo:rerun-if-changed=proto");
+    println!("cargo:rerun-if-changed=../../proto");
     let mut files = Vec::new();
-    for entry in std::fs::read_dir("proto/mainstem/internal/v1")? {
+    for entry in std::fs::read_dir("../../proto/mainstem/internal/v1")? {
         let name = entry?
             .file_name()
             .into_string()
-            .map_err(|n| format!("{n:?} is no text"))?;
+            .map_err(|n| format!("{n:?} is not valid UTF-8"))?;
         if name.ends_with(".proto") {
             files.push(format!("mainstem/internal/v1/{name}"));
         }
@@ -25,6 +21,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         .btree_map(".")
         .extern_path(".mainstem.v1", "::mainstem_client::wire::v1")
-        .compile_fds(protox::compile(files, ["proto"])?)?;
+        .compile_fds(protox::compile(files, ["../../proto"])?)?;
     Ok(())
 }

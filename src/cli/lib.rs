@@ -37,6 +37,7 @@ mod units;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use mainstem_client as client;
 
 pub use arguments::{report_parse_error, with_shorthands};
 pub use connect::Globals;

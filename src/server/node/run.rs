@@ -23,7 +23,7 @@ use super::rebuild;
 use super::tls::{self, Certificates};
 use crate::base::net::BoundedListener;
 use crate::base::{AlarmKind, Alarms, ByteBudget, Clock, Tasks, clock};
-use crate::monitor::{self, Monitor, Phase, Recorder, recorder};
+use crate::frontend::http::{self, Monitor, Phase, Recorder, recorder};
 use crate::storage::{last_time_us, load_past};
 
 /// Maximum drain time when a node stops because of a fault.

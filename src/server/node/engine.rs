@@ -13,7 +13,7 @@ use super::config::Config;
 use super::gateway::GatewayListener;
 use super::tls::Certificates;
 use crate::base::{Alarms, ByteBudget, Clock, Tasks};
-use crate::monitor::StatusSource;
+use crate::frontend::http::StatusSource;
 
 /// The resources that a node passes to its engine.
 #[derive(Clone)]

@@ -289,7 +289,7 @@ pub fn reference() -> String {
          Names have the form `mainstem_<area>_<noun>_<unit>[_total]`. For compatibility, each metric is also served \
          without the `mainstem_` prefix. Use the prefixed name in new dashboards and alerts.\n\n\
          No metric is labelled by subject or address. Only the mirror and source metrics are labelled by stream.\n\n\
-         <!-- Generated from src/base/metric_names.rs by `UPDATE_DOCS=1 cargo test --workspace --test house docs_sync`. -->\n\n\
+         <!-- Generated from src/core/base/metric_names.rs by `UPDATE_DOCS=1 cargo test --workspace --test house docs_sync`. -->\n\n\
          | name | kind | unit | labels | description |\n|---|---|---|---|---|\n",
     );
     let mut metrics: Vec<_> = ALL.iter().collect();
