@@ -99,9 +99,12 @@ impl Pair {
                     self.numbers[producer as usize] += 1;
                     (producer, self.numbers[producer as usize])
                 });
-                let runs = |all| match *rollup == Some(all) {
-                    true => vec![0, ids.len() as u32],
-                    false => vec![],
+                let runs = |all| {
+                    if *rollup == Some(all) {
+                        vec![0, ids.len() as u32]
+                    } else {
+                        vec![]
+                    }
                 };
                 let instructions = Some(pb::Instructions {
                     replace_subject: runs(false),

@@ -95,9 +95,10 @@ fn config() -> impl Strategy<Value = pb::ShardConfig> {
             max_bytes,
             max_messages,
             max_message_bytes,
-            discard: match new {
-                true => DiscardPolicy::New as i32,
-                false => DiscardPolicy::Old as i32,
+            discard: if new {
+                DiscardPolicy::New as i32
+            } else {
+                DiscardPolicy::Old as i32
             },
         });
     (

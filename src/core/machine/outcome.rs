@@ -184,14 +184,15 @@ const ONE_OF_SUBJECTS: u64 = 1_000;
 impl PublishRejection {
     /// Returns whether a retry can succeed.
     pub fn retry(self) -> RetryClass {
-        match matches!(
+        if matches!(
             self,
             Refusal::SubjectFull { divisible: true, .. }
                 | Refusal::RollupTooLarge { divisible: true, .. }
                 | Refusal::CounterFull { divisible: true, .. }
         ) {
-            true => RetryClass::DidNotHappen,
-            false => self.reason().retry,
+            RetryClass::DidNotHappen
+        } else {
+            self.reason().retry
         }
     }
 

@@ -15,12 +15,13 @@ const ACK_WAIT_MIN_US: u64 = 100_000;
 const INACTIVE_MIN_US: u64 = 10_000_000;
 
 fn check_min(field: &str, value: u64, least: u64) -> Result<(), SpecError> {
-    match value < least {
-        true => Err(SpecError::new(
+    if value < least {
+        Err(SpecError::new(
             field,
             format!("it is {value}; at least {least} ({} ms) is needed", least / 1_000),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -46,9 +47,10 @@ pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
     check_name(&spec.name)?;
     let too_long = spec.name.len() > LABEL_BYTES_MAX;
     if too_long || spec.description.len() > DESCRIPTION_BYTES_MAX {
-        let (field, max) = match too_long {
-            true => ("name", LABEL_BYTES_MAX),
-            false => ("description", DESCRIPTION_BYTES_MAX),
+        let (field, max) = if too_long {
+            ("name", LABEL_BYTES_MAX)
+        } else {
+            ("description", DESCRIPTION_BYTES_MAX)
         };
         return Err(SpecError::new(field, format!("at most {max} bytes are allowed")));
     }
@@ -147,9 +149,10 @@ fn fields(spec: &ConsumerSpec) -> Vec<(&'static str, String)> {
         ("last_per_subject", spec.last_per_subject.to_string()),
         (
             "filters",
-            match spec.filters.is_empty() {
-                true => "all".into(),
-                false => spec.filters.join(","),
+            if spec.filters.is_empty() {
+                "all".into()
+            } else {
+                spec.filters.join(",")
             },
         ),
         ("ack", word(spec.ack().as_str_name(), "ACK_POLICY_")),

@@ -514,9 +514,10 @@ pub fn apply_mask<S: AsRef<str>>(
             "allow_rollup" => spec.allow_rollup = wanted.allow_rollup,
             "allow_schedules" => spec.allow_schedules = wanted.allow_schedules,
             other => {
-                let why = match FIXED.contains(&other.split('.').next().unwrap_or(other)) {
-                    true => "it is immutable after the stream is created",
-                    false => "there is no such field",
+                let why = if FIXED.contains(&other.split('.').next().unwrap_or(other)) {
+                    "it is immutable after the stream is created"
+                } else {
+                    "there is no such field"
                 };
                 return Err(SpecError::new(
                     other,

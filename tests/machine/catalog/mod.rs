@@ -1,8 +1,8 @@
-//! DESCRIBE THIS MODULE.
+//! Tests of the catalog: nodes, Raft groups and streams.
 
-pub(super) mod membership;
-pub(super) mod node_removal;
-pub(super) mod pools;
-pub(super) mod rescue;
-pub(super) mod reuse;
-pub(super) mod streams;
+mod membership;
+mod node_removal;
+mod pools;
+mod rescue;
+mod reuse;
+mod streams;

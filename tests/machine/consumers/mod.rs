@@ -1,11 +1,11 @@
 //! Checks a shard's consumers against a model that tracks the state of each message.
 
-pub(super) mod acks;
-pub(super) mod cleanup;
+mod acks;
+mod cleanup;
 mod fairness;
-pub(super) mod filters;
-pub(super) mod ownership;
-pub(super) mod pacing;
+mod filters;
+mod ownership;
+mod pacing;
 
 use std::collections::BTreeMap;
 
@@ -58,9 +58,10 @@ struct Model {
 
 impl Model {
     fn failed(&self, attempt: u32, from: u64) -> MessageState {
-        match self.max_deliver > 0 && attempt >= self.max_deliver {
-            true => MessageState::Dead,
-            false => MessageState::Waiting { from, attempt },
+        if self.max_deliver > 0 && attempt >= self.max_deliver {
+            MessageState::Dead
+        } else {
+            MessageState::Waiting { from, attempt }
         }
     }
 

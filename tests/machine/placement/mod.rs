@@ -6,8 +6,8 @@
 mod faults;
 mod leaders;
 mod maintenance;
-pub(super) mod reports;
-pub(super) mod world;
+mod reports;
+mod world;
 
 use mainstem::control::placement::{Action, GroupReport, NodeReport, Reports, Step, plan};
 use mainstem::machine::placement::{ClusterShape, NodeShape, Nodes, Request, place};
@@ -19,7 +19,6 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::FileFailurePersistence;
 
 use crate::support::cpu_time;
-use world;
 use world::scenario::{ZONES, run_scenario, scenario};
 use world::{Change, World};
 
@@ -287,9 +286,10 @@ fn planner_handles_ten_thousand_groups() {
     for group in &groups {
         let ids = group.replicas.iter().map(|replica| ReplicaId::new(replica.replica_id));
         // Skew the leaders of the first tenth of the groups.
-        let leader = match group.group_id < 1_000 {
-            true => group.replicas.iter().max_by_key(|replica| replica.node_id).unwrap(),
-            false => &group.replicas[0],
+        let leader = if group.group_id < 1_000 {
+            group.replicas.iter().max_by_key(|replica| replica.node_id).unwrap()
+        } else {
+            &group.replicas[0]
         };
         let report = GroupReport {
             leader: ReplicaId::new(leader.replica_id),

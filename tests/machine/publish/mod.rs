@@ -1,7 +1,7 @@
-//! DESCRIBE THIS MODULE.
+//! Tests of publishing: deduplication, stream restrictions, counters and rollups.
 
-pub(super) mod counters;
-pub(super) mod guards;
-pub(super) mod message_ids;
-pub(super) mod producers;
-pub(super) mod rollup;
+mod counters;
+mod guards;
+mod message_ids;
+mod producers;
+mod rollup;

@@ -143,9 +143,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 fn limits() -> impl Strategy<Value = Limits> {
     (prop::option::of(1..6u64), any::<bool>()).prop_map(|(max_messages, new)| Limits {
         max_messages,
-        discard: match new {
-            true => DiscardPolicy::New as i32,
-            false => DiscardPolicy::Old as i32,
+        discard: if new {
+            DiscardPolicy::New as i32
+        } else {
+            DiscardPolicy::Old as i32
         },
         ..Limits::default()
     })

@@ -130,9 +130,10 @@ impl World {
         if rng.percent(schedule.doubled) {
             links.late.push((from, to, message.clone()));
         }
-        match rng.percent(schedule.late) {
-            true => links.late.push((from, to, message)),
-            false => links.prompt.push_back((from, to, message)),
+        if rng.percent(schedule.late) {
+            links.late.push((from, to, message))
+        } else {
+            links.prompt.push_back((from, to, message))
         }
     }
 
@@ -217,9 +218,10 @@ impl World {
         if epochs.common(tail, copy.machine.epochs(), end) != Some(tail) || (tail == end && floor == Sequence::FIRST) {
             return None;
         }
-        let batches = match self.links.is_mended {
-            true => usize::MAX,
-            false => self.rng.pick(&[1, 2, 4, usize::MAX]),
+        let batches = if self.links.is_mended {
+            usize::MAX
+        } else {
+            self.rng.pick(&[1, 2, 4, usize::MAX])
         };
         let mut part = copy.part(tail, batches);
         // The floor is sent with the last batch, unless all of the mirror's messages are below it.

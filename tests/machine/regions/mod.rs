@@ -12,7 +12,7 @@ mod injected_bugs;
 mod invariants;
 mod messages;
 mod schedule;
-pub(super) mod takeover;
+mod takeover;
 mod world;
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! DESCRIBE THIS MODULE.
+//! Tests of retention: TTLs, per-subject limits, and the bound on the work of an entry.
 
-pub(super) mod bounded_work;
-pub(super) mod per_subject;
-pub(super) mod ttl;
+mod bounded_work;
+mod per_subject;
+mod ttl;

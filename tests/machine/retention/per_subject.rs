@@ -44,9 +44,10 @@ fn run_history(seed: u64) {
         // Some histories have one level, and some an upgrade.
         replica.level = if time > seed % 90 { 3 } else { 2 };
         cold.level = replica.level;
-        let count = match rng.random_bool(0.5) {
-            true => 1,
-            false => rng.random_range(1..150),
+        let count = if rng.random_bool(0.5) {
+            1
+        } else {
+            rng.random_range(1..150)
         };
         let records: Vec<Record> = (0..count).map(|_| record(&mut rng)).collect();
         let parts = records.chunks(rng.random_range(1..80));

@@ -219,9 +219,10 @@ impl Naive {
         match answer {
             ItemOutcome::Stored(stored) => ItemOutcome::Stored(StoredItem {
                 tail,
-                duplicates: match stored.last.get() >= self.floor() {
-                    true => unknown(stored.duplicates),
-                    false => vec![],
+                duplicates: if stored.last.get() >= self.floor() {
+                    unknown(stored.duplicates)
+                } else {
+                    vec![]
                 },
                 whole_duplicate: true,
                 ..stored

@@ -350,9 +350,10 @@ impl ConsumerState {
 
     /// Returns whether the consumer may read past `next`.
     fn can_read_more(&self) -> bool {
-        let has_room = match self.is_keyed() {
-            true => self.runs.new_messages() < READ_AHEAD_MAX || self.is_blocked_by_keys(),
-            false => self.delivery_capacity() > 0,
+        let has_room = if self.is_keyed() {
+            self.runs.new_messages() < READ_AHEAD_MAX || self.is_blocked_by_keys()
+        } else {
+            self.delivery_capacity() > 0
         };
         has_room && self.runs.len() < RUNS_MAX
     }
@@ -412,9 +413,10 @@ impl ConsumerState {
     /// For a filtered consumer that is not keyed, the client's node enforces the limit instead, because claimed
     /// messages may not match the filters.
     fn deliveries_max(&self) -> u32 {
-        match self.spec().filters.is_empty() || self.is_keyed() {
-            true => self.spec().max_deliver,
-            false => 0,
+        if self.spec().filters.is_empty() || self.is_keyed() {
+            self.spec().max_deliver
+        } else {
+            0
         }
     }
 

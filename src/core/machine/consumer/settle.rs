@@ -188,9 +188,10 @@ impl ConsumerState {
             if middle < end {
                 self.runs.change(middle..end, |_, run| {
                     // For a filtered consumer, the client's node dead-letters messages that have no attempts left.
-                    Some(match has_filters && limit > 0 && run.attempt >= limit {
-                        true => unseen_run(run),
-                        false => returned(run, TimeUs::new(0), 0),
+                    Some(if has_filters && limit > 0 && run.attempt >= limit {
+                        unseen_run(run)
+                    } else {
+                        returned(run, TimeUs::new(0), 0);
                     })
                 });
             }
@@ -289,9 +290,10 @@ fn abandoned(run: Run, from: TimeUs, max_deliver: u32, tracked_limit: Option<u32
 
 /// Requeues an unacknowledged run, or makes it a dead letter if it has reached `max_deliver`.
 pub(super) fn returned(run: Run, from: TimeUs, max_deliver: u32) -> Run {
-    let state = match max_deliver > 0 && run.attempt >= max_deliver {
-        true => RunState::Dead,
-        false => RunState::Waiting { from },
+    let state = if max_deliver > 0 && run.attempt >= max_deliver {
+        RunState::Dead
+    } else {
+        RunState::Waiting { from }
     };
     Run { state, ..run }
 }

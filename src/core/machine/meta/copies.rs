@@ -50,12 +50,13 @@ fn quarantine_spec(spec: &StreamSpec, name: &str) -> StreamSpec {
 impl MetaMachine {
     fn stream_at_revision(&self, stream_id: &str, base_revision: u64) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
         let stream = self.by_id(stream_id)?;
-        match stream.revision == base_revision && is_live(&stream) {
-            true => Ok(stream),
-            false => Err(MetaRejection::RevisionMismatch {
+        if stream.revision == base_revision && is_live(&stream) {
+            Ok(stream)
+        } else {
+            Err(MetaRejection::RevisionMismatch {
                 name: spec_of(&stream).name.clone(),
                 actual: Revision::new(stream.revision),
-            }),
+            })
         }
     }
 

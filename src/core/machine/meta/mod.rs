@@ -343,9 +343,10 @@ impl MetaMachine {
         if is_live(&stream) {
             self.index(&stream);
         }
-        match is_updating(&stream) {
-            true => self.updating.insert(id),
-            false => self.updating.remove(&id),
+        if is_updating(&stream) {
+            self.updating.insert(id)
+        } else {
+            self.updating.remove(&id)
         };
         stream
     }

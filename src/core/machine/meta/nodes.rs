@@ -80,9 +80,12 @@ impl MetaMachine {
         self.check_join(join)?;
         let id = NodeId::new(join.node_id);
         let known = self.nodes.get(&id);
-        let or = |given: &String, known: Option<&String>| match given.is_empty() {
-            true => known.cloned().unwrap_or_default(),
-            false => given.clone(),
+        let or = |given: &String, known: Option<&String>| {
+            if given.is_empty() {
+                known.cloned().unwrap_or_default()
+            } else {
+                given.clone()
+            }
         };
         let mut record = pb::NodeRecord {
             node_id: join.node_id,

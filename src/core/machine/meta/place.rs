@@ -62,25 +62,23 @@ impl MetaMachine {
         }
         let mut placements = Vec::with_capacity(spec.shards as usize);
         for index in 0..spec.shards {
-            let group_id = match spec.dedicated {
-                true => {
-                    let group = builder.create_group(cluster, false);
-                    let is_incomplete = group.replicas.len() < spec.replicas as usize;
-                    let exceeds_limit =
-                        |load: &DedicatedLoad| is_incomplete || !load.fits(self.present_nodes().count());
-                    if builder.dedicated.as_ref().is_some_and(exceeds_limit) {
-                        return Err(limit_reached());
-                    }
-                    let id = GroupId::new(group.group_id);
-                    chosen.insert(id, group);
-                    id
+            let group_id = if spec.dedicated {
+                let group = builder.create_group(cluster, false);
+                let is_incomplete = group.replicas.len() < spec.replicas as usize;
+                let exceeds_limit = |load: &DedicatedLoad| is_incomplete || !load.fits(self.present_nodes().count());
+                if builder.dedicated.as_ref().is_some_and(exceeds_limit) {
+                    return Err(limit_reached());
                 }
-                false => chosen
+                let id = GroupId::new(group.group_id);
+                chosen.insert(id, group);
+                id
+            } else {
+                chosen
                     .values()
                     .map(|group| (group.shards, GroupId::new(group.group_id)))
                     .min()
                     .map(|(_, id)| id)
-                    .expect("the pool has a group"),
+                    .expect("the pool has a group")
             };
             let group = chosen.get_mut(&group_id).expect("just chosen");
             group.shards += 1;
@@ -178,9 +176,10 @@ impl MetaMachine {
                 ..Request::default()
             };
             let is_kept = wanted_replicas(&group) == 1;
-            let nodes = match is_kept {
-                true => place(&node_shapes(self, unreachable), &request).nodes,
-                false => Vec::new(),
+            let nodes = if is_kept {
+                place(&node_shapes(self, unreachable), &request).nodes
+            } else {
+                Vec::new()
             };
             if is_kept && nodes.is_empty() {
                 continue;

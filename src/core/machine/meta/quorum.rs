@@ -29,16 +29,17 @@ impl MetaMachine {
         let check = |what: String, voters: Vec<u64>| {
             let needed = voters.len() / 2 + 1;
             let left = voters.iter().filter(|id| **id != node.node_id && !rests(**id)).count();
-            match voters.contains(&node.node_id) && voters.len() > needed && left < needed {
-                false => Ok(()),
-                true => Err(MetaRejection::WouldBreakQuorum {
+            if voters.contains(&node.node_id) && voters.len() > needed && left < needed {
+                Err(MetaRejection::WouldBreakQuorum {
                     what: format!(
                         "{} is also in maintenance (undrain it first): with both nodes offline, {what}",
                         other.name
                     ),
                     live: left as u32,
                     needed: needed as u32,
-                }),
+                })
+            } else {
+                Ok(())
             }
         };
         let meta = self.cluster.as_ref().and_then(|cluster| cluster.meta.as_ref());
@@ -80,13 +81,14 @@ impl MetaMachine {
             let live = self.present_nodes().filter(others).count() as u32;
             // Removing the voter needs a majority of all current voters, and the voter itself no longer contributes.
             let needed = (voters.len() as u32) / 2 + 1;
-            match live < needed {
-                false => Ok(()),
-                true => Err(MetaRejection::WouldBreakQuorum {
+            if live < needed {
+                Err(MetaRejection::WouldBreakQuorum {
                     what: "the catalog".into(),
                     live,
                     needed,
-                }),
+                })
+            } else {
+                Ok(())
             }
         };
         check(&meta.voters)?;
@@ -110,9 +112,10 @@ impl MetaMachine {
         remove: &pb::RemoveNode,
     ) -> Result<(), MetaRejection> {
         let mut held = 0;
-        let used = match remove.force && !remove.accept_loss {
-            true => self.shards_in_use(|stream| is_live(stream) || (remove.keep_removed && !stream.doomed)),
-            false => ShardsInUse::new(),
+        let used = if remove.force && !remove.accept_loss {
+            self.shards_in_use(|stream| is_live(stream) || (remove.keep_removed && !stream.doomed))
+        } else {
+            ShardsInUse::new()
         };
         let holds_data = |group: &pb::GroupRecord| self.holds_data(group, &used);
         for group in self.groups.values() {
@@ -132,13 +135,14 @@ impl MetaMachine {
                 let live = voters.iter().copied().filter(|r| !here(r)).filter(reached).count() as u32;
                 // The change that replaces it needs a majority of the current voters.
                 let needed = voters.len() as u32 / 2 + 1;
-                match votes && live < needed {
-                    false => Ok(()),
-                    true => Err(MetaRejection::WouldBreakQuorum {
+                if votes && live < needed {
+                    Err(MetaRejection::WouldBreakQuorum {
                         what: describe_group(group, &used),
                         live,
                         needed,
-                    }),
+                    })
+                } else {
+                    Ok(())
                 }
             };
             // A group without a shard holds nothing that could be lost.
@@ -177,9 +181,10 @@ impl MetaMachine {
     /// Returns whether a group holds data that is still needed. From cluster version 2, data of removed streams does
     /// not count.
     fn holds_data(&self, group: &pb::GroupRecord, used: &ShardsInUse<'_>) -> bool {
-        match self.cluster_version() >= 2 {
-            true => used.contains_key(&group.group_id),
-            false => group.shards > 0,
+        if self.cluster_version() >= 2 {
+            used.contains_key(&group.group_id)
+        } else {
+            group.shards > 0
         }
     }
 

@@ -38,9 +38,10 @@ pub fn shards_behind(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::Sha
 impl MetaMachine {
     /// Returns the value of `loosened_revision` after an update of the stream.
     pub(super) fn next_loosened_revision(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
-        match self.checks_revisions() && (is_looser(old, new) || stream.rescued_revision != 0) {
-            true => stream.next_revision(),
-            false => stream.loosened_revision,
+        if self.checks_revisions() && (is_looser(old, new) || stream.rescued_revision != 0) {
+            stream.next_revision()
+        } else {
+            stream.loosened_revision
         }
     }
 }

@@ -143,9 +143,10 @@ impl MetaMachine {
     /// stays unchanged for a stream that was never active, because no node can have a stale view of such a stream.
     pub(super) fn next_publish_revision(&self, stream: &pb::StreamRecord) -> u64 {
         let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
-        match was_active && self.checks_revisions() {
-            true => stream.next_revision(),
-            false => stream.publish_revision,
+        if was_active && self.checks_revisions() {
+            stream.next_revision()
+        } else {
+            stream.publish_revision
         }
     }
 

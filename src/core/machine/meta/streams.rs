@@ -38,14 +38,15 @@ impl MetaMachine {
                 });
             }
             let current = spec_of(stream);
-            let asked = match create.copy.is_some() {
+            let asked = if create.copy.is_some() {
                 // A mirror takes all other settings from its origin.
-                true => StreamSpec {
+                StreamSpec {
                     replicas: spec.replicas,
                     placement: spec.placement.clone(),
                     ..current.clone()
-                },
-                false => spec::keeping_ids_max(spec, current),
+                }
+            } else {
+                spec::keeping_ids_max(spec, current)
             };
             return match spec::difference(current, &asked) {
                 None => Ok(MetaOutcome::StreamExisted(stream.clone())),

@@ -33,10 +33,7 @@ impl Epochs {
     }
 
     fn all(&self) -> &[EpochStart] {
-        match self.0.is_empty() {
-            true => &[FIRST],
-            false => &self.0,
-        }
+        if self.0.is_empty() { &[FIRST] } else { &self.0 }
     }
 
     /// Returns all epochs, oldest first.

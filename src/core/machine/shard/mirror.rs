@@ -303,9 +303,10 @@ impl ShardMachine {
             // The digest must match the batch as it was sent. Deleted messages may have been erased, and counters and
             // transforms rewrite batches.
             let is_as_sent = !self.config.counters && !self.config.renames;
-            let digest = match deleted.is_empty() && is_as_sent {
-                true => Digest::of_batch(&batch.batch),
-                false => Digest::UNKNOWN,
+            let digest = if deleted.is_empty() && is_as_sent {
+                Digest::of_batch(&batch.batch)
+            } else {
+                Digest::UNKNOWN
             };
             // Expire producers as the origin did, because one of them may have restarted with a lower epoch.
             let (shard, idle_us) = (self.shard, self.config.producer_idle_us);
@@ -344,9 +345,10 @@ impl ShardMachine {
         let start = self.head_base(view, work)?;
         for deleted in deleted {
             let base = Sequence::new(deleted.base);
-            let batch = match base < self.tail {
-                true => self.batch_at_or_before(view, base)?,
-                false => None,
+            let batch = if base < self.tail {
+                self.batch_at_or_before(view, base)?
+            } else {
+                None
             };
             let Some(batch) = batch.filter(|batch| batch.base == base && batch.end() > self.floor) else {
                 continue;

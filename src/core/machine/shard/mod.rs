@@ -7,11 +7,11 @@ mod consumers;
 mod epochs;
 mod guards;
 mod ids;
-pub(super) mod lookup;
+mod lookup;
 mod mirror;
 mod moving;
 mod publish;
-pub(super) mod retention;
+mod retention;
 mod schedules;
 
 use std::collections::BTreeMap;
@@ -198,9 +198,10 @@ impl ShardMachine {
 
     /// Returns the configured first sequence. A mirror ignores it and starts where its origin does.
     fn first(&self) -> Sequence {
-        match self.config.follows {
-            true => Sequence::FIRST,
-            false => Sequence::new(self.config.first_sequence.max(1)),
+        if self.config.follows {
+            Sequence::FIRST
+        } else {
+            Sequence::new(self.config.first_sequence.max(1))
         }
     }
 
@@ -390,9 +391,10 @@ impl ShardMachine {
         // Use the entry's time rather than the shard's clock, so that messages do not expire early if an earlier
         // leader's clock was ahead.
         let is_current = level < 2 || expire.revision == 0 || expire.revision == self.revision.get();
-        let aged = match is_current {
-            true => self.expire_aged(view, sink, time, &mut work, &mut emptied)?,
-            false => Trimmed::default(),
+        let aged = if is_current {
+            self.expire_aged(view, sink, time, &mut work, &mut emptied)?
+        } else {
+            Trimmed::default()
         };
         let before = self.messages;
         let more_timed = self.at_level(level, |shard| {

@@ -381,9 +381,10 @@ impl ShardMachine {
                     ViewError(format!("shard {shard}: message {at} cannot be delivered: {error}"))
                 })?;
             }
-            match is_current && wait.repeats {
-                true => push_sequence(&mut processed.repeating, at),
-                false => processed.gone.push((at, record.subject.to_owned())),
+            if is_current && wait.repeats {
+                push_sequence(&mut processed.repeating, at)
+            } else {
+                processed.gone.push((at, record.subject.to_owned()))
             }
         }
         quota.finish(work);

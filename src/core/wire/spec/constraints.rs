@@ -75,12 +75,13 @@ fn check_transform(spec: &StreamSpec) -> Result<(), SpecError> {
         return reject(format!("no subject of the stream matches {:?}", filter.as_str()));
     }
     let output = parse(&transform.subject)?;
-    match subjects.iter().any(|subject| subject.covers(&output)) {
-        true => Ok(()),
-        false => reject(format!(
+    if subjects.iter().any(|subject| subject.covers(&output)) {
+        Ok(())
+    } else {
+        reject(format!(
             "{:?} is not a subject of the stream: add it to the stream's subjects, or choose one of them",
             transform.subject
-        )),
+        ))
     }
 }
 

@@ -212,9 +212,10 @@ impl World {
         for (id, seen) in &self.seen {
             let report = NodeReport {
                 last_seen: TimeUs::new(*seen),
-                damaged: match self.is_up(id.get()) {
-                    true => self.damaged.clone(),
-                    false => BTreeSet::new(),
+                damaged: if self.is_up(id.get()) {
+                    self.damaged.clone()
+                } else {
+                    BTreeSet::new()
                 },
                 purged: self
                     .purged
@@ -338,9 +339,10 @@ impl World {
                 if let Some(away) = record.replicas.iter().find(|replica| !self.can_seal(replica)) {
                     // The node's death has not been detected yet, so the request goes unanswered.
                     let seen = self.seen.get(&NodeId::new(away.node_id)).copied().unwrap_or(0);
-                    return match self.now - seen <= LIVENESS_TIMEOUT_US {
-                        true => Ok(()),
-                        false => Err(format!("{action}: r{} cannot seal", away.replica_id)),
+                    return if self.now - seen <= LIVENESS_TIMEOUT_US {
+                        Ok(())
+                    } else {
+                        Err(format!("{action}: r{} cannot seal", away.replica_id))
                     };
                 }
                 let raft = self.rafts.get_mut(from).unwrap();

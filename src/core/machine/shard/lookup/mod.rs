@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! Finds the messages of a subject through the subject index.
 
 pub(crate) mod cache;
 pub(crate) mod history;

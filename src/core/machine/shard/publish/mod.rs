@@ -334,14 +334,15 @@ impl ShardMachine {
         let is_other = item.stream_revision > revision || (item.divisible && item.stream_revision < revision);
         let checked = checked.map_err(|refusal| {
             let is_limit = matches!(refusal, Refusal::MessageTooLarge { .. } | Refusal::TooManyIds { .. });
-            match entry.level >= 2
+            if entry.level >= 2
                 && is_other
                 && (is_limit || (item.divisible && refusal == PublishRejection::LargerThanStream))
             {
-                true => PublishRejection::StreamChanged {
+                PublishRejection::StreamChanged {
                     revision: self.revision.get(),
-                },
-                false => refusal,
+                }
+            } else {
+                refusal
             }
         });
         Ok(match checked {
@@ -377,9 +378,10 @@ impl ShardMachine {
         scratch.groups.reserve(view.len() as usize);
         scratch.sizes.clear();
         scratch.sizes.reserve(view.len() as usize);
-        let max = match replaces_existing(item) {
-            true => u64::MAX,
-            false => self.bounds.message_bytes_max,
+        let max = if replaces_existing(item) {
+            u64::MAX
+        } else {
+            self.bounds.message_bytes_max
         };
         let with_ids = self.config.duplicate_window_us > 0;
         let mut next = self.tail;

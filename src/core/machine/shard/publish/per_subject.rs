@@ -44,9 +44,10 @@ impl ShardMachine {
         for (subject, all, size) in subjects.sorted() {
             // In a mirrored entry, some messages may have been deleted before they arrived.
             let is_deleted = |offset: &u32| self.is_deleted_now(base.plus(u64::from(*offset)));
-            let offsets: Cow<'_, [u32]> = match !self.written.holes.is_empty() && all.iter().any(is_deleted) {
-                true => all.iter().copied().filter(|offset| !is_deleted(offset)).collect(),
-                false => all.into(),
+            let offsets: Cow<'_, [u32]> = if !self.written.holes.is_empty() && all.iter().any(is_deleted) {
+                all.iter().copied().filter(|offset| !is_deleted(offset)).collect()
+            } else {
+                all.into()
             };
             let (old, new) = offsets.split_at(offsets.len().saturating_sub(max));
             gone.extend(old.iter().map(|offset| single(base.plus(u64::from(*offset)))));

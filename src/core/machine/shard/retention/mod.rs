@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! Deletes messages by size limit, age, TTL or purge, with a bound on the work of each log entry.
 
 pub(crate) mod deadlines;
 pub(crate) mod erase;

@@ -222,9 +222,10 @@ impl ShardMachine {
         to: Sequence,
         mut each: impl FnMut(Sequence, u32, &str),
     ) -> Result<(), ViewError> {
-        let holes = match self.has_holes() {
-            true => self.holes(view, batch.base)?,
-            false => vec![],
+        let holes = if self.has_holes() {
+            self.holes(view, batch.base)?
+        } else {
+            vec![]
         };
         let mut holes = holes.into_iter().peekable();
         let mut rejected = batch.rejected.iter().copied().peekable();
