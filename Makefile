@@ -9,7 +9,7 @@ export CARGO_TARGET_DIR ?= $(HOME)/.cache/mainstem/target
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 ifneq (,$(shell command -v ccache 2>/dev/null))
-# Unless they were set from outside: `make` has defaults of its own.
+# Keep a compiler that the caller has chosen. `make` defines CC and CXX by default, so `?=` would not work.
 ifeq ($(origin CC),default)
 export CC := ccache gcc
 endif
@@ -52,14 +52,14 @@ OPTIONS ?=
 
 .PHONY: help deps env build build-dev install demo demo-regions test test-computing test-waiting test-python test-upgrade check tidy fix bench torture clean-data
 
-help: ## These lines
+help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
 
-deps: ## Check what is needed, install what is missing (as root on Debian), else say what to install
+deps: ## Check the build dependencies, and install missing ones when run as root on Debian
 	@deploy/deps.sh
 	@$(ROCKSDB_STEP)
 
-env: ## What `cargo` needs to build the same by hand: eval "$$(make env)"
+env: ## Print the environment for running `cargo` directly: eval "$$(make env)"
 	@echo 'export CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" CC="$(CC)" CXX="$(CXX)"'
 	@echo '$(ROCKSDB_ENV)'
 
@@ -77,7 +77,7 @@ install: build ## Install the optimised binary in ~/.local/bin, or under another
 	@strip -o "$(MAINSTEM).stripped" "$(MAINSTEM)"
 	@install -m 755 "$(MAINSTEM).stripped" "$(PREFIX)/bin/mainstem"
 	@echo "installed $(PREFIX)/bin/mainstem"
-	@[[ ":$$PATH:" == *":$(PREFIX)/bin:"* ]] || echo "that is not in your PATH yet: export PATH=\"$(PREFIX)/bin:\$$PATH\""
+	@[[ ":$$PATH:" == *":$(PREFIX)/bin:"* ]] || echo "add it to your PATH: export PATH=\"$(PREFIX)/bin:\$$PATH\""
 
 DEV_NOTICE := @[[ -n "$(PROGRAM)" ]] || echo '  This demo used the unoptimised test build. `make install` puts a much faster one into $(PREFIX)/bin.'
 
@@ -91,26 +91,27 @@ demo-regions: $(if $(PROGRAM),,build-dev) ## Mirror a stream, lose a region and 
 
 CARGO_TEST := env -u MAKEFLAGS -u MFLAGS cargo test --locked --workspace --no-fail-fast
 TEST_PROGRAMS := $(patsubst tests/%/main.rs,%,$(wildcard tests/*/main.rs)) $(basename $(notdir $(wildcard tests/faults/tests/*.rs)))
-# These only compute, and depend on no clock: they get the processor time that the others leave, and report at their end.
+# These tests are CPU-bound and do not depend on real time. They run at low priority beside the others, and print their
+# output when they finish.
 COMPUTING := machine simulation
 
-test: deps ## Everything that must pass
+test: deps ## Run all tests
 	$(CARGO_TEST) --no-run
 	$(MAKE) --jobs=2 --keep-going test-computing test-waiting
 
-# One test compares two runs, which have differed when they were starved of processor time.
+# The determinism tests compare two runs. They keep normal priority, because they have failed under CPU starvation.
 test-computing:
-	said=$$({ $(CARGO_TEST) --test simulation the_same_seed && \
-	    nice -n 19 $(CARGO_TEST) $(addprefix --test ,$(COMPUTING)) -- --skip the_same_seed; } 2>&1) || { echo "$$said"; exit 1; }; echo "$$said"
+	output=$$({ $(CARGO_TEST) --test simulation same_seed && \
+	    nice -n 19 $(CARGO_TEST) $(addprefix --test ,$(COMPUTING)) -- --skip same_seed; } 2>&1) || { echo "$$output"; exit 1; }; echo "$$output"
 
-# These mostly wait for their processes: more at a time than there are processors.
+# These tests mostly wait for server processes, so they run with more threads than there are cores.
 test-waiting: export RUST_TEST_THREADS ?= $(shell echo $$(($$(nproc) * 2)))
 test-waiting:
 	$(CARGO_TEST) --lib --bins $(addprefix --test ,$(filter-out $(COMPUTING),$(TEST_PROGRAMS)))
 	$(CARGO_TEST) --doc
 	$(MAKE) test-python
 
-test-python: ## Only the Python client, against the program that `make test` has built
+test-python: ## Test the Python client and the manual against the binary from `make test`
 	MAINSTEM_PROGRAM="$(MAINSTEM_DEV)" MAINSTEM_SCENARIO_WORKER="$(CARGO_TARGET_DIR)/debug/examples/scenario-worker" src/python/check.sh
 
 # Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
@@ -122,17 +123,17 @@ $(CARGO_TARGET_DIR)/released-%/mainstem: | deps
 test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) ## Upgrade a cluster of each release node by node, under load
 	for binary in $^; do MAINSTEM_RELEASED="$$binary" $(CARGO_TEST) --test cluster -- upgrade:: --ignored --nocapture; done
 
-check: deps ## Formatting, lints, rules of the house, documentation; changes nothing
+check: deps ## Check formatting, lints and API documentation
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- -D warnings
-	cargo check --locked --package mainstem-client # with its own features: users have no others
+	cargo check --locked --package mainstem-client # without the features that other crates enable
 	cargo test --locked --workspace --quiet --test house tidy::
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --document-private-items
 
-tidy: ## Only the rules of the house
+tidy: ## Check only the project's own lint rules
 	cargo test --locked --workspace --test house tidy::
 
-fix: ## Format, and apply what clippy can
+fix: ## Format the code and apply clippy's suggestions
 	cargo fmt --all
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
@@ -141,11 +142,11 @@ bench: deps ## Run all benchmarks, or one: make bench FIGURE=name
 	cargo build --release --locked --workspace
 	"$(CARGO_TARGET_DIR)/release/mainstem-bench" $(if $(FIGURE),--figure "$(FIGURE)") $(OPTIONS)
 
-torture: build ## Crash rounds, fault schedules of clusters, simulated clusters: make torture ROUNDS=100 SCHEDULES=200 SEEDS=500 SEED=7
+torture: build ## Run the long randomized tests: make torture ROUNDS=100 SCHEDULES=200 SEEDS=500 SEED=7
 	ROUNDS=$(ROUNDS) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test node -- torture:: --nocapture --test-threads=1
 	ROUNDS=$(ROUNDS) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test injection -- --nocapture
 	ROUNDS=$(SCHEDULES) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test cluster -- random_schedules --include-ignored --nocapture
 	SEEDS=$(SEEDS) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test simulation -- --nocapture --test-threads=1
 
-clean-data: ## Remove what demos and tests that were cut short left in the temporary directory
+clean-data: ## Remove the temporary files of interrupted demos and tests
 	rm -rf -- "$${TMPDIR:-/tmp}"/mainstem-demo.* "$${TMPDIR:-/tmp}"/mainstem-test-*

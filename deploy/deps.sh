@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What building needs: the C++ compiler and libclang for RocksDB, and Rust. On Debian and Ubuntu, as root, what is
-# missing is installed; anywhere else the command to type is printed.
+# Checks the build dependencies: Rust, and a C++ compiler and libclang for RocksDB. When run as root on Debian or Ubuntu,
+# installs missing packages. Otherwise prints the command that installs them.
 set -euo pipefail
 
 if [[ "$(uname -s)" != Linux ]]; then
@@ -12,7 +12,7 @@ need_rust=1.90
 packages=()
 command -v g++ >/dev/null || packages+=(g++)
 command -v make >/dev/null || packages+=(make)
-# bindgen loads libclang at build time: the C interface. libclang-cpp, which machines have without it, is another library.
+# bindgen loads libclang at build time. The similarly named libclang-cpp is a different library and does not count.
 has_libclang() {
     local place
     for place in "${LIBCLANG_PATH:-}" /usr/lib/llvm-*/lib /usr/lib/*-linux-gnu /usr/lib64 /usr/lib /usr/local/lib; do
@@ -23,7 +23,7 @@ has_libclang() {
     [[ -f "${LIBCLANG_PATH:-}" ]]
 }
 has_libclang || packages+=(libclang-dev)
-# Not needed, but a second build of RocksDB then takes seconds.
+# ccache is optional. It speeds up repeated builds of the C and C++ dependencies.
 optional=()
 command -v ccache >/dev/null || optional+=(ccache)
 

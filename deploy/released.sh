@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the program of a former commit into FILE, with the dependencies that are compiled already.
+# Builds the `mainstem` binary of an earlier commit into FILE, reusing compiled dependencies where possible.
 #
 #   deploy/released.sh COMMIT FILE
 set -euo pipefail
@@ -10,11 +10,11 @@ root=$PWD
 tree=$(mktemp -d "${TMPDIR:-/tmp}/mainstem-released.XXXXXX")
 trap 'rm -rf -- "$tree"' EXIT
 git archive "$commit" | tar -x -C "$tree"
-# Its own profiles may be others: then all dependencies would be compiled once more.
+# Use the current profiles, because different ones would recompile every dependency.
 sed -n '/^\[profile\./,$p' "$root/Cargo.toml" >"$tree/profiles"
 sed -i '/^# One profile for everything/,$d; /^\[profile\./,$d' "$tree/Cargo.toml"
 cat "$tree/profiles" >>"$tree/Cargo.toml"
-# Under the same version cargo would take what it has generated from today's protocol for this one's, and the other way round.
+# Change the version, so that Cargo does not share generated protocol code between the two commits.
 sed -i "0,/^version = \"\(.*\)\"/s//version = \"\1+$commit\"/" "$tree/Cargo.toml"
 sed -i "/^name = \"mainstem\"$/{n;s/\"$/+$commit\"/}" "$tree/Cargo.lock"
 (cd "$tree" && cargo build --locked --workspace)

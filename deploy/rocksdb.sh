@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.."
 
 export PATH="$PATH:$HOME/.cargo/bin"
 cargo fetch --locked
-# Where cargo has put the sources of a crate.
+# Prints the directory of a crate's sources in Cargo's registry.
 sources() {
     local version found
     version=$(awk -v name="\"$1\"" '$1 == "name" { is = $3 == name } $1 == "version" && is { gsub("\"", "", $3); print $3 }' Cargo.lock)
@@ -52,7 +52,7 @@ grep -E "$cold" "$work/all" >"$work/cold"
 split --number=l/6 --numeric-suffixes --additional-suffix=.cc "$work/hot" "$work/hot"
 split --number=l/3 --numeric-suffixes --additional-suffix=.cc "$work/cold" "$work/cold"
 
-echo "compiling RocksDB, once for this machine: about 5 minutes on two cores"
+echo "compiling RocksDB; this takes a few minutes and happens only once"
 {
     for unit in "$work"/hot*.cc; do printf '%s\0' -O2 "$unit" -o "$unit.o"; done
     for unit in "$work"/cold*.cc; do printf '%s\0' -O0 "$unit" -o "$unit.o"; done
