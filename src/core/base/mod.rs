@@ -20,6 +20,7 @@ pub use budget::{ByteBudget, BytePermit};
 pub use clock::{Clock, ManualClock};
 pub use error_chain::error_chain;
 pub use mailbox::mailbox;
+pub use mainstem_client::backoff::Backoff;
 pub use mainstem_client::retry::{self, RetryClass};
 pub use principal::Principal;
 pub use reason::Reason;

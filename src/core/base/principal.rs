@@ -15,6 +15,8 @@ pub enum Principal {
         /// The subject alternative names (DNS names, e-mail addresses, URIs), as written in the certificate.
         names: Vec<String>,
     },
+    /// A linked cluster that forwarded the request through the gateway.
+    Cluster { name: String },
 }
 
 impl fmt::Display for Principal {
@@ -22,6 +24,7 @@ impl fmt::Display for Principal {
         match self {
             Principal::Anonymous => f.write_str("anonymous"),
             Principal::Certificate { subject, .. } => write!(f, "certificate:{subject}"),
+            Principal::Cluster { name } => write!(f, "cluster:{name}"),
         }
     }
 }

@@ -1,9 +1,31 @@
 //! The error reasons that the server can return. The table in `docs/reference/errors.md` is generated from this list,
 //! which must stay sorted.
 
-use tonic::Code;
-
 use super::RetryClass;
+
+/// The broad category of an error, which each frontend maps to a status of its own protocol.
+///
+/// The names and numbers are those of `google.rpc.Code`. Public messages carry the number, so it must not change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(i32)]
+pub enum Code {
+    Cancelled = 1,
+    Unknown = 2,
+    InvalidArgument = 3,
+    DeadlineExceeded = 4,
+    NotFound = 5,
+    AlreadyExists = 6,
+    PermissionDenied = 7,
+    ResourceExhausted = 8,
+    FailedPrecondition = 9,
+    Aborted = 10,
+    OutOfRange = 11,
+    Unimplemented = 12,
+    Internal = 13,
+    Unavailable = 14,
+    DataLoss = 15,
+    Unauthenticated = 16,
+}
 
 /// The machine-readable part of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
