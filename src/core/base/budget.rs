@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -29,7 +29,6 @@ struct Inner {
     name: &'static str,
     limit: usize,
     bytes: Arc<Semaphore>,
-    rejected: AtomicU64,
     waiting: AtomicUsize,
     used_gauge: metrics::Gauge,
     rejected_counter: metrics::Counter,
@@ -46,7 +45,6 @@ impl ByteBudget {
                 name,
                 limit,
                 bytes: Arc::new(Semaphore::new(limit)),
-                rejected: AtomicU64::new(0),
                 waiting: AtomicUsize::new(0),
                 used_gauge: metrics::gauge!(names::BASE_BUDGET_USED_BYTES, "budget" => name),
                 rejected_counter: metrics::counter!(names::BASE_BUDGET_REFUSALS_TOTAL, "budget" => name),
@@ -60,8 +58,7 @@ impl ByteBudget {
             .ok()
             .and_then(|count| Arc::clone(&self.inner.bytes).try_acquire_many_owned(count).ok());
         if permit.is_none() {
-            self.inner.refused.fetch_add(1, Ordering::Relaxed);
-            self.inner.refused_counter.increment(1);
+            self.inner.rejected_counter.increment(1);
         }
         permit.map(|permit| self.permit(permit))
     }
@@ -105,11 +102,6 @@ impl ByteBudget {
     /// Returns the number of callers waiting in [`ByteBudget::acquire`].
     pub fn waiting(&self) -> usize {
         self.inner.waiting.load(Ordering::Relaxed)
-    }
-
-    /// Returns how many times [`ByteBudget::try_acquire`] has failed.
-    pub fn rejections(&self) -> u64 {
-        self.inner.refused.load(Ordering::Relaxed)
     }
 
     fn permit(&self, permit: OwnedSemaphorePermit) -> BytePermit {
@@ -231,7 +223,6 @@ mod tests {
         assert_eq!((budget.used(), whole.bytes()), (100, 100));
         assert!(budget.try_acquire(1).is_none());
         assert!(budget.try_acquire(0).is_some(), "zero bytes are always available");
-        assert_eq!(budget.refusals(), 1);
         drop(whole);
         assert_eq!(budget.used(), 0);
         assert!(budget.try_acquire(101).is_none());

@@ -25,11 +25,7 @@ pub fn mailbox<T>(name: &'static str, capacity: usize) -> (Sender<T>, Receiver<T
             tx,
             shared: Arc::clone(&shared),
         },
-        Receiver {
-            rx,
-            shared,
-            batch: Vec::new(),
-        },
+        Receiver { rx, shared },
     )
 }
 
@@ -40,15 +36,6 @@ pub enum SendError<T> {
     Full(T),
     /// The receiver was closed or dropped.
     Closed(T),
-}
-
-impl<T> SendError<T> {
-    /// Returns the item that was not sent.
-    pub fn into_inner(self) -> T {
-        match self {
-            SendError::Full(item) | SendError::Closed(item) => item,
-        }
-    }
 }
 
 impl<T> fmt::Display for SendError<T> {
@@ -112,24 +99,10 @@ impl<T> Sender<T> {
         }) {
             Ok(()) => Ok(()),
             Err(TrySendError::Full(counted)) => {
-                self.shared.refused_counter.increment(1);
+                self.shared.rejected_counter.increment(1);
                 Err(SendError::Full(counted.item))
             }
             Err(TrySendError::Closed(counted)) => Err(SendError::Closed(counted.item)),
-        }
-    }
-
-    /// Sends an item, waiting for capacity. Use this only if the number of callers is itself bounded.
-    pub async fn send(&self, item: T) -> Result<(), SendError<T>> {
-        match self.tx.reserve().await {
-            Ok(slot) => {
-                slot.send(Counted {
-                    item,
-                    _guard: Guard::new(&self.shared),
-                });
-                Ok(())
-            }
-            Err(_) => Err(SendError::Closed(item)),
         }
     }
 
@@ -141,20 +114,11 @@ impl<T> Sender<T> {
                 shared: &self.shared,
             }),
             Err(TrySendError::Full(())) => {
-                self.shared.refused_counter.increment(1);
+                self.shared.rejected_counter.increment(1);
                 Err(SendError::Full(()))
             }
             Err(TrySendError::Closed(())) => Err(SendError::Closed(())),
         }
-    }
-
-    /// Waits for capacity and reserves it for one item.
-    pub async fn reserve(&self) -> Result<Slot<'_, T>, Closed> {
-        let slot = self.tx.reserve().await.map_err(|_| Closed)?;
-        Ok(Slot {
-            slot,
-            shared: &self.shared,
-        })
     }
 
     /// Returns the number of queued items.
@@ -170,16 +134,6 @@ impl<T> Sender<T> {
     /// Returns whether the receiver has been closed or dropped.
     pub fn is_closed(&self) -> bool {
         self.tx.is_closed()
-    }
-
-    /// Waits until the receiver has been closed or dropped.
-    pub async fn closed(&self) {
-        self.tx.closed().await;
-    }
-
-    /// Returns the mailbox's metric label.
-    pub fn name(&self) -> &'static str {
-        self.shared.name
     }
 }
 
@@ -224,8 +178,6 @@ impl<T> Slot<'_, T> {
 pub struct Receiver<T> {
     rx: mpsc::Receiver<Counted<T>>,
     shared: Arc<Shared>,
-    /// Kept between calls of [`Receiver::recv_many`], so that a busy mailbox does not allocate.
-    batch: Vec<Counted<T>>,
 }
 
 impl<T> Receiver<T> {
@@ -241,14 +193,6 @@ impl<T> Receiver<T> {
             Err(TryRecvError::Empty) => Ok(None),
             Err(TryRecvError::Disconnected) => Err(Closed),
         }
-    }
-
-    /// Waits for at least one item, appends up to `limit` items to `into`, and returns their number. Returns 0 once the
-    /// mailbox is closed and empty. This method is cancel safe.
-    pub async fn recv_many(&mut self, into: &mut Vec<T>, limit: usize) -> usize {
-        let count = self.rx.recv_many(&mut self.batch, limit).await;
-        into.extend(self.batch.drain(..).map(|counted| counted.item));
-        count
     }
 
     /// Stops accepting new items. Queued items can still be received.
@@ -286,26 +230,11 @@ mod tests {
         assert_eq!(rx.recv().await, Some(1));
         assert_eq!(tx.depth(), 1);
         tx.try_send(3).unwrap();
-        let mut all = Vec::new();
-        assert_eq!(rx.recv_many(&mut all, 10).await, 2);
-        assert_eq!((all, tx.depth()), (vec![2, 3], 0));
+        assert_eq!((rx.recv().await, rx.recv().await, tx.depth()), (Some(2), Some(3), 0));
         assert_eq!(rx.try_recv(), Ok(None));
         drop(tx);
         assert_eq!(rx.try_recv(), Err(Closed));
         assert_eq!(rx.recv().await, None);
-    }
-
-    #[tokio::test]
-    async fn send_waits_for_capacity() {
-        let (tx, mut rx) = mailbox("test", 1);
-        tx.send(1).await.unwrap();
-        let second = tx.send(2);
-        tokio::pin!(second);
-        assert!(futures_util::poll!(&mut second).is_pending());
-        assert_eq!(tx.depth(), 1, "a waiting sender is not counted");
-        assert_eq!(rx.recv().await, Some(1));
-        second.await.unwrap();
-        assert_eq!(rx.recv().await, Some(2));
     }
 
     #[tokio::test]
@@ -318,8 +247,8 @@ mod tests {
         assert_eq!(rx.recv().await, Some(1), "queued items can still be received");
         drop(rx);
         assert_eq!(tx.depth(), 0);
-        assert_eq!(tx.send(4).await, Err(SendError::Closed(4)));
-        assert!(tx.reserve().await.is_err());
+        assert_eq!(tx.try_send(4), Err(SendError::Closed(4)));
+        assert!(matches!(tx.try_reserve(), Err(SendError::Closed(()))));
         assert!(tx.is_closed());
     }
 

@@ -28,7 +28,7 @@ pub struct TaskFailure {
     pub reason: String,
 }
 
-/// Error returned when tasks do not finish in time. Async tasks are aborted, and blocking tasks are abandoned.
+/// Error returned when tasks do not finish in time. The tasks have been aborted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("tasks did not finish in time: {}", names.join(", "))]
 pub struct Unfinished {
@@ -128,31 +128,6 @@ impl Tasks {
         if let Some((_, abort)) = inner.live.tasks.lock().get_mut(&id) {
             *abort = Some(handle.abort_handle());
         }
-    }
-
-    /// Runs `work` on Tokio's blocking pool and returns its result. A panic is logged and reported, and yields `None`.
-    /// Blocking work cannot be aborted, so `drain` waits for it until the timeout.
-    pub async fn run_blocking<T, F>(&self, name: impl Into<Cow<'static, str>>, work: F) -> Option<T>
-    where
-        F: FnOnce() -> T + Send + 'static,
-        T: Send + 'static,
-    {
-        let inner = &*self.inner;
-        let entry = Entry::new(&inner.live, format!("{}/{}", inner.name, name.into()));
-        let failures = inner.failures.clone();
-        let handle = inner.tracker.spawn_blocking(move || {
-            let result = std::panic::catch_unwind(AssertUnwindSafe(work));
-            let name = entry.name.clone();
-            drop(entry);
-            match result {
-                Ok(value) => Some(value),
-                Err(panic) => {
-                    report(&failures, &name, format!("panicked: {}", panic_text(&*panic)));
-                    None
-                }
-            }
-        });
-        handle.await.ok().flatten()
     }
 
     /// Returns the group's cancellation token. Long-running tasks must select on it.
@@ -383,14 +358,5 @@ mod tests {
         assert!(!two.is_cancelled() && !root.is_cancelled());
         root.cancel();
         assert!(two.is_cancelled());
-    }
-
-    #[tokio::test]
-    async fn blocking_work_returns_result_or_reports_panic() {
-        let tasks = Tasks::new("node");
-        assert_eq!(tasks.run_blocking("sum", || 1 + 1).await, Some(2));
-        let none: Option<()> = tasks.run_blocking("bad", || panic!("disk on fire")).await;
-        assert_eq!(none, None);
-        assert_eq!(tasks.failed().await.reason, "panicked: disk on fire");
     }
 }
