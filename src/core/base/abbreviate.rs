@@ -19,11 +19,17 @@ mod tests {
     #[test]
     fn excess_items_are_counted() {
         let all: Vec<_> = (1..=10).map(|n| format!("g{n}")).collect();
-        assert_eq!(some_of(all[..2].iter(), 8), "g1, g2");
-        assert_eq!(some_of(all[..8].iter(), 8), "g1, g2, g3, g4, g5, g6, g7, g8");
-        assert_eq!(some_of(all.iter(), 8), "g1, g2, g3, g4, g5, g6, g7, g8 and 2 more");
+        assert_eq!(abbreviate_list(all[..2].iter(), 8), "g1, g2");
+        assert_eq!(abbreviate_list(all[..8].iter(), 8), "g1, g2, g3, g4, g5, g6, g7, g8");
+        assert_eq!(
+            abbreviate_list(all.iter(), 8),
+            "g1, g2, g3, g4, g5, g6, g7, g8 and 2 more"
+        );
         let subjects: Vec<String> = (1..=64).map(|n| format!("s{n}.>")).collect();
-        assert_eq!(some_of(subjects[..5].iter(), 5), "s1.>, s2.>, s3.>, s4.>, s5.>");
-        assert_eq!(some_of(subjects.iter(), 5), "s1.>, s2.>, s3.>, s4.>, s5.> and 59 more");
+        assert_eq!(abbreviate_list(subjects[..5].iter(), 5), "s1.>, s2.>, s3.>, s4.>, s5.>");
+        assert_eq!(
+            abbreviate_list(subjects.iter(), 5),
+            "s1.>, s2.>, s3.>, s4.>, s5.> and 59 more"
+        );
     }
 }

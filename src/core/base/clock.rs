@@ -123,7 +123,10 @@ impl Calibration {
     fn trust_wall_clock(&mut self, monotonic: u64, by: i64) {
         let too_early = u64::try_from(by.saturating_sub(self.verdict.ahead_us())).unwrap_or(0);
         self.corrections.confirm(Correction {
-            from_us: self.corrections.suspected.map_or(self.began_us, |doubt| doubt.from_us),
+            from_us: self
+                .corrections
+                .suspected
+                .map_or(self.began_us, |suspected| suspected.from_us),
             until_us: self.stamp_at(monotonic),
             by_us: too_early,
         });
@@ -160,9 +163,11 @@ impl Calibration {
             ClockState::Agree { .. } => None,
             // The wall clock may have been wrong before the jump, including in earlier runs.
             ClockState::Jumped { .. } => Some(0),
-            ClockState::Unconfirmed { .. } => {
-                Some(self.corrections.suspected.map_or(self.began_us, |doubt| doubt.from_us))
-            }
+            ClockState::Unconfirmed { .. } => Some(
+                self.corrections
+                    .suspected
+                    .map_or(self.began_us, |suspected| suspected.from_us),
+            ),
         };
         let too_early = state.behind_us().saturating_sub(self.verdict.ahead_us());
         let too_early = u64::try_from(too_early).ok().filter(|by| *by >= DISAGREEMENT_US_MAX);
@@ -257,7 +262,7 @@ impl Clock {
     /// The wall clock is trusted if it is less than [`DISAGREEMENT_US_MAX`] behind `last_us` and at most `offline_max`
     /// ahead. Otherwise timestamps start at `last_us`, and nothing expires until the wall clock is within these bounds.
     pub fn resume(source: Arc<dyn TimeSource>, last_us: u64, offline_max: Duration) -> Self {
-        let ahead_max_us = u64::try_from(offline_max.as_micros()).unwrap_or(u64::MAX);
+        let ahead_max_us = crate::model::micros(offline_max);
         let wall = source.wall_us();
         if is_plausible(difference(wall, last_us), ahead_max_us) {
             return Self::at(source, wall, None);
@@ -267,7 +272,7 @@ impl Clock {
         clock
     }
 
-    fn at(source: Arc<dyn TimeSource>, start_us: u64, doubt: Option<Distrust>) -> Self {
+    fn at(source: Arc<dyn TimeSource>, start_us: u64, distrust: Option<Distrust>) -> Self {
         let monotonic = source.monotonic_us();
         let offset = difference(start_us, monotonic);
         Self {
@@ -278,7 +283,7 @@ impl Clock {
                 checked: Mutex::new(Calibration {
                     at_us: monotonic,
                     offset_us: offset,
-                    distrust: doubt,
+                    distrust,
                     verdict: ClockVerdict::ALONE,
                     is_vouched_for: true,
                     pauses_at_last_quorum: 0,
@@ -296,29 +301,29 @@ impl Clock {
     /// [compared](Self::compare_with_peers) with those of its peers.
     #[must_use]
     pub fn with_peers(self) -> Self {
-        self.inner.checked.lock().judgement = ClockVerdict::UNKNOWN;
+        self.inner.checked.lock().verdict = ClockVerdict::UNKNOWN;
         self.inner.settled.send_replace(false);
         self
     }
 
     /// Restores the timestamp corrections that earlier runs recorded.
     #[must_use]
-    pub fn with_corrections(self, past: Corrections) -> Self {
+    pub fn with_corrections(self, corrections: Corrections) -> Self {
         let mut checked = self.inner.checked.lock();
-        checked.past.shifts = past.own;
-        checked.past.others = past.peers;
-        if let Some(doubt) = past.suspected {
+        checked.corrections.own = corrections.own;
+        checked.corrections.peers = corrections.peers;
+        if let Some(suspected) = corrections.suspected {
             let now = checked.time_at(self.inner.source.monotonic_us());
-            let right = doubt.until_us.saturating_add(doubt.by_us);
-            if checked.doubt.is_some() {
-                checked.past.doubt = Some(doubt);
+            let right = suspected.until_us.saturating_add(suspected.by_us);
+            if checked.distrust.is_some() {
+                checked.corrections.suspected = Some(suspected);
             } else if now.saturating_add(DISAGREEMENT_US_MAX) >= right {
                 // The previous run may have issued timestamps after the last recorded one.
-                let until_us = doubt
+                let until_us = suspected
                     .until_us
                     .saturating_add(RECORDING_LAG_MAX_US)
                     .min(now.saturating_sub(1));
-                checked.past.found(Correction { until_us, ..doubt });
+                checked.corrections.confirm(Correction { until_us, ..suspected });
             }
         }
         drop(checked);
@@ -327,12 +332,12 @@ impl Clock {
 
     /// Returns the timestamp corrections, which must be persisted for the next start.
     pub fn corrections(&self) -> Corrections {
-        self.inner.checked.lock().past.clone()
+        self.inner.checked.lock().corrections.clone()
     }
 
     /// Records the corrections that node `from` reports for node `of`, which may be the same node.
     pub fn add_peer_corrections(&self, from: u64, of: u64, shifts: Vec<Correction>) {
-        self.inner.checked.lock().past.add_report(from, of, shifts);
+        self.inner.checked.lock().corrections.add_report(from, of, shifts);
     }
 
     /// Returns the current timestamp for messages, in microseconds since the Unix epoch. It jumps or decreases only
@@ -366,10 +371,13 @@ impl Clock {
         }
         let checked = self.inner.checked.lock();
         // With a distrusted wall clock, time continues from the last timestamp, which may have come from a fast clock.
-        let doubt = checked.doubt.filter(|_| !checked.is_vouched_for);
-        let wall = doubt.map_or(u64::MAX, |_| self.inner.source.wall_us());
+        let wall = if checked.distrust.is_some() && !checked.is_vouched_for {
+            self.inner.source.wall_us()
+        } else {
+            u64::MAX
+        };
         let window = now.saturating_sub(verdict.spread_us());
-        window.min(wall).min(checked.past.expiry_us(now, remembered_us))
+        window.min(wall).min(checked.corrections.expiry_us(now, remembered_us))
     }
 
     /// Returns the monotonic time in microseconds, for deadlines and durations.
@@ -386,7 +394,8 @@ impl Clock {
             now_us: self.window_us(),
             corrections: self.corrections(),
         });
-        expiry.filter(|_| !self.paused_since_quorum())
+        // Check for a pause last, so that one during the reads above is also detected.
+        if self.paused_since_quorum() { None } else { expiry }
     }
 
     /// Returns whether the process has been paused since a majority last responded. After a system suspend, both clocks
@@ -394,8 +403,8 @@ impl Clock {
     fn paused_since_quorum(&self) -> bool {
         let pauses = self.pause_count();
         let checked = self.inner.checked.lock();
-        let is_alone = checked.judgement.agrees() && !checked.judgement.confirmed;
-        !is_alone && checked.heard_after != pauses
+        let is_alone = checked.verdict.agrees() && !checked.verdict.confirmed;
+        !is_alone && checked.pauses_at_last_quorum != pauses
     }
 
     /// Compares the wall clock with the node's own time, slews away a small difference, and returns the result. Call
@@ -409,13 +418,13 @@ impl Clock {
     /// Returns how many times the process has been paused for more than ten seconds. Input that arrived before such a
     /// pause may be too old to act on.
     pub fn pause_count(&self) -> u64 {
-        self.inner.standstill.count(self.inner.source.monotonic_us())
+        self.inner.pauses.count(self.inner.source.monotonic_us())
     }
 
     /// Returns when the last pause was detected.
     pub fn last_pause(&self) -> Option<std::time::Instant> {
         self.pause_count();
-        self.inner.standstill.last()
+        self.inner.pauses.last()
     }
 
     /// Returns whether a pause ended within the last 500 ms. Requests read now may have been waiting in a socket for
@@ -437,7 +446,7 @@ impl Clock {
         let mut behind = difference(inner.source.wall_us(), checked.time_at(monotonic));
         if checked
             .distrust
-            .is_some_and(|doubt| is_plausible(behind, doubt.ahead_max_us))
+            .is_some_and(|distrust| is_plausible(behind, distrust.ahead_max_us))
         {
             // The wall clock has been corrected. Treat this like a fresh start, but never step backwards.
             checked.trust_wall_clock(monotonic, behind.max(0));
@@ -477,7 +486,7 @@ impl Clock {
     pub fn own_time(&self) -> OwnTime {
         let was_paused = self.paused_since_quorum();
         let checked = self.inner.checked.lock();
-        let confirmed = checked.judgement.confirmed && checked.doubt.is_none() && !was_paused;
+        let confirmed = checked.verdict.confirmed && checked.distrust.is_none() && !was_paused;
         let kept = checked.time_at(self.inner.source.monotonic_us());
         let wall = self.inner.source.wall_us();
         let agree = difference(wall, kept).unsigned_abs() < DISAGREEMENT_US_MAX;
@@ -487,8 +496,8 @@ impl Clock {
             time_us: if confirmed || agree { kept } else { wall },
             confirmed,
             // Apply the same test as a restart would.
-            distrusted: (checked.doubt)
-                .is_some_and(|doubt| !is_plausible(difference(wall, doubt.last_us), doubt.ahead_max_us)),
+            distrusted: (checked.distrust)
+                .is_some_and(|distrust| !is_plausible(difference(wall, distrust.last_us), distrust.ahead_max_us)),
         }
     }
 
@@ -499,24 +508,24 @@ impl Clock {
     pub fn compare_with_peers(&self, members: usize, reports: &[PeerReading]) -> ClockVerdict {
         let pauses = self.pause_count();
         let mut checked = self.inner.checked.lock();
-        let was_confirmed = checked.judgement.confirmed && checked.heard_after != pauses;
+        let was_confirmed = checked.verdict.confirmed && checked.pauses_at_last_quorum != pauses;
         if was_confirmed {
-            (checked.judgement.standing, checked.judgement.confirmed) = (Agreement::Unknown, false);
+            (checked.verdict.agreement, checked.verdict.confirmed) = (Agreement::Unknown, false);
         }
         if was_confirmed || (reports.len() + 1) * 2 > members {
-            checked.heard_after = pauses;
+            checked.pauses_at_last_quorum = pauses;
         }
         let state = self.check_locked(&mut checked);
         let samples = |own_ahead: i64| -> Vec<ClockSample> {
-            let voice = |report: &PeerReading| ClockSample {
+            let sample = |report: &PeerReading| ClockSample {
                 ahead_us: difference(report.time_us, checked.time_at(report.at_us)).saturating_sub(own_ahead),
                 confirmed: report.confirmed,
             };
-            reports.iter().map(voice).collect()
+            reports.iter().map(sample).collect()
         };
         let before = checked.verdict;
         let mut verdict = before.update(members, &samples(0));
-        let aheads = samples(0).into_iter().map(|voice| voice.ahead_us);
+        let aheads = samples(0).into_iter().map(|sample| sample.ahead_us);
         let slowest_us = aheads.filter(|ahead| ahead.unsigned_abs() < DISAGREEMENT_US_MAX).min();
         if !state.agrees() {
             let wall = ClockVerdict::UNKNOWN.update(members, &samples(state.behind_us()));
@@ -537,7 +546,7 @@ impl Clock {
                 (Agreement::Split { ahead_us, .. }, Agreement::Split { earliest_us, .. }) => {
                     Agreement::Split { ahead_us, earliest_us }
                 }
-                (standing, _) => standing,
+                (agreement, _) => agreement,
             };
         }
         checked.apply_verdict(verdict, self.inner.source.monotonic_us());
@@ -559,7 +568,7 @@ impl Clock {
 
     /// Returns the result of the last comparison with peers.
     pub fn verdict(&self) -> ClockVerdict {
-        self.inner.checked.lock().judgement
+        self.inner.checked.lock().verdict
     }
 
     /// Waits for the first comparison with peers, for at most `FIRST_COMPARISON_TIMEOUT`. Timestamps issued before that

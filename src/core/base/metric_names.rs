@@ -272,9 +272,10 @@ pub fn describe_all() {
     }
     for (name, label, values) in KNOWN_LABELS {
         for value in values {
-            match name.ends_with("_total") {
-                true => metrics::counter!(name, label => *value).absolute(0),
-                false => metrics::gauge!(name, label => *value).set(0.0),
+            if name.ends_with("_total") {
+                metrics::counter!(name, label => *value).absolute(0);
+            } else {
+                metrics::gauge!(name, label => *value).set(0.0);
             }
         }
     }

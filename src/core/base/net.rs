@@ -39,13 +39,13 @@ impl BoundedListener {
     /// Listens on `address`. Port 0 selects a free port.
     pub async fn bind(address: SocketAddr, connections_max: usize) -> io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
-        let places = Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS)));
+        let slots = Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS)));
         Ok(Self {
             listener,
             connections_max,
             bound: "the limit",
             logged_at: Mutex::new(None),
-            slots: places,
+            slots,
             overflow: None,
             idle_timeout: None,
             open_gauge: metrics::Gauge::noop(),
@@ -54,8 +54,8 @@ impl BoundedListener {
     }
 
     /// Closes connections that have had no traffic in either direction for this long.
-    pub fn idle_timeout(mut self, silence_max: Duration) -> Self {
-        self.idle_timeout = Some(silence_max);
+    pub fn idle_timeout(mut self, idle_timeout: Duration) -> Self {
+        self.idle_timeout = Some(idle_timeout);
         self
     }
 
@@ -91,38 +91,38 @@ impl BoundedListener {
         loop {
             match self.listener.accept().await {
                 Ok((stream, peer)) => {
-                    let (place, surplus_for) = match Arc::clone(&self.slots).try_acquire_owned() {
-                        Ok(place) => (place, None),
+                    let (permit, overflow_for) = match Arc::clone(&self.slots).try_acquire_owned() {
+                        Ok(permit) => (permit, None),
                         Err(_) => {
                             self.record_rejection(peer);
-                            let Some((places, time)) = &self.overflow else { continue };
-                            let Ok(place) = Arc::clone(places).try_acquire_owned() else {
+                            let Some((slots, time)) = &self.overflow else { continue };
+                            let Ok(permit) = Arc::clone(slots).try_acquire_owned() else {
                                 continue;
                             };
-                            (place, Some(*time))
+                            (permit, Some(*time))
                         }
                     };
                     if let Err(error) = stream.set_nodelay(true) {
                         tracing::debug!(%error, %peer, "cannot disable Nagle's algorithm");
                     }
-                    let silence = surplus_for.or(self.idle_timeout).map(|max| IdleTimer {
+                    let idle = overflow_for.or(self.idle_timeout).map(|max| IdleTimer {
                         max,
                         sleep: Box::pin(tokio::time::sleep(max)),
                     });
-                    let open_gauge = match surplus_for {
+                    let open_gauge = match overflow_for {
                         Some(_) => metrics::Gauge::noop(),
                         None => self.open_gauge.clone(),
                     };
                     open_gauge.increment(1.0);
                     let held = SlotGuard {
-                        _permit: place,
+                        _permit: permit,
                         open_gauge,
                     };
                     return (
                         Connection {
                             stream,
-                            idle: silence,
-                            exceeded_limit: surplus_for.map(|_| self.connections_max),
+                            idle,
+                            exceeded_limit: overflow_for.map(|_| self.connections_max),
                             _slot: held,
                         },
                         peer,
@@ -210,16 +210,16 @@ impl Connection {
     /// Resets the idle timer on traffic, and fails the operation once the timer expires. Traffic does not extend an
     /// overflow connection.
     fn watch<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        let Some(silence) = &mut self.idle else {
+        let Some(idle) = &mut self.idle else {
             return polled;
         };
         if polled.is_ready() {
             if self.exceeded_limit.is_none() {
-                silence.sleep.as_mut().reset(Instant::now() + silence.max);
+                idle.sleep.as_mut().reset(Instant::now() + idle.max);
             }
             return polled;
         }
-        match silence.sleep.as_mut().poll(cx) {
+        match idle.sleep.as_mut().poll(cx) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             Poll::Pending => Poll::Pending,
         }
@@ -302,13 +302,13 @@ mod tests {
     #[tokio::test]
     async fn overflow_connection_is_flagged_and_times_out() {
         let listener = BoundedListener::bind(any(), 1).await.unwrap();
-        let listener = listener.surplus(1, Duration::from_secs(1));
+        let listener = listener.overflow(1, Duration::from_secs(1));
         let address = listener.local_addr().unwrap();
         let _one = TcpStream::connect(address).await.unwrap();
         let (first, _) = listener.accept().await;
         let mut two = TcpStream::connect(address).await.unwrap();
         let (mut second, _) = listener.accept().await;
-        assert_eq!((first.surplus_to(), second.surplus_to()), (None, Some(1)));
+        assert_eq!((first.exceeded_limit(), second.exceeded_limit()), (None, Some(1)));
         two.write_all(b"x").await.unwrap();
         assert_eq!(second.read(&mut [0; 1]).await.unwrap(), 1);
         let error = second.read(&mut [0; 1]).await.unwrap_err();
@@ -320,7 +320,7 @@ mod tests {
         let listener = BoundedListener::bind(any(), 1)
             .await
             .unwrap()
-            .silence_max(Duration::from_millis(20));
+            .idle_timeout(Duration::from_millis(20));
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut server, _) = listener.accept().await;
         client.write_all(b"x").await.unwrap();

@@ -12,7 +12,7 @@ const OFFLINE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Returns the expiry time for an age limit of one hour.
 fn expires(clock: &Clock) -> Option<u64> {
-    clock.expiry().map(|expiry| expiry.of_age_us(60 * MINUTE_US))
+    clock.expiry().map(|expiry| expiry.now_for_age_us(60 * MINUTE_US))
 }
 
 struct Random(u64);
@@ -71,7 +71,7 @@ impl World {
         }
         self.now_us += by.as_micros() as u64;
         for node in &self.nodes {
-            node.hands.advance(by);
+            node.source.advance(by);
             if let Some(clock) = &node.clock {
                 clock.check();
             }
@@ -80,17 +80,17 @@ impl World {
 
     fn set_wall(&mut self, at: usize, off_us: i64) {
         let node = &mut self.nodes[at];
-        node.hands.jump_wall_us(off_us - node.off_us);
+        node.source.jump_wall_us(off_us - node.off_us);
         node.off_us = off_us;
     }
 
     fn start(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let clock = match node.noted_us {
-            Some(last_us) => node.hands.resume(last_us, OFFLINE_MAX),
-            None => node.hands.clock(),
+            Some(last_us) => node.source.resume(last_us, OFFLINE_MAX),
+            None => node.source.clock(),
         };
-        node.clock = Some(clock.among_others());
+        node.clock = Some(clock.with_peers());
     }
 
     fn stop(&mut self, at: usize) {
@@ -106,14 +106,15 @@ impl World {
         let mut reports = Vec::new();
         for other in (0..self.nodes.len()).filter(|other| *other != at) {
             let own_time = self.nodes[other].clock.as_ref().map(Clock::own_time);
-            let own_time = own_time.filter(|own_time| !own_time.doubtful && (lost == 0 || self.random.below(lost) > 0));
+            let own_time =
+                own_time.filter(|own_time| !own_time.distrusted && (lost == 0 || self.random.below(lost) > 0));
             reports.extend(own_time.map(|own_time| PeerReading {
                 time_us: own_time.time_us + self.random.below(500_000),
                 at_us: clock.monotonic_us(),
                 confirmed: own_time.confirmed,
             }));
         }
-        clock.hear(self.nodes.len(), &reports);
+        clock.compare_with_peers(self.nodes.len(), &reports);
         // Early timestamps cause early expiry. With at most one wrong clock, a node that reaches a majority must never
         // issue one.
         let stamp = clock.now_us();
@@ -177,7 +178,7 @@ impl World {
                 self.nodes.len(),
                 self.now_us
             );
-            let forgets = node.clock.as_ref().map(|clock| clock.window_of_us(2 * MINUTE_US));
+            let forgets = node.clock.as_ref().map(|clock| clock.dedup_now_us(2 * MINUTE_US));
             assert!(
                 forgets.is_none_or(|by| by < self.now_us + 2 * MINUTE_US),
                 "seed {}: node {at} forgets message ids by {forgets:?}, it is {}: {:?}",

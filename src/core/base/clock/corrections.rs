@@ -142,8 +142,8 @@ mod tests {
     }
 
     /// Counts how many of these timestamps have expired.
-    fn expired(past: &Corrections, now_us: u64, max_age_us: u64, stamps: &[u64]) -> usize {
-        let by = past.expiry_us(now_us, max_age_us);
+    fn expired(corrections: &Corrections, now_us: u64, max_age_us: u64, stamps: &[u64]) -> usize {
+        let by = corrections.expiry_us(now_us, max_age_us);
         assert!(by <= now_us);
         stamps.iter().filter(|stamp| **stamp + max_age_us <= by).count()
     }
@@ -151,15 +151,15 @@ mod tests {
     #[test]
     fn no_corrections_leave_time_unchanged() {
         for age in [0, 1, HOUR, 2 * START] {
-            assert_eq!(Past::default().expiry_us(START, age), START, "{age}");
+            assert_eq!(Corrections::default().expiry_us(START, age), START, "{age}");
         }
     }
 
     #[test]
     fn early_timestamps_expire_at_real_age() {
         // The node was offline for 30 days, then ran for an hour on its old time.
-        let mut past = Corrections::default();
-        past.found(shift(START, START + HOUR, 30 * DAY));
+        let mut corrections = Corrections::default();
+        corrections.confirm(shift(START, START + HOUR, 30 * DAY));
         let stamps = [
             START - DAY,
             START - 1,
@@ -178,34 +178,41 @@ mod tests {
             (HOUR + HOUR / 2, 2 * HOUR, 4),
             (2 * HOUR, 2 * HOUR, 6),
         ] {
-            assert_eq!(expired(&past, accepted + after, age, &stamps), gone, "{after} {age}");
+            assert_eq!(
+                expired(&corrections, accepted + after, age, &stamps),
+                gone,
+                "{after} {age}"
+            );
         }
     }
 
     #[test]
     fn peer_corrections_are_applied() {
         let found = vec![shift(START, START + HOUR, 30 * DAY)];
-        let mut past = Corrections::default();
-        past.add_report(2, 1, found.clone());
-        past.add_report(3, 1, vec![shift(0, 1, HOUR)]);
-        past.add_report(1, 1, Vec::new());
+        let mut corrections = Corrections::default();
+        corrections.add_report(2, 1, found.clone());
+        corrections.add_report(3, 1, vec![shift(0, 1, HOUR)]);
+        corrections.add_report(1, 1, Vec::new());
         assert_eq!(
-            past.others,
+            corrections.peers,
             BTreeMap::from([(1, found)]),
             "an unrelated second-hand report is ignored"
         );
         let now = START + HOUR + 30 * DAY;
-        assert_eq!(expired(&past, now, 2 * HOUR, &[START - 1, START, START + HOUR]), 1);
+        assert_eq!(
+            expired(&corrections, now, 2 * HOUR, &[START - 1, START, START + HOUR]),
+            1
+        );
     }
 
     #[test]
     fn the_largest_error_of_a_timestamp_counts() {
-        let mut past = Corrections::default();
-        assert!(past.too_early().is_empty());
-        past.found(shift(START, START + 4 * HOUR, DAY));
-        past.found(shift(START + HOUR, START + 2 * HOUR, 2 * DAY));
-        past.add_report(2, 2, vec![shift(START + 3 * HOUR, START + 6 * HOUR, 3 * DAY)]);
-        let early = past.too_early();
+        let mut corrections = Corrections::default();
+        assert!(corrections.too_early().is_empty());
+        corrections.confirm(shift(START, START + 4 * HOUR, DAY));
+        corrections.confirm(shift(START + HOUR, START + 2 * HOUR, 2 * DAY));
+        corrections.add_report(2, 2, vec![shift(START + 3 * HOUR, START + 6 * HOUR, 3 * DAY)]);
+        let early = corrections.too_early();
         assert!(
             early.windows(2).all(|pair| pair[0].until_us < pair[1].from_us),
             "{early:?}"
@@ -217,22 +224,25 @@ mod tests {
                 .filter(|early| (early.from_us..=early.until_us).contains(&stamp));
             assert_eq!(found.next().map_or(0, |early| early.by_us), days * DAY, "{half}");
             let due = stamp + days * DAY + HOUR;
-            assert_eq!(expired(&past, due - 1, HOUR, &[stamp]), 0, "{half}");
+            assert_eq!(expired(&corrections, due - 1, HOUR, &[stamp]), 0, "{half}");
         }
     }
 
     #[test]
     fn small_corrections_are_ignored_and_many_are_merged() {
-        let mut past = Corrections::default();
-        past.found(shift(START, START + HOUR, DISAGREEMENT_US_MAX - 1));
-        assert!(past.shifts.is_empty());
+        let mut corrections = Corrections::default();
+        corrections.confirm(shift(START, START + HOUR, DISAGREEMENT_US_MAX - 1));
+        assert!(corrections.own.is_empty());
         for n in 0..20 {
             let from = START + n * DAY;
-            past.found(shift(from, from + HOUR, HOUR));
+            corrections.confirm(shift(from, from + HOUR, HOUR));
             let fresh = from + HOUR;
-            assert_eq!(expired(&past, fresh + HOUR, HOUR / 2, &[fresh]), 0);
+            assert_eq!(expired(&corrections, fresh + HOUR, HOUR / 2, &[fresh]), 0);
         }
-        assert_eq!(past.shifts.len(), SHIFTS_MAX);
-        assert_eq!(expired(&past, START + 100 * DAY, DAY, &[START, START + 5 * DAY]), 2);
+        assert_eq!(corrections.own.len(), SHIFTS_MAX);
+        assert_eq!(
+            expired(&corrections, START + 100 * DAY, DAY, &[START, START + 5 * DAY]),
+            2
+        );
     }
 }

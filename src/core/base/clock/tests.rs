@@ -7,25 +7,25 @@ const YEAR_US: i64 = 365 * 24 * 3_600 * 1_000_000;
 
 /// Returns the expiry time for an age limit of one minute.
 fn expires(clock: &Clock) -> Option<u64> {
-    clock.expiry().map(|expiry| expiry.of_age_us(60_000_000))
+    clock.expiry().map(|expiry| expiry.now_for_age_us(60_000_000))
 }
 
 #[test]
 fn wall_clock_jump_does_not_affect_timestamps() {
     for jump in [YEAR_US, -YEAR_US] {
-        let hands = ManualClock::new(START);
-        let clock = hands.clock();
+        let source = ManualClock::new(START);
+        let clock = source.clock();
         let mut states = clock.watch();
         states.mark_unchanged();
         assert_eq!(expires(&clock), Some(START));
 
-        hands.jump_wall_us(jump);
+        source.jump_wall_us(jump);
         // Expiry is suspended even before the periodic check runs.
         assert_eq!(expires(&clock), None);
         assert!(states.has_changed().unwrap());
         assert_eq!(*states.borrow_and_update(), ClockState::Jumped { behind_us: jump });
         for second in 1..=3_600 {
-            hands.advance(Duration::from_secs(1));
+            source.advance(Duration::from_secs(1));
             assert!(!clock.check().agrees());
             assert_eq!(clock.now_us(), START + second * 1_000_000);
         }
@@ -35,7 +35,7 @@ fn wall_clock_jump_does_not_affect_timestamps() {
             "{reason}"
         );
 
-        hands.jump_wall_us(-jump);
+        source.jump_wall_us(-jump);
         assert_eq!(clock.check(), ClockState::Agree { behind_us: 0 });
         assert!(states.has_changed().unwrap(), "the end of the alarm is reported");
         assert_eq!(expires(&clock), Some(START + 3_600_000_000));
@@ -56,26 +56,26 @@ fn restart_trusts_wall_clock_only_within_bounds() {
         (-30_000_000, false),
         (-YEAR_US, false),
     ] {
-        let hands = ManualClock::new(START.saturating_add_signed(ahead));
-        let clock = hands.resume(START, week);
+        let source = ManualClock::new(START.saturating_add_signed(ahead));
+        let clock = source.resume(START, week);
         assert_eq!(clock.watch().borrow().agrees(), believed, "{ahead}");
         if believed {
             assert_eq!(clock.now_us(), START.saturating_add_signed(ahead));
             continue;
         }
         assert_eq!(clock.now_us(), START, "time continues from the last timestamp");
-        hands.advance(Duration::from_secs(3_600));
+        source.advance(Duration::from_secs(3_600));
         assert_eq!(expires(&clock), None);
         assert_eq!(clock.now_us(), START + 3_600_000_000);
         assert!(clock.check().reason().unwrap().contains("--accept-clock"));
         // Correct the wall clock, which reveals that the node was offline for a day.
-        hands.jump_wall_us(DAY_US - ahead);
+        source.jump_wall_us(DAY_US - ahead);
         assert_eq!(clock.check(), ClockState::Agree { behind_us: 0 });
         assert_eq!(clock.now_us(), START + 3_600_000_000 + DAY_US.unsigned_abs());
         // Timestamps of this hour are a day too early.
         assert_eq!(expires(&clock), Some(START + 3_600_000_000));
         // From here on it behaves like any other clock.
-        hands.jump_wall_us(DAY_US);
+        source.jump_wall_us(DAY_US);
         assert_eq!(clock.check(), ClockState::Jumped { behind_us: DAY_US });
     }
 }
@@ -87,42 +87,39 @@ fn accepting_wall_clock_preserves_real_age() {
     let month = Duration::from_secs(30 * 24 * 3_600);
     let gone = |clock: &Clock, stamp: u64, age: u64| {
         let expiry = clock.expiry().unwrap();
-        stamp + age <= expiry.of_age_us(age)
+        stamp + age <= expiry.now_for_age_us(age)
     };
     // Either the node was offline for a month, or its wall clock was wrong and was corrected while it ran.
     for was_down in [true, false] {
-        let hands = ManualClock::new(START);
-        let before = hands.clock().now_us();
-        let clock = match was_down {
-            true => {
-                hands.advance(month);
-                hands.resume(START, Duration::from_secs(3_600))
-            }
-            false => {
-                let clock = hands.clock();
-                hands.jump_wall_us(month.as_micros() as i64);
-                clock
-            }
+        let source = ManualClock::new(START);
+        let before = source.clock().now_us();
+        let clock = if was_down {
+            source.advance(month);
+            source.resume(START, Duration::from_secs(3_600))
+        } else {
+            let clock = source.clock();
+            source.jump_wall_us(month.as_micros() as i64);
+            clock
         };
         assert!(clock.expiry().is_none());
-        hands.advance(Duration::from_secs(60));
+        source.advance(Duration::from_secs(60));
         let stamp = clock.now_us();
         assert_eq!(stamp, START + 60_000_000);
         // Restart once with the wall clock still distrusted, then again with the operator accepting it.
         let (mut past, last_us) = (clock.corrections(), stamp);
-        hands.advance(Duration::from_secs(5));
-        past = hands
+        source.advance(Duration::from_secs(5));
+        past = source
             .resume(last_us, Duration::from_secs(3_600))
             .with_corrections(past)
             .corrections();
-        let clock = hands.clock().with_corrections(past);
+        let clock = source.clock().with_corrections(past);
         assert!(!gone(&clock, stamp, HOUR_US), "down {was_down}");
         assert_eq!(
             gone(&clock, before - 1, HOUR_US),
             was_down,
             "an old message expires only if it is really a month old"
         );
-        hands.advance(Duration::from_secs(3_600));
+        source.advance(Duration::from_secs(3_600));
         assert!(gone(&clock, stamp, HOUR_US));
         assert!(!gone(&clock, clock.now_us() - HOUR_US + 1, HOUR_US));
     }
@@ -131,11 +128,11 @@ fn accepting_wall_clock_preserves_real_age() {
 #[test]
 fn the_threshold_is_thirty_seconds() {
     for sign in [1, -1] {
-        let hands = ManualClock::new(START);
-        let clock = hands.clock();
-        hands.jump_wall_us(sign * 29_999_999);
+        let source = ManualClock::new(START);
+        let clock = source.clock();
+        source.jump_wall_us(sign * 29_999_999);
         assert!(clock.check().agrees());
-        hands.jump_wall_us(sign);
+        source.jump_wall_us(sign);
         assert!(!clock.check().agrees());
     }
 }
@@ -143,13 +140,13 @@ fn the_threshold_is_thirty_seconds() {
 #[test]
 fn small_difference_is_slewed_monotonically() {
     for jump in [5_000_000_i64, -5_000_000] {
-        let hands = ManualClock::new(START);
-        let clock = hands.clock();
-        hands.jump_wall_us(jump);
+        let source = ManualClock::new(START);
+        let clock = source.clock();
+        source.jump_wall_us(jump);
         let mut last = clock.now_us();
         let mut seconds = 0;
         while clock.check().behind_us() != 0 {
-            hands.advance(Duration::from_secs(1));
+            source.advance(Duration::from_secs(1));
             seconds += 1;
             let now = clock.now_us();
             assert!(now >= last, "went back from {last} to {now}");
@@ -167,11 +164,11 @@ fn small_difference_is_slewed_monotonically() {
 
 #[test]
 fn many_checks_slew_no_faster_than_few() {
-    let hands = ManualClock::new(START);
-    let clock = hands.clock();
-    hands.jump_wall_us(5_000_000);
+    let source = ManualClock::new(START);
+    let clock = source.clock();
+    source.jump_wall_us(5_000_000);
     for _ in 0..100_000 {
-        hands.advance(Duration::from_micros(100));
+        source.advance(Duration::from_micros(100));
         clock.check();
     }
     let gained = clock.now_us() - START - 10_000_000;
@@ -211,7 +208,7 @@ fn following_peers_preserves_real_age() {
     // The correction prevents the next leader from treating a minute-old message as a day old.
     assert!(past.expiry_us(clock.now_us(), HOUR) < early + HOUR);
     clock.compare_with_peers(3, &[heard(true), heard(true)]);
-    assert_eq!(clock.past().shifts.len(), 1, "the correction is recorded once");
+    assert_eq!(clock.corrections().own.len(), 1, "the correction is recorded once");
 }
 
 #[test]
@@ -224,9 +221,9 @@ fn unconfirmed_clock_expires_no_message_ids() {
         confirmed: false,
     };
     clock.compare_with_peers(5, &[same]);
-    assert_eq!(clock.window_of_us(1_000), 1, "two of five may both be fast");
+    assert_eq!(clock.dedup_now_us(1_000), 1, "two of five may both be fast");
     clock.compare_with_peers(5, &[same, same]);
-    assert_eq!(clock.window_of_us(1_000), clock.now_us());
+    assert_eq!(clock.dedup_now_us(1_000), clock.now_us());
 }
 
 /// Compares the clock with two confirmed peers that both report `time_us`.
@@ -255,7 +252,7 @@ fn pause_suspends_expiry_until_peers_respond() {
     compare_with_two_peers(&clock, START);
     assert!(expires(&clock).is_some());
     manual.advance(Duration::from_secs(7_200));
-    assert_eq!((expires(&clock), clock.window_of_us(1_000)), (None, 1));
+    assert_eq!((expires(&clock), clock.dedup_now_us(1_000)), (None, 1));
     assert!(!clock.own_time().confirmed);
     // Only one peer responds, and its clock is correct.
     let right = PeerReading {
@@ -273,10 +270,10 @@ fn pause_suspends_expiry_until_peers_respond() {
 #[test]
 fn clock_in_1970_expires_ids_by_peer_time() {
     let resumed = || ManualClock::new(0).resume(START, Duration::from_secs(3_600));
-    assert_eq!(resumed().window_of_us(1_000), START, "it has no peers");
+    assert_eq!(resumed().dedup_now_us(1_000), START, "it has no peers");
     for down_us in [5_000_000, 600_000_000] {
         let clock = resumed().with_peers();
         compare_with_two_peers(&clock, START + down_us);
-        assert!(clock.window_of_us(1_000) >= START);
+        assert!(clock.dedup_now_us(1_000) >= START);
     }
 }

@@ -72,14 +72,14 @@ impl ClockVerdict {
             Agreement::Off { ahead_us } => ahead_us,
             Agreement::Agrees | Agreement::Unknown | Agreement::Split { .. } => 0,
         };
-        let behind = samples.iter().filter(|voice| voice.ahead_us < followed);
-        let behind = behind.map(|voice| voice.ahead_us.abs_diff(followed));
+        let behind = samples.iter().filter(|sample| sample.ahead_us < followed);
+        let behind = behind.map(|sample| sample.ahead_us.abs_diff(followed));
         let lag_us = behind.filter(|lag| *lag < 2 * DISAGREEMENT_US_MAX).max().unwrap_or(0);
         Self {
             agreement,
             confirmed,
             lag_us: lag_us.max(self.lag_us.saturating_sub(LAG_DECAY_US)),
-            is_split_without_quorum: matches!(standing, Standing::Split { .. }) && (samples.len() + 1) * 2 <= members,
+            is_split_without_quorum: matches!(agreement, Agreement::Split { .. }) && (samples.len() + 1) * 2 <= members,
         }
     }
 
@@ -89,10 +89,10 @@ impl ClockVerdict {
             confirmed: self.confirmed,
         };
         let all = || samples.iter().chain([&own]);
-        let any_confirmed = all().any(|voice| voice.confirmed);
+        let any_confirmed = all().any(|sample| sample.confirmed);
         let mut electors: Vec<i64> = all()
-            .filter(|voice| voice.confirmed == any_confirmed)
-            .map(|voice| voice.ahead_us)
+            .filter(|sample| sample.confirmed == any_confirmed)
+            .map(|sample| sample.ahead_us)
             .collect();
         electors.sort_unstable();
         let close_to = |at: i64| electors.iter().filter(move |other| agree(**other, at)).count();
@@ -116,14 +116,14 @@ impl ClockVerdict {
         if !agree(ahead_us, 0) {
             return (Agreement::Off { ahead_us }, false);
         }
-        let agreeing = all().filter(|voice| agree(voice.ahead_us, 0)).count();
+        let agreeing = all().filter(|sample| agree(sample.ahead_us, 0)).count();
         if agreeing * 2 > members {
             return (Agreement::Agrees, self.confirmed || agreeing > 1);
         }
         // Too few responses for a new verdict. If the node was alone before, it now has peers and needs confirmation.
         match (self.agreement, self.confirmed) {
             (Agreement::Agrees, false) => (Agreement::Unknown, false),
-            (standing, confirmed) => (standing, confirmed),
+            (agreement, confirmed) => (agreement, confirmed),
         }
     }
 
@@ -167,20 +167,18 @@ mod tests {
         ClockSample { ahead_us, confirmed }
     }
 
-    fn judged(before: ClockVerdict, members: usize, voices: &[ClockSample]) -> (Agreement, bool) {
+    fn judged(before: ClockVerdict, members: usize, samples: &[ClockSample]) -> (Agreement, bool) {
         let ClockVerdict {
-            agreement: standing,
-            confirmed,
-            ..
-        } = before.update(members, voices);
-        (standing, confirmed)
+            agreement, confirmed, ..
+        } = before.update(members, samples);
+        (agreement, confirmed)
     }
 
     #[test]
     fn wrong_clock_allows_for_slowest_peer() {
-        let voices = [sample(-HOUR, true), sample(-HOUR - 25_000_000, true)];
-        let judgement = ClockVerdict::UNKNOWN.update(3, &voices);
-        assert_eq!((judgement.ahead_us(), judgement.spread_us()), (-HOUR, 25_000_000));
+        let samples = [sample(-HOUR, true), sample(-HOUR - 25_000_000, true)];
+        let verdict = ClockVerdict::UNKNOWN.update(3, &samples);
+        assert_eq!((verdict.ahead_us(), verdict.spread_us()), (-HOUR, 25_000_000));
     }
 
     /// Both outer clocks agree with the middle one, so all three issue timestamps.
@@ -192,8 +190,8 @@ mod tests {
         assert!(judged.agrees());
         assert_eq!(judged.spread_us(), 58_000_000);
         // The slow node dies, but its timestamps remain, so the lag decays only slowly.
-        let later = (0..100).fold(judged, |judged, _| judged.after(3, &fast[..1]));
-        assert_eq!(later.spread_us(), 58_000_000 - 100 * LAG_LESS_US);
+        let later = (0..100).fold(judged, |judged, _| judged.update(3, &fast[..1]));
+        assert_eq!(later.spread_us(), 58_000_000 - 100 * LAG_DECAY_US);
         // A node that is hours behind uses its peers' time, so it adds no lag.
         let wrong = ClockVerdict::UNKNOWN.update(3, &[sample(-HOUR, false), sample(100, true)]);
         assert_eq!((wrong.agrees(), wrong.spread_us()), (true, 0));
@@ -203,7 +201,7 @@ mod tests {
     fn clock_is_confirmed_by_majority() {
         let (unheard, agrees) = (Agreement::Unknown, Agreement::Agrees);
         let (same, confirmed) = (sample(1_000, false), sample(-1_000, true));
-        for (members, voices, expected) in [
+        for (members, samples, expected) in [
             // A standalone node.
             (1, vec![], (agrees, false)),
             (2, vec![], (unheard, false)),
@@ -216,9 +214,9 @@ mod tests {
             (5, vec![same, confirmed], (agrees, true)),
         ] {
             assert_eq!(
-                judged(Judgement::UNHEARD, members, &voices),
+                judged(ClockVerdict::UNKNOWN, members, &samples),
                 expected,
-                "{members} {voices:?}"
+                "{members} {samples:?}"
             );
         }
     }
@@ -229,17 +227,17 @@ mod tests {
             let off = Agreement::Off { ahead_us: by };
             let (right, wrong) = (sample(by, false), sample(by, false));
             // The wrong clock is compared with two correct ones.
-            assert_eq!(judged(Judgement::UNHEARD, 3, &[right, right]), (off, false));
+            assert_eq!(judged(ClockVerdict::UNKNOWN, 3, &[right, right]), (off, false));
             // With two of five nodes offline, the two peers could be the wrong ones, so expiry uses the earliest clock.
             let few = ClockVerdict::UNKNOWN.update(5, &[right, right]);
             assert!(!few.agrees());
             assert_eq!((few.ahead_us(), few.spread_us()), (by, by.max(0).unsigned_abs()));
             // A single confirmed peer is enough.
-            assert_eq!(judged(Judgement::UNHEARD, 2, &[voice(by, true)]), (off, false));
-            assert_eq!(judged(Judgement::UNHEARD, 3, &[voice(by, true)]), (off, false));
+            assert_eq!(judged(ClockVerdict::UNKNOWN, 2, &[sample(by, true)]), (off, false));
+            assert_eq!(judged(ClockVerdict::UNKNOWN, 3, &[sample(by, true)]), (off, false));
             // A right clock compared with the wrong one.
-            let judgement = judged(ClockVerdict::UNKNOWN, 3, &[sample(0, false), wrong]);
-            assert_eq!(judgement, (Standing::Agrees, true));
+            let verdict = judged(ClockVerdict::UNKNOWN, 3, &[sample(0, false), wrong]);
+            assert_eq!(verdict, (Agreement::Agrees, true));
         }
     }
 
@@ -248,33 +246,33 @@ mod tests {
         let confirmed = ClockVerdict::UNKNOWN.update(2, &[sample(0, false)]);
         assert!(confirmed.agrees() && confirmed.confirmed);
         let new = sample(2 * HOUR, false);
-        for (members, voices) in [(2, vec![]), (2, vec![new]), (3, vec![new, new]), (5, vec![new; 4])] {
-            assert_eq!(confirmed.after(members, &voices), confirmed, "{members} {voices:?}");
+        for (members, samples) in [(2, vec![]), (2, vec![new]), (3, vec![new, new]), (5, vec![new; 4])] {
+            assert_eq!(confirmed.update(members, &samples), confirmed, "{members} {samples:?}");
         }
         // Two confirmed clocks disagree, so neither can be trusted.
-        let standing = confirmed.update(2, &[sample(HOUR, true)]).agreement;
+        let agreement = confirmed.update(2, &[sample(HOUR, true)]).agreement;
         let split = Agreement::Split {
             ahead_us: HOUR,
             earliest_us: 0,
         };
-        assert_eq!(standing, split);
+        assert_eq!(agreement, split);
         let most = confirmed.update(3, &[sample(HOUR, true), sample(HOUR, true)]).agreement;
-        assert_eq!(most, Standing::Off { ahead_us: HOUR });
+        assert_eq!(most, Agreement::Off { ahead_us: HOUR });
     }
 
     #[test]
     fn split_clocks_use_the_median() {
-        for (voices, ahead_us, earliest_us) in [
+        for (samples, ahead_us, earliest_us) in [
             // With two clocks, timestamps use the later one, so that no message appears older than it is. Expiry uses
             // the earlier one.
-            (vec![voice(HOUR, false)], HOUR, 0),
-            (vec![voice(-HOUR, false)], 0, -HOUR),
-            (vec![voice(HOUR, false), voice(-HOUR, false)], 0, -HOUR),
-            (vec![voice(HOUR, false), voice(3 * HOUR, false)], HOUR, 0),
+            (vec![sample(HOUR, false)], HOUR, 0),
+            (vec![sample(-HOUR, false)], 0, -HOUR),
+            (vec![sample(HOUR, false), sample(-HOUR, false)], 0, -HOUR),
+            (vec![sample(HOUR, false), sample(3 * HOUR, false)], HOUR, 0),
         ] {
-            let judged = ClockVerdict::UNKNOWN.update(voices.len() + 1, &voices);
+            let judged = ClockVerdict::UNKNOWN.update(samples.len() + 1, &samples);
             let split = Agreement::Split { ahead_us, earliest_us };
-            assert_eq!(judged.standing, split, "{voices:?}");
+            assert_eq!(judged.agreement, split, "{samples:?}");
             assert_eq!(judged.spread_us(), ahead_us.abs_diff(earliest_us));
         }
     }
@@ -282,10 +280,10 @@ mod tests {
     #[test]
     fn verdict_persists_until_contradicted() {
         let off = ClockVerdict::UNKNOWN.update(3, &[sample(HOUR, false); 2]);
-        assert_eq!(off.standing, Standing::Off { ahead_us: HOUR });
-        assert_eq!(off.after(3, &[]), off);
-        assert_eq!(off.after(3, &[voice(0, false); 2]).standing, Standing::Agrees);
+        assert_eq!(off.agreement, Agreement::Off { ahead_us: HOUR });
+        assert_eq!(off.update(3, &[]), off);
+        assert_eq!(off.update(3, &[sample(0, false); 2]).agreement, Agreement::Agrees);
         // Once a peer has joined, the first node needs confirmation.
-        assert_eq!(Judgement::ALONE.after(2, &[]), Judgement::UNHEARD);
+        assert_eq!(ClockVerdict::ALONE.update(2, &[]), ClockVerdict::UNKNOWN);
     }
 }
