@@ -30,7 +30,7 @@ impl TestDir {
 
     fn command(&self, line: &str) {
         let response = faults::command(&self.0.join("socket"), line);
-        assert!(matches!(answer, Some(Ok(_))), "{line}: {answer:?}");
+        assert!(matches!(response, Some(Ok(_))), "{line}: {response:?}");
     }
 
     /// Runs a role in a child process under the fault library. Returns its output and the result that it printed.
@@ -81,15 +81,15 @@ fn a_role() {
         }
         other => panic!("{other}"),
     };
-    println!("\n@{said}");
+    println!("\n@{result}");
 }
 
 /// Appends entries until a write fails.
-fn append(place: &TestDir, fault: &str) -> String {
-    let store = open(&place.data()).unwrap();
+fn append(test_dir: &TestDir, fault: &str) -> String {
+    let store = open(&test_dir.data()).unwrap();
     for n in 0..20 {
         if n == 10 {
-            place.command(fault);
+            test_dir.command(fault);
         }
         let (tx, rx) = std::sync::mpsc::channel();
         let entries = vec![(LogIndex::new(n), content(n, 3_000))];
@@ -107,14 +107,14 @@ fn last(store: &Store) -> u64 {
 }
 
 /// Prints the last index, appends one more entry, and then triggers a power failure.
-fn append_then_lose_power(place: &TestDir, fault: &str) -> String {
-    let store = open(&place.data()).unwrap();
+fn append_then_lose_power(test_dir: &TestDir, fault: &str) -> String {
+    let store = open(&test_dir.data()).unwrap();
     let last = last(&store);
     println!("\n@{last}");
     let next = vec![(LogIndex::new(last + 1), content(last + 1, 3_000))];
     wait(|done| store.log().append(GROUP, next, done));
     // This never returns, because the process is killed.
-    faults::command(&place.0.join("socket"), fault);
+    faults::command(&test_dir.0.join("socket"), fault);
     "the power is on".to_owned()
 }
 
@@ -124,14 +124,14 @@ fn append_then_lose_power(place: &TestDir, fault: &str) -> String {
 fn data_from_failed_fsync_is_rewritten_on_open() {
     for seed in 0..6 {
         let dir = tempfile::tempdir().unwrap();
-        let place = TestDir(dir.path().canonicalize().unwrap());
-        drop(open(&place.data()).unwrap());
-        let (output, said) = place.run("append", "fail-sync 1 1 EIO /log/");
-        assert_eq!(said, "failed at 10", "{output:?}");
-        let (output, said) = place.run("look", &format!("power-fail {seed}"));
+        let test_dir = TestDir(dir.path().canonicalize().unwrap());
+        drop(open(&test_dir.data()).unwrap());
+        let (output, result) = test_dir.run("append", "fail-sync 1 1 EIO /log/");
+        assert_eq!(result, "failed at 10", "{output:?}");
+        let (output, result) = test_dir.run("look", &format!("power-fail {seed}"));
         assert_eq!(output.status.signal(), Some(9), "{output:?}");
-        assert_eq!(said, "10", "the unsynced write is readable");
-        let store = open(&place.data()).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
+        assert_eq!(result, "10", "the unsynced write is readable");
+        let store = open(&test_dir.data()).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         assert_eq!(last(&store), 11, "seed {seed}");
         let read = store.log().read(GROUP, LogIndex::new(0), LogIndex::new(12), usize::MAX);
         for (index, entry) in read.unwrap() {
@@ -175,12 +175,12 @@ fn chunks(store: &Store) -> Vec<Bytes> {
 }
 
 /// Replaces the state in `data` with a snapshot from `from`.
-fn install(place: &TestDir, fault: &str) -> String {
-    let (from, to) = (open(&place.from()).unwrap(), open(&place.data()).unwrap());
+fn install(test_dir: &TestDir, fault: &str) -> String {
+    let (from, to) = (open(&test_dir.from()).unwrap(), open(&test_dir.data()).unwrap());
     let shards = from.state().view_group(GROUP, |view| Ok(view.shards().clone()));
     let mut all = chunks(&from).into_iter();
     let staged = to.state().stage_group(GROUP, shards.unwrap(), || Ok(all.next()));
-    place.command(fault);
+    test_dir.command(fault);
     let installed = to
         .state()
         .install_group(staged.unwrap(), &BTreeSet::new(), LogIndex::new(90), b"new");
@@ -191,10 +191,10 @@ fn install(place: &TestDir, fault: &str) -> String {
 }
 
 /// Writes more than the buffers hold, until something fails. Returns the number of acknowledged entries.
-fn work(place: &TestDir, fault: &str) -> String {
-    place.command(fault);
+fn work(test_dir: &TestDir, fault: &str) -> String {
+    test_dir.command(fault);
     let mut acknowledged = 0;
-    if let Ok(store) = open(&place.data()) {
+    if let Ok(store) = open(&test_dir.data()) {
         for n in 0..300 {
             let (tx, rx) = std::sync::mpsc::channel();
             let entries = vec![(LogIndex::new(n), content(n, 3_000))];
@@ -216,12 +216,12 @@ fn store_reopens_after_failed_manifest_fsync() {
     for area in ["log", "state"] {
         for nth in 1..=5 {
             let dir = tempfile::tempdir().unwrap();
-            let place = TestDir(dir.path().canonicalize().unwrap());
-            drop(open(&place.data()).unwrap());
-            let (output, said) = place.run("work", &format!("fail-sync {nth} 1 EIO /{area}/MANIFEST"));
-            let acknowledged: u64 = said.parse().unwrap_or_else(|_| panic!("{output:?}"));
+            let test_dir = TestDir(dir.path().canonicalize().unwrap());
+            drop(open(&test_dir.data()).unwrap());
+            let (output, result) = test_dir.run("work", &format!("fail-sync {nth} 1 EIO /{area}/MANIFEST"));
+            let acknowledged: u64 = result.parse().unwrap_or_else(|_| panic!("{output:?}"));
             failed += u64::from(acknowledged < 300);
-            let store = open(&place.data()).unwrap_or_else(|e| panic!("{area} {nth}: {e}"));
+            let store = open(&test_dir.data()).unwrap_or_else(|e| panic!("{area} {nth}: {e}"));
             let end = store.log().meta(GROUP).unwrap().last.map_or(0, |last| last.get() + 1);
             assert!(end >= acknowledged, "{area} {nth}: {end} of {acknowledged}");
         }
@@ -250,25 +250,25 @@ fn install_completes_after_any_manifest_failure() {
         for nth in 1.. {
             assert!(nth < 40, "{kind}: the installation never succeeded");
             let case = format!("{kind} {nth}");
-            let place = TestDir(golden.0.with_file_name(format!("{kind}-{nth}")));
-            copy_dir(&golden.0, &place.0);
-            let (output, said) = place.run("install", &format!("{kind} {nth} 1 EIO /state/MANIFEST"));
+            let test_dir = TestDir(golden.0.with_file_name(format!("{kind}-{nth}")));
+            copy_dir(&golden.0, &test_dir.0);
+            let (output, result) = test_dir.run("install", &format!("{kind} {nth} 1 EIO /state/MANIFEST"));
             assert!(output.status.success(), "{case}: {output:?}");
-            if install_started(&place.data()) {
+            if install_started(&test_dir.data()) {
                 begun += 1;
-                let (output, said) = place.run("open", "fail-write 1 1000000 ENOSPC /state/");
-                assert_eq!(said, "not now", "{case}: {output:?}");
+                let (output, result) = test_dir.run("open", "fail-write 1 1000000 ENOSPC /state/");
+                assert_eq!(result, "not now", "{case}: {output:?}");
             }
-            let expected = if install_started(&place.data()) || said == "installed" {
+            let expected = if install_started(&test_dir.data()) || result == "installed" {
                 &after
             } else {
                 &before
             };
-            let store = open(&place.data()).unwrap_or_else(|e| panic!("{case}: {e}"));
+            let store = open(&test_dir.data()).unwrap_or_else(|e| panic!("{case}: {e}"));
             assert!(chunks(&store) == *expected, "{case}");
             drop(store);
-            std::fs::remove_dir_all(&place.0).unwrap();
-            if said == "installed" {
+            std::fs::remove_dir_all(&test_dir.0).unwrap();
+            if result == "installed" {
                 break;
             }
         }

@@ -429,10 +429,12 @@ mod tests {
                 file[m.synced.len()..].iter().all(|b| [0, 0xaa].contains(b)),
                 "seed {seed}"
             );
-            match file == m.now {
-                true => kept += 1,
-                false if file.len() == m.synced.len() => lost += 1,
-                false => between += 1,
+            if file == m.now {
+                kept += 1;
+            } else if file.len() == m.synced.len() {
+                lost += 1;
+            } else {
+                between += 1;
             }
         }
         assert!(lost > 300 && kept > 100 && between > 300, "{lost} {kept} {between}");

@@ -53,7 +53,7 @@ impl Names {
             return;
         };
         self.next_id += 1;
-        if matches!(what, What::RemovedDir) {
+        if matches!(what, DirChange::RemovedDir) {
             self.dirs.remove(path);
         }
         self.dirs.entry(dir.to_path_buf()).or_default().push(Op {
@@ -208,7 +208,7 @@ mod tests {
             [
                 Undo::Unlink("/d/final/f".into()),
                 Undo::Rename("/d/final".into(), "/d/tmp".into()),
-                Undo::SetAside("/d/tmp".into())
+                Undo::MoveAway("/d/tmp".into())
             ]
         );
     }

@@ -41,9 +41,9 @@ impl Tracked {
 
 impl Tracked {
     fn open_shadow(&mut self, source: &Path) {
-        let way = paths::c(source);
+        let source = paths::c(source);
         // SAFETY: the path is a C string.
-        self.shadow = unsafe { real::openat(libc::AT_FDCWD, way.as_ptr(), libc::O_RDWR | libc::O_CLOEXEC, 0) };
+        self.shadow = unsafe { real::openat(libc::AT_FDCWD, source.as_ptr(), libc::O_RDWR | libc::O_CLOEXEC, 0) };
         if self.shadow < 0 {
             crate::violation("cannot keep the old content of", &self.path);
         }

@@ -210,7 +210,7 @@ fn verdict(dir: &Path, acknowledged: &Acknowledged) -> (Vec<String>, bool) {
             Ok(v) if current.len() == 100 && (v == acknowledged.current || v == acknowledged.current + 1) => {
                 lost |= v == acknowledged.current
             }
-            _ => wrong.push(format!("CURRENT: {current:?} after {}", said.current)),
+            _ => wrong.push(format!("CURRENT: {current:?} after {}", acknowledged.current)),
         }
     }
     lost |= acknowledged
@@ -228,9 +228,9 @@ fn round(seed: u64, steps: u64, more: &str) -> (Acknowledged, Vec<String>, bool,
     let err = String::from_utf8_lossy(&out.stderr).into_owned();
     assert_eq!(out.status.signal(), Some(9), "{}", err);
     assert!(err.contains("faults: power failure"), "{err}");
-    let said = parse_acknowledged(&String::from_utf8_lossy(&out.stdout));
-    let (wrong, lost) = verdict(tmp.path(), &said);
-    (said, wrong, lost, err)
+    let acknowledged = parse_acknowledged(&String::from_utf8_lossy(&out.stdout));
+    let (wrong, lost) = verdict(tmp.path(), &acknowledged);
+    (acknowledged, wrong, lost, err)
 }
 
 #[test]
@@ -242,10 +242,10 @@ fn power_failure_loses_only_unsynced_writes() {
     let mut acked = 0;
     for i in 0..rounds {
         let steps = 5 + (seed + i) * 37 % 1500;
-        let (said, wrong, lost, err) = round(seed + i, steps, "");
+        let (acknowledged, wrong, lost, err) = round(seed + i, steps, "");
         assert!(wrong.is_empty(), "seed {} steps {steps}: {wrong:?}\n{err}", seed + i);
         lossy += u64::from(lost);
-        acked += said.cell;
+        acked += acknowledged.cell;
     }
     assert!(acked > rounds * 10, "only {acked} acknowledged");
     assert!(
@@ -281,8 +281,8 @@ fn control_socket_runs_audit_and_power_failure() {
     assert_eq!(command(tmp.path(), "power-fail 7"), "");
     let out = child.wait_with_output().unwrap();
     assert_eq!(out.status.signal(), Some(9));
-    let said = parse_acknowledged(&String::from_utf8_lossy(&out.stdout));
-    let (wrong, _) = verdict(tmp.path(), &said);
+    let acknowledged = parse_acknowledged(&String::from_utf8_lossy(&out.stdout));
+    let (wrong, _) = verdict(tmp.path(), &acknowledged);
     assert!(wrong.is_empty(), "{wrong:?}");
 }
 

@@ -231,7 +231,7 @@ impl Cluster {
     /// Returns the indexes of the nodes that are running and not paused.
     pub fn awake(&mut self) -> Vec<usize> {
         (0..self.nodes.len())
-            .filter(|i| self.nodes[*i].runs() && !self.nodes[*i].is_paused())
+            .filter(|i| self.nodes[*i].is_running() && !self.nodes[*i].is_paused())
             .collect()
     }
 
@@ -274,7 +274,7 @@ impl Cluster {
     /// Deletes the data directory of a stopped node. If the node has only `--bootstrap`, that flag is replaced with
     /// `--join`, as an operator would do. Otherwise the node would start a new cluster.
     pub fn wipe(&mut self, i: usize) {
-        assert!(!self.nodes[i].runs(), "a running node cannot be wiped");
+        assert!(!self.nodes[i].is_running(), "a running node cannot be wiped");
         let data = self.nodes[i].data().to_path_buf();
         if data.exists() {
             std::fs::remove_dir_all(data).unwrap();
@@ -283,7 +283,7 @@ impl Cluster {
         let flags = &mut self.nodes[i].options.flags;
         let knows_others = flags.iter().any(|flag| flag == "--join");
         let founds = flags.iter().position(|flag| flag == "--bootstrap");
-        if let Some(at) = founds.filter(|_| !knows_others) {
+        if !knows_others && let Some(at) = founds {
             flags.splice(at..=at, ["--join".into(), other]);
         }
     }
@@ -295,7 +295,7 @@ impl Cluster {
         let mut rejected = false;
         until("the node is ready, exits, or is rejected", async || {
             rejected = node.has_logged(&["cannot join the cluster yet", "is already named"]);
-            rejected || !node.runs() || node.has_logged(&["ready client="])
+            rejected || !node.is_running() || node.has_logged(&["ready client="])
         })
         .await;
         rejected
@@ -352,13 +352,13 @@ impl Cluster {
 
     /// Returns the problems that the running nodes report, or an empty string if there are none.
     pub async fn problems(&mut self) -> String {
-        let mut wrong = String::new();
+        let mut problems = String::new();
         for i in self.awake() {
             if let Err(what) = health(&self.nodes[i].client_addr()).await {
-                wrong += &format!("node {i}: {what}\n");
+                problems += &format!("node {i}: {what}\n");
             }
         }
-        wrong
+        problems
     }
 }
 
@@ -395,9 +395,9 @@ impl Wait<'_> {
     pub async fn settled(self) {
         let cluster = self.0;
         until_no_problems("settled", async || {
-            let wrong = cluster.problems().await;
-            if !wrong.is_empty() {
-                return wrong;
+            let problems = cluster.problems().await;
+            if !problems.is_empty() {
+                return problems;
             }
             let node = cluster.awake()[0];
             match cluster.nodes[node].api().await.plan().await {
@@ -416,17 +416,17 @@ impl Wait<'_> {
     }
 }
 
-/// Polls until `wrong` returns an empty string.
-async fn until_no_problems(what: &str, mut wrong: impl AsyncFnMut() -> String) {
+/// Polls until `problems` returns an empty string.
+async fn until_no_problems(what: &str, mut problems: impl AsyncFnMut() -> String) {
     let begun = tokio::time::Instant::now();
     loop {
-        let wrong = wrong().await;
-        if wrong.is_empty() {
+        let problems = problems().await;
+        if problems.is_empty() {
             return;
         }
         assert!(
             begun.elapsed() < super::TIMEOUT,
-            "not {what} after {:?}:\n{wrong}",
+            "not {what} after {:?}:\n{problems}",
             super::TIMEOUT
         );
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -201,7 +201,7 @@ impl History {
         }
         a.state = State::Stored { first };
         let stream = a.stream.clone();
-        h.wrong.extend(wrong);
+        h.violations.extend(wrong);
         h.raise_tail(&stream, shard, last + 1);
         drop(h);
         self.acked.send_modify(|n| *n += 1);
@@ -214,7 +214,7 @@ impl History {
         match a.state {
             State::Stored { first } => {
                 let text = format!("batch {number} is at {first}, and was refused as not stored");
-                h.wrong.push(text);
+                h.violations.push(text);
             }
             State::Open | State::Unknown | State::Rejected | State::Absent => a.state = State::Rejected,
         }
@@ -240,7 +240,7 @@ impl History {
                     "{stream} shard {}: sequence {} was read twice and differs",
                     m.shard, m.sequence
                 );
-                h.wrong.push(text);
+                h.violations.push(text);
             }
             h.raise_tail(stream, m.shard, m.sequence + 1);
         }
@@ -271,7 +271,7 @@ impl History {
             None => Some("refused for an expectation that it did not have".into()),
         };
         let wrong = wrong.map(|w| format!("{} shard {}, batch {number}: {w}", a.stream, a.shard));
-        h.wrong.extend(wrong);
+        h.violations.extend(wrong);
     }
 
     /// Returns the minimum tail that a read of this shard must reach if it starts now.
@@ -284,7 +284,7 @@ impl History {
     pub fn read_to(&self, who: &str, stream: &str, shard: u32, before: u64, tail: u64) {
         let mut h = self.inner();
         if tail < before {
-            h.wrong.push(format!(
+            h.violations.push(format!(
                 "{stream} shard {shard}: a read at {who} came to tail {tail}, after {before} was known: stale"
             ));
         }
@@ -320,12 +320,12 @@ impl History {
 
     /// Returns the violations recorded so far.
     pub fn violations(&self) -> Vec<String> {
-        self.inner().wrong.clone()
+        self.inner().violations.clone()
     }
 
     /// Records a violation.
     pub fn violated(&self, what: String) {
-        self.inner().wrong.push(what);
+        self.inner().violations.push(what);
     }
 
     pub fn acked_batches(&self) -> u64 {
@@ -344,7 +344,7 @@ impl History {
     /// Checks all stored messages of a stream against the history.
     pub fn check(&self, stream: &str, stored: &[Read]) -> Result<Tally, Vec<String>> {
         let mut h = self.inner();
-        let mut wrong = std::mem::take(&mut h.wrong);
+        let mut wrong = std::mem::take(&mut h.violations);
         let mut tally = Tally {
             messages: stored.len() as u64,
             ..Tally::default()

@@ -146,7 +146,7 @@ impl Producer {
         let epoch = session.map_epoch();
         for (shard, waiting) in self.waiting.iter_mut().enumerate() {
             for sent in waiting.iter_mut() {
-                sent.again = true;
+                sent.resent = true;
                 let frame = publish(shard, epoch, sent);
                 if !session.send(frame).await {
                     break;
@@ -227,7 +227,7 @@ impl Producer {
                 .violated(format!("an ack out of order: {ack:?} instead of {}", sent.sequence));
         }
         self.done[ack.shard as usize] = sent.sequence;
-        if ack.duplicate && !sent.again && !self.manner.cluster {
+        if ack.duplicate && !sent.resent && !self.manner.cluster {
             self.history.violated(format!(
                 "a batch that was sent once is reported as a duplicate: {ack:?}"
             ));
@@ -267,7 +267,7 @@ impl Producer {
             if let Some(i) = waiting.iter().position(|s| s.sequence == e.producer_sequence) {
                 let sent = waiting.remove(i).expect("is there");
                 match Failure::from(e).retry.as_str() {
-                    "did_not_happen" | "cannot_work" if !sent.again => self.history.refused(sent.number),
+                    "did_not_happen" | "cannot_work" if !sent.resent => self.history.refused(sent.number),
                     _ => self.history.gave_up(sent.number),
                 }
             }
@@ -533,10 +533,5 @@ impl Running {
             }
         }
         (load, ends)
-    }
-
-    /// Returns a shared handle to the history.
-    pub fn history_handle(&self) -> Arc<History> {
-        self.history.clone()
     }
 }

@@ -204,7 +204,7 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: watch::Rece
     let (pieces, mut due) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
     let mut gate = link.clone();
     let take = async move {
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; CHUNK_BYTES];
         let mut last = Instant::now();
         while let Ok(n) = from.read(&mut buffer).await {
             if n == 0 {

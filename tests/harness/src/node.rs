@@ -157,7 +157,7 @@ impl Node {
     }
 
     fn log_file(&self) -> PathBuf {
-        self.place.path().join(format!("log-{}", self.lives))
+        self.place.path().join(format!("log-{}", self.starts))
     }
 
     /// Starts the process and does not wait for it.
@@ -379,15 +379,16 @@ impl Node {
 
     /// Returns the exit status if the process has exited on its own.
     pub async fn ended(&mut self) -> Option<ExitStatus> {
-        match self.was_launched() && !self.is_running() {
-            true => Some(self.wait_exit().await),
-            false => None,
+        if self.was_launched() && !self.is_running() {
+            Some(self.wait_exit().await)
+        } else {
+            None
         }
     }
 
     /// Marks a stopped node as never to be started again.
     pub fn retire(&mut self) {
-        assert!(!self.runs(), "{} runs", self.name);
+        assert!(!self.is_running(), "{} runs", self.name);
         self.retired = true;
     }
 
@@ -461,7 +462,7 @@ impl Node {
         format!(
             "--- {} (run {}), last {} lines ---\n{}\n",
             self.name,
-            self.lives,
+            self.starts,
             lines.len() - from,
             lines[from..].join("\n")
         )

@@ -10,18 +10,18 @@ use crate::{config, paths, real};
 
 /// Intercepts a write of `n` bytes at offset `at`, or at the current position if `None`. The `write` closure performs
 /// the real write for the permitted number of bytes.
-fn written(fd: c_int, n: usize, at: Option<off_t>, write: impl FnOnce(usize) -> ssize_t) -> ssize_t {
+fn intercept_write(fd: c_int, n: usize, at: Option<off_t>, write: impl FnOnce(usize) -> ssize_t) -> ssize_t {
     config::WRITES.fetch_add(1, Relaxed);
     if let Some(e) = config::FAIL_WRITES.hit(|| paths::of_fd(fd)) {
         real::set_errno(e);
         return -1;
     }
-    if !config::slow() {
+    if !config::is_tracking() {
         let r = write(n);
         config::WRITTEN_BYTES.fetch_add(r.max(0) as u64, Relaxed);
         return r;
     }
-    let mut world = world::hold();
+    let mut world = world::lock();
     let size = stat_fd(fd).map_or(0, |s| s.st_size as u64);
     // SAFETY: these calls take numbers only.
     let from = unsafe {
@@ -63,14 +63,14 @@ unsafe extern "C" fn write(fd: c_int, buf: *const c_void, n: size_t) -> ssize_t 
     if !watched(fd) {
         return unsafe { real::write(fd, buf, n) };
     }
-    written(fd, n, None, |n| unsafe { real::write(fd, buf, n) })
+    intercept_write(fd, n, None, |n| unsafe { real::write(fd, buf, n) })
 }
 
 unsafe fn pwrite_any(fd: c_int, buf: *const c_void, n: size_t, at: off_t) -> ssize_t {
     if !watched(fd) {
         return unsafe { real::pwrite(fd, buf, n, at) };
     }
-    written(fd, n, Some(at), |n| unsafe { real::pwrite(fd, buf, n, at) })
+    intercept_write(fd, n, Some(at), |n| unsafe { real::pwrite(fd, buf, n, at) })
 }
 
 #[unsafe(no_mangle)]
@@ -95,7 +95,7 @@ unsafe fn vector(fd: c_int, iov: *const iovec, n: c_int, at: Option<off_t>, all:
         return all();
     }
     let bytes = unsafe { length(iov, n) };
-    written(fd, bytes, at, |granted| {
+    intercept_write(fd, bytes, at, |granted| {
         if granted == bytes {
             return all();
         }
@@ -135,11 +135,15 @@ unsafe extern "C" fn pwritev64v2(fd: c_int, iov: *const iovec, n: c_int, at: off
 }
 
 /// Intercepts a call that changes a file's size or contents without writing to it.
-fn reshaped(fd: c_int, plan: impl FnOnce(u64) -> Option<(u64, u64, i64)>, act: impl FnOnce() -> c_int) -> c_int {
-    if !watched(fd) || !config::slow() {
+fn intercept_resize(
+    fd: c_int,
+    plan: impl FnOnce(u64) -> Option<(u64, u64, i64)>,
+    act: impl FnOnce() -> c_int,
+) -> c_int {
+    if !watched(fd) || !config::is_tracking() {
         return act();
     }
-    let mut world = world::hold();
+    let mut world = world::lock();
     let size = stat_fd(fd).map_or(0, |s| s.st_size as u64);
     if let Some((from, to, growth)) = plan(size) {
         if growth > 0 && config::on(&config::SPACE_LIMITED) && config::SPACE_LEFT.load(Relaxed) < growth {
@@ -173,7 +177,7 @@ unsafe fn ftruncate_any(fd: c_int, to: off_t) -> c_int {
             if to < size { -((size - to) as i64) } else { 0 },
         ))
     };
-    reshaped(fd, plan, || unsafe { real::ftruncate(fd, to) })
+    intercept_resize(fd, plan, || unsafe { real::ftruncate(fd, to) })
 }
 
 #[unsafe(no_mangle)]
@@ -198,7 +202,7 @@ unsafe fn fallocate_any(fd: c_int, mode: c_int, at: off_t, n: off_t) -> c_int {
             _ => Some((from.min(size), to.max(size), 0)),
         }
     };
-    reshaped(fd, plan, || unsafe { real::fallocate(fd, mode, at, n) })
+    intercept_resize(fd, plan, || unsafe { real::fallocate(fd, mode, at, n) })
 }
 
 #[unsafe(no_mangle)]

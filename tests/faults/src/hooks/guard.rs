@@ -18,7 +18,7 @@ fn stop(what: &str, fd: c_int) -> ! {
 }
 
 /// Fails with `EINVAL`, which makes callers fall back to `read` and `write`.
-fn refuse() -> ssize_t {
+fn unsupported() -> ssize_t {
     real::set_errno(libc::EINVAL);
     -1
 }
@@ -95,7 +95,7 @@ unsafe extern "C" fn copy_file_range(
     flags: c_uint,
 ) -> ssize_t {
     if watched(to) {
-        return refuse();
+        return unsupported();
     }
     unsafe { real::copy_file_range(from, from_at, to, to_at, n, flags) }
 }
@@ -103,7 +103,7 @@ unsafe extern "C" fn copy_file_range(
 #[unsafe(no_mangle)]
 unsafe extern "C" fn sendfile(to: c_int, from: c_int, at: *mut off_t, n: size_t) -> ssize_t {
     if watched(to) {
-        return refuse();
+        return unsupported();
     }
     unsafe { real::sendfile(to, from, at, n) }
 }
@@ -123,7 +123,7 @@ unsafe extern "C" fn splice(
     flags: c_uint,
 ) -> ssize_t {
     if watched(to) {
-        return refuse();
+        return unsupported();
     }
     unsafe { real::splice(from, from_at, to, to_at, n, flags) }
 }
@@ -145,7 +145,7 @@ unsafe extern "C" fn syscall(number: c_long, a: usize, b: usize, c: usize, d: us
         {
             stop("a raw system call on", a as c_int)
         }
-        libc::SYS_copy_file_range if watched(c as c_int) => return refuse() as c_long,
+        libc::SYS_copy_file_range if watched(c as c_int) => return unsupported() as c_long,
         libc::SYS_io_uring_setup if paths::watched().is_some() => crate::violation("io_uring", Path::new("in use")),
         _ => {}
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use libc::{AT_FDCWD, c_char, c_int, c_uint, mode_t};
 
-use crate::names::What;
+use crate::names::DirChange;
 use crate::world::{self, is_file, stat_path};
 use crate::{config, paths, real};
 
@@ -22,13 +22,13 @@ unsafe fn rename_any(from_dir: c_int, from: *const c_char, to_dir: c_int, to: *c
     let (Some(from), Some(to)) = (from, to) else {
         return act();
     };
-    if !config::slow() {
+    if !config::is_tracking() {
         return act();
     }
     if flags & (libc::RENAME_EXCHANGE | libc::RENAME_WHITEOUT) != 0 {
         crate::violation("exchanging two names is not supported:", &to);
     }
-    let mut world = world::hold();
+    let mut world = world::lock();
     let free = if from == to { 0 } else { freed(&to) };
     let power = config::on(&config::POWER);
     let replaced = if power { world.keep(&to) } else { None };
@@ -73,10 +73,10 @@ unsafe fn unlink_any(dir: c_int, path: *const c_char, flags: c_int) -> c_int {
     let Some(at) = (unsafe { paths::below(dir, path) }) else {
         return act();
     };
-    if !config::slow() {
+    if !config::is_tracking() {
         return act();
     }
-    let mut world = world::hold();
+    let mut world = world::lock();
     let power = config::on(&config::POWER);
     let free = freed(&at);
     let is_dir = flags & libc::AT_REMOVEDIR != 0;
@@ -89,9 +89,9 @@ unsafe fn unlink_any(dir: c_int, path: *const c_char, flags: c_int) -> c_int {
             world.names.record(
                 &at,
                 if is_dir {
-                    What::RemovedDir
+                    DirChange::RemovedDir
                 } else {
-                    What::Removed { kept }
+                    DirChange::Removed { kept }
                 },
             );
             world.step();
@@ -128,14 +128,14 @@ unsafe extern "C" fn remove(path: *const c_char) -> c_int {
 }
 
 /// Intercepts the creation of a directory entry, which `act` performs.
-unsafe fn made(dir: c_int, path: *const c_char, what: What, act: impl FnOnce() -> c_int) -> c_int {
+unsafe fn made(dir: c_int, path: *const c_char, what: DirChange, act: impl FnOnce() -> c_int) -> c_int {
     if !config::on(&config::POWER) {
         return act();
     }
     let Some(at) = (unsafe { paths::below(dir, path) }) else {
         return act();
     };
-    let mut world = world::hold();
+    let mut world = world::lock();
     let r = act();
     let errno = real::errno();
     if r == 0 {
@@ -148,18 +148,22 @@ unsafe fn made(dir: c_int, path: *const c_char, what: What, act: impl FnOnce() -
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mkdir(path: *const c_char, mode: mode_t) -> c_int {
-    unsafe { made(AT_FDCWD, path, What::MadeDir, || real::mkdirat(AT_FDCWD, path, mode)) }
+    unsafe {
+        made(AT_FDCWD, path, DirChange::MadeDir, || {
+            real::mkdirat(AT_FDCWD, path, mode)
+        })
+    }
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mkdirat(dir: c_int, path: *const c_char, mode: mode_t) -> c_int {
-    unsafe { made(dir, path, What::MadeDir, || real::mkdirat(dir, path, mode)) }
+    unsafe { made(dir, path, DirChange::MadeDir, || real::mkdirat(dir, path, mode)) }
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn link(from: *const c_char, to: *const c_char) -> c_int {
     unsafe {
-        made(AT_FDCWD, to, What::Made, || {
+        made(AT_FDCWD, to, DirChange::Made, || {
             real::linkat(AT_FDCWD, from, AT_FDCWD, to, 0)
         })
     }
@@ -174,7 +178,7 @@ unsafe extern "C" fn linkat(
     flags: c_int,
 ) -> c_int {
     unsafe {
-        made(to_dir, to, What::Made, || {
+        made(to_dir, to, DirChange::Made, || {
             real::linkat(from_dir, from, to_dir, to, flags)
         })
     }
@@ -182,10 +186,10 @@ unsafe extern "C" fn linkat(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn symlink(from: *const c_char, to: *const c_char) -> c_int {
-    unsafe { made(AT_FDCWD, to, What::Made, || real::symlinkat(from, AT_FDCWD, to)) }
+    unsafe { made(AT_FDCWD, to, DirChange::Made, || real::symlinkat(from, AT_FDCWD, to)) }
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn symlinkat(from: *const c_char, dir: c_int, to: *const c_char) -> c_int {
-    unsafe { made(dir, to, What::Made, || real::symlinkat(from, dir, to)) }
+    unsafe { made(dir, to, DirChange::Made, || real::symlinkat(from, dir, to)) }
 }

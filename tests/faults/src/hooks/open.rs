@@ -3,7 +3,7 @@
 use libc::{c_char, c_int, mode_t};
 
 use crate::fds::{self, Kind};
-use crate::names::What;
+use crate::names::DirChange;
 use crate::world::{self, is_file, stat_fd, stat_path};
 use crate::{config, paths, real};
 
@@ -17,7 +17,7 @@ unsafe fn open_at(dir: c_int, path: *const c_char, flags: c_int, mode: mode_t) -
         return fd;
     };
     let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
-    let mut held = config::slow().then(world::hold);
+    let mut held = config::is_tracking().then(world::lock);
     let before = held.as_ref().and_then(|_| stat_path(&at));
     if let (Some(world), Some(s)) = (&mut held, &before)
         && writes
@@ -47,7 +47,7 @@ unsafe fn open_at(dir: c_int, path: *const c_char, flags: c_int, mode: mode_t) -
                 world.opened(fd, &at, made);
             }
             if made {
-                world.names.record(&at, What::Made);
+                world.names.record(&at, DirChange::Made);
                 world.step();
             }
         }
@@ -114,7 +114,7 @@ unsafe extern "C" fn creat64(path: *const c_char, mode: mode_t) -> c_int {
 fn forget(fd: c_int) {
     if fds::get(fd).is_some() {
         if config::on(&config::POWER) {
-            world::hold().closing(fd);
+            world::lock().closing(fd);
         }
         fds::set(fd, None);
     }
@@ -125,7 +125,7 @@ fn duplicated(from: c_int, to: c_int) {
         let kind = fds::get(from);
         fds::set(to, kind);
         if kind == Some(Kind::File) && config::on(&config::POWER) {
-            world::hold().duplicated(from, to);
+            world::lock().duplicated(from, to);
         }
     }
 }

@@ -24,7 +24,7 @@ fn delay(fd: c_int) {
     }
 }
 
-fn synced(fd: c_int, sync: impl FnOnce() -> c_int) -> c_int {
+fn intercept_sync(fd: c_int, sync: impl FnOnce() -> c_int) -> c_int {
     let kind = fds::get(fd);
     if kind.is_none() {
         if paths::watched().is_none() {
@@ -45,7 +45,7 @@ fn synced(fd: c_int, sync: impl FnOnce() -> c_int) -> c_int {
     let mut dir = None;
     if power {
         // Writes made during the fsync are not covered by it.
-        let mut world = world::hold();
+        let mut world = world::lock();
         match kind {
             Some(Kind::File) => file = world.begin_sync(fd),
             _ => {
@@ -64,7 +64,7 @@ fn synced(fd: c_int, sync: impl FnOnce() -> c_int) -> c_int {
     };
     let errno = failure.unwrap_or_else(real::errno);
     if power && !lies {
-        let mut world = world::hold();
+        let mut world = world::lock();
         if let Some(ticket) = file {
             world.end_sync(ticket, r == 0);
         } else if let (Some(dir), 0) = (dir, r) {
@@ -81,12 +81,12 @@ fn synced(fd: c_int, sync: impl FnOnce() -> c_int) -> c_int {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn fsync(fd: c_int) -> c_int {
     // SAFETY: takes a number only; likewise below.
-    synced(fd, || unsafe { real::fsync(fd) })
+    intercept_sync(fd, || unsafe { real::fsync(fd) })
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
-    synced(fd, || unsafe { real::fdatasync(fd) })
+    intercept_sync(fd, || unsafe { real::fdatasync(fd) })
 }
 
 /// Makes nothing durable, because this call neither writes metadata nor flushes the disk cache.
