@@ -11,9 +11,9 @@ use mainstem::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
-use crate::support::SHARD;
 use crate::support::copies::{Copy, item};
 use crate::support::replica::Replica;
+use crate::support::{NextExpiry as _, SHARD};
 
 fn config(follows: bool, max_messages: Option<u64>) -> pb::ShardConfig {
     pb::ShardConfig {
@@ -189,7 +189,7 @@ impl Pair {
         let (origin, mirror) = (&self.origin.machine, &self.mirror.machine);
         let summary =
             |m: &mainstem::machine::ShardMachine| (m.floor(), m.tail(), m.messages(), m.bytes(), m.first_time());
-        assert_eq!(figures(origin), figures(mirror));
+        assert_eq!(summary(origin), summary(mirror));
         assert_eq!(
             self.origin.store.retained(origin.floor()),
             self.mirror.store.retained(mirror.floor())
@@ -314,10 +314,10 @@ fn former_writer_with_fast_clock_keeps_mirrored_ids() {
     former.publish(8 * 3_600_000_000, Vec::new());
     former.update(2, config(true, None));
     let mut origin = Copy::new(config(false, None));
-    assert!(!is_known(&mut origin, 1_000, "x"));
+    assert!(!is_duplicate(&mut origin, 1_000, "x"));
     former.mirror(&origin.part(Sequence::FIRST, usize::MAX));
     former.update(3, config(false, None));
-    assert!(is_known(&mut former, 1_001, "x"));
+    assert!(is_duplicate(&mut former, 1_001, "x"));
 }
 
 /// A rescue has lost the record that `eu` failed the stream over to `us`.
@@ -390,15 +390,15 @@ fn mirror_rejects_gaps_publishes_and_diverged_history() {
     }
     let mut mirror = Copy::new(config(true, None));
     let all = origin.part(Sequence::FIRST, usize::MAX);
-    let refused = |outcome| match outcome {
-        MirrorOutcome::Rejected(refusal) => refusal,
+    let rejected = |outcome| match outcome {
+        MirrorOutcome::Rejected(rejection) => rejection,
         MirrorOutcome::Stored { .. } => panic!("it was stored"),
     };
     let mut gap = all.clone();
     gap.batches.remove(0);
     assert_eq!(
-        refused(mirror.mirror(&gap)),
-        MirrorRefusal::Gap { tail: Sequence::FIRST }
+        rejected(mirror.mirror(&gap)),
+        MirrorRejection::Gap { tail: Sequence::FIRST }
     );
     assert!(matches!(mirror.mirror(&all), MirrorOutcome::Stored { .. }));
     assert!(
@@ -410,7 +410,7 @@ fn mirror_rejects_gaps_publishes_and_diverged_history() {
     // Local publishes are rejected and do not change the producer state.
     let digest = mirror.machine.digest();
     let outcomes = mirror.publish(90, vec![item(&[None], Some((1, 1)))]);
-    assert!(matches!(outcomes.as_slice(), [ItemOutcome::Refused(_)]));
+    assert!(matches!(outcomes.as_slice(), [ItemOutcome::Rejected(_)]));
     assert_eq!(mirror.machine.digest(), digest);
     assert_eq!(mirror.machine.next_expiry(), None);
 
@@ -425,8 +425,8 @@ fn mirror_rejects_gaps_publishes_and_diverged_history() {
     origin.publish(93, vec![item(&[None], None)]);
     let more = origin.part(mirror.machine.tail(), usize::MAX);
     assert_eq!(
-        refused(mirror.mirror(&more)),
-        MirrorRefusal::OtherHistory {
+        rejected(mirror.mirror(&more)),
+        MirrorRejection::OtherHistory {
             common: Some(Sequence::new(6))
         }
     );
@@ -533,7 +533,7 @@ fn finished_job_is_deduplicated_after_promotion() {
     });
     for mut mirror in mirrors {
         for id in ["one", "three"] {
-            assert!(is_known(&mut mirror, 30, id), "{id}");
+            assert!(is_duplicate(&mut mirror, 30, id), "{id}");
         }
         assert_eq!(mirror.machine.messages(), 2);
     }
@@ -552,7 +552,7 @@ fn replaced_value_is_deduplicated_after_promotion() {
     });
     for mut mirror in mirrors {
         for id in ["one", "two", "four"] {
-            assert!(is_known(&mut mirror, 30, id), "{id}");
+            assert!(is_duplicate(&mut mirror, 30, id), "{id}");
         }
         assert_eq!(mirror.machine.messages(), 3);
     }
@@ -585,7 +585,7 @@ fn purged_message_can_be_republished_after_promotion() {
         );
         for mut mirror in mirrors {
             let left = mirror.machine.messages();
-            assert!(!is_known(&mut mirror, 30, "three"), "{purge:?}");
+            assert!(!is_duplicate(&mut mirror, 30, "three"), "{purge:?}");
             assert_eq!(mirror.machine.messages(), left + 1);
         }
     }

@@ -14,7 +14,7 @@ use mainstem::wire::v1::Limits;
 use proptest::prelude::*;
 
 use crate::support::catalog::Catalog;
-use crate::support::{GROUP, Record, SHARD, Store, encode};
+use crate::support::{GROUP, NextExpiry as _, Record, SHARD, Store, encode};
 
 const TO: GroupId = GroupId::new(9);
 const BACK: u64 = 3;
@@ -512,8 +512,8 @@ fn aborted_move_leaves_shard_in_its_group() {
     catalog.apply_ok(plan());
     let first = moving(&catalog).unwrap();
     assert!(matches!(
-        catalog.refused(abort(first.move_id + 1)),
-        MetaRefusal::StaleEpoch { .. }
+        catalog.apply_rejected(abort(first.move_id + 1)),
+        MetaRejection::StaleEpoch { .. }
     ));
     let outcome = catalog.apply_ok(abort(first.move_id));
     assert!(
@@ -553,10 +553,10 @@ fn aborted_move_leaves_shard_in_its_group() {
     catalog.form(second.to_group);
     catalog.apply_ok(give_up(second.move_id));
     catalog.apply_ok(give_up(second.move_id));
-    let refusal = catalog.apply_rejected(sealed(second.move_id));
-    assert!(refusal.to_string().contains("was aborted"), "{refusal}");
+    let rejection = catalog.apply_rejected(sealed(second.move_id));
+    assert!(rejection.to_string().contains("was aborted"), "{rejection}");
     assert!(
-        matches!(catalog.refused(plan()), MetaRefusal::InFlight { .. }),
+        matches!(catalog.apply_rejected(plan()), MetaRejection::InFlight { .. }),
         "the aborted move has not ended yet"
     );
     catalog.apply_ok(abort(second.move_id));
@@ -568,7 +568,10 @@ fn aborted_move_leaves_shard_in_its_group() {
     catalog.form(third.to_group);
     catalog.apply_ok(sealed(third.move_id));
     for back in [abort(third.move_id), give_up(third.move_id)] {
-        let refusal = catalog.apply_rejected(back);
-        assert!(refusal.to_string().contains("can no longer be aborted"), "{refusal}");
+        let rejection = catalog.apply_rejected(back);
+        assert!(
+            rejection.to_string().contains("can no longer be aborted"),
+            "{rejection}"
+        );
     }
 }

@@ -25,7 +25,7 @@ use mainstem::model::{Sequence, Term, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};
 use mainstem::wire::v1::{DiscardPolicy, Expectation, Limits, SubjectExpectation};
 
-use crate::support::{GROUP, Record, SHARD, Store, encode};
+use crate::support::{GROUP, NextExpiry as _, Record, SHARD, Store, encode};
 
 struct Script {
     machine: GroupMachine,
@@ -135,8 +135,8 @@ fn outcome_text(outcome: &ItemOutcome) -> String {
             duplicates(&item.duplicates),
             if item.whole_duplicate { ", sent before" } else { "" },
         ),
-        ItemOutcome::Rejected(refusal) => {
-            format!("{} ({}): {refusal}", refusal.reason(), refusal.retry().as_str())
+        ItemOutcome::Rejected(rejection) => {
+            format!("{} ({}): {rejection}", rejection.reason(), rejection.retry().as_str())
         }
     }
 }

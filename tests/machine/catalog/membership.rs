@@ -33,40 +33,40 @@ fn node_rejoins_and_invalid_joins_are_rejected() {
     );
     // Each invalid join is rejected with its own cause.
     assert_eq!(
-        catalog.refused(Op::JoinNode(node(2))),
-        MetaRefusal::StaleIncarnation { node_id: 2, known: 2 }
+        catalog.apply_rejected(Op::JoinNode(node(2))),
+        MetaRejection::StaleIncarnation { node_id: 2, known: 2 }
     );
     let emptied = pb::JoinNode {
         store_id: "other".into(),
         incarnation: 3,
         ..node(2)
     };
-    let refusal = catalog.apply_rejected(Op::JoinNode(emptied));
-    assert!(matches!(refusal, MetaRefusal::OtherStore { node_id: 2, .. }));
-    assert!(refusal.to_string().contains("store-2") && refusal.to_string().contains("other"));
+    let rejection = catalog.apply_rejected(Op::JoinNode(emptied));
+    assert!(matches!(rejection, MetaRejection::OtherStore { node_id: 2, .. }));
+    assert!(rejection.to_string().contains("store-2") && rejection.to_string().contains("other"));
     let copied = pb::JoinNode {
         store_id: "store-2".into(),
         ..node(4)
     };
     assert!(matches!(
-        catalog.refused(Op::JoinNode(copied)),
-        MetaRefusal::StoreTaken { node_id: 2, .. }
+        catalog.apply_rejected(Op::JoinNode(copied)),
+        MetaRejection::StoreTaken { node_id: 2, .. }
     ));
     let named = pb::JoinNode {
         name: "node-2".into(),
         ..node(4)
     };
     assert!(matches!(
-        catalog.refused(Op::JoinNode(named)),
-        MetaRefusal::NodeNameTaken { node_id: 2, .. }
+        catalog.apply_rejected(Op::JoinNode(named)),
+        MetaRejection::NodeNameTaken { node_id: 2, .. }
     ));
     let zone = pb::JoinNode {
         zone: "a b".into(),
         ..node(4)
     };
     assert!(matches!(
-        catalog.refused(Op::JoinNode(zone)),
-        MetaRefusal::BadNode { .. }
+        catalog.apply_rejected(Op::JoinNode(zone)),
+        MetaRejection::BadNode { .. }
     ));
     // A registration from an old version, which omits the newer fields, keeps their stored values.
     catalog.apply_ok(Op::RegisterNode(pb::RegisterNode {
@@ -90,7 +90,7 @@ fn node_removal_requires_quorum_and_is_permanent() {
         ..pb::RemoveNode::default()
     };
     let held = catalog.apply_rejected(Op::RemoveNode(remove(holder)));
-    assert!(matches!(held, MetaRefusal::NodeHoldsReplicas { .. }), "{held}");
+    assert!(matches!(held, MetaRejection::NodeHoldsReplicas { .. }), "{held}");
     // A forced removal succeeds as long as the groups keep a quorum without the node.
     let others: Vec<u64> = catalog.group(group).replicas[1..].iter().map(|r| r.node_id).collect();
     let forced = |unreachable: &[u64], accept_loss| {
@@ -112,7 +112,7 @@ fn node_removal_requires_quorum_and_is_permanent() {
         voters: voters[..3].to_vec(),
     }));
     let broken = catalog.apply_rejected(forced(&others[..1], false));
-    assert!(matches!(broken, MetaRefusal::WouldBreakQuorum { .. }), "{broken}");
+    assert!(matches!(broken, MetaRejection::WouldBreakQuorum { .. }), "{broken}");
     // All nodes are reachable, but too few replicas are up to date.
     let weak = catalog.apply_rejected(Op::RemoveNode(pb::RemoveNode {
         node_id: holder,
@@ -120,7 +120,7 @@ fn node_removal_requires_quorum_and_is_permanent() {
         weak_groups: vec![group],
         ..pb::RemoveNode::default()
     }));
-    assert!(matches!(weak, MetaRefusal::InFlight { .. }), "{weak}");
+    assert!(matches!(weak, MetaRejection::InFlight { .. }), "{weak}");
     catalog.apply_ok(forced(&[], false));
     assert_eq!(catalog.node(holder).state(), NodeState::Removed);
     assert_eq!(catalog.group(group).replicas.len(), 3, "the planner replaces it");
@@ -129,8 +129,8 @@ fn node_removal_requires_quorum_and_is_permanent() {
         ..node(holder)
     };
     assert!(matches!(
-        catalog.refused(Op::JoinNode(back)),
-        MetaRefusal::NodeRemoved { .. }
+        catalog.apply_rejected(Op::JoinNode(back)),
+        MetaRejection::NodeRemoved { .. }
     ));
     // The node's name can be reused, but its id cannot.
     catalog.apply_ok(Op::JoinNode(pb::JoinNode {
@@ -138,8 +138,8 @@ fn node_removal_requires_quorum_and_is_permanent() {
         ..node(9)
     }));
     assert!(matches!(
-        catalog.refused(drain(holder, false)),
-        MetaRefusal::NodeRemoved { .. }
+        catalog.apply_rejected(drain(holder, false)),
+        MetaRejection::NodeRemoved { .. }
     ));
     // Removal is idempotent.
     catalog.apply_ok(Op::RemoveNode(remove(holder)));
@@ -160,14 +160,17 @@ fn catalog_keeps_its_quorum() {
     let now = epoch(&catalog);
     catalog.apply_ok(set(now, &all));
     assert!(matches!(
-        catalog.refused(set(now, &all[..1])),
-        MetaRefusal::StaleEpoch { .. }
+        catalog.apply_rejected(set(now, &all[..1])),
+        MetaRejection::StaleEpoch { .. }
     ));
     let now = epoch(&catalog);
-    assert!(matches!(catalog.refused(set(now, &[])), MetaRefusal::BadChange { .. }));
     assert!(matches!(
-        catalog.refused(set(now, &[99])),
-        MetaRefusal::BadChange { .. }
+        catalog.apply_rejected(set(now, &[])),
+        MetaRejection::BadChange { .. }
+    ));
+    assert!(matches!(
+        catalog.apply_rejected(set(now, &[99])),
+        MetaRejection::BadChange { .. }
     ));
     // With node 3 unreachable, removing node 2 would leave one voter of three.
     let remove = |node_id, unreachable: &[u64]| {
@@ -179,10 +182,10 @@ fn catalog_keeps_its_quorum() {
             ..pb::RemoveNode::default()
         })
     };
-    let refusal = catalog.apply_rejected(remove(2, &[3]));
+    let rejection = catalog.apply_rejected(remove(2, &[3]));
     assert_eq!(
-        refusal,
-        MetaRefusal::WouldBreakQuorum {
+        rejection,
+        MetaRejection::WouldBreakQuorum {
             what: "the catalog".into(),
             live: 1,
             needed: 2
@@ -205,21 +208,24 @@ fn catalog_keeps_its_quorum() {
     );
     catalog.apply_ok(remove(3, &[3]));
     // With two voters, one must be demoted before its node is removed, because the other alone has no quorum.
-    let refusal = catalog.apply_rejected(remove(2, &[]));
-    assert!(matches!(refusal, MetaRefusal::WouldBreakQuorum { .. }), "{refusal}");
+    let rejection = catalog.apply_rejected(remove(2, &[]));
+    assert!(
+        matches!(rejection, MetaRejection::WouldBreakQuorum { .. }),
+        "{rejection}"
+    );
     let now = epoch(&catalog);
     catalog.apply_ok(set(now, &all[..1]));
     catalog.apply_ok(remove(2, &[]));
     let last = catalog.apply_rejected(remove(1, &[]));
-    assert!(matches!(last, MetaRefusal::WouldBreakQuorum { .. }), "{last}");
+    assert!(matches!(last, MetaRejection::WouldBreakQuorum { .. }), "{last}");
 }
 
 #[test]
 fn cluster_version_rises_only_when_all_nodes_support_it() {
     let mut catalog = Catalog::new(2);
     let set = |version| Op::SetClusterVersion(pb::SetClusterVersion { version });
-    let refusal = catalog.apply_rejected(set(2));
-    assert!(refusal.to_string().contains("node-1, node-2"), "{refusal}");
+    let rejection = catalog.apply_rejected(set(2));
+    assert!(rejection.to_string().contains("node-1, node-2"), "{rejection}");
     for id in [1, 2] {
         catalog.apply_ok(Op::JoinNode(pb::JoinNode {
             incarnation: 2,
@@ -229,11 +235,17 @@ fn cluster_version_rises_only_when_all_nodes_support_it() {
     }
     catalog.apply_ok(set(2));
     assert_eq!(catalog.machine.cluster_version(), 2);
-    assert_eq!(catalog.refused(set(1)), MetaRefusal::VersionDown { asked: 1, now: 2 });
-    assert!(matches!(catalog.refused(set(4)), MetaRefusal::VersionNotKnown { .. }));
+    assert_eq!(
+        catalog.apply_rejected(set(1)),
+        MetaRejection::VersionDown { asked: 1, now: 2 }
+    );
     assert!(matches!(
-        catalog.refused(Op::JoinNode(node(3))),
-        MetaRefusal::NodeTooOld { .. }
+        catalog.apply_rejected(set(4)),
+        MetaRejection::VersionNotKnown { .. }
+    ));
+    assert!(matches!(
+        catalog.apply_rejected(Op::JoinNode(node(3))),
+        MetaRejection::NodeTooOld { .. }
     ));
     for (update, ok) in [
         (
@@ -296,28 +308,28 @@ fn replica_changes_are_serial_and_reject_stale_reports() {
     let old = before.replicas[0];
     // Rejected: a node that already holds a replica, an unknown node, and a different epoch.
     assert!(matches!(
-        catalog.refused(change(&before, &[old.node_id], &[])),
-        MetaRefusal::BadChange { .. }
+        catalog.apply_rejected(change(&before, &[old.node_id], &[])),
+        MetaRejection::BadChange { .. }
     ));
     assert!(matches!(
-        catalog.refused(change(&before, &[77], &[])),
-        MetaRefusal::NodeNotFound { .. }
+        catalog.apply_rejected(change(&before, &[77], &[])),
+        MetaRejection::NodeNotFound { .. }
     ));
     let other = pb::GroupRecord {
         epoch: before.epoch + 1,
         ..before.clone()
     };
     assert!(matches!(
-        catalog.refused(change(&other, &[free], &[])),
-        MetaRefusal::StaleEpoch { .. }
+        catalog.apply_rejected(change(&other, &[free], &[])),
+        MetaRejection::StaleEpoch { .. }
     ));
     catalog.apply_ok(change(&before, &[free], &[old.replica_id]));
     let planned = catalog.group(id);
     let added = *planned.replicas.last().unwrap();
     assert_eq!((added.role(), planned.epoch), (ReplicaRole::Learner, before.epoch + 1));
     assert!(matches!(
-        catalog.refused(change(&planned, &[], &[old.replica_id])),
-        MetaRefusal::InFlight { .. }
+        catalog.apply_rejected(change(&planned, &[], &[old.replica_id])),
+        MetaRejection::InFlight { .. }
     ));
     let mut after: Vec<u64> = voters(&before)[1..].to_vec();
     after.push(added.replica_id);
@@ -329,8 +341,8 @@ fn replica_changes_are_serial_and_reject_stale_reports() {
         })
     };
     assert!(matches!(
-        catalog.refused(committed(planned.epoch, &after, 9)),
-        MetaRefusal::BadChange { .. }
+        catalog.apply_rejected(committed(planned.epoch, &after, 9)),
+        MetaRejection::BadChange { .. }
     ));
     let caught_up = |epoch| {
         Op::ReplicaCaughtUp(pb::ReplicaCaughtUp {
@@ -340,8 +352,8 @@ fn replica_changes_are_serial_and_reject_stale_reports() {
         })
     };
     assert!(matches!(
-        catalog.refused(caught_up(before.epoch)),
-        MetaRefusal::StaleEpoch { .. }
+        catalog.apply_rejected(caught_up(before.epoch)),
+        MetaRejection::StaleEpoch { .. }
     ));
     catalog.apply_ok(caught_up(planned.epoch));
     assert!(catalog.group(id).change.unwrap().ready);
@@ -355,8 +367,8 @@ fn replica_changes_are_serial_and_reject_stale_reports() {
         })
     };
     assert!(matches!(
-        catalog.refused(abort(planned.epoch, None)),
-        MetaRefusal::InFlight { .. }
+        catalog.apply_rejected(abort(planned.epoch, None)),
+        MetaRejection::InFlight { .. }
     ));
     let still_learning = Some(pb::GroupMembership {
         voters: voters(&before),
@@ -364,16 +376,16 @@ fn replica_changes_are_serial_and_reject_stale_reports() {
         index: 9,
     });
     assert!(matches!(
-        catalog.refused(abort(planned.epoch, still_learning)),
-        MetaRefusal::BadChange { .. }
+        catalog.apply_rejected(abort(planned.epoch, still_learning)),
+        MetaRejection::BadChange { .. }
     ));
     assert!(matches!(
-        catalog.refused(committed(planned.epoch, &voters(&before), 9)),
-        MetaRefusal::BadChange { .. }
+        catalog.apply_rejected(committed(planned.epoch, &voters(&before), 9)),
+        MetaRejection::BadChange { .. }
     ));
     assert!(matches!(
-        catalog.refused(committed(planned.epoch, &after, 1)),
-        MetaRefusal::BadChange { .. }
+        catalog.apply_rejected(committed(planned.epoch, &after, 1)),
+        MetaRejection::BadChange { .. }
     ));
     catalog.apply_ok(committed(planned.epoch, &after, 9));
     let done = catalog.group(id);
@@ -383,13 +395,13 @@ fn replica_changes_are_serial_and_reject_stale_reports() {
         [old.replica_id]
     );
     assert!(matches!(
-        catalog.refused(committed(planned.epoch, &after, 10)),
-        MetaRefusal::StaleEpoch { .. }
+        catalog.apply_rejected(committed(planned.epoch, &after, 10)),
+        MetaRejection::StaleEpoch { .. }
     ));
     // The former replica's data blocks a new replica on the same node.
     assert!(matches!(
-        catalog.refused(change(&done, &[old.node_id], &[])),
-        MetaRefusal::InFlight { .. }
+        catalog.apply_rejected(change(&done, &[old.node_id], &[])),
+        MetaRejection::InFlight { .. }
     ));
     let gone = |replica_id| {
         Op::ReplicaGone(pb::ReplicaGone {
@@ -397,7 +409,10 @@ fn replica_changes_are_serial_and_reject_stale_reports() {
             replica_id,
         })
     };
-    assert!(matches!(catalog.refused(gone(after[0])), MetaRefusal::BadChange { .. }));
+    assert!(matches!(
+        catalog.apply_rejected(gone(after[0])),
+        MetaRejection::BadChange { .. }
+    ));
     catalog.apply_ok(gone(old.replica_id));
     catalog.apply_ok(gone(old.replica_id));
     // An early abort removes the learner, and its id is not reused.
@@ -434,7 +449,7 @@ fn shard_move_advances_in_steps() {
         ..pb::PlanShardMove::default()
     });
     catalog.apply_ok(plan.clone());
-    assert!(matches!(catalog.refused(plan), MetaRefusal::InFlight { .. }));
+    assert!(matches!(catalog.apply_rejected(plan), MetaRejection::InFlight { .. }));
     let place = |catalog: &Catalog| {
         let stream = catalog.machine.stream_by_name("default", "s").unwrap();
         stream.shards[0]
@@ -455,8 +470,8 @@ fn shard_move_advances_in_steps() {
         let group = catalog.group(id);
         let first = group.replicas[0].replica_id;
         assert!(matches!(
-            catalog.refused(change(&group, &[], &[first])),
-            MetaRefusal::InFlight { .. }
+            catalog.apply_rejected(change(&group, &[], &[first])),
+            MetaRejection::InFlight { .. }
         ));
     }
     let adopted = |move_id| {
@@ -474,7 +489,10 @@ fn shard_move_advances_in_steps() {
         stream_id: stream_id.clone(),
         move_id,
     });
-    assert!(matches!(catalog.refused(done.clone()), MetaRefusal::BadChange { .. }));
+    assert!(matches!(
+        catalog.apply_rejected(done.clone()),
+        MetaRejection::BadChange { .. }
+    ));
     let sealed = |tail| {
         Op::ShardSealed(pb::ShardSealed {
             shard_id,
@@ -489,11 +507,14 @@ fn shard_move_advances_in_steps() {
     };
     catalog.apply_ok(sealed(5));
     catalog.apply_ok(sealed(5));
-    assert!(matches!(catalog.refused(sealed(6)), MetaRefusal::BadChange { .. }));
+    assert!(matches!(
+        catalog.apply_rejected(sealed(6)),
+        MetaRejection::BadChange { .. }
+    ));
     assert_eq!((place(&catalog).group_id, catalog.group(from).log_floor), (from, 30));
     assert!(matches!(
-        catalog.refused(adopted(move_id + 1)),
-        MetaRefusal::StaleEpoch { .. }
+        catalog.apply_rejected(adopted(move_id + 1)),
+        MetaRejection::StaleEpoch { .. }
     ));
     catalog.apply_ok(adopted(move_id));
     assert_eq!((place(&catalog).group_id, catalog.group(to).log_floor), (to, 4));
@@ -521,7 +542,10 @@ fn shard_move_advances_in_steps() {
         dropped: true,
         ..pb::ForgetStream::default()
     });
-    assert!(matches!(catalog.refused(forget.clone()), MetaRefusal::InFlight { .. }));
+    assert!(matches!(
+        catalog.apply_rejected(forget.clone()),
+        MetaRejection::InFlight { .. }
+    ));
     let outcome = catalog.apply_ok(done);
     assert!(matches!(outcome, MetaOutcome::ShardMoved { .. }));
     catalog.apply_ok(forget);
@@ -539,7 +563,7 @@ fn retried_node_request_gets_original_response() {
         let reused = catalog.request("r", other);
         assert!(matches!(
             reused,
-            MetaOutcome::Refused(MetaRefusal::RequestIdReused { .. })
+            MetaOutcome::Rejected(MetaRejection::RequestIdReused { .. })
         ));
     }
 }

@@ -91,10 +91,14 @@ fn two_of_four_voters_cannot_leave_together() {
         live: 2,
         needed: 3,
     };
-    assert_eq!(voters.catalog.refused(second), broken);
+    assert_eq!(voters.catalog.apply_rejected(second), broken);
     voters.step();
     let joint = remove(3, Some(voters.to_pb()));
-    assert_eq!(voters.catalog.refused(joint), broken, "the former set still votes");
+    assert_eq!(
+        voters.catalog.apply_rejected(joint),
+        broken,
+        "the former set still votes"
+    );
     voters.step();
     let after = remove(3, Some(voters.to_pb()));
     voters.catalog.apply_ok(after);
@@ -112,8 +116,8 @@ fn the_only_voter_stays_until_another_one_votes() {
     }));
     let early = remove(1, Some(voters.to_pb()));
     assert!(matches!(
-        voters.catalog.refused(early),
-        MetaRefusal::WouldBreakQuorum { live: 0, needed: 1, .. }
+        voters.catalog.apply_rejected(early),
+        MetaRejection::WouldBreakQuorum { live: 0, needed: 1, .. }
     ));
     voters.step();
     voters.step();
@@ -129,8 +133,8 @@ fn stale_voter_sets_are_rejected() {
     let mut voters = Voters::new(5, 5);
     let early = voters.to_pb();
     voters.catalog.apply_ok(remove(5, Some(early.clone())));
-    let refusal = voters.catalog.apply_rejected(remove(4, Some(early)));
-    assert!(matches!(refusal, MetaRefusal::StaleEpoch { .. }), "{refusal}");
+    let rejection = voters.catalog.apply_rejected(remove(4, Some(early)));
+    assert!(matches!(rejection, MetaRejection::StaleEpoch { .. }), "{rejection}");
     // A leader of an older release reports no voters, and its command is accepted.
     voters.catalog.apply_ok(remove(4, None));
 }
@@ -188,7 +192,7 @@ fn run_history(seed: u64, reports_voters: bool) -> Result<(), String> {
             }
         };
         let text = format!("{op:?}");
-        if !matches!(voters.catalog.apply(op), MetaOutcome::Refused(_)) {
+        if !matches!(voters.catalog.apply(op), MetaOutcome::Rejected(_)) {
             story.push(text);
         }
         if let Some(lost) = voters.lost() {
@@ -249,8 +253,8 @@ fn removal_checks_membership_after_pending_change() {
     );
     catalog.apply_ok(Op::SetClusterVersion(pb::SetClusterVersion { version: 2 }));
     assert!(matches!(
-        catalog.refused(forced(other)),
-        MetaRefusal::WouldBreakQuorum { live: 1, needed: 2, .. }
+        catalog.apply_rejected(forced(other)),
+        MetaRejection::WouldBreakQuorum { live: 1, needed: 2, .. }
     ));
 }
 
@@ -279,8 +283,8 @@ fn only_live_streams_block_node_removal() {
         ..pb::RemoveNode::default()
     });
     for name in held {
-        let refusal = catalog.apply_rejected(forced.clone());
-        assert!(refusal.to_string().contains(&format!("({name}/0)")), "{refusal}");
+        let rejection = catalog.apply_rejected(forced.clone());
+        assert!(rejection.to_string().contains(&format!("({name}/0)")), "{rejection}");
         catalog.apply_ok(Op::RemoveStream(pb::RemoveStream {
             namespace: "default".into(),
             name: name.into(),
@@ -320,7 +324,10 @@ fn stream_lost_during_move_can_be_forgotten() {
     };
     catalog.apply_ok(remove(0));
     catalog.apply_ok(forget(false));
-    assert!(matches!(catalog.refused(forget(true)), MetaRefusal::InFlight { .. }));
+    assert!(matches!(
+        catalog.apply_rejected(forget(true)),
+        MetaRejection::InFlight { .. }
+    ));
     let lost = catalog.group(from).replicas[0].node_id;
     catalog.apply_ok(self::remove(lost, None));
     let forgotten = catalog.apply_ok(forget(true));

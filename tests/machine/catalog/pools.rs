@@ -39,8 +39,11 @@ fn a_lost_pool_is_rebuilt() {
             ..pb::RemoveNode::default()
         })
     };
-    let refusal = catalog.apply_rejected(remove(false));
-    assert!(matches!(refusal, MetaRefusal::WouldBreakQuorum { .. }), "{refusal}");
+    let rejection = catalog.apply_rejected(remove(false));
+    assert!(
+        matches!(rejection, MetaRejection::WouldBreakQuorum { .. }),
+        "{rejection}"
+    );
     catalog.apply_ok(remove(true));
     // The empty group is replaced on a live node. The other group still holds the lost shard.
     let after = pool(&catalog);
@@ -158,9 +161,9 @@ fn pools_are_keyed_by_replicas_and_placement() {
             ..pb::CreateStream::default()
         })
     };
-    let refusal = catalog.apply_rejected(create(&spec, &[]));
+    let rejection = catalog.apply_rejected(create(&spec, &[]));
     assert_eq!(
-        refusal.to_string(),
+        rejection.to_string(),
         "3 replicas need 3 nodes: the cluster has 3, of which 3 are live and 0 are also active and allowed by the \
          placement. Add nodes, undrain a node, or request fewer replicas"
     );
@@ -169,8 +172,8 @@ fn pools_are_keyed_by_replicas_and_placement() {
         ..spec
     };
     assert!(matches!(
-        catalog.refused(create(&any, &[2])),
-        MetaRefusal::NotEnoughNodes { live: 2, usable: 2, .. }
+        catalog.apply_rejected(create(&any, &[2])),
+        MetaRejection::NotEnoughNodes { live: 2, usable: 2, .. }
     ));
     catalog.apply_ok(create(&any, &[]));
 }
@@ -206,8 +209,8 @@ fn set_replicas_op(catalog: &Catalog, name: &str, replicas: u32) -> Op {
 
 #[track_caller]
 fn assert_limit_reached(catalog: &mut Catalog, op: impl Fn(&Catalog) -> Op) {
-    let refusal = catalog.apply_rejected(op(catalog));
-    assert_eq!(refusal.reason().word, "LIMIT_REACHED", "{refusal}");
+    let rejection = catalog.apply_rejected(op(catalog));
+    assert_eq!(rejection.reason().word, "LIMIT_REACHED", "{rejection}");
 }
 
 #[test]

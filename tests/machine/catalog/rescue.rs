@@ -55,7 +55,10 @@ fn ids_from_lost_entries_are_not_reused() {
         stream_id: old,
         ..pb::ForgetStream::default()
     });
-    assert!(matches!(catalog.refused(forget), MetaRefusal::GraceNotEnded { .. }));
+    assert!(matches!(
+        catalog.apply_rejected(forget),
+        MetaRejection::GraceNotEnded { .. }
+    ));
     catalog.apply_ok(undelete());
     assert!(
         revision(&catalog) > revision(&lost),
@@ -79,7 +82,7 @@ fn change_from_before_rescue_cannot_be_aborted() {
     });
     catalog.copy().apply_ok(abort.clone());
     catalog.apply_ok(Op::Rescued(pb::Rescued::default()));
-    assert!(matches!(catalog.refused(abort), MetaRefusal::InFlight { .. }));
+    assert!(matches!(catalog.apply_rejected(abort), MetaRejection::InFlight { .. }));
 }
 
 /// A partitioned leader has the entry, while the other nodes assigned the same ids to another stream.

@@ -114,7 +114,7 @@ impl World {
 
     fn done(&mut self, op: Op) {
         let outcome = self.apply(op);
-        assert!(!matches!(outcome, MetaOutcome::Refused(_)), "{outcome:?}");
+        assert!(!matches!(outcome, MetaOutcome::Rejected(_)), "{outcome:?}");
     }
 
     /// Returns the view of a node that lags by `behind` changes.
@@ -313,7 +313,7 @@ fn undelete_picks_last_restorable_stream() {
         }));
         match world.undelete("s") {
             MetaOutcome::StreamUndeleted(stream) => assert_eq!((version, &stream.stream_id), (2, &kept)),
-            refused => assert!(version == 1, "{refused:?}"),
+            rejected => assert!(version == 1, "{rejected:?}"),
         }
     }
 }
@@ -356,8 +356,8 @@ fn closed_shard_stays_closed_after_move() {
         }),
     }));
     let revision = shard.revision();
-    let refused = ItemOutcome::Rejected(PublishRejection::StreamChanged { revision });
-    assert_eq!(shard.publish(revision, "x"), refused, "even with the current revision");
+    let rejected = ItemOutcome::Rejected(PublishRejection::StreamChanged { revision });
+    assert_eq!(shard.publish(revision, "x"), rejected, "even with the current revision");
 }
 
 #[test]
@@ -367,10 +367,10 @@ fn subject_reuse_waits_like_name_reuse() {
     let b = world.create("b", &["z"]).unwrap();
     assert!(is_active(&world.activate(&a)) && is_active(&world.activate(&b)));
     world.edit("a", &["x"]);
-    let refused = world.edit("b", &["z", "y"]);
+    let rejected = world.edit("b", &["z", "y"]);
     assert!(
-        matches!(refused, MetaOutcome::Refused(MetaRefusal::InFlight { .. })),
-        "{refused:?}"
+        matches!(rejected, MetaOutcome::Rejected(MetaRejection::InFlight { .. })),
+        "{rejected:?}"
     );
     // A subject that no other stream had is available immediately.
     assert!(matches!(world.edit("b", &["z", "w"]), MetaOutcome::StreamUpdated(_)));

@@ -316,7 +316,7 @@ fn retried_request_gets_original_response() {
     let reused = pair.apply("r", create(3, spec("b", &["b"])));
     assert!(matches!(
         reused,
-        MetaOutcome::Refused(MetaRefusal::RequestIdReused { .. })
+        MetaOutcome::Rejected(MetaRejection::RequestIdReused { .. })
     ));
     let remove = || {
         Op::RemoveStream(pb::RemoveStream {
@@ -340,15 +340,15 @@ fn retried_request_gets_original_response() {
     let other = create(1, spec("a", &["a"]));
     assert!(matches!(
         remembered(&record, &other, pair.time_us).unwrap(),
-        Some(MetaOutcome::Refused(MetaRefusal::RequestIdReused { .. }))
+        Some(MetaOutcome::Rejected(MetaRejection::RequestIdReused { .. }))
     ));
     // A command with a new request id is executed normally.
-    let refused = pair.apply("again", create(4, spec("x", &["b.>", "x"])));
-    assert!(matches!(refused, MetaOutcome::StreamCreated(_)));
+    let rejected = pair.apply("again", create(4, spec("x", &["b.>", "x"])));
+    assert!(matches!(rejected, MetaOutcome::StreamCreated(_)));
     let overlap = pair.apply("later", create(5, spec("y", &["x"])));
     assert!(matches!(
         overlap,
-        MetaOutcome::Refused(MetaRefusal::SubjectsOverlap { .. })
+        MetaOutcome::Rejected(MetaRejection::SubjectsOverlap { .. })
     ));
     pair.time_us += REQUEST_MEMORY_US;
     assert_eq!(remembered(&record, &remove(), pair.time_us).unwrap(), None);

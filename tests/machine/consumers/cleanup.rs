@@ -5,8 +5,8 @@ use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
 use mainstem::wire::v1::{ConsumerSpec, RetentionPolicy};
 
 use crate::consumers::{claim, settled, spec};
-use crate::support::SHARD;
 use crate::support::replica::Replica;
+use crate::support::{NextExpiry as _, SHARD};
 
 #[test]
 fn interest_stream_without_consumers_keeps_nothing() {

@@ -402,16 +402,16 @@ fn first_shard_rejects_conflicting_consumers() {
         filters: vec![filter.into()],
         ..spec(name)
     };
-    let refused = |outcome: GroupOutcome| matches!(outcome, GroupOutcome::ConsumerSet(Err(_)));
-    assert!(!refused(replica.set(1, 1, 1, filtered("a", "x.*"))));
-    assert!(refused(replica.set(2, 1, 1, filtered("b", "x.1"))), "they overlap");
-    assert!(refused(replica.set(2, 1, 1, filtered("a", "y"))), "the name is taken");
-    assert!(!refused(replica.set(2, 1, 1, filtered("b", "y"))));
+    let rejected = |outcome: GroupOutcome| matches!(outcome, GroupOutcome::ConsumerSet(Err(_)));
+    assert!(!rejected(replica.set(1, 1, 1, filtered("a", "x.*"))));
+    assert!(rejected(replica.set(2, 1, 1, filtered("b", "x.1"))), "they overlap");
+    assert!(rejected(replica.set(2, 1, 1, filtered("a", "y"))), "the name is taken");
+    assert!(!rejected(replica.set(2, 1, 1, filtered("b", "y"))));
     assert!(
-        refused(replica.set(2, 3, 1, filtered("b", "y"))),
+        rejected(replica.set(2, 3, 1, filtered("b", "y"))),
         "the revision does not follow the current one"
     );
-    assert!(!refused(replica.set(2, 2, 1, filtered("b", "y"))));
+    assert!(!rejected(replica.set(2, 2, 1, filtered("b", "y"))));
     let remove = Op::RemoveConsumer(pb::RemoveConsumer {
         shard_id: SHARD.get(),
         consumer: 1,

@@ -262,13 +262,13 @@ fn late_command_does_not_replace_same_named_consumer() {
         ..pb::ShardConfig::default()
     });
     let mut is_accepted = |command| matches!(replica.apply(order), GroupOutcome::ConsumerSet(Ok(())));
-    assert!(is_taken(set(2, 0, 0)));
+    assert!(is_accepted(set(2, 0, 0)));
     assert!(
-        !is_taken(set(1, 0, 0)),
+        !is_accepted(set(1, 0, 0)),
         "only the first shard knows which consumer remains"
     );
-    assert!(is_taken(set(3, 0, 2)));
-    assert!(!is_taken(set(2, 0, 3)), "it was removed");
+    assert!(is_accepted(set(3, 0, 2)));
+    assert!(!is_accepted(set(2, 0, 3)), "it was removed");
     assert_eq!(replica.shard().consumers().map(|(id, _)| id).collect::<Vec<_>>(), [3]);
 }
 

@@ -26,10 +26,10 @@ fn node_in_maintenance_keeps_replicas_but_not_leaders() {
     world.settle().unwrap();
     assert_eq!(led_by(&world, 2), 0);
     // An existing stream cannot scale up onto the node.
-    let refused = world.update("s9", |spec| spec.replicas = 4);
+    let rejected = world.update("s9", |spec| spec.replicas = 4);
     assert!(matches!(
-        refused,
-        MetaOutcome::Refused(MetaRefusal::NotEnoughNodes { usable: 3, .. })
+        rejected,
+        MetaOutcome::Rejected(MetaRejection::NotEnoughNodes { usable: 3, .. })
     ));
     // After the undrain, the node leads groups again.
     world.apply(Op::UndrainNode(pb::UndrainNode { node_id: 2 }));
@@ -86,18 +86,21 @@ fn no_quorum_depends_on_two_nodes_in_maintenance() {
     let drained = |outcome: MetaOutcome| matches!(outcome, MetaOutcome::NodeChanged(_));
     assert!(drained(world.drain(holders[0], true)));
     assert!(drained(world.drain(holders[0], true)), "draining is idempotent");
-    let refused = world.drain(holders[1], true);
-    let MetaOutcome::Rejected(refusal @ MetaRejection::WouldBreakQuorum { live: 1, needed: 2, .. }) = refused else {
-        panic!("{refused:?}");
+    let rejected = world.drain(holders[1], true);
+    let MetaOutcome::Rejected(rejection @ MetaRejection::WouldBreakQuorum { live: 1, needed: 2, .. }) = rejected else {
+        panic!("{rejected:?}");
     };
-    assert!(refusal.to_string().contains("is also in maintenance"), "{refusal}");
+    assert!(rejection.to_string().contains("is also in maintenance"), "{rejection}");
     let mut others = (1..=5).filter(|node| !holders.contains(node));
     assert!(
         drained(world.drain(others.next().unwrap(), true)),
         "two of five nodes may be offline"
     );
-    let refused = world.drain(others.next().unwrap(), true);
-    assert!(matches!(refused, MetaOutcome::Refused(_)), "but not three: {refused:?}");
+    let rejected = world.drain(others.next().unwrap(), true);
+    assert!(
+        matches!(rejected, MetaOutcome::Rejected(_)),
+        "but not three: {rejected:?}"
+    );
     world.apply(Op::UndrainNode(pb::UndrainNode { node_id: holders[0] }));
     assert!(drained(world.drain(holders[1], true)));
 }

@@ -418,15 +418,15 @@ fn a_pooled_stream_is_split_out_and_scaled() {
     world.update("s1", |spec| spec.replicas = 1);
     world.settle().unwrap();
     world.check_converged().unwrap();
-    let refused = world.update("s1", |spec| spec.replicas = 5);
+    let rejected = world.update("s1", |spec| spec.replicas = 5);
     let MetaOutcome::Rejected(MetaRejection::NotEnoughNodes {
         wanted,
         nodes,
         live,
         usable,
-    }) = refused
+    }) = rejected
     else {
-        panic!("{refused:?}");
+        panic!("{rejected:?}");
     };
     assert_eq!((wanted, nodes, live, usable), (5, 3, 3, 3));
 }

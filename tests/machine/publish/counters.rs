@@ -52,7 +52,7 @@ fn totals(outcome: &ItemOutcome) -> &[i64] {
     match outcome {
         ItemOutcome::Stored(stored) => &stored.totals,
         ItemOutcome::AllDuplicates(known) => &known.totals,
-        ItemOutcome::Rejected(refusal) => panic!("{refusal}"),
+        ItemOutcome::Rejected(rejection) => panic!("{rejection}"),
     }
 }
 
@@ -135,7 +135,7 @@ fn counter_rejects_overflow_and_resets_on_purge() {
     assert_eq!(totals(&outcomes[0]), [1, i64::MAX]);
     assert_eq!(
         outcomes[1],
-        ItemOutcome::Refused(Refusal::CounterFull {
+        ItemOutcome::Rejected(PublishRejection::CounterFull {
             position: 1,
             divisible: false
         })
@@ -156,7 +156,10 @@ fn counter_rejects_overflow_and_resets_on_purge() {
         increments: vec![],
         ..add(7)
     };
-    assert_eq!(copy.publish(3, vec![bare])[0], ItemOutcome::Refused(Refusal::BadBatch));
+    assert_eq!(
+        copy.publish(3, vec![bare])[0],
+        ItemOutcome::Rejected(PublishRejection::BadBatch)
+    );
 }
 
 /// The stored batch differs from the batch that was sent, but a promoted mirror must still recognise a retry.

@@ -101,17 +101,17 @@ fn sealed_stream_rejects_all_changes() {
         ];
         let outcomes = replica.publish_items(50_000, more);
         let sealed = ItemOutcome::Rejected(PublishRejection::Sealed);
-        assert_eq!(answers[..2], [sealed.clone(), sealed.clone()]);
+        assert_eq!(responses[..2], [sealed.clone(), sealed.clone()]);
         let (ItemOutcome::Stored(before), ItemOutcome::Stored(again)) = (&first[0], &outcomes[2]) else {
-            panic!("{answers:?}");
+            panic!("{responses:?}");
         };
         assert!((before.first, before.last) == (again.first, again.last) && again.whole_duplicate);
-        assert!(matches!(&answers[3], ItemOutcome::AllDuplicates(known) if known.duplicates[0].original.is_some()));
-        assert_eq!(answers[4], sealed, "the batch contains a new message");
+        assert!(matches!(&responses[3], ItemOutcome::AllDuplicates(known) if known.duplicates[0].original.is_some()));
+        assert_eq!(responses[4], sealed, "the batch contains a new message");
         replica.restart();
     }
-    assert_eq!(purge(&mut replica, pb::Purge::default()), Err(PurgeRefusal::Sealed));
-    assert_eq!(purge(&mut replica, only(1)), Err(PurgeRefusal::Sealed));
+    assert_eq!(purge(&mut replica, pb::Purge::default()), Err(PurgeRejection::Sealed));
+    assert_eq!(purge(&mut replica, only(1)), Err(PurgeRejection::Sealed));
     assert_eq!(
         replica.shard().due().messages,
         None,
@@ -138,13 +138,13 @@ fn deny_purge_and_deny_delete_are_independent() {
         filter: "s.>".into(),
         ..pb::Purge::default()
     };
-    assert_eq!(purge(&mut replica, all.clone()), Err(PurgeRefusal::PurgeDenied));
+    assert_eq!(purge(&mut replica, all.clone()), Err(PurgeRejection::PurgeDenied));
     assert_eq!(purge(&mut replica, only(2)), Ok(1));
     assert_eq!(purge(&mut replica, only(2)), Ok(0), "the message was already deleted");
     update(&mut replica, 1, |config| {
         (config.deny_purge, config.deny_delete) = (false, true);
     });
-    assert_eq!(purge(&mut replica, only(3)), Err(PurgeRefusal::DeleteDenied));
+    assert_eq!(purge(&mut replica, only(3)), Err(PurgeRejection::DeleteDenied));
     assert_eq!(purge(&mut replica, all), Ok(4));
 }
 
@@ -194,10 +194,10 @@ fn run_history(seed: u64) {
             number += u64::from(over.is_none() || !is_free);
         }
         let outcomes = replica.publish_items(time, items);
-        let refused = outcomes
+        let rejected = outcomes
             .into_iter()
-            .filter(|one| matches!(one, ItemOutcome::Refused(_)));
-        assert_eq!(refused.collect::<Vec<_>>(), expected, "seed {seed}");
+            .filter(|one| matches!(one, ItemOutcome::Rejected(_)));
+        assert_eq!(rejected.collect::<Vec<_>>(), expected, "seed {seed}");
         for _ in 0..rng.random_range(0..4) {
             let sequence = rng.random_range(0..next + 2);
             let was_there = kept
@@ -257,12 +257,12 @@ fn a_shard_begins_at_its_first_sequence() {
     };
     let items = [1, 0, 0, 5_000].map(expecting).to_vec();
     let outcomes = replica.publish_items(10, items);
-    let refused = |actual| {
+    let rejected = |actual| {
         ItemOutcome::Rejected(PublishRejection::LastSequence {
             actual: Sequence::new(actual),
         })
     };
-    assert_eq!((&outcomes[0], &outcomes[2]), (&refused(4_999), &refused(5_000)));
+    assert_eq!((&outcomes[0], &outcomes[2]), (&rejected(4_999), &rejected(5_000)));
     assert!(matches!(&outcomes[1], ItemOutcome::Stored(stored) if stored.first == Sequence::new(5_000)));
     assert!(matches!(&outcomes[3], ItemOutcome::Stored(stored) if stored.first == Sequence::new(5_001)));
     replica.restart();
@@ -326,16 +326,19 @@ fn an_atomic_item_is_stored_whole_or_not_at_all() {
         atomic(["1", "2", "single"], &[]),
     ];
     let outcomes = replica.publish_items(10, items);
-    let refused = |refusal| ItemOutcome::Rejected(refusal);
+    let rejected = |rejection| ItemOutcome::Rejected(rejection);
     let stored = |outcome: &ItemOutcome| match outcome {
         ItemOutcome::Stored(stored) => (stored.first.get(), stored.last.get()),
         other => panic!("{other:?}"),
     };
     assert_eq!((stored(&outcomes[1]), stored(&outcomes[3])), ((2, 4), (5, 7)));
     let actual = Sequence::new(3);
-    assert_eq!(outcomes[2], refused(Refusal::OneOfSubjects { index: 1, actual }));
+    assert_eq!(
+        outcomes[2],
+        rejected(PublishRejection::OneOfSubjects { index: 1, actual })
+    );
     assert!(matches!(&outcomes[4], ItemOutcome::AllDuplicates(known) if known.duplicates.len() == 3));
-    let parts = [1, 2, 1, 2].map(|position| refused(PublishRejection::PartlyDuplicate { position }));
+    let parts = [1, 2, 1, 2].map(|position| rejected(PublishRejection::PartlyDuplicate { position }));
     assert_eq!(outcomes[5..], parts);
     assert_eq!(replica.shard().tail(), Sequence::new(8));
 
@@ -352,5 +355,5 @@ fn an_atomic_item_is_stored_whole_or_not_at_all() {
     replica.restart();
     assert_eq!(replica.publish_items(12, vec![number(1)]), first);
     let actual = Sequence::new(1);
-    assert_eq!(first, [refused(Refusal::OneOfSubjects { index: 1, actual })]);
+    assert_eq!(first, [rejected(PublishRejection::OneOfSubjects { index: 1, actual })]);
 }

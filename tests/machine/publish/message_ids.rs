@@ -44,7 +44,7 @@ fn publish(replica: &mut Replica, time: u64, records: &[Record]) -> Vec<u32> {
     let duplicates = match replica.publish_items(time, vec![item]).remove(0) {
         ItemOutcome::Stored(stored) => stored.duplicates,
         ItemOutcome::AllDuplicates(item) => item.duplicates,
-        ItemOutcome::Rejected(refusal) => panic!("{refusal}"),
+        ItemOutcome::Rejected(rejection) => panic!("{rejection}"),
     };
     duplicates.iter().map(|duplicate| duplicate.position).collect()
 }

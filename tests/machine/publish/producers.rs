@@ -302,7 +302,7 @@ fn describe(outcome: &ItemOutcome) -> String {
     match outcome {
         ItemOutcome::Stored(stored) => format!("{} {}", stored.first, stored.whole_duplicate),
         ItemOutcome::AllDuplicates(_) => "duplicates".into(),
-        ItemOutcome::Rejected(refusal) => refusal.reason().to_string(),
+        ItemOutcome::Rejected(rejection) => rejection.reason().to_string(),
     }
 }
 
@@ -390,14 +390,14 @@ fn probing_last_sequence_changes_nothing() {
         );
         let ask = |id, epoch| item(id, epoch, u64::MAX, Bytes::new());
         let outcomes = shard.publish(vec![ask(1, 2), ask(1, 1), ask(1, 3), ask(7, 1)]);
-        let refused = |refusal| ItemOutcome::Rejected(refusal);
+        let rejected = |rejection| ItemOutcome::Rejected(rejection);
         assert_eq!(
             outcomes,
             [
-                refused(Refusal::OutOfOrder { expected: 3 }),
-                refused(Refusal::Fenced { epoch: 2 }),
-                refused(Refusal::OutOfOrder { expected: 1 }),
-                refused(Refusal::UnknownProducer),
+                rejected(PublishRejection::OutOfOrder { expected: 3 }),
+                rejected(PublishRejection::Fenced { epoch: 2 }),
+                rejected(PublishRejection::OutOfOrder { expected: 1 }),
+                rejected(PublishRejection::UnknownProducer),
             ]
         );
         let after = (

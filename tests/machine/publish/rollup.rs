@@ -166,15 +166,16 @@ fn rollup_is_limited_to_one_entry_of_work() {
         one(&mut replica, &format!("b.{n}"), Nothing);
     }
     let before = retained(&replica);
-    let refused = |divisible, position| ItemOutcome::Rejected(PublishRejection::RollupTooLarge { position, divisible });
-    assert_eq!(one(&mut replica, "a", Subject), refused(false, 0));
+    let rejected =
+        |divisible, position| ItemOutcome::Rejected(PublishRejection::RollupTooLarge { position, divisible });
+    assert_eq!(one(&mut replica, "a", Subject), rejected(false, 0));
     // The rollups would fit separately, so the rejection tells the client where to split the batch.
     let mut many: Vec<_> = (0..=MAX).map(|n| (record(&format!("b.{n}"), None), Subject)).collect();
     let together = pb::PublishItem {
         divisible: true,
         ..item(&many)
     };
-    assert_eq!(replica.publish_items(1, vec![together]), [refused(true, MAX)]);
+    assert_eq!(replica.publish_items(1, vec![together]), [rejected(true, MAX)]);
     assert_eq!(retained(&replica), before);
     let last = many.split_off(MAX as usize);
     replica.publish_items(1, vec![item(&many), item(&last)]);
@@ -238,8 +239,8 @@ fn disallowed_rollup_is_rejected_as_retriable() {
     let mut replica = Replica::new(pb::ShardConfig::default());
     for replaces in [Subject, All] {
         let outcome = one(&mut replica, "a", replaces);
-        let is_refused = matches!(outcome, ItemOutcome::Refused(Refusal::StreamChanged { .. }));
-        assert!(is_refused, "{outcome:?}");
+        let is_rejected = matches!(outcome, ItemOutcome::Rejected(PublishRejection::StreamChanged { .. }));
+        assert!(is_rejected, "{outcome:?}");
     }
 }
 

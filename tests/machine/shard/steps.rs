@@ -10,7 +10,7 @@ use mainstem::wire::internal::v1 as pb;
 use mainstem::wire::v1::Limits;
 
 use super::{Replica, expire_at, fill, plain_config};
-use crate::support::{SHARD, Store};
+use crate::support::{NextExpiry as _, SHARD, Store};
 
 /// Two replicas with the same history. One has the oldest batch cached, and the other was just loaded.
 struct Pair {

@@ -79,7 +79,7 @@ impl Catalog {
         let outcome = self.machine.apply(&mut self.store, &command).unwrap();
         assert_eq!(outcome, again);
         assert_eq!(copy.0.borrow().meta, self.store.0.borrow().meta);
-        if matches!(outcome, MetaOutcome::Refused(_)) {
+        if matches!(outcome, MetaOutcome::Rejected(_)) {
             assert_eq!(self.machine.revision(), revision, "a rejected command changes nothing");
         }
         outcome
@@ -88,13 +88,13 @@ impl Catalog {
     pub fn apply_ok(&mut self, op: Op) -> MetaOutcome {
         let text = format!("{op:?}");
         let outcome = self.apply(op);
-        assert!(!matches!(outcome, MetaOutcome::Refused(_)), "{text}: {outcome:?}");
+        assert!(!matches!(outcome, MetaOutcome::Rejected(_)), "{text}: {outcome:?}");
         outcome
     }
 
     pub fn apply_rejected(&mut self, op: Op) -> MetaRejection {
         match self.apply(op) {
-            MetaOutcome::Rejected(refusal) => refusal,
+            MetaOutcome::Rejected(rejection) => rejection,
             other => panic!("{other:?}"),
         }
     }

@@ -499,3 +499,24 @@ pub fn cpu_time() -> Duration {
     );
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
+
+/// Summaries of a shard's expiry deadlines.
+pub trait NextExpiry {
+    /// Returns the earliest deadline, if any.
+    fn next_expiry(&self) -> Option<TimeUs>;
+
+    /// Returns whether the leader should propose an expiry at `now`.
+    fn needs_expiry(&self, now: TimeUs) -> bool {
+        self.next_expiry().is_some_and(|due| due <= now)
+    }
+}
+
+impl NextExpiry for ShardMachine {
+    fn next_expiry(&self) -> Option<TimeUs> {
+        let due = self.due();
+        [due.messages, due.timed, due.ids, due.producers]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+}

@@ -32,7 +32,7 @@ pub struct Producer {
     pub last: u64,
     pub time: u64,
     pub closed: bool,
-    pub answers: BTreeMap<u64, ItemOutcome>,
+    pub responses: BTreeMap<u64, ItemOutcome>,
 }
 
 #[derive(Debug, Clone)]
@@ -126,7 +126,7 @@ impl Naive {
         let outcome = self.store(term, item);
         let uses_up = match &outcome {
             ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => true,
-            ItemOutcome::Rejected(refusal) => refusal.retry() == RetryClass::CannotWork,
+            ItemOutcome::Rejected(rejection) => rejection.retry() == RetryClass::CannotWork,
         };
         if uses_up {
             let clock = self.clock;
@@ -134,18 +134,18 @@ impl Naive {
             producer.last += 1;
             producer.time = clock;
             producer.closed = false;
-            producer.answers.insert(stamp.sequence, outcome.clone());
-            while producer.answers.len() > PRODUCER_ANSWERS_MAX {
-                producer.answers.pop_first();
+            producer.responses.insert(stamp.sequence, outcome.clone());
+            while producer.responses.len() > PRODUCER_ANSWERS_MAX {
+                producer.responses.pop_first();
             }
         }
         outcome
     }
 
     fn check_producer(&mut self, stamp: ProducerStamp) -> Option<ItemOutcome> {
-        let refuse = |refusal| Some(ItemOutcome::Rejected(refusal));
+        let reject = |rejection| Some(ItemOutcome::Rejected(rejection));
         if stamp.sequence == 0 {
-            return refuse(PublishRejection::ProducerSequenceZero);
+            return reject(PublishRejection::ProducerSequenceZero);
         }
         let max = self.config.producers_max;
         let fresh = Producer {
@@ -153,36 +153,36 @@ impl Naive {
             last: 0,
             time: self.clock,
             closed: false,
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
         };
         let is_new = stamp.sequence == 1 && !self.producers.contains_key(&stamp.producer_id);
         if is_new && self.producers.len() >= max as usize && !self.evict_one() {
-            return refuse(PublishRejection::TooManyProducers { max });
+            return reject(PublishRejection::TooManyProducers { max });
         }
         match self.producers.get(&stamp.producer_id) {
-            None if stamp.sequence != 1 => return refuse(PublishRejection::UnknownProducer),
+            None if stamp.sequence != 1 => return reject(PublishRejection::UnknownProducer),
             None => {
                 self.producers.insert(stamp.producer_id, fresh);
             }
-            Some(known) if stamp.epoch < known.epoch => return refuse(PublishRejection::Fenced { epoch: known.epoch }),
+            Some(known) if stamp.epoch < known.epoch => return reject(PublishRejection::Fenced { epoch: known.epoch }),
             Some(known) if stamp.epoch > known.epoch => {
                 if stamp.sequence != 1 {
-                    return refuse(PublishRejection::OutOfOrder { expected: 1 });
+                    return reject(PublishRejection::OutOfOrder { expected: 1 });
                 }
                 assert!(known.time <= self.clock);
                 self.producers.insert(stamp.producer_id, fresh);
             }
             Some(known) if stamp.sequence > known.last + 1 => {
-                return refuse(PublishRejection::OutOfOrder {
+                return reject(PublishRejection::OutOfOrder {
                     expected: known.last + 1,
                 });
             }
             Some(known) if stamp.sequence == known.last + 1 => {}
             Some(known) => {
-                let oldest = known.answers.keys().next().copied().unwrap_or(known.last + 1);
-                return match known.answers.get(&stamp.sequence) {
-                    None => refuse(PublishRejection::ResponseEvicted { oldest }),
-                    Some(answer) => Some(self.again(answer.clone())),
+                let oldest = known.responses.keys().next().copied().unwrap_or(known.last + 1);
+                return match known.responses.get(&stamp.sequence) {
+                    None => reject(PublishRejection::ResponseEvicted { oldest }),
+                    Some(response) => Some(self.again(response.clone())),
                 };
             }
         }
@@ -210,13 +210,13 @@ impl Naive {
         gone.is_some_and(|(_, id)| self.producers.remove(&id).is_some())
     }
 
-    fn again(&self, answer: ItemOutcome) -> ItemOutcome {
+    fn again(&self, response: ItemOutcome) -> ItemOutcome {
         let tail = Sequence::new(self.tail);
         let unknown = |mut duplicates: Vec<Duplicate>| {
             duplicates.iter_mut().for_each(|duplicate| duplicate.original = None);
             duplicates
         };
-        match answer {
+        match response {
             ItemOutcome::Stored(stored) => ItemOutcome::Stored(StoredItem {
                 tail,
                 duplicates: if stored.last.get() >= self.floor() {
@@ -233,7 +233,7 @@ impl Naive {
                 whole_duplicate: true,
                 ..item
             }),
-            ItemOutcome::Rejected(refusal) => ItemOutcome::Rejected(refusal),
+            ItemOutcome::Rejected(rejection) => ItemOutcome::Rejected(rejection),
         }
     }
 
@@ -285,8 +285,8 @@ impl Naive {
             });
         }
         let too_large = || self.too_large(&stored, &rollups);
-        if let Some(refusal) = self.check_item(item, &stored, fresh.len()).or_else(too_large) {
-            return ItemOutcome::Rejected(refusal);
+        if let Some(rejection) = self.check_item(item, &stored, fresh.len()).or_else(too_large) {
+            return ItemOutcome::Rejected(rejection);
         }
         let first = self.tail;
         self.tail += stored.len() as u64;

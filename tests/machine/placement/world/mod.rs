@@ -98,8 +98,8 @@ impl World {
 
     fn must(&mut self, op: Op) {
         let text = format!("{op:?}");
-        if let MetaOutcome::Rejected(refusal) = self.apply(op) {
-            panic!("{text}: {refusal}");
+        if let MetaOutcome::Rejected(rejection) = self.apply(op) {
+            panic!("{text}: {rejection}");
         }
     }
 
@@ -112,7 +112,7 @@ impl World {
             zone: zone.into(),
             ..pb::JoinNode::default()
         }));
-        if !matches!(outcome, MetaOutcome::Refused(_)) {
+        if !matches!(outcome, MetaOutcome::Rejected(_)) {
             self.up.insert(NodeId::new(id), true);
             self.seen.insert(NodeId::new(id), self.now);
         }
@@ -390,10 +390,10 @@ impl World {
                 let Some(op) = step.command() else {
                     return Err(format!("{step} is not blocked, but has no command"));
                 };
-                if let MetaOutcome::Rejected(refusal) = self.apply(op) {
+                if let MetaOutcome::Rejected(rejection) = self.apply(op) {
                     // Only the catalog knows that a node has not yet quarantined its former replica.
-                    if !matches!(refusal, MetaRefusal::InFlight { .. }) {
-                        return Err(format!("{action}: rejected: {refusal}"));
+                    if !matches!(rejection, MetaRejection::InFlight { .. }) {
+                        return Err(format!("{action}: rejected: {rejection}"));
                     }
                 }
             }
