@@ -186,9 +186,9 @@ impl PublishRejection {
     pub fn retry(self) -> RetryClass {
         if matches!(
             self,
-            Refusal::SubjectFull { divisible: true, .. }
-                | Refusal::RollupTooLarge { divisible: true, .. }
-                | Refusal::CounterFull { divisible: true, .. }
+            PublishRejection::SubjectFull { divisible: true, .. }
+                | PublishRejection::RollupTooLarge { divisible: true, .. }
+                | PublishRejection::CounterFull { divisible: true, .. }
         ) {
             RetryClass::DidNotHappen
         } else {

@@ -190,7 +190,11 @@ fn differing(
     let both = fields(current).into_iter().zip(fields(requested));
     let differing = both.filter(|((name, current), (_, requested))| among(name) && current != requested);
     let text = |((name, current), (_, requested)): ((&'static str, String), (&str, String))| {
-        let text = format!("{name} ({} there, {} asked)", shortened(&there), shortened(&asked));
+        let text = format!(
+            "{name} ({} there, {} asked)",
+            shortened(&current),
+            shortened(&requested)
+        );
         (name, text)
     };
     let (names, texts): (Vec<_>, Vec<_>) = differing.map(text).unzip();

@@ -18,10 +18,12 @@ impl ConsumerState {
             .get(&claim.session)
             .filter(|session| session.number >= claim.number)
         {
-            return match session.number == claim.number {
-                true if self.is_keyed() && session.claimed.is_empty() => self.held_since(claim.session, session.time),
-                true => self.still_held(claim.session, &session.claimed),
-                false => Vec::new(),
+            return if session.number > claim.number {
+                Vec::new()
+            } else if self.is_keyed() && session.claimed.is_empty() {
+                self.held_since(claim.session, session.time)
+            } else {
+                self.still_held(claim.session, &session.claimed)
             };
         }
         let spec = self.spec();
@@ -180,10 +182,12 @@ impl ConsumerState {
     fn claim_waiting(&mut self, claim: &pb::Claim, only_new: bool, claimed: &mut Vec<Claimed>) -> ControlFlow<()> {
         let (mut left, mut room) = (claim.max - total(claimed), self.claimable());
         while left > 0 {
-            let ready = if only_new {
-                self.runs.ready_new(self.time).filter(|_| room > 0)
-            } else {
+            let ready = if !only_new {
                 self.runs.ready(self.time, room > 0)
+            } else if room > 0 {
+                self.runs.ready_new(self.time)
+            } else {
+                None
             };
             let Some((first, run)) = ready else { break };
             let mut count = run.count.min(left);

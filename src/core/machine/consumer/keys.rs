@@ -101,7 +101,7 @@ impl Keys {
     pub fn next_time(&self, with_new: bool) -> Option<TimeUs> {
         let new = (true, TimeUs::new(0), 0, 0);
         let retries = self.free.range(..new).next();
-        let new = self.free.range(new..).next().filter(|_| with_new);
+        let new = if with_new { self.free.range(new..).next() } else { None };
         retries.into_iter().chain(new).map(|(_, from, ..)| *from).min()
     }
 

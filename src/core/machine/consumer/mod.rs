@@ -102,7 +102,7 @@ pub fn dead_letters_of<'a>(
     records: impl IntoIterator<Item = (u64, &'a [u8])>,
     from: u64,
 ) -> Result<Vec<Claimed>, LoadError> {
-    Ok(ConsumerState::load(id, records)?.letters_from(from))
+    Ok(ConsumerState::load(id, records)?.dead_letters_from(from))
 }
 
 /// The messages that a consumer finished during one apply. The shard may need to delete them.

@@ -163,7 +163,7 @@ impl Runs {
     pub fn next_time(&self, with_new: bool) -> Option<TimeUs> {
         let held = self.held.first().map(|(time, _)| *time);
         let (retry, new) = self.first_waiting();
-        let new = new.filter(|_| with_new);
+        let new = if with_new { new } else { None };
         let waiting = retry.into_iter().chain(new).map(|(_, time, _)| time);
         held.into_iter()
             .chain(waiting)
@@ -209,7 +209,8 @@ impl Runs {
     /// Returns the first run that is ready for delivery. Undelivered runs are considered only if `with_new` is true.
     pub fn ready(&self, now: TimeUs, with_new: bool) -> Option<(u64, Run)> {
         let (retry, new) = self.first_waiting();
-        let ready = retry.into_iter().chain(new.filter(|_| with_new));
+        let new = if with_new { new } else { None };
+        let ready = retry.into_iter().chain(new);
         let ready = ready.filter(|(_, from, _)| *from <= now);
         let (.., first) = ready.min_by_key(|(.., first)| *first)?;
         Some((first, self.by_sequence[&first]))

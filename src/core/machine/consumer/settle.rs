@@ -72,7 +72,7 @@ impl ConsumerState {
                         RunState::Waiting { .. } if run.attempt > 0 => Some(wait),
                         RunState::Waiting { .. } | RunState::Dead => None,
                     };
-                    if let Some(took) = took.filter(|_| is_acknowledged) {
+                    if is_acknowledged && let Some(took) = took {
                         done.times.add(took, run.count);
                     }
                     done.acknowledged.push(range);
@@ -149,7 +149,9 @@ impl ConsumerState {
             last_attempt = if is_held { Some(run.attempt) } else { last_attempt };
             changed
         });
-        if let Some(attempt) = last_attempt.filter(|_| !matches!(kind, SettledKind::Unused | SettledKind::InProgress)) {
+        if let Some(attempt) = last_attempt
+            && !matches!(kind, SettledKind::Unused | SettledKind::InProgress)
+        {
             self.pass_turn(attempt, kind == SettledKind::Returned);
         }
         count
@@ -191,7 +193,7 @@ impl ConsumerState {
                     Some(if has_filters && limit > 0 && run.attempt >= limit {
                         unseen_run(run)
                     } else {
-                        returned(run, TimeUs::new(0), 0);
+                        returned(run, TimeUs::new(0), 0)
                     })
                 });
             }
@@ -219,32 +221,32 @@ impl ConsumerState {
         let limit = self.spec().max_deliver;
         let tracked_limit = self.tracks_losses().then_some(limit);
         let (mut count, mut unseen) = (0, 0);
-        self.runs.change(0..seen, |_, run| match is_held(&run) {
-            true if run.unconfirmed => {
-                count += run.count;
-                Some(requeued(run, TimeUs::new(0), limit))
+        self.runs.change(0..seen, |_, run| {
+            if !is_held(&run) {
+                return Some(run);
             }
-            true => {
-                count += run.count;
-                Some(abandoned(run, TimeUs::new(0), max_deliver, tracked_limit))
-            }
-            false => Some(run),
+            count += run.count;
+            Some(if run.unconfirmed {
+                requeued(run, TimeUs::new(0), limit)
+            } else {
+                abandoned(run, TimeUs::new(0), max_deliver, tracked_limit)
+            })
         });
-        self.runs.change(seen..self.next, |_, run| match is_held(&run) {
-            true if run.unconfirmed && !has_filters => {
-                count += run.count;
-                Some(requeued(run, TimeUs::new(0), limit))
+        self.runs.change(seen..self.next, |_, run| {
+            if !is_held(&run) {
+                return Some(run);
             }
             // For a filtered consumer, the client's node dead-letters messages that have no attempts left.
-            true if has_filters => {
+            if has_filters {
                 unseen += run.count;
-                Some(unseen_run(run))
+                return Some(unseen_run(run));
             }
-            true => {
-                count += run.count;
-                Some(returned(run, TimeUs::new(0), 0))
-            }
-            false => Some(run),
+            count += run.count;
+            Some(if run.unconfirmed {
+                requeued(run, TimeUs::new(0), limit)
+            } else {
+                returned(run, TimeUs::new(0), 0)
+            })
         });
         self.delivered = self.delivered.saturating_sub(unseen);
         self.sessions.remove(&session);

@@ -97,7 +97,7 @@ impl MetaMachine {
                 what: format!("group {id} is not formed yet"),
             });
         }
-        if let Some(shard) = self.move_of(GroupId::new(id)) {
+        if let Some(shard) = self.moves.shard_in(GroupId::new(id)) {
             return Err(MetaRejection::InFlight {
                 what: format!("shard {shard} is being moved from or to group {id}"),
             });

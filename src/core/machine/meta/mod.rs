@@ -6,6 +6,7 @@ mod copies;
 mod dedicated;
 mod groups;
 mod moves;
+mod names;
 mod nodes;
 mod outcome;
 mod place;
@@ -27,14 +28,16 @@ use super::placement::ClusterShape;
 use super::port::{MetaKind, ShardSink};
 use super::{LoadError, UnknownFeature};
 use crate::model::limits::POOL_GROUPS_MAX;
-use crate::model::{Filter, GroupId, NodeId, Revision, ShardId, StreamId};
+use crate::model::{Filter, GroupId, NodeId, Revision, StreamId};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::{StreamSpec, StreamState};
 
 pub use copies::{accepts_publishes, epoch_mark};
+use moves::MoveIndex;
+use names::NameIndex;
 pub use outcome::{LOST, MetaOutcome, MetaRejection};
 pub use relaxed_limits::shards_behind;
-pub use remotes::{addresses_to_keep, normalise_remote};
+pub use remotes::{RemoteError, addresses_to_keep, normalise_remote};
 use requests::Requests;
 pub use requests::{remembered, remembered_outcome};
 pub use reuse::{activation_waits_for, is_updating, late_shards};
@@ -51,12 +54,8 @@ pub struct MetaMachine {
     groups: BTreeMap<GroupId, Arc<pb::GroupRecord>>,
     streams: BTreeMap<StreamId, Arc<pb::StreamRecord>>,
     requests: Requests,
-    /// Index of the streams that are being created or are active, by namespace and name.
-    live: BTreeMap<String, BTreeMap<String, StreamId>>,
-    /// Index of the subjects of those streams, by namespace.
-    subjects: BTreeMap<String, SubjectIndex>,
-    /// Index of the shard moves in progress, by source group and by target group.
-    moves: BTreeMap<GroupId, BTreeMap<ShardId, pb::ShardMove>>,
+    names: NameIndex,
+    moves: MoveIndex,
     /// Index of the streams whose shards have yet to apply a change that other streams may wait for.
     updating: BTreeSet<StreamId>,
 }
@@ -124,9 +123,9 @@ impl MetaMachine {
                         .ok_or_else(|| LoadError::new(&what, "it has no spec"))?;
                     filters_of(spec).map_err(|error| LoadError::new(&what, error))?;
                     if is_live(&stream) {
-                        machine.index(&stream);
+                        machine.names.insert(&stream);
                     }
-                    machine.index_moves(&stream);
+                    machine.moves.insert(&stream);
                     if is_updating(&stream) {
                         machine.updating.insert(id);
                     }
@@ -184,8 +183,7 @@ impl MetaMachine {
 
     /// Returns the live stream with this name.
     pub fn stream_by_name(&self, namespace: &str, name: &str) -> Option<&Arc<pb::StreamRecord>> {
-        let id = self.live.get(namespace)?.get(name)?;
-        self.streams.get(id)
+        self.streams.get(&self.names.get(namespace, name)?)
     }
 
     /// Applies a command. The replica must stop after an error.
@@ -206,7 +204,7 @@ impl MetaMachine {
         if let Some(outcome) = requests::check(&self.requests, id, window_us, digest) {
             // Stored responses do not expire while too few nodes report their clocks. Removing the dead nodes is the
             // way out, so it must be allowed even if the request table is full.
-            let is_full = matches!(outcome, MetaOutcome::Refused(MetaRefusal::RequestsFull));
+            let is_full = matches!(outcome, MetaOutcome::Rejected(MetaRejection::RequestsFull));
             if is_full && command.window_us > 0 && matches!(op, Op::RemoveNode(_)) {
                 return Ok(self.apply_op(sink, time_us, op));
             }
@@ -334,48 +332,20 @@ impl MetaMachine {
         sink.put_meta(MetaKind::Stream, &id.get().to_be_bytes(), &stream.encode_to_vec());
         let stream = Arc::new(stream);
         if let Some(old) = self.streams.insert(id, stream.clone()) {
-            self.unindex_moves(&old);
+            self.moves.remove(&old);
             if is_live(&old) {
-                self.unindex(&old);
+                self.names.remove(&old);
             }
         }
-        self.index_moves(&stream);
+        self.moves.insert(&stream);
         if is_live(&stream) {
-            self.index(&stream);
+            self.names.insert(&stream);
         }
         if is_updating(&stream) {
-            self.updating.insert(id)
+            self.updating.insert(id);
         } else {
-            self.updating.remove(&id)
-        };
+            self.updating.remove(&id);
+        }
         stream
-    }
-
-    fn index(&mut self, stream: &pb::StreamRecord) {
-        let (id, spec) = (id_of(stream), spec_of(stream));
-        let names = self.live.entry(spec.namespace.clone()).or_default();
-        names.insert(spec.name.clone(), id);
-        let subjects = self.subjects.entry(spec.namespace.clone()).or_default();
-        for filter in filters_of(spec).expect("validated when the stream was created or loaded") {
-            subjects.insert(&filter, id);
-        }
-    }
-
-    fn unindex(&mut self, stream: &pb::StreamRecord) {
-        let (id, spec) = (id_of(stream), spec_of(stream));
-        if let Some(names) = self.live.get_mut(&spec.namespace) {
-            names.remove(&spec.name);
-            if names.is_empty() {
-                self.live.remove(&spec.namespace);
-            }
-        }
-        if let Some(subjects) = self.subjects.get_mut(&spec.namespace) {
-            for filter in filters_of(spec).expect("validated when the stream was created or loaded") {
-                subjects.remove(&filter, id);
-            }
-            if subjects.is_empty() {
-                self.subjects.remove(&spec.namespace);
-            }
-        }
     }
 }

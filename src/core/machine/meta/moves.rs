@@ -30,38 +30,49 @@ fn nodes(group: &pb::GroupRecord) -> BTreeSet<u64> {
     group.replicas.iter().map(|replica| replica.node_id).collect()
 }
 
-impl MetaMachine {
+/// The shard moves in progress, by source group and by target group.
+#[derive(Debug, Default)]
+pub(super) struct MoveIndex(BTreeMap<GroupId, BTreeMap<ShardId, pb::ShardMove>>);
+
+impl MoveIndex {
     /// Returns a shard that is being moved from or to `group`, if any.
-    pub(super) fn move_of(&self, group: GroupId) -> Option<ShardId> {
-        self.moves.get(&group)?.keys().next().copied()
+    pub fn shard_in(&self, group: GroupId) -> Option<ShardId> {
+        self.0.get(&group)?.keys().next().copied()
     }
 
     /// Adds the moves in a stream's record to the index.
-    pub(super) fn index_moves(&mut self, stream: &pb::StreamRecord) {
+    pub fn insert(&mut self, stream: &pb::StreamRecord) {
         for (shard, moving) in moves(stream) {
             for group in [moving.from_group, moving.to_group] {
-                self.moves
-                    .entry(GroupId::new(group))
-                    .or_default()
-                    .insert(shard, *moving);
+                self.0.entry(GroupId::new(group)).or_default().insert(shard, *moving);
             }
         }
     }
 
-    pub(super) fn unindex_moves(&mut self, stream: &pb::StreamRecord) {
+    pub fn remove(&mut self, stream: &pb::StreamRecord) {
         for (shard, moving) in moves(stream) {
             for group in [moving.from_group, moving.to_group].map(GroupId::new) {
-                let Some(shards) = self.moves.get_mut(&group) else {
+                let Some(shards) = self.0.get_mut(&group) else {
                     continue;
                 };
                 shards.remove(&shard);
                 if shards.is_empty() {
-                    self.moves.remove(&group);
+                    self.0.remove(&group);
                 }
             }
         }
     }
 
+    /// Returns a move whose target is `group`, if any.
+    fn incoming(&self, group: GroupId) -> Option<&pb::ShardMove> {
+        self.0
+            .get(&group)?
+            .values()
+            .find(|moving| moving.to_group == group.get())
+    }
+}
+
+impl MetaMachine {
     fn shard_of(&self, stream_id: &str, shard_id: u64) -> Result<(pb::StreamRecord, usize), MetaRejection> {
         let not_found = || MetaRejection::NotFound {
             name: format!("{stream_id} (shard {shard_id})"),
@@ -83,7 +94,7 @@ impl MetaMachine {
         let found = stream.shards[at].moving;
         let actual = found.as_ref().map_or(0, |moving| moving.move_id);
         let moving = found
-            .filter(|_| actual == move_id)
+            .filter(|moving| moving.move_id == move_id)
             .ok_or_else(|| MetaRejection::StaleEpoch {
                 what: format!("the move of shard {shard_id}"),
                 actual,
@@ -170,9 +181,7 @@ impl MetaMachine {
     /// A group is never a source and a target at the same time. A source group may be unable to send a snapshot while a
     /// shard is leaving, but the target group must remain able to.
     fn check_not_target(&self, group: &pb::GroupRecord) -> Result<(), MetaRejection> {
-        let in_progress = self.moves.get(&GroupId::new(group.group_id)).into_iter();
-        let mut moves = in_progress.flat_map(BTreeMap::values);
-        match moves.find(|moving| moving.to_group == group.group_id) {
+        match self.moves.incoming(GroupId::new(group.group_id)) {
             None => Ok(()),
             Some(moving) => Err(MetaRejection::InFlight {
                 what: format!(
@@ -327,7 +336,7 @@ impl MetaMachine {
     /// Removes a dedicated group that has no shards and no move in progress.
     fn drop_if_empty(&mut self, sink: &mut dyn ShardSink, id: GroupId) {
         let empty = |group: &pb::GroupRecord| group.shards == 0 && !group.pooled;
-        if self.groups.get(&id).is_some_and(|group| empty(group)) && self.move_of(id).is_none() {
+        if self.groups.get(&id).is_some_and(|group| empty(group)) && self.moves.shard_in(id).is_none() {
             self.groups.remove(&id);
             sink.drop_meta(MetaKind::Group, &id.get().to_be_bytes());
         }

@@ -166,7 +166,7 @@ impl MetaMachine {
             .values()
             .filter(|group| group.pooled && group.shards == 0 && self.is_lost(group))
             .filter(|group| among.is_none_or(|among| among.iter().any(|p| p.group_id == group.group_id)))
-            .filter(|group| self.move_of(GroupId::new(group.group_id)).is_none())
+            .filter(|group| self.moves.shard_in(GroupId::new(group.group_id)).is_none())
             .cloned()
             .collect();
         for group in lost {

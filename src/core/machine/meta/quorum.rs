@@ -159,7 +159,10 @@ impl MetaMachine {
             remove.weak_groups.contains(&group.group_id) && holds_data(group) && group.replicas.iter().any(here)
         };
         let weak = self.groups.values().find(|group| is_weak(group));
-        if let Some(group) = weak.filter(|_| remove.force && !remove.accept_loss) {
+        if remove.force
+            && !remove.accept_loss
+            && let Some(group) = weak
+        {
             return Err(MetaRejection::InFlight {
                 what: format!(
                     "{} is not known to have a majority of up-to-date replicas without {}; wait until its replicas \

@@ -4,7 +4,7 @@ use super::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::port::ShardSink;
 use crate::model::limits::{REMOTE_ADDRESSES_MAX, REMOTES_MAX};
 use crate::wire::internal::v1 as pb;
-use crate::wire::spec::check_label;
+use crate::wire::spec::{SpecError, check_label};
 use crate::wire::v1::{Remote, RemoteRight};
 
 type Outcome = Result<MetaOutcome, MetaRejection>;
@@ -15,17 +15,29 @@ const ADDRESS_BYTES_MAX: usize = 261;
 /// Maximum number of remembered names of links from configuration files, including removed links.
 const CONFIGURED_MAX: usize = 4 * REMOTES_MAX;
 
+/// The reason why a link to another cluster is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RemoteError {
+    #[error(transparent)]
+    Name(#[from] SpecError),
+    #[error("{0} is the name of this cluster")]
+    OwnName(String),
+    #[error("{0} addresses; at most {max} are allowed, and one is enough", max = REMOTE_ADDRESSES_MAX)]
+    TooManyAddresses(usize),
+    #[error("{0:?} is not a valid address; use HOST:PORT")]
+    Address(String),
+    #[error("unknown right {0}")]
+    UnknownRight(i32),
+}
+
 /// Validates a requested link, sorts its rights and removes duplicate rights.
-pub fn normalise_remote(remote: &mut Remote, own_name: &str) -> Result<(), String> {
-    check_label("name", &remote.name).map_err(|error| error.to_string())?;
+pub fn normalise_remote(remote: &mut Remote, own_name: &str) -> Result<(), RemoteError> {
+    check_label("name", &remote.name)?;
     if remote.name == own_name {
-        return Err(format!("{own_name} is the name of this cluster"));
+        return Err(RemoteError::OwnName(own_name.to_owned()));
     }
     if remote.addresses.len() > REMOTE_ADDRESSES_MAX {
-        return Err(format!(
-            "{} addresses; at most {REMOTE_ADDRESSES_MAX} are allowed, and one is enough",
-            remote.addresses.len()
-        ));
+        return Err(RemoteError::TooManyAddresses(remote.addresses.len()));
     }
     let is_address = |address: &&String| {
         let parts = address.rsplit_once(':');
@@ -34,11 +46,11 @@ pub fn normalise_remote(remote: &mut Remote, own_name: &str) -> Result<(), Strin
         is_whole && address.len() <= ADDRESS_BYTES_MAX && address.chars().all(|c| c.is_ascii_graphic())
     };
     if let Some(bad) = remote.addresses.iter().find(|address| !is_address(address)) {
-        return Err(format!("{bad:?} is not a valid address; use HOST:PORT"));
+        return Err(RemoteError::Address(bad.clone()));
     }
     let is_right = |right: &i32| RemoteRight::try_from(*right).is_ok_and(|right| right != RemoteRight::Unspecified);
     if let Some(unknown) = remote.rights.iter().find(|right| !is_right(right)) {
-        return Err(format!("unknown right {unknown}"));
+        return Err(RemoteError::UnknownRight(*unknown));
     }
     remote.rights.sort_unstable();
     remote.rights.dedup();
@@ -57,7 +69,8 @@ impl MetaMachine {
             return Err(MetaRejection::NotInitialised);
         };
         let mut remote = set.remote.clone().unwrap_or_default();
-        normalise_remote(&mut remote, &known.cluster_name).map_err(|why| MetaRejection::BadSettings { why })?;
+        normalise_remote(&mut remote, &known.cluster_name)
+            .map_err(|error| MetaRejection::BadSettings { why: error.to_string() })?;
         let mut cluster = pb::ClusterRecord::clone(known);
         let at = cluster.remotes.binary_search_by(|other| other.name.cmp(&remote.name));
         if set.configured {

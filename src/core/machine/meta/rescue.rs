@@ -83,15 +83,16 @@ impl MetaMachine {
         let unconfirmed: Vec<_> = streams.iter().rev().take_while(is_new).collect();
         let before: Vec<GroupId> = self.groups.keys().copied().collect();
         for stream in &unconfirmed {
-            self.unindex(stream);
+            self.names.remove(stream);
             self.drop_stream(sink, stream);
             self.requests.forget_stream(sink, &stream.stream_id);
             first.shard_id = stream.shards.first().map_or(first.shard_id, |place| place.shard_id);
         }
         // Remove the groups that were created for those streams.
-        for id in before.iter().copied().rev().filter(|_| !unconfirmed.is_empty()) {
+        for id in before.iter().copied().rev() {
             let is_used = |group: &Arc<pb::GroupRecord>| group.formed || group.shards > 0;
-            if self.groups.get(&id).is_some_and(is_used) || self.move_of(id).is_some() {
+            if unconfirmed.is_empty() || self.groups.get(&id).is_some_and(is_used) || self.moves.shard_in(id).is_some()
+            {
                 break;
             }
             self.groups.remove(&id);

@@ -31,8 +31,8 @@ pub fn is_updating(stream: &pb::StreamRecord) -> bool {
 fn may_take(other: &pb::StreamRecord, spec: &StreamSpec, filters: &[Filter]) -> bool {
     let theirs = spec_of(other);
     let is_removed = !is_live(other);
-    let current = theirs.subjects.iter().filter(|_| is_removed);
-    let mut former = current.chain(&other.former_subjects);
+    let current = if is_removed { theirs.subjects.as_slice() } else { &[] };
+    let mut former = current.iter().chain(&other.former_subjects);
     let overlaps = |text: &String| {
         let theirs = Filter::parse(text);
         theirs.is_ok_and(|theirs| filters.iter().any(|ours| ours.overlaps(&theirs)))
@@ -120,9 +120,11 @@ impl MetaMachine {
     }
 
     pub(super) fn check_activation(&self, stream: &pb::StreamRecord) -> Result<(), MetaRejection> {
+        if !self.checks_revisions() {
+            return Ok(());
+        }
         let wait = activation_waits_for(stream, self.updating(), |group| self.can_apply(group));
-        wait.filter(|_| self.checks_revisions())
-            .map_or(Ok(()), |what| Err(MetaRejection::InFlight { what }))
+        wait.map_or(Ok(()), |what| Err(MetaRejection::InFlight { what }))
     }
 
     /// Checks that a stream may take the subjects that a new spec adds.

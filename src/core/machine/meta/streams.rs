@@ -38,7 +38,7 @@ impl MetaMachine {
                 });
             }
             let current = spec_of(stream);
-            let asked = if create.copy.is_some() {
+            let requested = if create.copy.is_some() {
                 // A mirror takes all other settings from its origin.
                 StreamSpec {
                     replicas: spec.replicas,
@@ -48,7 +48,7 @@ impl MetaMachine {
             } else {
                 spec::keeping_ids_max(spec, current)
             };
-            return match spec::difference(current, &asked) {
+            return match spec::difference(current, &requested) {
                 None => Ok(MetaOutcome::StreamExisted(stream.clone())),
                 Some(difference) => Err(MetaRejection::Differs {
                     name: spec.name.clone(),
@@ -149,7 +149,8 @@ impl MetaMachine {
             return Ok(MetaOutcome::StreamUpdated(stream));
         }
         // A mirror accepts any change that its origin made.
-        if let Some(fault) = spec::permanent_setting_error(old, new).filter(|_| accepts_publishes(stream.copy.as_ref()))
+        if accepts_publishes(stream.copy.as_ref())
+            && let Some(fault) = spec::permanent_setting_error(old, new)
         {
             let why = fault.to_string();
             return Err(MetaRejection::BadSpec { why });
@@ -394,7 +395,7 @@ impl MetaMachine {
     /// Checks that no subject would belong to two live streams of a namespace.
     fn check_overlap(&self, spec: &StreamSpec, except: Option<StreamId>) -> Result<(), MetaRejection> {
         let filters = filters_of(spec)?;
-        let Some(index) = self.subjects.get(&spec.namespace) else {
+        let Some(index) = self.names.subjects(&spec.namespace) else {
             return Ok(());
         };
         for ours in &filters {

@@ -96,8 +96,8 @@ impl ShardMachine {
         mirror: &pb::Mirror,
     ) -> Result<MirrorOutcome, ViewError> {
         let epochs = Epochs::of(mirror.epochs.clone());
-        if let Some(refusal) = self.check_mirror(mirror, &epochs) {
-            return Ok(MirrorOutcome::Rejected(refusal));
+        if let Some(rejection) = self.check_mirror(mirror, &epochs) {
+            return Ok(MirrorOutcome::Rejected(rejection));
         }
         // Mirrored messages do not update the cache of last messages.
         self.last_messages.clear();
@@ -115,15 +115,15 @@ impl ShardMachine {
         let mut work = WorkBudget::of(level, &self.config);
         // The origin deleted the scheduled originals in the entry that delivered them, but reports those deletions
         // later.
-        let waited = self.follow_deliveries(&mirror.batches);
+        let waited = self.schedules.follow(&mirror.batches);
         let stored = SUBJECTS.with_borrow_mut(|subjects| {
             subjects.clear();
             let stored = self.store_mirrored(view, sink, mirror, &known, subjects);
             subjects.clear();
             stored
         })?;
-        if let Some(refusal) = stored {
-            return Err(ViewError(format!("shard {}: a mirrored entry {refusal}", self.shard)));
+        if let Some(rejection) = stored {
+            return Err(ViewError(format!("shard {}: a mirrored entry {rejection}", self.shard)));
         }
         self.delete_ranges(view, sink, waited)?;
         self.delete_mirrored(view, sink, &mirror.deleted, &mut work)?;
@@ -143,7 +143,7 @@ impl ShardMachine {
             mirror
                 .gathered
                 .iter()
-                .for_each(|stamp| self.follow_source(stamp.source, stamp.upto));
+                .for_each(|stamp| self.sources.advance(stamp.source, stamp.upto));
         }
         // Keep only the origin's epochs for which this copy has messages.
         self.epochs = epochs.below(self.tail);
@@ -271,7 +271,9 @@ impl ShardMachine {
                 messages += 1;
             }
             // Keep the ids of deleted messages too, because a producer that has no response yet may retry.
-            if let Some(id) = brief.message_id.filter(|_| remembers_ids && !known.is_forgotten(next))
+            if remembers_ids
+                && let Some(id) = brief.message_id
+                && !known.is_forgotten(next)
                 && let Ok(id) = std::str::from_utf8(id)
             {
                 // A duplicate here means that the origin had forgotten the id. Its window may have been shorter at the
@@ -287,14 +289,14 @@ impl ShardMachine {
             sink.put_ids(self.shard, batch.base, &block);
         }
         if let Some(number) = batch.producer.filter(|number| number.epoch == OF_SOURCE) {
-            self.follow_source(number.producer, number.sequence);
+            self.sources.advance(number.producer, number.sequence);
         } else if let Some(number) = batch.producer.filter(|number| number.epoch != OF_SCHEDULE) {
             let stamp = pb::ProducerStamp {
                 producer_id: number.producer,
                 epoch: number.epoch,
                 sequence: number.sequence,
             };
-            let answer = BatchResponse::Stored {
+            let response = BatchResponse::Stored {
                 first: batch.base,
                 count: batch.stored_count(),
                 time: batch.append_time,
@@ -313,7 +315,7 @@ impl ShardMachine {
             self.producers
                 .forget(batch.append_time, idle_us, |id| sink.drop_producer(shard, id));
             let max = self.config.producers_max;
-            self.producers.follow(&stamp, batch.append_time, answer, digest, max);
+            self.producers.follow(&stamp, batch.append_time, response, digest, max);
         }
         if self.messages == 0 {
             // The first message may be deleted. The trim that follows determines `first_time`.

@@ -25,7 +25,7 @@ use super::port::{ShardSink, ShardView, ViewError};
 use crate::model::limits::MESSAGE_BYTES_MAX;
 use crate::model::{Epoch, GroupId, Revision, Sequence, ShardId, StoredBatch, StreamId, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
-use crate::wire::v1::DiscardPolicy;
+use crate::wire::v1::{DiscardPolicy, Limits};
 
 pub use consumers::ConsumerConflict;
 pub use epochs::Epochs;
@@ -40,11 +40,13 @@ pub use schedules::Timing;
 use consumers::table::ConsumerTable;
 use ids::IdWindow;
 use lookup::cache::LastMessageCache;
+use moving::MoveState;
 use publish::producers::Producers;
 use publish::rollup::RollupState;
+use publish::sources::SourcePositions;
 use retention::trim::{Head, Rule, Trimmed, WorkBudget};
-use retention::ttl::{ExpiredSubjects, PendingTtls};
-use schedules::PendingSchedules;
+use retention::ttl::{ExpiredSubjects, TtlIndex};
+use schedules::ScheduleIndex;
 
 /// If an entry's time is further than this behind the last stamp, an earlier leader's clock was ahead.
 const CLOCK_REGRESSION_LIMIT_US: u64 = 30_000_000;
@@ -62,8 +64,11 @@ struct Bounds {
 impl Bounds {
     fn of(config: &pb::ShardConfig) -> Self {
         // A mirror deletes only what its origin has deleted, and a sealed stream deletes nothing.
-        let limits = config.limits.filter(|_| !config.follows && !config.sealed);
-        let limits = limits.unwrap_or_default();
+        let limits = if config.follows || config.sealed {
+            Limits::default()
+        } else {
+            config.limits.unwrap_or_default()
+        };
         let max_bytes = limits.max_bytes.unwrap_or(u64::MAX);
         let message_bytes = limits.max_message_bytes.map_or(u64::MAX, u64::from);
         Self {
@@ -109,26 +114,14 @@ pub struct ShardMachine {
     /// The number of message ids that purges have removed from the deduplication window.
     ids_purged: u64,
     producers: Producers,
-    /// Set once the shard is sealed for a move to another group. A sealed machine must not change.
-    seal: Option<pb::ShardSeal>,
-    /// The group from which the shard was adopted.
-    origin: Option<pb::ShardOrigin>,
-    /// The id of the last aborted move, or 0. Seals for moves up to this id are ignored.
-    aborted_move: u64,
+    moves: MoveState,
     epochs: Epochs,
-    /// The position reached in each source shard.
-    sources: BTreeMap<u64, u64>,
-    /// The earliest TTL deadline. Its messages may already have been deleted.
-    next_ttl_deadline: Option<TimeUs>,
-    /// The earliest delivery time of a scheduled message. That message may already have been deleted.
-    next_delivery: Option<TimeUs>,
-    /// The previous writer cluster has delivered all repeating schedules up to this time.
-    repeated_until: TimeUs,
+    sources: SourcePositions,
+    ttls: TtlIndex,
+    schedules: ScheduleIndex,
     /// The highest sequence of an expired delete marker, or 0 if there is none.
     expired_marker: u64,
     consumers: ConsumerTable,
-    /// Ids of the most recently removed consumers, oldest first.
-    removed_consumers: Vec<u64>,
     /// Sequences that remain to be scanned for messages that no consumer needs.
     unchecked: Range<u64>,
     /// Cache: the batch that holds the floor.
@@ -149,9 +142,7 @@ struct PendingWrites {
     holes: BTreeMap<Sequence, Vec<u32>>,
     /// Rewritten batches, by base.
     replaced: BTreeMap<Sequence, StoredBatch>,
-    ttls: PendingTtls,
     rollup: RollupState,
-    scheduled: PendingSchedules,
 }
 
 impl ShardMachine {
@@ -175,17 +166,13 @@ impl ShardMachine {
             ids: IdWindow::default(),
             ids_purged: 0,
             producers: Producers::default(),
-            seal: None,
-            origin: None,
-            aborted_move: 0,
+            moves: MoveState::default(),
             epochs: Epochs::default(),
-            sources: BTreeMap::new(),
-            next_ttl_deadline: None,
-            next_delivery: None,
-            repeated_until: TimeUs::new(0),
+            sources: SourcePositions::default(),
+            ttls: TtlIndex::default(),
+            schedules: ScheduleIndex::default(),
             expired_marker: 0,
             consumers: ConsumerTable::default(),
-            removed_consumers: Vec::new(),
             unchecked: 0..0,
             head: None,
             last_messages: LastMessageCache::default(),
@@ -222,8 +209,11 @@ impl ShardMachine {
         id_blocks: impl IntoIterator<Item = (Sequence, &'a [u8])>,
     ) -> Result<Self, LoadError> {
         let fail = |why: String| LoadError::new(format!("shard {shard}"), why);
-        let record = pb::ShardRecord::decode(record).map_err(|error| fail(error.to_string()))?;
-        let config = record.config.ok_or_else(|| fail("the record has no config".into()))?;
+        let mut record = pb::ShardRecord::decode(record).map_err(|error| fail(error.to_string()))?;
+        let config = record
+            .config
+            .take()
+            .ok_or_else(|| fail("the record has no config".into()))?;
         let (floor, tail) = (Sequence::new(record.floor), Sequence::new(record.tail));
         let clock = TimeUs::new(record.clock_us);
         let or_clock = |time: u64| if time == 0 { clock } else { TimeUs::new(time) };
@@ -251,17 +241,13 @@ impl ShardMachine {
             ids: IdWindow::load(id_blocks, window, config.duplicate_window_us)?,
             ids_purged: record.ids_purged,
             producers: Producers::load(producers)?,
-            seal: record.seal,
-            origin: record.origin,
-            aborted_move: record.given_up,
+            moves: MoveState::load(&record),
+            sources: SourcePositions::load(&record.sources),
+            ttls: TtlIndex::load(&record),
+            schedules: ScheduleIndex::load(&record),
             epochs: Epochs::of(record.epochs),
-            sources: record.sources.iter().map(|at| (at.source, at.upto)).collect(),
-            next_ttl_deadline: record.next_due_us.map(TimeUs::new),
-            next_delivery: record.next_delivery_us.map(TimeUs::new),
-            repeated_until: TimeUs::new(record.repeated_until_us),
             expired_marker: record.expired_marker,
-            consumers: ConsumerTable::default(),
-            removed_consumers: record.removed_consumers,
+            consumers: ConsumerTable::with_removed(record.removed_consumers),
             unchecked: record.unchecked_from..record.unchecked_upto,
             head: None,
             last_messages: LastMessageCache::default(),
@@ -350,6 +336,16 @@ impl ShardMachine {
         self.producers.get(id)
     }
 
+    /// Returns the position reached in each source shard.
+    pub fn source_positions(&self) -> Vec<pb::SourceStamp> {
+        self.sources.to_stamps()
+    }
+
+    /// Returns whether the shard has ever copied from a source.
+    pub fn has_source_positions(&self) -> bool {
+        !self.sources.is_empty()
+    }
+
     /// Applies an expiry command at feature level `level`.
     ///
     /// Deletes messages that have exceeded the age limit, their TTL, or a lowered size limit. Also expires message ids
@@ -398,7 +394,7 @@ impl ShardMachine {
         };
         let before = self.messages;
         let more_timed = self.at_level(level, |shard| {
-            shard.expire_timed(view, sink, expire, &mut work, &mut emptied)
+            shard.expire_ttls(view, sink, expire, &mut work, &mut emptied)
         })?;
         self.finish_markers(view, sink, level, std::mem::take(&mut emptied.markers))?;
         let over = self.trim(view, sink, Rule::Limits, &mut work)?;
@@ -440,7 +436,7 @@ impl ShardMachine {
         self.init_first_sequence();
         self.begin_epoch(did_follow);
         if did_follow && !self.config.follows {
-            self.begin_deliveries();
+            self.schedules.take_over(self.clock);
         }
         // Drop expired ids from disk now. Otherwise a longer window would bring them back after a reload.
         self.forget_ids(sink);
@@ -529,8 +525,8 @@ impl ShardMachine {
         self.written.batches.clear();
         self.written.holes.clear();
         self.written.replaced.clear();
-        self.written.ttls.clear();
-        self.written.scheduled.clear();
+        self.ttls.discard_pending();
+        self.schedules.discard_pending();
         sink.put_shard(self.shard, self.group, &self.record().encode_to_vec());
     }
 
@@ -545,17 +541,17 @@ impl ShardMachine {
             last_time_us: self.last_time.get(),
             clock_us: self.clock.get(),
             first_time_us: self.first_time.map(TimeUs::get),
-            seal: self.seal,
-            origin: self.origin,
-            given_up: self.aborted_move,
+            seal: self.moves.seal,
+            origin: self.moves.origin,
+            given_up: self.moves.aborted,
             epochs: self.epochs.stored().to_vec(),
             sources: self.source_positions(),
-            removed_consumers: self.removed_consumers.clone(),
+            removed_consumers: self.consumers.removed().to_vec(),
             unchecked_from: self.unchecked.start,
             unchecked_upto: self.unchecked.end,
-            next_due_us: self.next_ttl_deadline.map(TimeUs::get),
-            next_delivery_us: self.next_delivery.map(TimeUs::get),
-            repeated_until_us: self.repeated_until.get(),
+            next_due_us: self.ttls.next_deadline().map(TimeUs::get),
+            next_delivery_us: self.schedules.next_delivery().map(TimeUs::get),
+            repeated_until_us: self.schedules.repeated_until().get(),
             expired_marker: self.expired_marker,
             ids_purged: self.ids_purged,
             window_us: if self.window == self.clock {

@@ -34,15 +34,36 @@ pub enum AdoptFault {
     Bad { shard: ShardId, why: String },
 }
 
+/// A shard's part in moves between groups.
+#[derive(Debug, Default)]
+pub(super) struct MoveState {
+    /// Set once the shard is sealed for a move to another group. A sealed machine must not change.
+    pub seal: Option<pb::ShardSeal>,
+    /// The group from which the shard was adopted.
+    pub origin: Option<pb::ShardOrigin>,
+    /// The id of the last aborted move, or 0. Seals for moves up to this id are ignored.
+    pub aborted: u64,
+}
+
+impl MoveState {
+    pub fn load(record: &pb::ShardRecord) -> Self {
+        Self {
+            seal: record.seal,
+            origin: record.origin,
+            aborted: record.given_up,
+        }
+    }
+}
+
 impl ShardMachine {
     /// Returns the seal, which names the target group, if this group has applied one.
     pub fn seal(&self) -> Option<&pb::ShardSeal> {
-        self.seal.as_ref()
+        self.moves.seal.as_ref()
     }
 
     /// Returns the group from which the shard was adopted, or `None` if it was created here.
     pub fn origin(&self) -> Option<&pb::ShardOrigin> {
-        self.origin.as_ref()
+        self.moves.origin.as_ref()
     }
 
     /// Returns a digest of the state that must be equal on all replicas: counts, settings, producers, message ids and
@@ -64,10 +85,10 @@ impl ShardMachine {
     /// Seals the shard, so that this group no longer changes it. Returns false and does nothing if the move was
     /// aborted.
     pub fn apply_seal(&mut self, sink: &mut dyn ShardSink, to: GroupId, move_id: u64) -> bool {
-        if move_id <= self.aborted_move {
+        if move_id <= self.moves.aborted {
             return false;
         }
-        self.seal = Some(pb::ShardSeal {
+        self.moves.seal = Some(pb::ShardSeal {
             to_group: to.get(),
             move_id,
         });
@@ -78,8 +99,8 @@ impl ShardMachine {
     /// Aborts a move. The shard is open afterwards, whether or not it was sealed, and a late seal for this move is
     /// ignored.
     pub fn apply_unseal(&mut self, sink: &mut dyn ShardSink, move_id: u64) {
-        self.seal = self.seal.take().filter(|seal| seal.move_id > move_id);
-        self.aborted_move = self.aborted_move.max(move_id);
+        self.moves.seal = self.moves.seal.take().filter(|seal| seal.move_id > move_id);
+        self.moves.aborted = self.moves.aborted.max(move_id);
         self.write(sink);
     }
 
@@ -157,7 +178,7 @@ impl ShardMachine {
         .and_then(|machine| machine.with_consumers(&state.consumers))
         .map_err(|error| bad(error.to_string()))?;
         let is_ours = |seal: &pb::ShardSeal| seal.to_group == group.get() && seal.move_id == adopt.move_id;
-        if !machine.seal.take().is_some_and(|seal| is_ours(&seal)) {
+        if !machine.moves.seal.take().is_some_and(|seal| is_ours(&seal)) {
             return Err(AdoptFault::NotSealed { shard, from });
         }
         let (tail, digest) = (machine.tail(), machine.digest());
@@ -170,7 +191,7 @@ impl ShardMachine {
                 sealed_digest: expected.digest,
             });
         }
-        machine.origin = Some(pb::ShardOrigin {
+        machine.moves.origin = Some(pb::ShardOrigin {
             from_group: from.get(),
             move_id: adopt.move_id,
         });

@@ -17,7 +17,7 @@ use super::retention::ttl::{Postings, add_runs, push_sequence, runs_of, stamp_co
 use crate::machine::port::{ShardSink, ShardView, TimerKind, ViewError};
 use crate::model::batch::{BatchBuilder, BatchView, BuildError, Codec, RecordFields, RecordView};
 use crate::model::schedule::{TARGET, is_of_schedule, value_of, waits};
-use crate::model::{OF_SCHEDULE, ProducerNumber, Sequence, StoredBatch, TimeUs};
+use crate::model::{OF_SCHEDULE, ProducerNumber, Sequence, ShardId, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
 
 /// An entry stops delivering once it has delivered this many bytes.
@@ -85,8 +85,97 @@ impl Timing {
     }
 }
 
-/// The scheduled messages that the current entry has stored, as ascending sequence ranges by append time and timing.
-pub(super) type PendingSchedules = BTreeMap<(TimeUs, Timing), Vec<Range<u64>>>;
+/// A shard's side of the delivery timer index, whose records are in storage.
+#[derive(Debug, Default)]
+pub(super) struct ScheduleIndex {
+    /// The earliest delivery time. That message may already have been deleted.
+    next_delivery: Option<TimeUs>,
+    /// The previous writer cluster has delivered all repeating schedules up to this time.
+    repeated_until: TimeUs,
+    /// The scheduled messages that the current entry has stored, as ascending sequence ranges by append time and timing.
+    pending: BTreeMap<(TimeUs, Timing), Vec<Range<u64>>>,
+}
+
+impl ScheduleIndex {
+    pub fn load(record: &pb::ShardRecord) -> Self {
+        Self {
+            next_delivery: record.next_delivery_us.map(TimeUs::new),
+            repeated_until: TimeUs::new(record.repeated_until_us),
+            pending: BTreeMap::new(),
+        }
+    }
+
+    pub fn next_delivery(&self) -> Option<TimeUs> {
+        self.next_delivery
+    }
+
+    pub fn repeated_until(&self) -> TimeUs {
+        self.repeated_until
+    }
+
+    /// Collects the scheduled messages of a batch that has just been stored.
+    pub fn collect(&mut self, schedules: &[pb::Schedule], batch: &StoredBatch) {
+        for schedule in schedules {
+            let key = (batch.append_time, Timing::of(schedule));
+            add_runs(self.pending.entry(key).or_default(), batch, &schedule.runs);
+        }
+    }
+
+    /// Writes the collected messages to the index. `posting` is the base of the entry's postings.
+    pub fn flush(&mut self, sink: &mut dyn ShardSink, shard: ShardId, posting: Sequence) {
+        for ((stamped, timing), ranges) in std::mem::take(&mut self.pending) {
+            self.put(sink, shard, timing.first(stamped), (stamped, posting, timing), ranges);
+        }
+    }
+
+    /// Discards collected messages that were not flushed.
+    pub fn discard_pending(&mut self) {
+        self.pending.clear();
+    }
+
+    /// Schedules the messages in `ranges` for delivery at `at`.
+    fn put(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        shard: ShardId,
+        at: TimeUs,
+        (stamped, posting, timing): (TimeUs, Sequence, Timing),
+        ranges: Vec<Range<u64>>,
+    ) {
+        let Some(first) = ranges.first().map(|range| Sequence::new(range.start)) else {
+            return;
+        };
+        let record = pb::WaitingRecord {
+            stamped_us: stamped.get(),
+            posting: posting.get(),
+            schedule: Some(timing.with(runs_of(ranges))),
+        };
+        sink.put_due(shard, TimerKind::Delivery, at, first, Some(&record.encode_to_vec()));
+        self.next_delivery = Some(self.next_delivery.map_or(at, |next| next.min(at)));
+    }
+
+    /// Takes over delivery when this cluster becomes the writer. The previous writer is assumed to have delivered
+    /// everything that was due more than [`DELIVERY_DELAY_MAX_US`] before `clock`.
+    pub fn take_over(&mut self, clock: TimeUs) {
+        let before = clock.get().saturating_sub(DELIVERY_DELAY_MAX_US);
+        self.repeated_until = self.repeated_until.max(TimeUs::new(before));
+    }
+
+    /// Records the deliveries in mirrored batches, and returns the originals that the origin deleted for them.
+    pub fn follow(&mut self, batches: &[pb::MirroredBatch]) -> Vec<Range<u64>> {
+        let mut originals = Vec::new();
+        for batch in batches {
+            let Some(number) = batch.producer.filter(|number| number.epoch == OF_SCHEDULE) else {
+                continue;
+            };
+            match number.sequence {
+                0 => self.repeated_until = self.repeated_until.max(TimeUs::new(batch.append_time_us)),
+                count => originals.push(number.producer_id..number.producer_id.saturating_add(count)),
+            }
+        }
+        originals
+    }
+}
 
 /// The messages that an entry delivers.
 #[derive(Default)]
@@ -105,10 +194,10 @@ pub(super) struct Delivery {
 impl Delivery {
     /// Adds the delivered copy of a message. The originals of a batch are always consecutive, so that a mirror can
     /// derive them from the batch.
-    fn push(&mut self, sequence: Sequence, record: &RecordView<'_>, wait: Timing) -> Result<(), BuildError> {
+    fn push(&mut self, sequence: Sequence, record: &RecordView<'_>, timing: Timing) -> Result<(), BuildError> {
         let fits = |(current, first): (Timing, u64)| {
             let is_next = first + u64::from(self.batch.len()) == sequence.get();
-            is_next && current.ttl_us == wait.ttl_us && !current.repeats && !wait.repeats
+            is_next && current.ttl_us == timing.ttl_us && !current.repeats && !timing.repeats
         };
         if !self.current.is_some_and(fits) {
             self.end_batch();
@@ -131,7 +220,7 @@ impl Delivery {
             pushed = self.batch.push(&fields);
         }
         self.bytes += pushed? as usize;
-        self.current.get_or_insert((wait, sequence.get()));
+        self.current.get_or_insert((timing, sequence.get()));
         Ok(())
     }
 
@@ -139,24 +228,24 @@ impl Delivery {
         let count = self.batch.len();
         // Do not compress: the compressor's output may differ between versions, and all replicas must store the same
         // bytes.
-        let (Some((wait, first)), Some(batch)) = (self.current.take(), self.batch.build(Codec::None)) else {
+        let (Some((timing, first)), Some(batch)) = (self.current.take(), self.batch.build(Codec::None)) else {
             return;
         };
         let ttl = pb::TimeToLive {
-            ttl_us: wait.ttl_us,
+            ttl_us: timing.ttl_us,
             runs: vec![0, count],
         };
         self.items.push(pb::PublishItem {
             batch,
             stream_revision: OWN_REVISION,
-            instructions: (wait.ttl_us > 0 && self.allows_ttl).then(|| pb::Instructions {
+            instructions: (timing.ttl_us > 0 && self.allows_ttl).then(|| pb::Instructions {
                 ttls: vec![ttl],
                 ..pb::Instructions::default()
             }),
             waited: Some(pb::Waited {
                 first,
                 // The original of a repeating schedule is not deleted.
-                count: if wait.repeats { 0 } else { count.into() },
+                count: if timing.repeats { 0 } else { count.into() },
             }),
             ..pb::PublishItem::default()
         });
@@ -201,50 +290,10 @@ pub(super) fn split(ranges: &[Range<u64>], end: u64) -> (Vec<Range<u64>>, Vec<Ra
 }
 
 impl ShardMachine {
-    /// Collects the scheduled messages of a batch that has just been stored.
-    pub(super) fn collect_schedules(&mut self, instructions: Option<&pb::Instructions>, batch: &StoredBatch) {
-        for schedule in instructions.iter().flat_map(|instructions| &instructions.schedules) {
-            let key = (batch.append_time, Timing::of(schedule));
-            add_runs(self.written.scheduled.entry(key).or_default(), batch, &schedule.runs);
-        }
-    }
-
-    /// Writes the collected messages to the delivery index. `posting` is the base of the entry's postings.
-    pub(super) fn put_schedules(&mut self, sink: &mut dyn ShardSink, posting: Sequence) {
-        for ((stamped, wait), ranges) in std::mem::take(&mut self.written.scheduled) {
-            self.put_schedule(sink, wait.first(stamped), (stamped, posting, wait), ranges);
-        }
-    }
-
-    fn put_schedule(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        at: TimeUs,
-        (stamped, posting, wait): (TimeUs, Sequence, Timing),
-        ranges: Vec<Range<u64>>,
-    ) {
-        let Some(first) = ranges.first().map(|range| Sequence::new(range.start)) else {
-            return;
-        };
-        let record = pb::WaitingRecord {
-            stamped_us: stamped.get(),
-            posting: posting.get(),
-            schedule: Some(wait.with(runs_of(ranges))),
-        };
-        sink.put_due(
-            self.shard,
-            TimerKind::Delivery,
-            at,
-            first,
-            Some(&record.encode_to_vec()),
-        );
-        self.next_delivery = Some(self.next_delivery.map_or(at, |next| next.min(at)));
-    }
-
     /// Returns the next delivery time, if delivery is active.
     pub(super) fn due_for_delivery(&self) -> Option<TimeUs> {
         let delivers = self.config.allow_schedules && !self.config.sealed && !self.config.closed;
-        self.next_delivery.filter(|_| delivers)
+        if delivers { self.schedules.next_delivery } else { None }
     }
 
     /// Deletes the originals of due messages, and returns the copies that this entry must store.
@@ -267,7 +316,7 @@ impl ShardMachine {
         let (mut gone, mut postings) = (Vec::new(), Postings::new());
         let mut opened: Option<OpenBatch> = None;
         // Rescheduling below sets this again.
-        self.next_delivery = None;
+        self.schedules.next_delivery = None;
         while let Some((due, from, raw)) = view.due_from(self.shard, TimerKind::Delivery, at, first)? {
             if due > now || work.is_spent() || delivery.bytes >= DELIVERY_BYTES_MAX {
                 next = Some(due);
@@ -276,21 +325,22 @@ impl ShardMachine {
             (at, first) = (due, from.plus(1));
             work.add_lookup();
             let ((stored, posting), schedule) = self.schedule_of(due, &raw)?;
-            let wait = Timing::of(&schedule);
+            let timing = Timing::of(&schedule);
             sink.put_due(self.shard, TimerKind::Delivery, due, from, None);
             let mut left = self.retained_of(from, &schedule.runs);
             let stamped = stored.plus_us(stamp_correction(&expire.early, stored.get()));
-            let mut begin = wait.first(stamped).max(due);
-            let origin = wait.origin(stamped, work.level());
+            let mut begin = timing.first(stamped).max(due);
+            let origin = timing.origin(stamped, work.level());
             if origin < stamped {
                 // A start time in the past only sets the phase.
-                begin = begin.max(wait.next(origin, stamped));
+                begin = begin.max(timing.next(origin, stamped));
             }
-            if wait.repeats && begin <= self.repeated_until {
-                begin = wait.next(origin, self.repeated_until);
+            if timing.repeats && begin <= self.schedules.repeated_until {
+                begin = timing.next(origin, self.schedules.repeated_until);
             }
             if begin > now {
-                self.put_schedule(sink, begin, (stored, posting, wait), left);
+                self.schedules
+                    .put(sink, self.shard, begin, (stored, posting, timing), left);
                 continue;
             }
             let mut repeating = Vec::new();
@@ -300,7 +350,7 @@ impl ShardMachine {
                     None => self.open_at(view, Sequence::new(head), work)?,
                 };
                 let (here, rest) = split(&left, batch.batch.end().get());
-                let processed = self.deliver(view, &batch, (&here, wait), &mut delivery, work)?;
+                let processed = self.deliver(view, &batch, (&here, timing), &mut delivery, work)?;
                 opened = Some(batch);
                 for (sequence, subject) in processed.gone {
                     gone.push(single(sequence));
@@ -314,16 +364,23 @@ impl ShardMachine {
                     break;
                 }
             }
-            self.put_schedule(sink, wait.next(origin, now), (stored, posting, wait), repeating);
+            self.schedules.put(
+                sink,
+                self.shard,
+                timing.next(origin, now),
+                (stored, posting, timing),
+                repeating,
+            );
             if !left.is_empty() {
-                self.put_schedule(sink, due, (stored, posting, wait), left);
+                self.schedules
+                    .put(sink, self.shard, due, (stored, posting, timing), left);
                 next = Some(due);
                 break;
             }
         }
         delivery.end_batch();
         delivery.more = next.is_some_and(|next| next <= now);
-        self.next_delivery = self.next_delivery.into_iter().chain(next).min();
+        self.schedules.next_delivery = self.schedules.next_delivery.into_iter().chain(next).min();
         self.delete_ranges(view, sink, gone)?;
         self.drop_postings(view, sink, postings)?;
         Ok(delivery)
@@ -344,7 +401,7 @@ impl ShardMachine {
         &self,
         view: &dyn ShardView,
         opened: &OpenBatch,
-        (ranges, wait): (&[Range<u64>], Timing),
+        (ranges, timing): (&[Range<u64>], Timing),
         delivery: &mut Delivery,
         work: &mut WorkBudget,
     ) -> Result<Processed, ViewError> {
@@ -373,15 +430,15 @@ impl ShardMachine {
                 processed.upto = at;
                 break;
             }
-            let is_current = !wait.replaces || self.last_by_subject(view, record.subject)? == Some(sequence);
+            let is_current = !timing.replaces || self.last_by_subject(view, record.subject)? == Some(sequence);
             if is_current {
-                let pushed = delivery.push(sequence, &record, wait);
+                let pushed = delivery.push(sequence, &record, timing);
                 pushed.map_err(|error| {
                     let shard = self.shard;
                     ViewError(format!("shard {shard}: message {at} cannot be delivered: {error}"))
                 })?;
             }
-            if is_current && wait.repeats {
+            if is_current && timing.repeats {
                 push_sequence(&mut processed.repeating, at)
             } else {
                 processed.gone.push((at, record.subject.to_owned()))
@@ -400,7 +457,7 @@ impl ShardMachine {
         subjects: &mut Subjects,
         base: Sequence,
     ) -> Result<(), ViewError> {
-        let new = self.written.scheduled.iter().filter(|((_, wait), _)| wait.replaces);
+        let new = self.schedules.pending.iter().filter(|((_, timing), _)| timing.replaces);
         let mut new: Vec<Range<u64>> = new.flat_map(|(_, ranges)| ranges.clone()).collect();
         if new.is_empty() {
             return Ok(());
@@ -456,7 +513,7 @@ impl ShardMachine {
         view: &dyn ShardView,
         mut ranges: Vec<Range<u64>>,
     ) -> Result<Vec<Range<u64>>, ViewError> {
-        if self.next_delivery.is_none() {
+        if self.schedules.next_delivery.is_none() {
             return Ok(ranges);
         }
         ranges.sort_unstable_by_key(|range| range.start);
@@ -482,7 +539,7 @@ impl ShardMachine {
     /// Returns whether the shard may contain scheduled messages. They remain even after the stream stops allowing
     /// schedules.
     pub fn has_schedules(&self) -> bool {
-        self.config.allow_schedules || self.next_delivery.is_some()
+        self.config.allow_schedules || self.schedules.next_delivery.is_some()
     }
 
     /// Decodes the delivery record at `due` into the append time, the posting base and the schedule.
@@ -495,28 +552,6 @@ impl ShardMachine {
         })?;
         let of_entry = (TimeUs::new(record.stamped_us), Sequence::new(record.posting));
         Ok((of_entry, record.schedule.unwrap_or_default()))
-    }
-
-    /// Takes over delivery when this cluster becomes the writer. The previous writer is assumed to have delivered
-    /// everything that was due more than [`DELIVERY_DELAY_MAX_US`] ago.
-    pub(super) fn begin_deliveries(&mut self) {
-        let before = self.clock.get().saturating_sub(DELIVERY_DELAY_MAX_US);
-        self.repeated_until = self.repeated_until.max(TimeUs::new(before));
-    }
-
-    /// Records the deliveries in mirrored batches, and returns the originals that the origin deleted for them.
-    pub(super) fn follow_deliveries(&mut self, batches: &[pb::MirroredBatch]) -> Vec<Range<u64>> {
-        let mut waited = Vec::new();
-        for batch in batches {
-            let Some(number) = batch.producer.filter(|number| number.epoch == OF_SCHEDULE) else {
-                continue;
-            };
-            match number.sequence {
-                0 => self.repeated_until = self.repeated_until.max(TimeUs::new(batch.append_time_us)),
-                count => waited.push(number.producer_id..number.producer_id.saturating_add(count)),
-            }
-        }
-        waited
     }
 }
 

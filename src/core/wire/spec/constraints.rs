@@ -253,11 +253,11 @@ mod tests {
             let wanted = spec(|s| (s.sealed, s.deny_delete, s.deny_purge) = (true, true, true));
             let set = apply_mask(&plain, &wanted, [path]).expect("valid");
             assert_eq!(super::super::newer_settings(&set), [path]);
-            assert!(changes_rules(&plain, &set) && lasting_fault(&plain, &set).is_none());
-            assert_eq!(lasting_fault(&set, &plain).expect(path).field, path);
+            assert!(changes_rules(&plain, &set) && permanent_setting_error(&plain, &set).is_none());
+            assert_eq!(permanent_setting_error(&set, &plain).expect(path).field, path);
             let shorter = spec(|s| s.limits.get_or_insert_default().max_age_us = Some(1_000_000));
             let shorter = apply_mask(&set, &shorter, ["limits.max_age_us"]).expect("valid");
-            assert_eq!(lasting_fault(&set, &shorter).is_some(), path == "sealed");
+            assert_eq!(permanent_setting_error(&set, &shorter).is_some(), path == "sealed");
         }
     }
 

@@ -82,6 +82,6 @@ mod tests {
             ..StreamSpec::default()
         };
         let denied = apply_mask(&normal, &wanted, ["deny_purge", "allow_rollup"]).expect("valid");
-        assert!(lasting_fault(&normal, &denied).is_none());
+        assert!(permanent_setting_error(&normal, &denied).is_none());
     }
 }

@@ -6,15 +6,16 @@ use crate::wire::v1::{RetentionPolicy, StreamSpec};
 
 /// Checks `allow_schedules`. A due message must always be stored, regardless of limits.
 fn check_schedules(spec: &StreamSpec) -> Result<(), SpecError> {
-    let why = match spec.allow_schedules {
-        true if spec.counters => {
-            "cannot be combined with counters: a scheduled message has no total and would reset its counter"
-        }
-        true if spec.discard_new_per_subject => {
-            "cannot be combined with discard_new_per_subject: a due message cannot be rejected because its subject \
+    if !spec.allow_schedules {
+        return Ok(());
+    }
+    let why = if spec.counters {
+        "cannot be combined with counters: a scheduled message has no total and would reset its counter"
+    } else if spec.discard_new_per_subject {
+        "cannot be combined with discard_new_per_subject: a due message cannot be rejected because its subject \
              is full"
-        }
-        true | false => return Ok(()),
+    } else {
+        return Ok(());
     };
     Err(SpecError::new("allow_schedules", why))
 }

@@ -53,7 +53,12 @@ impl ShardMachine {
         work: &mut WorkBudget,
     ) -> Result<(), ViewError> {
         let left = self.unchecked.start.max(self.floor.get())..self.unchecked.end;
-        let Some(from) = self.first_done(left.clone()).filter(|_| self.messages > 0) else {
+        let first = if self.messages > 0 {
+            self.first_done(left.clone())
+        } else {
+            None
+        };
+        let Some(from) = first else {
             self.unchecked = 0..0;
             return Ok(());
         };
@@ -81,10 +86,10 @@ impl ShardMachine {
         }
         let done = match self.config.retention() {
             RetentionPolicy::Unspecified | RetentionPolicy::Limits => Vec::new(),
-            RetentionPolicy::Interest => self.finished_by_unfiltered(vec![range]),
+            RetentionPolicy::Interest => self.consumers.finished_by_unfiltered(vec![range]),
             RetentionPolicy::WorkQueue => {
                 let states = self.consumers.values();
-                states.flat_map(|state| state.done_of(range.clone())).collect()
+                states.flat_map(|state| state.finished_in(range.clone())).collect()
             }
         };
         done.into_iter().map(|range| range.start).min()

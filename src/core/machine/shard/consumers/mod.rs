@@ -2,7 +2,7 @@
 //!
 //! The first shard of a stream is the authority on which consumers the stream has.
 
-pub(crate) mod cleanup;
+mod cleanup;
 pub(crate) mod table;
 
 use std::ops::Range;
@@ -17,30 +17,9 @@ use crate::machine::LoadError;
 use crate::machine::consumer::{Consumed, ConsumerState, Finished};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
-use crate::model::limits::CONSUMERS_MAX;
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::RetentionPolicy;
-use table::name_of;
-
-/// The reason why a consumer cannot be created or updated.
-#[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub enum ConsumerConflict {
-    #[error("another consumer has this name")]
-    Exists(Box<pb::ConsumerRecord>),
-    #[error("the consumer was changed concurrently and now has revision {revision}")]
-    Revision { revision: u64 },
-    #[error(
-        "consumer {other:?} receives some of these messages: in a work queue, each message can have only one consumer"
-    )]
-    Overlaps { other: String },
-    #[error("the stream has reached its limit of {CONSUMERS_MAX} consumers")]
-    TooMany,
-    #[error("the consumer was removed")]
-    Removed,
-}
-
-/// Number of removed consumer ids that a shard remembers, so that a late command cannot recreate them.
-const REMOVED_MAX: usize = 16;
+pub use table::ConsumerConflict;
 
 impl ShardMachine {
     /// Loads the shard's consumers from records sorted by consumer id and part.
@@ -62,37 +41,6 @@ impl ShardMachine {
         self.consumers.get(id)
     }
 
-    fn conflict_of(&self, consumer: &pb::ConsumerRecord) -> Option<ConsumerConflict> {
-        let known = self.consumers.get(consumer.id).map(ConsumerState::consumer);
-        if let Some(known) = known.filter(|known| known.revision + 1 != consumer.revision && *known != consumer) {
-            return Some(ConsumerConflict::Revision {
-                revision: known.revision,
-            });
-        }
-        if known.is_none() && consumer.revision > 1 {
-            return Some(ConsumerConflict::Removed);
-        }
-        if let Some(other) = self.same_name(consumer) {
-            return Some(ConsumerConflict::Exists(Box::new(other.clone())));
-        }
-        if known.is_none() && self.consumers.len() >= CONSUMERS_MAX {
-            return Some(ConsumerConflict::TooMany);
-        }
-        if self.config.retention() != RetentionPolicy::WorkQueue {
-            return None;
-        }
-        let other = self.consumers.first_overlap(consumer)?;
-        Some(ConsumerConflict::Overlaps {
-            other: name_of(other.consumer()).to_owned(),
-        })
-    }
-
-    /// Returns the consumer that has the same name but a different id, if any.
-    fn same_name(&self, consumer: &pb::ConsumerRecord) -> Option<&pb::ConsumerRecord> {
-        let named = self.consumers.named(name_of(consumer))?.consumer();
-        (named.id != consumer.id).then_some(named)
-    }
-
     /// Creates or updates a consumer.
     pub fn apply_set_consumer(
         &mut self,
@@ -101,17 +49,17 @@ impl ShardMachine {
         set: &pb::SetConsumer,
     ) -> Result<Result<(), ConsumerConflict>, ViewError> {
         let consumer = set.consumer.clone().unwrap_or_default();
-        if self.removed_consumers.contains(&consumer.id) {
+        if self.consumers.was_removed(consumer.id) {
             return Ok(Err(ConsumerConflict::Removed));
         }
         if self.config.shard_index == 0
-            && let Some(conflict) = self.conflict_of(&consumer)
+            && let Some(conflict) = self.consumers.conflict_of(&consumer, self.config.retention())
         {
             return Ok(Err(conflict));
         }
         // If two consumers have the same name, one of them was removed. Only the first shard knows which, because this
         // command may be the stale one.
-        let same_name = self.same_name(&consumer);
+        let same_name = self.consumers.same_name(&consumer);
         let mut may_free = same_name.is_some();
         if let Some(other) = same_name.cloned() {
             if other.id != set.replaces {
@@ -130,7 +78,7 @@ impl ShardMachine {
             // The shard has not applied this reset yet. Any later update can carry it.
             Some(state) if state.consumer().reset_revision < consumer.reset_revision => {
                 sink.drop_consumer(shard, id);
-                state.begin_again(consumer, begin);
+                state.reset(consumer, begin);
                 state.add_earlier(set, self.floor);
                 may_free = true;
             }
@@ -164,10 +112,7 @@ impl ShardMachine {
 
     /// Returns whether the consumer existed.
     fn drop_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) -> bool {
-        if !self.removed_consumers.contains(&id) {
-            self.removed_consumers.push(id);
-            let excess = self.removed_consumers.len().saturating_sub(REMOVED_MAX);
-            self.removed_consumers.drain(..excess);
+        if self.consumers.record_removal(id) {
             self.write(sink);
         }
         let existed = self.consumers.remove(id);
@@ -227,7 +172,7 @@ impl ShardMachine {
         view: &dyn ShardView,
         ranges: Vec<Range<u64>>,
     ) -> Result<Vec<Range<u64>>, ViewError> {
-        let ranges = self.finished_by_unfiltered(ranges);
+        let ranges = self.consumers.finished_by_unfiltered(ranges);
         if !self.consumers.has_filtered() {
             return Ok(ranges);
         }
@@ -244,7 +189,7 @@ impl ShardMachine {
         range: Range<u64>,
     ) -> Result<Vec<Range<u64>>, ViewError> {
         let unfiltered = self.consumers.unfiltered();
-        let mut done: Vec<_> = unfiltered.flat_map(|state| state.done_of(range.clone())).collect();
+        let mut done: Vec<_> = unfiltered.flat_map(|state| state.finished_in(range.clone())).collect();
         if self.consumers.has_filtered() {
             done.extend(self.select(view, vec![range], |message, subject| {
                 let is_done = |state: &ConsumerState| !state.finished_in(message.clone()).is_empty();
@@ -252,13 +197,6 @@ impl ShardMachine {
             })?);
         }
         Ok(done)
-    }
-
-    /// Returns the messages in `ranges` that every unfiltered consumer has finished.
-    pub(super) fn finished_by_unfiltered(&self, ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
-        self.consumers.unfiltered().fold(ranges, |ranges, state| {
-            ranges.into_iter().flat_map(|range| state.done_of(range)).collect()
-        })
     }
 
     /// Returns the messages in `ranges` that match the consumer's filters. An acknowledged range can include other
@@ -364,7 +302,10 @@ impl ShardMachine {
             }
         }
         others.retain(|range| range.end > self.floor);
-        let Some(first) = others.first().filter(|_| self.messages > 0) else {
+        if self.messages == 0 {
+            return Ok(());
+        }
+        let Some(first) = others.first() else {
             return Ok(());
         };
         let start = self.head_base(view, &mut work)?;

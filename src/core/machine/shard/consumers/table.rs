@@ -1,13 +1,36 @@
 //! The consumers of a shard, with indexes by name and by filter.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use crate::machine::FilterIndex;
 use crate::machine::consumer::{ConsumerState, filters_of};
 use crate::model::Filter;
+use crate::model::limits::CONSUMERS_MAX;
 use crate::wire::internal::v1 as pb;
+use crate::wire::v1::RetentionPolicy;
 
-pub(crate) fn name_of(consumer: &pb::ConsumerRecord) -> &str {
+/// The reason why a consumer cannot be created or updated.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+pub enum ConsumerConflict {
+    #[error("another consumer has this name")]
+    Exists(Box<pb::ConsumerRecord>),
+    #[error("the consumer was changed concurrently and now has revision {revision}")]
+    Revision { revision: u64 },
+    #[error(
+        "consumer {other:?} receives some of these messages: in a work queue, each message can have only one consumer"
+    )]
+    Overlaps { other: String },
+    #[error("the stream has reached its limit of {CONSUMERS_MAX} consumers")]
+    TooMany,
+    #[error("the consumer was removed")]
+    Removed,
+}
+
+/// Number of removed consumer ids that a shard remembers, so that a late command cannot recreate them.
+const REMOVED_MAX: usize = 16;
+
+fn name_of(consumer: &pb::ConsumerRecord) -> &str {
     consumer.spec.as_ref().map_or("", |spec| &spec.name)
 }
 
@@ -18,9 +41,39 @@ pub(crate) struct ConsumerTable {
     by_name: BTreeMap<String, u64>,
     unfiltered: BTreeSet<u64>,
     by_filter: FilterIndex,
+    /// Ids of the most recently removed consumers, oldest first.
+    removed: Vec<u64>,
 }
 
 impl ConsumerTable {
+    /// Creates a table without consumers that remembers the given removals.
+    pub fn with_removed(removed: Vec<u64>) -> Self {
+        Self {
+            removed,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the ids of the most recently removed consumers, oldest first.
+    pub fn removed(&self) -> &[u64] {
+        &self.removed
+    }
+
+    pub fn was_removed(&self, id: u64) -> bool {
+        self.removed.contains(&id)
+    }
+
+    /// Remembers that a consumer was removed. Returns false if that was already known.
+    pub fn record_removal(&mut self, id: u64) -> bool {
+        if self.was_removed(id) {
+            return false;
+        }
+        self.removed.push(id);
+        let excess = self.removed.len().saturating_sub(REMOVED_MAX);
+        self.removed.drain(..excess);
+        true
+    }
+
     pub fn len(&self) -> usize {
         self.states.len()
     }
@@ -42,7 +95,7 @@ impl ConsumerTable {
         self.states.values()
     }
 
-    pub fn named(&self, name: &str) -> Option<&ConsumerState> {
+    fn named(&self, name: &str) -> Option<&ConsumerState> {
         self.get(*self.by_name.get(name)?)
     }
 
@@ -60,7 +113,7 @@ impl ConsumerTable {
     }
 
     /// Returns the other consumer with the lowest id that can receive some of the same messages as `consumer`.
-    pub fn first_overlap(&self, consumer: &pb::ConsumerRecord) -> Option<&ConsumerState> {
+    fn first_overlap(&self, consumer: &pb::ConsumerRecord) -> Option<&ConsumerState> {
         let mut filters = filters_of(consumer);
         if filters.is_empty() {
             filters.extend(Filter::parse(">"));
@@ -73,6 +126,45 @@ impl ConsumerTable {
             });
         }
         self.get(first?)
+    }
+
+    /// Returns the reason why `consumer` cannot be created or updated in a stream with this retention policy.
+    pub fn conflict_of(&self, consumer: &pb::ConsumerRecord, retention: RetentionPolicy) -> Option<ConsumerConflict> {
+        let known = self.get(consumer.id).map(ConsumerState::consumer);
+        if let Some(known) = known.filter(|known| known.revision + 1 != consumer.revision && *known != consumer) {
+            return Some(ConsumerConflict::Revision {
+                revision: known.revision,
+            });
+        }
+        if known.is_none() && consumer.revision > 1 {
+            return Some(ConsumerConflict::Removed);
+        }
+        if let Some(other) = self.same_name(consumer) {
+            return Some(ConsumerConflict::Exists(Box::new(other.clone())));
+        }
+        if known.is_none() && self.len() >= CONSUMERS_MAX {
+            return Some(ConsumerConflict::TooMany);
+        }
+        if retention != RetentionPolicy::WorkQueue {
+            return None;
+        }
+        let other = self.first_overlap(consumer)?;
+        Some(ConsumerConflict::Overlaps {
+            other: name_of(other.consumer()).to_owned(),
+        })
+    }
+
+    /// Returns the consumer that has the same name but a different id, if any.
+    pub fn same_name(&self, consumer: &pb::ConsumerRecord) -> Option<&pb::ConsumerRecord> {
+        let named = self.named(name_of(consumer))?.consumer();
+        (named.id != consumer.id).then_some(named)
+    }
+
+    /// Returns the messages in `ranges` that every unfiltered consumer has finished.
+    pub fn finished_by_unfiltered(&self, ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+        self.unfiltered().fold(ranges, |ranges, state| {
+            ranges.into_iter().flat_map(|range| state.finished_in(range)).collect()
+        })
     }
 
     pub fn insert(&mut self, state: ConsumerState) {

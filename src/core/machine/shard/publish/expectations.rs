@@ -11,7 +11,7 @@ use crate::model::Sequence;
 use crate::wire::v1::Expectation;
 
 impl ShardMachine {
-    pub(crate) fn check_expectation(
+    pub(super) fn check_expectation(
         &self,
         entry: &Entry<'_>,
         expect: &Expectation,
@@ -24,8 +24,12 @@ impl ShardMachine {
                 return Ok(Some(PublishRejection::LastSequence { actual }));
             }
         }
-        let others = expect.subjects.iter().filter(|_| entry.level >= 2);
-        let subject_is_wanted = expect.subject.is_some() || others.clone().next().is_some();
+        let others = if entry.level >= 2 {
+            expect.subjects.as_slice()
+        } else {
+            &[]
+        };
+        let subject_is_wanted = expect.subject.is_some() || !others.is_empty();
         if subject_is_wanted && !self.config.subject_in_one_shard {
             return Ok(Some(PublishRejection::SubjectExpectationUnsupported));
         }

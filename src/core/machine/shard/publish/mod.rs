@@ -1,7 +1,7 @@
 //! Applies publishes.
 
-pub(crate) mod counters;
-pub(crate) mod expectations;
+mod counters;
+mod expectations;
 pub(crate) mod per_subject;
 pub(crate) mod producers;
 pub(crate) mod rollup;
@@ -54,7 +54,7 @@ thread_local! {
 }
 
 /// The values that all items of an entry have in common.
-pub(super) struct Entry<'a> {
+struct Entry<'a> {
     pub view: &'a dyn ShardView,
     /// The feature level at which the entry was written.
     pub level: u32,
@@ -79,7 +79,10 @@ struct ScannedItem {
 /// Either none or all of the messages may be duplicates. If all are, their originals must be consecutive, as an earlier
 /// attempt of this batch would have stored them.
 fn partial_duplicate(item: &pb::PublishItem, duplicates: &[Duplicate], messages: u64) -> Option<u32> {
-    let first = duplicates.first().filter(|_| item.atomic)?;
+    if !item.atomic {
+        return None;
+    }
+    let first = duplicates.first()?;
     if messages > 0 {
         return Some(first.position);
     }
@@ -110,10 +113,10 @@ impl ShardMachine {
         if self.config.follows {
             // The sender has a stale view, and another cluster now writes the stream. Do not consume the producer
             // sequence.
-            let refusal = PublishRejection::StreamChanged {
+            let rejection = PublishRejection::StreamChanged {
                 revision: self.revision.get(),
             };
-            return Ok(vec![ItemOutcome::Refused(refusal); publish.items.len()]);
+            return Ok(vec![ItemOutcome::Rejected(rejection); publish.items.len()]);
         }
         self.in_entry(view, (level, term), |shard, entry, scratch| {
             shard.publish(entry, sink, publish, scratch)
@@ -249,16 +252,27 @@ impl ShardMachine {
         }
         let changed = self.changed_since(item);
         let Some(stamp) = &item.producer else {
-            let source = item.source.as_ref().filter(|_| entry.level >= 2);
-            if let Some(refusal) = changed.or_else(|| self.check_source(source?)) {
-                return Ok(ItemOutcome::Rejected(refusal));
+            let source = if entry.level >= 2 { item.source.as_ref() } else { None };
+            if let Some(rejection) = changed.or_else(|| self.sources.check(source?)) {
+                return Ok(ItemOutcome::Rejected(rejection));
             }
-            if let Some(stamp) = source.filter(|_| item.batch.is_empty()) {
-                return Ok(self.skip_source(stamp, entry.term));
-            }
-            let outcome = self.store(entry, sink, item, scratch)?;
-            if source.is_some() {
-                self.note_source(item, &outcome);
+            let outcome = if source.is_some() && item.batch.is_empty() {
+                // This range of the source has no messages for this shard.
+                ItemOutcome::AllDuplicates(DuplicateItem {
+                    tail: self.tail,
+                    append_time: self.clock,
+                    term: entry.term,
+                    duplicates: Vec::new(),
+                    whole_duplicate: false,
+                    totals: Vec::new(),
+                })
+            } else {
+                self.store(entry, sink, item, scratch)?
+            };
+            if let Some(stamp) = source
+                && !matches!(outcome, ItemOutcome::Rejected(_))
+            {
+                self.sources.advance(stamp.source, stamp.upto);
             }
             return Ok(outcome);
         };
@@ -271,12 +285,12 @@ impl ShardMachine {
         };
         match self.producers.check(stamp, digest, self.stamped, limits) {
             Check::Next => {
-                if let Some(refusal) = changed {
-                    return Ok(ItemOutcome::Rejected(refusal));
+                if let Some(rejection) = changed {
+                    return Ok(ItemOutcome::Rejected(rejection));
                 }
             }
             Check::Retry(response) => return self.replay_response(entry, item, response),
-            Check::Rejected(refusal) => return Ok(ItemOutcome::Rejected(refusal)),
+            Check::Rejected(rejection) => return Ok(ItemOutcome::Rejected(rejection)),
         }
         let tail_before = self.tail;
         let outcome = self.store(entry, sink, item, scratch)?;
@@ -287,8 +301,8 @@ impl ShardMachine {
                 time: self.clock,
                 term: entry.term,
             }),
-            ItemOutcome::Rejected(refusal) => match refusal.retry() {
-                RetryClass::CannotWork => Some(BatchResponse::Rejected(*refusal)),
+            ItemOutcome::Rejected(rejection) => match rejection.retry() {
+                RetryClass::CannotWork => Some(BatchResponse::Rejected(*rejection)),
                 RetryClass::DidNotHappen | RetryClass::MayHaveHappened => None,
             },
         };
@@ -306,7 +320,7 @@ impl ShardMachine {
     fn changed_since(&self, item: &pb::PublishItem) -> Option<PublishRejection> {
         let is_old = item.stream_revision < self.config.publish_revision;
         let instructions = item.instructions.as_ref();
-        let is_forbidden = instructions.is_some_and(|asked| self.forbids(asked));
+        let is_forbidden = instructions.is_some_and(|instructions| self.forbids(instructions));
         (self.config.closed || is_old || is_forbidden).then_some(PublishRejection::StreamChanged {
             revision: self.revision.get(),
         })
@@ -323,26 +337,29 @@ impl ShardMachine {
         let fresh_before = self.ids.fresh();
         let checked = match self.scan(item, scratch, fresh_before) {
             Ok(found) => match self.check(entry, item, scratch, &found)? {
-                Some(refusal) => Err(refusal),
+                Some(rejection) => Err(rejection),
                 None => self.counted(entry, item, scratch, found)?,
             },
-            Err(refusal) => Err(refusal),
+            Err(rejection) => Err(rejection),
         };
         // If the revisions differ, a limit violation is retriable. Either the limit was raised and this shard has not
         // applied that yet, or it was lowered and the client's node will have the batch split once it learns that.
         let revision = self.revision.get();
         let is_other = item.stream_revision > revision || (item.divisible && item.stream_revision < revision);
-        let checked = checked.map_err(|refusal| {
-            let is_limit = matches!(refusal, Refusal::MessageTooLarge { .. } | Refusal::TooManyIds { .. });
+        let checked = checked.map_err(|rejection| {
+            let is_limit = matches!(
+                rejection,
+                PublishRejection::MessageTooLarge { .. } | PublishRejection::TooManyIds { .. }
+            );
             if entry.level >= 2
                 && is_other
-                && (is_limit || (item.divisible && refusal == PublishRejection::LargerThanStream))
+                && (is_limit || (item.divisible && rejection == PublishRejection::LargerThanStream))
             {
                 PublishRejection::StreamChanged {
                     revision: self.revision.get(),
                 }
             } else {
-                refusal
+                rejection
             }
         });
         Ok(match checked {
@@ -357,9 +374,9 @@ impl ShardMachine {
                 })
             }
             Ok(found) => ItemOutcome::Stored(self.commit(entry, sink, item, found, scratch)?),
-            Err(refusal) => {
+            Err(rejection) => {
                 self.ids.roll_back(fresh_before);
-                ItemOutcome::Rejected(refusal)
+                ItemOutcome::Rejected(rejection)
             }
         })
     }
@@ -459,9 +476,9 @@ impl ShardMachine {
         }
         let subjects = &scratch.subjects;
         if let Some(expect) = &item.expect
-            && let Some(refusal) = self.check_expectation(entry, expect, subjects)?
+            && let Some(rejection) = self.check_expectation(entry, expect, subjects)?
         {
-            return Ok(Some(refusal));
+            return Ok(Some(rejection));
         }
         let max = self.config.duplicate_ids_max;
         let fresh = self.ids.fresh() - found.fresh_before;
@@ -518,7 +535,7 @@ impl ShardMachine {
             rejected: found.duplicates.iter().map(|duplicate| duplicate.position).collect(),
             batch: found.view.encoded().clone(),
             // Nodes at cluster version 1 cannot decode a batch with a producer number.
-            producer: number_of(item).filter(|_| entry.level >= 2),
+            producer: if entry.level >= 2 { number_of(item) } else { None },
         };
         self.tail = batch.end();
         if self.messages == 0 {
@@ -551,7 +568,7 @@ impl ShardMachine {
         response: BatchResponse,
     ) -> Result<ItemOutcome, ViewError> {
         let (first, count, append_time, term) = match response {
-            BatchResponse::Rejected(refusal) => return Ok(ItemOutcome::Rejected(refusal)),
+            BatchResponse::Rejected(rejection) => return Ok(ItemOutcome::Rejected(rejection)),
             BatchResponse::Stored {
                 first,
                 count,

@@ -51,13 +51,14 @@ impl ShardMachine {
             };
             let (old, new) = offsets.split_at(offsets.len().saturating_sub(max));
             gone.extend(old.iter().map(|offset| single(base.plus(u64::from(*offset)))));
-            let last = new.last().filter(|last| is_cached && all.last() == Some(last));
-            let last = last.filter(|_| all.len() <= POSTING_OFFSETS_MAX);
+            let is_cacheable = is_cached && all.len() <= POSTING_OFFSETS_MAX;
+            let last = new.last().filter(|last| is_cacheable && all.last() == Some(last));
             let before = match last.and_then(|last| self.locate(base, *last, size)) {
                 Some(last) => self.last_messages.replace(subject, last),
                 None => self.last_messages.take(subject),
             };
-            match before.filter(|_| !new.is_empty()) {
+            match before {
+                Some(_) if new.is_empty() => {}
                 Some(last) if last.sequence < self.floor => continue,
                 Some(last) if last.sequence >= self.epochs.newest_start() => {
                     gone.push(single(last.sequence));

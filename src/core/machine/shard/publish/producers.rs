@@ -131,7 +131,7 @@ impl Producers {
                 return Err(fail("the record is malformed or belongs to another producer"));
             }
             let digests = record.digests.iter().copied().chain(std::iter::repeat(0));
-            let answers = record
+            let responses = record
                 .answers
                 .chunks_exact(4)
                 .zip(digests.map(Digest))
@@ -149,7 +149,7 @@ impl Producers {
                     epoch: record.epoch,
                     sequence: record.sequence,
                     time,
-                    responses: answers,
+                    responses,
                     closed: record.closed,
                     dirty: false,
                 },
@@ -209,7 +209,7 @@ impl Producers {
             }
             producer.epoch = epoch;
             producer.sequence = 0;
-            producer.answers.clear();
+            producer.responses.clear();
             self.touch(producer_id, time);
             return Check::Next;
         }
@@ -221,11 +221,11 @@ impl Producers {
             return Check::Next;
         }
         let back = producer.sequence - sequence;
-        match usize::try_from(back).ok().and_then(|back| producer.answers.get(back)) {
-            Some((answer, known)) if known.fits(digest) => Check::Retry(*answer),
+        match usize::try_from(back).ok().and_then(|back| producer.responses.get(back)) {
+            Some((response, known)) if known.matches(digest) => Check::Retry(*response),
             Some(_) => Check::Rejected(PublishRejection::ProducerSequenceReused),
             None => Check::Rejected(PublishRejection::ResponseEvicted {
-                oldest: expected - producer.answers.len() as u64,
+                oldest: expected - producer.responses.len() as u64,
             }),
         }
     }
@@ -237,8 +237,8 @@ impl Producers {
             .get_mut(&id)
             .expect("a producer that passed the check is known");
         producer.sequence += 1;
-        producer.answers.push_front((response, digest));
-        producer.answers.truncate(PRODUCER_ANSWERS_MAX);
+        producer.responses.push_front((response, digest));
+        producer.responses.truncate(PRODUCER_ANSWERS_MAX);
         self.touch(id, time);
     }
 
@@ -272,7 +272,7 @@ impl Producers {
             return;
         }
         if stamp.epoch > producer.epoch || stamp.sequence != producer.sequence + 1 {
-            producer.answers.clear();
+            producer.responses.clear();
         }
         producer.epoch = stamp.epoch;
         producer.sequence = stamp.sequence - 1;
@@ -308,13 +308,16 @@ impl Producers {
     /// An attempt of the producer's first batch may still be in flight and would then be stored twice, so a producer is
     /// kept for a minimum time. That time is longer for an open producer, which may still retry the batch.
     fn evict_one(&mut self, now: TimeUs, limits: ProducerLimits) -> bool {
+        if limits.level < 2 {
+            return false;
+        }
         let is_over = |&(time, _): &(TimeUs, u64)| {
             time.plus_us(CLOSED_EVICTION_DELAY_US.min(limits.idle_us / PRODUCER_IDLE_PARTS / 2)) <= now
         };
         let closed = self.closed.first().copied().filter(is_over);
         let is_idle = |&(time, _): &(TimeUs, u64)| time.plus_us(limits.idle_us / PRODUCER_IDLE_PARTS) <= limits.slowest;
         let idle = || self.by_time.first().copied().filter(is_idle);
-        let Some(last_used) = closed.or_else(idle).filter(|_| limits.level >= 2) else {
+        let Some(last_used) = closed.or_else(idle) else {
             return false;
         };
         self.by_time.remove(&last_used);
@@ -359,18 +362,18 @@ impl Producers {
                 epoch: producer.epoch,
                 sequence: producer.sequence,
                 time_us: producer.time.get(),
-                answers: Vec::with_capacity(producer.answers.len() * 4),
+                answers: Vec::with_capacity(producer.responses.len() * 4),
                 term: term.get(),
                 tail: tail.get(),
                 digests: Vec::new(),
                 closed: producer.closed,
             };
-            for (response, _) in &producer.answers {
+            for (response, _) in &producer.responses {
                 let numbers = encode_response(&record, response);
                 record.answers.extend_from_slice(&numbers);
             }
-            if producer.answers.iter().any(|(_, digest)| *digest != Digest::UNKNOWN) {
-                record.digests = producer.answers.iter().map(|(_, digest)| digest.0).collect();
+            if producer.responses.iter().any(|(_, digest)| *digest != Digest::UNKNOWN) {
+                record.digests = producer.responses.iter().map(|(_, digest)| digest.0).collect();
             }
             buffer.clear();
             record.encode(&mut buffer).expect("encoding into a Vec cannot fail");
@@ -440,8 +443,8 @@ fn encode_response(record: &pb::ProducerRecord, response: &BatchResponse) -> [u6
             // The subtraction can wrap after a shard move, because each Raft group counts its own terms.
             record.term.wrapping_sub(term.get()),
         ],
-        BatchResponse::Rejected(refusal) => {
-            let (code, value) = refusal
+        BatchResponse::Rejected(rejection) => {
+            let (code, value) = rejection
                 .to_stored()
                 .expect("only rejections that consume a sequence are stored");
             [code * 2 + 1, value, 0, 0]

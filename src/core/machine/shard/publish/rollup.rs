@@ -94,8 +94,10 @@ impl ShardMachine {
         item: &pb::PublishItem,
         (count, duplicates): (u32, &[Duplicate]),
     ) -> Result<Option<u32>, ViewError> {
-        let asked = item.instructions.as_ref();
-        let mut found = asked.into_iter().flat_map(|asked| positions(&asked.replace_all, count));
+        let instructions = item.instructions.as_ref();
+        let mut found = instructions
+            .into_iter()
+            .flat_map(|instructions| positions(&instructions.replace_all, count));
         let is_new = |position: &u32| duplicates.binary_search_by_key(position, |one| one.position).is_err();
         let last = found.rfind(is_new);
         if last.is_some() {
@@ -118,8 +120,8 @@ impl ShardMachine {
         base: Sequence,
         (subjects, groups): (&mut Subjects, &[u32]),
     ) -> Result<(), ViewError> {
-        let asked = item.instructions.as_ref().filter(|asked| replaces(asked));
-        let (Some(asked), Some(batch)) = (asked, self.written.batches.last().cloned()) else {
+        let instructions = item.instructions.as_ref().filter(|instructions| replaces(instructions));
+        let (Some(instructions), Some(batch)) = (instructions, self.written.batches.last().cloned()) else {
             return Ok(());
         };
         if let Some(at) = all.and_then(|all| batch.sequence_of(all)) {
@@ -127,7 +129,7 @@ impl ShardMachine {
             self.trim(view, sink, Rule::Below(at), &mut WorkBudget::unlimited(&self.config))?;
         }
         // Start at the end, because a subject's last rollup covers its earlier ones.
-        for position in positions(&asked.replace_subject, batch.record_count).rev() {
+        for position in positions(&instructions.replace_subject, batch.record_count).rev() {
             let Some(at) = batch.sequence_of(position) else {
                 continue;
             };

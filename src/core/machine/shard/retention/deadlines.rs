@@ -34,7 +34,7 @@ impl ShardMachine {
     /// change the deadlines.
     pub fn due(&self) -> ExpiryDeadlines {
         // A mirror deletes only what its origin has deleted.
-        if self.seal.is_some() || self.config.follows {
+        if self.seal().is_some() || self.config.follows {
             return ExpiryDeadlines::NEVER;
         }
         let slack =
@@ -56,21 +56,5 @@ impl ShardMachine {
                 .oldest()
                 .map(|time| slack(time, self.config.producer_idle_us)),
         }
-    }
-
-    /// Returns the earliest expiry deadline, if any.
-    pub fn next_expiry(&self) -> Option<TimeUs> {
-        let ExpiryDeadlines {
-            messages,
-            timed,
-            ids,
-            producers,
-        } = self.due();
-        [messages, timed, ids, producers].into_iter().flatten().min()
-    }
-
-    /// Returns whether an expiry at `now` would delete enough to justify a log entry.
-    pub fn needs_expiry(&self, now: TimeUs) -> bool {
-        self.next_expiry().is_some_and(|due| due <= now)
     }
 }

@@ -37,7 +37,10 @@ impl ShardMachine {
         level: u32,
         markers: ExpiredMarkers,
     ) -> Result<(), ViewError> {
-        let Some(highest) = markers.0.values().max().filter(|_| level >= 3) else {
+        if level < 3 {
+            return Ok(());
+        }
+        let Some(highest) = markers.0.values().max() else {
             return Ok(());
         };
         self.expired_marker = self.expired_marker.max(highest.get());

@@ -1,8 +1,8 @@
 //! Deletes messages by size limit, age, TTL or purge, with a bound on the work of each log entry.
 
 pub(crate) mod deadlines;
-pub(crate) mod erase;
-pub(crate) mod markers;
+mod erase;
+mod markers;
 pub(crate) mod purge;
 pub(crate) mod quota;
 pub(crate) mod trim;

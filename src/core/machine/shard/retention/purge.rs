@@ -42,7 +42,9 @@ impl ShardMachine {
         if let Some(denied) = self.check_purge_allowed(purge) {
             return Ok(Err(denied));
         }
-        if let Some(sequence) = purge.only_sequence.filter(|_| level >= 2) {
+        if level >= 2
+            && let Some(sequence) = purge.only_sequence
+        {
             return self.delete_one(view, sink, sequence).map(Ok);
         }
         let filter = match purge.filter.as_str() {

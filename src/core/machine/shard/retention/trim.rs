@@ -110,7 +110,11 @@ impl WorkBudget {
     pub fn add(&mut self, batch: &StoredBatch) {
         self.batches += 1;
         self.records += batch.record_count as usize;
-        let header = BatchHeader::peek(&batch.batch).ok().filter(|_| self.level >= 2);
+        let header = if self.level >= 2 {
+            BatchHeader::peek(&batch.batch).ok()
+        } else {
+            None
+        };
         self.bytes += batch
             .batch
             .len()

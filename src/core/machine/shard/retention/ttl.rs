@@ -15,11 +15,61 @@ use crate::machine::port::{ShardSink, ShardView, TimerKind, ViewError};
 use crate::machine::shard::ShardMachine;
 use crate::machine::shard::schedules::{OWN_REVISION, split};
 use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordFields, RecordView};
-use crate::model::{Sequence, StoredBatch, TimeUs, instruction};
+use crate::model::{Sequence, ShardId, StoredBatch, TimeUs, instruction};
 use crate::wire::internal::v1 as pb;
 
-/// The messages with a TTL that the current entry has stored, as ascending sequence ranges by append time and TTL.
-pub(crate) type PendingTtls = BTreeMap<(TimeUs, u64), Vec<Range<u64>>>;
+/// A shard's side of the TTL timer index, whose records are in storage.
+#[derive(Debug, Default)]
+pub(crate) struct TtlIndex {
+    /// The earliest deadline. Its messages may already have been deleted.
+    next_deadline: Option<TimeUs>,
+    /// The messages with a TTL that the current entry has stored, as ascending sequence ranges by append time and TTL.
+    pending: BTreeMap<(TimeUs, u64), Vec<Range<u64>>>,
+}
+
+impl TtlIndex {
+    pub fn load(record: &pb::ShardRecord) -> Self {
+        Self {
+            next_deadline: record.next_due_us.map(TimeUs::new),
+            pending: BTreeMap::new(),
+        }
+    }
+
+    pub fn next_deadline(&self) -> Option<TimeUs> {
+        self.next_deadline
+    }
+
+    /// Collects the messages with a TTL from a batch that has just been stored.
+    pub fn collect(&mut self, ttls: &[pb::TimeToLive], batch: &StoredBatch) {
+        for ttl in ttls {
+            let key = (batch.append_time, ttl.ttl_us);
+            add_runs(self.pending.entry(key).or_default(), batch, &ttl.runs);
+        }
+    }
+
+    /// Writes the collected messages to the index. `posting` is the base of the entry's postings.
+    pub fn flush(&mut self, sink: &mut dyn ShardSink, shard: ShardId, posting: Sequence) {
+        for ((stamped, ttl_us), ranges) in std::mem::take(&mut self.pending) {
+            let Some(first) = ranges.first().map(|range| Sequence::new(range.start)) else {
+                continue;
+            };
+            let record = pb::DueRecord {
+                stamped_us: stamped.get(),
+                ttl_us,
+                posting: posting.get(),
+                runs: runs_of(ranges),
+            };
+            let at = stamped.plus_us(ttl_us);
+            sink.put_due(shard, TimerKind::Expiry, at, first, Some(&record.encode_to_vec()));
+            self.next_deadline = Some(self.next_deadline.map_or(at, |next| next.min(at)));
+        }
+    }
+
+    /// Discards collected messages that were not flushed.
+    pub fn discard_pending(&mut self) {
+        self.pending.clear();
+    }
+}
 
 /// Appends `sequence` to ascending ranges.
 pub(crate) fn push_sequence(ranges: &mut Vec<Range<u64>>, sequence: u64) {
@@ -93,42 +143,25 @@ impl ShardMachine {
 
     /// Collects the messages with a TTL or a schedule from a batch that has just been stored.
     pub(crate) fn collect_timers(&mut self, instructions: Option<&pb::Instructions>, batch: &StoredBatch) {
-        for ttl in instructions.iter().flat_map(|instructions| &instructions.ttls) {
-            let key = (batch.append_time, ttl.ttl_us);
-            add_runs(self.written.ttls.entry(key).or_default(), batch, &ttl.runs);
+        if let Some(instructions) = instructions {
+            self.ttls.collect(&instructions.ttls, batch);
+            self.schedules.collect(&instructions.schedules, batch);
         }
-        self.collect_schedules(instructions, batch);
     }
 
     /// Writes the collected messages to the timer indexes. `posting` is the base of the entry's postings.
     pub(crate) fn put_timers(&mut self, sink: &mut dyn ShardSink, posting: Sequence) {
-        for ((stamped, ttl_us), ranges) in std::mem::take(&mut self.written.ttls) {
-            let Some(first) = ranges.first().map(|range| range.start) else {
-                continue;
-            };
-            let record = pb::DueRecord {
-                stamped_us: stamped.get(),
-                ttl_us,
-                posting: posting.get(),
-                runs: runs_of(ranges),
-            };
-            let at = stamped.plus_us(ttl_us);
-            sink.put_due(
-                self.shard,
-                TimerKind::Expiry,
-                at,
-                Sequence::new(first),
-                Some(&record.encode_to_vec()),
-            );
-            self.next_ttl_deadline = Some(self.next_ttl_deadline.map_or(at, |next| next.min(at)));
-        }
-        self.put_schedules(sink, posting);
+        self.ttls.flush(sink, self.shard, posting);
+        self.schedules.flush(sink, self.shard, posting);
     }
 
     /// Returns the next TTL deadline, if TTL expiry is active.
     pub(crate) fn due_by_ttl(&self) -> Option<TimeUs> {
-        self.next_ttl_deadline
-            .filter(|_| self.config.allow_ttl && !self.config.sealed)
+        if self.config.allow_ttl && !self.config.sealed {
+            self.ttls.next_deadline
+        } else {
+            None
+        }
     }
 
     /// Deletes messages whose TTL has expired, and adds their subjects to `emptied`. Returns true if more are due than
@@ -190,7 +223,7 @@ impl ShardMachine {
             next = Some(at);
             break;
         }
-        self.next_ttl_deadline = next.into_iter().chain(delayed).min();
+        self.ttls.next_deadline = next.into_iter().chain(delayed).min();
         self.delete_ranges(view, sink, gone)?;
         self.drop_postings(view, sink, postings)?;
         Ok(next.is_some_and(|next| next <= now))
