@@ -89,7 +89,7 @@ impl Client {
             .connection
             .call(Idempotency::Safe, async |c| {
                 if !newer.is_empty() {
-                    self.connection.needs_version_2(&c, &newer).await?;
+                    self.connection.require_version_2(&c, &newer).await?;
                 }
                 streams(c).create_stream(self.request(request.clone())).await
             })
@@ -269,7 +269,9 @@ impl Client {
             ..v1::PurgeStreamRequest::default()
         };
         let call = async |c| {
-            self.connection.needs_version_2(&c, "removing a single message").await?;
+            self.connection
+                .require_version_2(&c, "removing a single message")
+                .await?;
             streams(c).purge_stream(self.request(request.clone())).await
         };
         Ok(self.connection.call(Idempotency::Safe, call).await?.purged_messages > 0)
@@ -306,7 +308,7 @@ impl Client {
                     .await
             })
             .await?;
-        self.connection.take_info(&info);
+        self.connection.apply_server_info(&info);
         Ok(info)
     }
 
@@ -398,17 +400,18 @@ impl Client {
         }
         let started = Moment::now();
         let is_increment = |message: &v1::Message| message.headers.iter().any(|header| header.name == INCREMENT);
-        let newer = match request.atomic {
-            true => Some("an atomic publish"),
-            false => request.messages.iter().any(is_increment).then_some("a counter"),
+        let newer = if request.atomic {
+            Some("an atomic publish")
+        } else {
+            request.messages.iter().any(is_increment).then_some("a counter")
         };
         // Set while an earlier attempt was cancelled or ended with an unknown outcome.
         let may_be_stored = AtomicBool::new(false);
         let answer = self
             .connection
-            .call_about(Some(stream), repeat, async |c| {
+            .call_for_stream(Some(stream), repeat, async |c| {
                 if let Some(what) = newer {
-                    self.connection.publish_needs_version_2(&c, what).await?;
+                    self.connection.require_version_2_cached(&c, what).await?;
                 }
                 let before = may_be_stored.swap(true, Ordering::Relaxed);
                 let ago = started.ago_us();

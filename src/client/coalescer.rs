@@ -38,7 +38,7 @@ impl<Q, A> Calls<Q, A> {
     /// Drops cancelled calls from the front of the queue. Otherwise they would pile up during an outage and be sent
     /// afterwards.
     fn drop_cancelled(&mut self) {
-        while self.waiting.front().is_some_and(|first| first.answer.is_closed()) {
+        while self.waiting.front().is_some_and(|first| first.reply.is_closed()) {
             self.waiting.pop_front();
         }
     }
@@ -89,14 +89,14 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
         let since = Instant::now();
         let may_send = {
             let mut calls = self.calls.lock();
-            calls.drop_given_up();
+            calls.drop_cancelled();
             calls.waiting.push_back(QueuedCall {
                 call,
                 bytes,
                 since,
                 reply: answer,
             });
-            calls.begin(|calls| calls.under_way == 0)
+            calls.try_reserve_slot(|calls| calls.in_flight == 0)
         };
         let lost = |_| ClientError::bad_response("the request returned no result for this call");
         if !may_send {
@@ -105,7 +105,7 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
             }
             let has_waited = |first: &QueuedCall<Q, A>| first.since <= since;
             let is_late = |calls: &Calls<Q, A>| calls.waiting.front().is_some_and(has_waited);
-            if !self.calls.lock().begin(is_late) {
+            if !self.calls.lock().try_reserve_slot(is_late) {
                 return answered.await.map_err(lost)?;
             }
         }
@@ -149,7 +149,7 @@ fn next_batch<Q, A>(
         if !together.is_empty() && (together.len() >= calls_max || bytes > bytes_max) {
             break;
         }
-        together.extend(calls.waiting.pop_front().map(|first| (first.call, first.answer)));
+        together.extend(calls.waiting.pop_front().map(|first| (first.call, first.reply)));
         calls.drop_cancelled();
     }
     if together.is_empty() {

@@ -16,7 +16,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
-use rand::Rng as _;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport;
@@ -27,6 +26,7 @@ pub(crate) use self::liveness::Inbox;
 use self::liveness::with_liveness_check;
 use super::config::ClientConfig;
 use super::error::{ClientError, RetryClass, reason};
+use crate::backoff::Backoff;
 pub(crate) use crate::idempotency::{Idempotency, should_retry};
 use crate::wire::v1;
 use crate::wire::v1::server_service_client::ServerServiceClient;
@@ -146,7 +146,7 @@ impl Connection {
 
     /// Returns the number of addresses in use.
     pub(crate) fn address_count(&self) -> usize {
-        self.addresses.read().iter().filter(|a| a.is_wanted()).count().max(1)
+        self.addresses.read().iter().filter(|a| a.is_in_use()).count().max(1)
     }
 
     /// Returns the index of the address to use: the stream's leader if known, or else the current address.
@@ -219,7 +219,11 @@ impl Connection {
             self.discovery.lock().stale = true;
         }
         self.leaders.lock().retain(|_, leader| *leader != index);
-        let leader = error.leader.as_deref().filter(|_| error.cluster().is_none());
+        let leader = if error.cluster().is_none() {
+            error.leader.as_deref()
+        } else {
+            None
+        };
         let next = leader.and_then(|leader| self.usable(leader));
         let next = next.unwrap_or_else(|| self.next_after(index));
         // Advance only if no other caller has done so, or concurrent failures would skip an address.
@@ -233,8 +237,8 @@ impl Connection {
         let addresses = self.addresses.read();
         let count = addresses.len();
         let candidates = || (1..=count).map(|step| (index + step) % count);
-        let good = candidates().find(|i| addresses[*i].is_wanted() && !addresses[*i].has_failed());
-        let wanted = || candidates().find(|i| addresses[*i].is_wanted());
+        let good = candidates().find(|i| addresses[*i].is_in_use() && !addresses[*i].has_failed());
+        let wanted = || candidates().find(|i| addresses[*i].is_in_use());
         good.or_else(wanted).unwrap_or(0)
     }
 
@@ -320,7 +324,7 @@ impl Connection {
         for (index, address) in self.addresses.read().iter().enumerate() {
             // Configured addresses always stay in use. One may be a load balancer, which no node advertises.
             address
-                .wanted
+                .in_use
                 .store(index < given || announced.contains(&index), Ordering::Relaxed);
         }
     }
@@ -328,7 +332,7 @@ impl Connection {
     /// Formats the addresses in use for an error message.
     pub(crate) fn names(&self) -> String {
         let addresses = self.addresses.read();
-        let wanted = addresses.iter().filter(|a| a.is_wanted());
+        let wanted = addresses.iter().filter(|a| a.is_in_use());
         wanted.map(|a| a.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 
@@ -354,7 +358,7 @@ impl Connection {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let started = Instant::now();
-        let mut backoff = Backoff::new();
+        let mut backoff = retry_backoff();
         let mut failed_here = 0;
         let mut earlier = None;
         let mut may_have_happened = false;
@@ -365,9 +369,10 @@ impl Connection {
                 Ok(()) => {
                     let call = f(channel.clone());
                     // Give the last address the full call timeout, because every server may be slow.
-                    let answer = match repeat.is_safe() && failed_here + 1 < self.address_count() {
-                        true => with_liveness_check(channel.clone(), call).await,
-                        false => call.await,
+                    let answer = if repeat.is_safe() && failed_here + 1 < self.address_count() {
+                        with_liveness_check(channel.clone(), call).await
+                    } else {
+                        call.await
                     };
                     match answer {
                         Ok(answer) => {
@@ -394,7 +399,7 @@ impl Connection {
                 earlier = Some(error);
                 continue;
             }
-            let pause = backoff.next();
+            let pause = backoff.next_delay();
             if started.elapsed() + pause >= self.config.retry_for {
                 return Err(repeat.final_error(error, may_have_happened));
             }
@@ -411,30 +416,9 @@ impl Connection {
     }
 }
 
-/// Exponential backoff with jitter, so that clients do not all retry at the same time.
-#[derive(Debug)]
-pub(crate) struct Backoff {
-    next: Duration,
-}
-
-impl Backoff {
-    const FIRST: Duration = Duration::from_millis(10);
-    const MAX: Duration = Duration::from_secs(1);
-
-    pub(crate) fn new() -> Self {
-        Backoff { next: Self::FIRST }
-    }
-
-    /// Returns the next delay, chosen at random between half of the current step and the full step.
-    pub(crate) fn next(&mut self) -> Duration {
-        let step = self.next;
-        self.next = (step * 2).min(Self::MAX);
-        step.mul_f64(rand::rng().random_range(0.5..1.0))
-    }
-
-    pub(crate) fn reset(&mut self) {
-        self.next = Self::FIRST;
-    }
+/// Returns the backoff between attempts of a call or session.
+pub(crate) fn retry_backoff() -> Backoff {
+    Backoff::new(Duration::from_millis(10), Duration::from_secs(1)).with_jitter()
 }
 
 #[cfg(test)]
@@ -498,17 +482,17 @@ mod tests {
     #[tokio::test]
     async fn discovered_nodes_are_tried_in_order() {
         let c = connection(&["a:1"]);
-        c.take_nodes(&[node("a:1"), node("b:1"), node("nonsense"), node("")]);
-        assert_eq!((c.names().as_str(), c.choices()), ("a:1, b:1", 2));
-        c.move_on(0, &unreachable_error());
+        c.set_nodes(&[node("a:1"), node("b:1"), node("nonsense"), node("")]);
+        assert_eq!((c.names().as_str(), c.address_count()), ("a:1, b:1", 2));
+        c.fail_over(0, &unreachable_error());
         assert_eq!(chosen(&c, None), "b:1");
         // A second failure of the same address does not skip the next address.
-        c.move_on(0, &unreachable_error());
+        c.fail_over(0, &unreachable_error());
         assert_eq!(chosen(&c, None), "b:1");
         // A node that left is no longer tried; configured addresses always are.
-        c.take_nodes(&[node("c:1")]);
+        c.set_nodes(&[node("c:1")]);
         assert_eq!(c.names(), "a:1, c:1");
-        c.move_on(1, &unreachable_error());
+        c.fail_over(1, &unreachable_error());
         assert_eq!(chosen(&c, None), "c:1", "a recently failed address is tried last");
     }
 
@@ -524,17 +508,17 @@ mod tests {
             (chosen(&c, Some("s")), chosen(&c, Some("t"))),
             ("c:1".into(), "a:1".into())
         );
-        c.move_on(2, &unreachable_error());
+        c.fail_over(2, &unreachable_error());
         assert_eq!(chosen(&c, Some("s")), "a:1");
         c.follow("s", &leader("c:1"));
         assert_eq!(chosen(&c, Some("s")), "a:1", "the leader failed recently");
-        c.answered(2);
+        c.mark_reachable(2);
         c.follow("s", &leader("c:1"));
         assert_eq!(chosen(&c, Some("s")), "c:1");
         // An error that names another node redirects the next attempt.
         let mut error = ClientError::local(Code::Unavailable, "NOT_LEADER", "elsewhere");
         error.leader = Some("b:1".to_owned());
-        c.move_on(0, &error);
+        c.fail_over(0, &error);
         assert_eq!(chosen(&c, None), "b:1");
     }
 
@@ -578,7 +562,7 @@ mod tests {
         call.await.expect("the second server responds");
         let took = begun.elapsed();
         assert!(
-            took >= 2 * super::liveness::SILENT && took < Duration::from_secs(5),
+            took >= 2 * super::liveness::CALL_PROBE_DELAY && took < Duration::from_secs(5),
             "{took:?}"
         );
     }
@@ -588,7 +572,7 @@ mod tests {
         let mut config = ClientConfig::new(["a:1"]);
         config.learn_nodes = false;
         let c = Connection::new(config).expect("a good address");
-        c.take_nodes(&[node("a:1"), node("b:1")]);
+        c.set_nodes(&[node("a:1"), node("b:1")]);
         assert_eq!(c.names(), "a:1");
     }
 }

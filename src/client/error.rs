@@ -188,9 +188,10 @@ impl ClientError {
     /// is classified as `MayHaveHappened`.
     pub(crate) fn merge_earlier(self, earlier: Option<ClientError>) -> Self {
         let Some(earlier) = earlier else { return self };
-        let (chosen, other) = match earlier.weight() > self.informativeness() {
-            true => (earlier, self),
-            false => (self, earlier),
+        let (chosen, other) = if earlier.informativeness() > self.informativeness() {
+            (earlier, self)
+        } else {
+            (self, earlier)
         };
         match other.retry {
             RetryClass::MayHaveHappened => chosen.with_retry(RetryClass::MayHaveHappened),
@@ -266,9 +267,10 @@ impl From<Status> for ClientError {
             return ClientError::invalid(reason::BAD_CONFIG, message);
         }
         // The status did not come from Mainstem, but from a proxy, the transport or this library's own limits.
-        let code = match has_expired(&status) {
-            true => Code::DeadlineExceeded,
-            false => status.code(),
+        let code = if has_expired(&status) {
+            Code::DeadlineExceeded
+        } else {
+            status.code()
         };
         let message = match status.source() {
             Some(source) if !status.message().contains(&source.to_string()) => {
@@ -402,13 +404,13 @@ mod tests {
         let no_quorum = || error("NO_QUORUM", Code::Unavailable);
         let refused = || error(reason::UNREACHABLE, Code::Unavailable);
         let silent = error(reason::TIMED_OUT, Code::DeadlineExceeded);
-        assert_eq!(refused().after(Some(no_quorum())).reason, "NO_QUORUM");
-        assert_eq!(no_quorum().after(Some(refused())).reason, "NO_QUORUM");
+        assert_eq!(refused().merge_earlier(Some(no_quorum())).reason, "NO_QUORUM");
+        assert_eq!(no_quorum().merge_earlier(Some(refused())).reason, "NO_QUORUM");
         let follows = error("EARLIER_UNKNOWN", Code::Unavailable);
-        assert_eq!(follows.after(Some(no_quorum())).reason, "NO_QUORUM");
+        assert_eq!(follows.merge_earlier(Some(no_quorum())).reason, "NO_QUORUM");
         let later = error("OVERLOADED", Code::ResourceExhausted);
         assert_eq!(
-            later.after(Some(no_quorum())).reason,
+            later.merge_earlier(Some(no_quorum())).reason,
             "OVERLOADED",
             "the later error wins a tie"
         );
@@ -430,7 +432,7 @@ mod tests {
                 (e.reason.as_str(), e.code, e.retry),
                 (reason::TIMED_OUT, Code::DeadlineExceeded, RetryClass::MayHaveHappened)
             );
-            assert!(!may_repeat(&e, Repeat::Safe));
+            assert!(!should_retry(&e, Idempotency::Safe));
         }
     }
 
@@ -439,11 +441,11 @@ mod tests {
     fn publish_throttled_by_http2_is_not_retried() {
         let theirs = ClientError::from(Status::resource_exhausted("h2 protocol error: ENHANCE_YOUR_CALM"));
         assert_eq!(theirs.retry, RetryClass::MayHaveHappened);
-        assert!(!may_repeat(&theirs, Repeat::Unsafe));
+        assert!(!should_retry(&theirs, Idempotency::Unsafe));
         let details = HashMap::from([("retry".to_owned(), "did_not_happen".to_owned())]);
         let details = ErrorDetails::with_error_info("OVERLOADED", DOMAIN, details);
         let ours = ClientError::from(Status::with_error_details(Code::ResourceExhausted, "x", details));
-        assert!(may_repeat(&ours, Repeat::Unsafe));
+        assert!(should_retry(&ours, Idempotency::Unsafe));
     }
 
     #[test]

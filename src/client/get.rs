@@ -30,7 +30,7 @@ impl Client {
         let about = (self.consistency != v1::Consistency::Local).then_some(stream);
         let response = self
             .connection
-            .call_about(about, Idempotency::Safe, async |c| {
+            .call_for_stream(about, Idempotency::Safe, async |c| {
                 reads(c).get(self.request(request.clone())).await
             })
             .await?;
@@ -96,7 +96,7 @@ impl Client {
             let about = (self.consistency != v1::Consistency::Local).then_some(stream);
             let response = self
                 .connection
-                .call_about(about, Idempotency::Safe, async |c| {
+                .call_for_stream(about, Idempotency::Safe, async |c| {
                     reads(c).get_many(self.request(request.clone())).await
                 })
                 .await?;

@@ -32,9 +32,10 @@ impl Idempotency {
             RetryClass::CannotWork => self == Idempotency::ById,
             RetryClass::MayHaveHappened => false,
         };
-        match may_have_happened && denies {
-            true => error.with_retry(RetryClass::MayHaveHappened),
-            false => error,
+        if may_have_happened && denies {
+            error.with_retry(RetryClass::MayHaveHappened)
+        } else {
+            error
         }
     }
 }

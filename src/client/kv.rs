@@ -354,7 +354,7 @@ async fn publish_each(client: Client, stream: String, messages: Vec<Message>) ->
             });
             join_all(alone).await
         }
-        Ok(_) => vec![Err(ClientError::bad_answer(
+        Ok(_) => vec![Err(ClientError::bad_response(
             "the server returned an unexpected number of acks",
         ))],
         Err(error) => messages.iter().map(|_| Err(error.clone())).collect(),

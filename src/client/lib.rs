@@ -25,6 +25,8 @@
 
 mod admin;
 mod atomic;
+#[doc(hidden)]
+pub mod backoff;
 mod cluster;
 mod coalescer;
 mod config;
@@ -80,6 +82,11 @@ pub use crate::wire::v1 as proto;
 #[cfg(doctest)]
 #[doc = include_str!("README.md")]
 struct Readme;
+
+/// Compiles the examples in the manual's Rust guide as doc tests.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/develop/rust.md")]
+struct Guide;
 
 /// A handle to a cluster. Cloning is cheap, and clones share connections.
 ///

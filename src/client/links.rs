@@ -25,7 +25,7 @@ impl Client {
     /// ```
     pub fn of_cluster(&self, name: &str) -> Result<Client, ClientError> {
         Ok(Client {
-            connection: self.connection.by_link(name)?,
+            connection: self.connection.via_link(name)?,
             consistency: self.consistency,
             pinned_stream_id: None,
         })

@@ -232,7 +232,7 @@ mod tests {
             time_us: 0,
         };
         let lease = Duration::from_millis(1_500);
-        assert_eq!(lease_of(&entry(Some(text(lease)))), Some(lease));
+        assert_eq!(lease_of(&entry(Some(lock_value(lease)))), Some(lease));
         assert_eq!(lease_of(&entry(Some("EUR".into()))), None);
         assert_eq!(lease_of(&entry(None)), None);
     }
@@ -240,7 +240,7 @@ mod tests {
     #[tokio::test]
     async fn slow_acquisition_is_renewed_before_returning() {
         let peer = MockServer::start(1).await;
-        peer.state.lock().key.late = Duration::from_millis(800);
+        peer.state.lock().key.response_delay = Duration::from_millis(800);
         let bucket = peer.client().bucket("b");
         let lock = bucket.lock("l", Duration::from_secs(1)).await.expect("it is free");
         assert_eq!(lock.token(), 2, "it was stored twice");

@@ -7,12 +7,8 @@ use bytes::Bytes;
 use crate::model::batch::RecordFields;
 use crate::model::rollup::{ROLLUP, Rollup};
 use crate::model::schedule::When;
-use crate::model::{TimeUs, instruction, schedule};
+use crate::model::{TimeUs, instruction, micros, schedule};
 use crate::wire::v1;
-
-fn micros(span: Duration) -> u64 {
-    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
-}
 
 /// A message to publish.
 ///

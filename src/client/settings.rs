@@ -18,14 +18,8 @@ macro_rules! setters {
 mod consumer;
 mod stream;
 
-use std::time::Duration;
-
 pub use consumer::{AckMode, ConsumerConfig, Replay, Sharing};
 pub use stream::{Discard, PartitionBy, Retention, Source, StreamConfig};
-
-pub(crate) fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
 
 fn strings(items: impl IntoIterator<Item = impl Into<String>>) -> Vec<String> {
     items.into_iter().map(Into::into).collect()

@@ -68,7 +68,7 @@ pub(crate) struct State {
     producers: HashMap<(u64, u64, u32), Producer>,
     pub(crate) faults: VecDeque<Fault>,
     /// If set, new publish sessions are rejected with this status.
-    pub(crate) refuse_open: Option<(Code, &'static str)>,
+    pub(crate) reject_open: Option<(Code, &'static str)>,
     /// Whether a fenced producer is rejected when it opens a session. Version 1 servers do not report fencing at that
     /// point.
     pub(crate) fences_at_open: bool,
@@ -90,7 +90,7 @@ pub(crate) struct State {
     /// The stream's subjects and limits, as reported to clients.
     pub(crate) spec: v1::StreamSpec,
     /// Messages on this subject are rejected, regardless of `spec`.
-    pub(crate) unfit: Option<&'static str>,
+    pub(crate) rejected_subject: Option<&'static str>,
     /// Remaining capacity, in messages.
     pub(crate) capacity: Option<u32>,
     pub(crate) key: MockKey,
@@ -237,11 +237,12 @@ impl State {
             | Fault::StoreWithUnknownOutcome => {}
         }
         if sequence <= known.last {
-            let (bytes, answer) = known.answers.get(&sequence).expect("responses are cached");
+            let (bytes, answer) = known.responses.get(&sequence).expect("responses are cached");
             let code = Code::FailedPrecondition;
-            return Reaction::Respond(match *bytes == batch.batch {
-                true => answer.clone(),
-                false => error("PRODUCER_SEQUENCE_REUSED", code, v1::RetryClass::CannotWork),
+            return Reaction::Respond(if *bytes == batch.batch {
+                answer.clone()
+            } else {
+                error("PRODUCER_SEQUENCE_REUSED", code, v1::RetryClass::CannotWork)
             });
         }
         if sequence != known.last + 1 {
@@ -252,7 +253,7 @@ impl State {
             ));
         }
         let view = BatchView::parse(batch.batch.clone()).expect("the client sends good batches");
-        let is_unfit = |subject: &str| Some(subject) == self.unfit;
+        let is_unfit = |subject: &str| Some(subject) == self.rejected_subject;
         let records = view.records().map(|record| record.expect("valid"));
         let records: Vec<u32> = records.filter(|r| is_unfit(r.subject)).map(|r| r.position).collect();
         if batch.divisible && !records.is_empty() {
@@ -267,16 +268,17 @@ impl State {
             let code = Code::ResourceExhausted;
             return Reaction::Respond(error("STREAM_FULL", code, v1::RetryClass::DidNotHappen));
         }
-        let fault = match records.is_empty() {
-            true => fault,
-            false => Fault::Reject {
+        let fault = if records.is_empty() {
+            fault
+        } else {
+            Fault::Reject {
                 reason: "SUBJECT_NOT_IN_STREAM",
-            },
+            }
         };
         known.last = sequence;
         if let Fault::Reject { reason } = fault {
             let answer = error(reason, Code::FailedPrecondition, v1::RetryClass::CannotWork);
-            known.answers.insert(sequence, (batch.batch.clone(), answer.clone()));
+            known.responses.insert(sequence, (batch.batch.clone(), answer.clone()));
             return Reaction::Respond(answer);
         }
         if self.discard_batches {
@@ -311,7 +313,7 @@ impl State {
             duplicate: true,
             ..ack.clone()
         });
-        known.answers.insert(sequence, (batch.batch.clone(), again));
+        known.responses.insert(sequence, (batch.batch.clone(), again));
         match fault {
             Fault::StoreAndBreak => Reaction::Break,
             Fault::GoAway => Reaction::GoAwayThenRespond(pub_out::Frame::Ack(ack)),
@@ -335,7 +337,10 @@ impl PublishService for Service {
     async fn publish(&self, request: Request<v1::PublishRequest>) -> Result<Response<v1::PublishResponse>, Status> {
         let (answer, late) = {
             let key = &mut self.state.lock().key;
-            (key.publish(request.into_inner()), std::mem::take(&mut key.late))
+            (
+                key.publish(request.into_inner()),
+                std::mem::take(&mut key.response_delay),
+            )
         };
         tokio::time::sleep(late).await;
         answer.map(Response::new)
@@ -353,7 +358,7 @@ impl PublishService for Service {
         };
         let (opened, producer) = {
             let mut state = self.state.lock();
-            if let Some((code, what)) = state.refuse_open {
+            if let Some((code, what)) = state.reject_open {
                 return Err(Status::new(code, what));
             }
             state.sessions += 1;
@@ -410,7 +415,7 @@ impl PublishService for Service {
                 frame: Some(pub_in::Frame::Batch(batch)),
             })) = inbox.message().await
             {
-                let turn = state.lock().take(producer, batch);
+                let turn = state.lock().handle_batch(producer, batch);
                 let sent = match turn {
                     Reaction::Respond(frame) => sender.send(answer(frame)).await,
                     Reaction::GoAwayThenRespond(frame) => {
@@ -500,8 +505,8 @@ impl ReadService for Service {
         let credit = open.credit.unwrap_or_default();
         let (batches, break_after) = {
             let mut state = self.state.lock();
-            if state.refuse_reads > 0 {
-                state.refuse_reads -= 1;
+            if state.reject_reads > 0 {
+                state.reject_reads -= 1;
                 let retry = HashMap::from([("retry".to_owned(), "did_not_happen".to_owned())]);
                 let details = ErrorDetails::with_error_info("NOT_LEADER", "mainstem.dev", retry);
                 return Err(Status::with_error_details(Code::Unavailable, "not now", details));

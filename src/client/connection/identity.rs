@@ -57,9 +57,10 @@ impl Connection {
     }
 
     pub(super) fn destination(&self, index: usize) -> Destination {
-        let cluster = match self.is_configured(index) {
-            true => None,
-            false => Some(self.discovery.lock().cluster.clone()).filter(|cluster| !cluster.is_empty()),
+        let cluster = if self.is_configured(index) {
+            None
+        } else {
+            Some(self.discovery.lock().cluster.clone()).filter(|cluster| !cluster.is_empty())
         };
         Destination {
             cluster_id: cluster.and_then(|cluster| cluster.parse().ok()),
@@ -120,9 +121,10 @@ impl Connection {
 
     /// Replaces a permanent error with the retryable `NOT_THIS_CLUSTER` if it came from a foreign server.
     pub(crate) async fn verify_error(&self, index: usize, channel: &Channel, error: ClientError) -> ClientError {
-        match error.retry == RetryClass::CannotWork && self.is_foreign(index, channel).await {
-            true => self.foreign_server_error(index),
-            false => error,
+        if error.retry == RetryClass::CannotWork && self.is_foreign(index, channel).await {
+            self.foreign_server_error(index)
+        } else {
+            error
         }
     }
 
@@ -155,7 +157,7 @@ mod tests {
         for rejection in [None, Some((Code::Unimplemented, "no such service"))] {
             let (own, other) = (MockServer::start(1).await, MockServer::start(1).await);
             other.state.lock().cluster = "other".to_owned();
-            other.state.lock().refuse_open = rejection;
+            other.state.lock().reject_open = rejection;
             {
                 let mut state = own.state.lock();
                 state.cluster = "own".to_owned();
@@ -177,7 +179,7 @@ mod tests {
             for n in 1..=10 {
                 assert_eq!(reader.next().await.unwrap().unwrap().sequence, n);
             }
-            assert!(client.connection.learned.lock().cluster == "own");
+            assert!(client.connection.discovery.lock().cluster == "own");
         }
     }
 }

@@ -54,7 +54,7 @@ impl Connection {
     {
         let known = stream.and_then(|stream| self.remote_streams.lock().get(stream).cloned());
         if let Some(other) = known {
-            match other.call_here(stream, repeat, &mut f).await {
+            match other.call_with_retries(stream, repeat, &mut f).await {
                 // The stream may have moved again.
                 Err(error) if error.retry != RetryClass::MayHaveHappened => drop(self.forget_remote_stream(stream)),
                 answer => return answer,
@@ -70,13 +70,15 @@ impl Connection {
         // A local attempt may have been stored before the region failover.
         let may_have = error.retry == RetryClass::MayHaveHappened;
         let after_all = |error| repeat.final_error(error, may_have);
-        let answer = other.call_here(stream, repeat, &mut f).await;
+        let answer = other.call_with_retries(stream, repeat, &mut f).await;
         let has_moved = |error: &ClientError| error.cluster().is_some() && error.retry != RetryClass::MayHaveHappened;
         if answer.as_ref().is_err_and(has_moved) {
             // Another failover has happened in the meantime, most likely back to this cluster.
             return self.call_with_retries(stream, repeat, &mut f).await.map_err(after_all);
         }
-        if let Some(stream) = stream.filter(|_| answer.is_ok()) {
+        if answer.is_ok()
+            && let Some(stream) = stream
+        {
             let mut elsewhere = self.remote_streams.lock();
             if elsewhere.len() >= LEADERS_MAX {
                 elsewhere.clear();

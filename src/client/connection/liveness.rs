@@ -42,7 +42,7 @@ fn unresponsive(time: Duration) -> Status {
 /// Returns the error for a read session that exceeded [`SESSION_STALL_TIMEOUT`].
 pub(crate) fn session_stalled() -> Status {
     Status::unavailable(format!(
-        "the server is reachable, but the session has received nothing for {STUCK:?}"
+        "the server is reachable, but the session has received nothing for {SESSION_STALL_TIMEOUT:?}"
     ))
 }
 

@@ -8,6 +8,7 @@ use crate::admin::required;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::{Channel, Idempotency};
 use crate::error::ClientError;
+use crate::model::micros;
 use crate::reader::Start;
 use crate::wire::v1;
 use crate::wire::v1::consumer_service_client::ConsumerServiceClient;
@@ -197,7 +198,7 @@ impl Client {
             acks,
             max_messages,
             max_bytes: 0,
-            wait_us: u64::try_from(wait.as_micros()).unwrap_or(u64::MAX),
+            wait_us: micros(wait),
         };
         let call = async |c| {
             let mut call = tonic::Request::new(request.clone());

@@ -46,7 +46,8 @@ impl State {
             0
         };
         // The process was stalled. The session returns all messages, and no later one may overtake them.
-        let is_expired = self.keeps_order && !(front.is_in_time() && self.waiting[position].is_in_time());
+        let is_expired =
+            self.keeps_order && !(front.is_before_deadline() && self.waiting[position].is_before_deadline());
         (!is_expired).then_some(position)
     }
 }
@@ -111,7 +112,7 @@ impl PrefetchBuffer {
             .next_position()
             .and_then(|position| state.waiting.remove(position))
         {
-            state.has_asked = false;
+            state.has_requested = false;
             if let Some(key) = message.key() {
                 state.keys.acquire(key, Owner::current());
                 let buffer = Arc::clone(self);
@@ -119,7 +120,7 @@ impl PrefetchBuffer {
             }
             return Poll::Ready(Some(Ok(message)));
         }
-        if state.is_over || state.is_closed {
+        if state.has_ended || state.is_closed {
             return Poll::Ready(state.error.take().map(Err));
         }
         state.waker = Some(cx.waker().clone());
@@ -155,23 +156,20 @@ impl PrefetchBuffer {
             // that later messages cannot overtake them.
             let is_lost = state.keeps_order && !state.waiting.iter().all(Delivered::is_before_deadline);
             let count = if is_lost { state.waiting.len() } else { count };
-            return match state.keeps_order && !is_lost {
-                false => {
-                    state.has_requested = false;
-                    // The application may need to request a message again.
-                    state.waker.take().into_iter().for_each(Waker::wake);
-                    let gone = state.waiting.drain(..count);
-                    gone.map(|message| (message.unused(), Some(message.size))).collect()
-                }
-                true => {
-                    // Extend all messages at once, because their deadlines differ.
-                    let kept = state.waiting.iter_mut();
-                    kept.map(|message| {
-                        message.stale_at = message.until;
-                        (message.ack_of(AckKind::InProgress, Duration::ZERO), None)
-                    })
-                    .collect()
-                }
+            return if state.keeps_order && !is_lost {
+                // Extend all messages at once, because their deadlines differ.
+                let kept = state.waiting.iter_mut();
+                kept.map(|message| {
+                    message.stale_at = message.ack_deadline;
+                    (message.build_ack(AckKind::InProgress, Duration::ZERO), None)
+                })
+                .collect()
+            } else {
+                state.has_requested = false;
+                // The application may need to request a message again.
+                state.waker.take().into_iter().for_each(Waker::wake);
+                let gone = state.waiting.drain(..count);
+                gone.map(|message| (message.unused_ack(), Some(message.size))).collect()
             };
         }
     }
@@ -188,8 +186,8 @@ impl PrefetchBuffer {
         // A task may be waiting for a key whose ack wait has expired since.
         state.waker.take().into_iter().for_each(Waker::wake);
         for message in &mut state.waiting {
-            if message.is_in_time() && kept.contains(&(message.shard, message.sequence, message.attempt)) {
-                message.hold_for(since, wait);
+            if message.is_before_deadline() && kept.contains(&(message.shard, message.sequence, message.attempt)) {
+                message.start_ack_wait(since, wait);
             }
         }
     }

@@ -19,6 +19,7 @@ use super::connection::Connection;
 use super::error::ClientError;
 use super::message::StoredMessage;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
+use crate::model::micros;
 use crate::wire::v1::{Ack, AckKind, ReadCredit};
 
 use buffer::{KeyGuard, PrefetchBuffer};
@@ -202,26 +203,26 @@ impl Consumer {
         loop {
             let next = self.buffer.poll(cx);
             let Poll::Ready(Some(Ok(message))) = &next else {
-                if next.is_pending() && self.is_on_demand && self.buffer.ask() {
+                if next.is_pending() && self.is_on_demand && self.buffer.begin_request() {
                     self.outbox.push(Command::RequestMessage);
                 }
                 return next;
             };
             self.outbox.push(Command::Taken(message.size));
-            if self.outbox.is_returning(message.place().0) {
-                self.outbox.push(Command::Ack(message.unused(), None));
+            if self.outbox.is_returning(message.position().0) {
+                self.outbox.push(Command::Ack(message.unused_ack(), None));
                 continue;
             }
-            let ack = if self.outbox.was_settled(message.place()) {
+            let ack = if self.outbox.was_settled(message.position()) {
                 // This is a redelivery of an acknowledged message, and the first ack may have been lost.
-                message.ack_of(AckKind::Done, Duration::ZERO)
-            } else if !message.is_in_time() && !self.buffer.keeps_order() {
+                message.build_ack(AckKind::Done, Duration::ZERO)
+            } else if !message.is_before_deadline() && !self.buffer.keeps_order() {
                 // The ack wait has expired, so another client may have the message. Otherwise, returning it as unused
                 // keeps this delivery from counting as an attempt. Ordered consumers skip this check: the buffer has
                 // just checked the deadline, and skipping the message now would let the next one overtake it.
-                message.unused()
+                message.unused_ack()
             } else {
-                self.outbox.took(message.place(), message.until);
+                self.outbox.record_taken(message.position(), message.ack_deadline);
                 return next;
             };
             self.outbox.push(Command::Ack(ack, None));
@@ -238,14 +239,14 @@ impl Consumer {
         if let Some(task) = self.task.take() {
             let _ = task.await;
         }
-        closed.unwrap_or_else(|_| Err(self.outbox.why_over()))
+        closed.unwrap_or_else(|_| Err(self.outbox.unconfirmed_error()))
     }
 }
 
 impl Drop for Consumer {
     fn drop(&mut self) {
         for message in self.buffer.close() {
-            self.outbox.push(Command::Ack(message.unused(), None));
+            self.outbox.push(Command::Ack(message.unused_ack(), None));
         }
     }
 }
@@ -331,10 +332,11 @@ impl Delivered {
             sequence: self.message.sequence,
             count: 1,
             kind: kind.into(),
-            delay_us: u64::try_from(delay.as_micros()).unwrap_or(u64::MAX),
-            session: match kind == AckKind::Done {
-                true => NO_SESSION,
-                false => self.session_id,
+            delay_us: micros(delay),
+            session: if kind == AckKind::Done {
+                NO_SESSION
+            } else {
+                self.session_id
             },
             attempt: self.attempt,
             reason: String::new(),
@@ -362,7 +364,7 @@ impl Delivered {
 
     /// Under ack policy `All`, also acknowledges the earlier messages that the application has received.
     fn settle_earlier(&self, is_done: bool) {
-        let is_late = self.outbox.has_begun_again(self.generation);
+        let is_late = self.outbox.has_newer_generation(self.generation);
         for (sequence, count) in self.outbox.settle(self.position(), is_done) {
             if is_late {
                 let shard = self.message.shard;
@@ -379,7 +381,7 @@ impl Delivered {
     }
 
     fn note_late(&self) {
-        if !self.is_before_deadline() || self.outbox.has_begun_again(self.generation) {
+        if !self.is_before_deadline() || self.outbox.has_newer_generation(self.generation) {
             self.outbox.note_late([self.position()]);
         }
     }
@@ -398,7 +400,7 @@ impl Delivered {
     pub async fn ack_confirmed(self) -> Result<(), ClientError> {
         let (confirmed, confirmation) = oneshot::channel();
         self.send(self.build_ack(AckKind::Done, Duration::ZERO), Some(confirmed));
-        confirmation.await.map_err(|_| self.outbox.why_over())
+        confirmation.await.map_err(|_| self.outbox.unconfirmed_error())
     }
 
     /// The consumer's back-off step for this attempt, which [`retry`](Self::retry) waits for. Zero if the consumer has no back-off.

@@ -181,9 +181,10 @@ impl Outbox {
     /// Enables or disables cumulative acks (ack policy `All`).
     pub fn set_cumulative_acks(&self, is_all: bool) {
         let mut state = self.state.lock();
-        match is_all {
-            true => drop(state.taken.get_or_insert_default()),
-            false => state.taken = None,
+        if is_all {
+            state.taken.get_or_insert_default();
+        } else {
+            state.taken = None;
         }
     }
 
@@ -209,9 +210,12 @@ impl Outbox {
         else {
             return Vec::new();
         };
-        let Some((number, _)) = taken.remove(&(shard, sequence)).filter(|_| is_done) else {
+        let Some((number, _)) = taken.remove(&(shard, sequence)) else {
             return Vec::new();
         };
+        if !is_done {
+            return Vec::new();
+        }
         let (now, mut runs) = (Instant::now(), Vec::<(u64, u64)>::new());
         // Exclude lower sequences that were redelivered after this message.
         let before = taken
@@ -342,8 +346,10 @@ mod tests {
     #[test]
     fn cumulative_ack_excludes_messages_received_later() {
         let outbox = Outbox::default();
-        outbox.ack_all(true);
-        [9, 10, 5, 10].into_iter().for_each(|at| outbox.took((0, at), None));
+        outbox.set_cumulative_acks(true);
+        [9, 10, 5, 10]
+            .into_iter()
+            .for_each(|at| outbox.record_taken((0, at), None));
         assert_eq!(outbox.settle((0, 10), true), [(9, 1)]);
         assert_eq!(outbox.settle((0, 10), true), [], "the redelivered copy covers nothing");
     }
@@ -378,7 +384,7 @@ mod tests {
         ack(AckKind::Return, None);
         assert_eq!(taken(later), Some(1));
         (0..FLUSH_COMMANDS).for_each(|_| ack(AckKind::Done, None));
-        assert_eq!(taken(later), Some(WORTH_A_FRAME));
+        assert_eq!(taken(later), Some(FLUSH_COMMANDS));
         ack(AckKind::Done, None);
         let soon = Some(Instant::now() + Duration::from_millis(5));
         assert_eq!(outbox.take(100, soon).await.len(), 1);

@@ -16,7 +16,7 @@ use super::transport::{SentAcks, Transport, request};
 use super::{Delivered, DeliveryOptions};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
-use crate::connection::{Backoff, Connection, Idempotency, Inbox, should_retry};
+use crate::connection::{Connection, Idempotency, Inbox, retry_backoff, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::reader::MessageBatch;
@@ -147,7 +147,7 @@ impl Session {
     /// Opens a session, retrying after retryable errors.
     pub(super) async fn open(&mut self, outbox: &Outbox) -> Result<(), ClientError> {
         let started = Instant::now();
-        let mut backoff = Backoff::new();
+        let mut backoff = retry_backoff();
         let mut tried = 0;
         loop {
             let error = match self.open_once(outbox).await {
@@ -158,8 +158,8 @@ impl Session {
             if !should_retry(&error, Idempotency::Safe) || started.elapsed() >= self.retry_for {
                 return Err(error);
             }
-            if tried >= self.connection.choices() {
-                tokio::time::sleep(backoff.next()).await;
+            if tried >= self.connection.address_count() {
+                tokio::time::sleep(backoff.next_delay()).await;
             }
         }
     }
@@ -177,9 +177,10 @@ impl Session {
             min_ack_pending: self.options.min_ack_pending,
             client: self.options.client.clone(),
             credit: Some(v1::ReadCredit {
-                messages: match self.is_on_demand() {
-                    true => u64::from(self.has_requested),
-                    false => self.credit.messages.saturating_sub(self.buffered.messages),
+                messages: if self.is_on_demand() {
+                    u64::from(self.has_requested)
+                } else {
+                    self.credit.messages.saturating_sub(self.buffered.messages)
                 },
                 bytes: self.credit.bytes.saturating_sub(self.buffered.bytes),
             }),
@@ -211,15 +212,15 @@ impl Session {
             Ok(opened) => opened,
             Err(_) => Err(connection_lost("timed out while opening the session")),
         };
-        let (line, holder, consumer) = match connection.vet(address, &same, opened).await {
+        let (line, holder, consumer) = match connection.verify_session(address, &same, opened).await {
             Ok(opened) => opened,
             Err(error) => {
-                connection.failed(address, same, &error).await;
+                connection.discover_and_fail_over(address, same, &error).await;
                 return Err(connection.explain(error));
             }
         };
-        connection.answered(address);
-        connection.learn(address, same).await;
+        connection.mark_reachable(address);
+        connection.discover_nodes(address, same).await;
         if self.consumer_id != 0 && consumer.id != self.consumer_id {
             return Err(replaced(&self.name));
         }
@@ -267,7 +268,7 @@ impl Session {
         // from its new holder.
         self.abandon_old_acks(outbox);
         for sent in &mut self.sent {
-            sent.repeats += 1;
+            sent.resends += 1;
             let acks = v1::ConsumeAcks {
                 acks: sent.acks.clone(),
                 number: sent.number,
@@ -318,7 +319,7 @@ impl Session {
         loop {
             if self.closing.is_some() && self.is_stopped && self.sent.is_empty() && outbox.is_empty() {
                 return if self.has_abandoned_acks {
-                    Err(outbox.why_over())
+                    Err(outbox.unconfirmed_error())
                 } else {
                     Ok(())
                 };
@@ -337,7 +338,7 @@ impl Session {
                 if self.is_exclusive {
                     self.generation = outbox.next_generation();
                     for message in self.buffer.remove(|_| true) {
-                        outbox.push(Command::Ack(message.unused(), None));
+                        outbox.push(Command::Ack(message.unused_ack(), None));
                     }
                     self.buffered = v1::ReadCredit::default();
                 }
@@ -443,7 +444,7 @@ impl Session {
             Ok(None) => return self.transport = None,
             Err(status) => {
                 let error = ClientError::from(status);
-                self.connection.move_on(address, &error);
+                self.connection.fail_over(address, &error);
                 self.discard_if_deleted(&error);
                 self.transport = None;
                 if !should_retry(&error, Idempotency::Safe) {
@@ -465,11 +466,11 @@ impl Session {
                         "the server asked the client to reconnect",
                     )
                 };
-                self.connection.move_on(address, &away);
+                self.connection.fail_over(address, &away);
                 self.return_prefetched(outbox);
                 self.must_leave = true;
             }
-            Some(In::Nodes(nodes)) => self.connection.take_nodes(&nodes.nodes),
+            Some(In::Nodes(nodes)) => self.connection.set_nodes(&nodes.nodes),
             // Heartbeats, and frames of a newer protocol version.
             Some(In::Opened(_) | In::Heartbeat(_)) | None => {}
         }
@@ -488,9 +489,9 @@ impl Session {
         if !self.is_keyed {
             return;
         }
-        for message in self.buffer.remove(|message| message.place().0 == shard) {
+        for message in self.buffer.remove(|message| message.position().0 == shard) {
             outbox.push(Command::Taken(message.size));
-            outbox.push(Command::Ack(message.unused(), None));
+            outbox.push(Command::Ack(message.unused_ack(), None));
         }
         outbox.end_return(shard);
     }
@@ -539,7 +540,7 @@ impl Session {
                 message: batch.to_owned_message(sequence, &record),
                 attempt,
                 backoff,
-                key: keys.next().filter(|_| self.is_keyed),
+                key: if self.is_keyed { keys.next() } else { None },
                 key_guard: None,
                 size,
                 ack_deadline: None,
@@ -554,7 +555,7 @@ impl Session {
         }
         self.forget_unused(&messages);
         for unused in self.buffer.put(messages) {
-            outbox.push(Command::Ack(unused.unused(), None));
+            outbox.push(Command::Ack(unused.unused_ack(), None));
         }
     }
 }

@@ -6,7 +6,7 @@ use super::names::{about_bucket, check_bucket, prefix_of, stream_of};
 use crate::Client;
 use crate::error::ClientError;
 use crate::model::instruction::MARKER_BYTES;
-use crate::settings::micros;
+use crate::model::micros;
 use crate::wire::v1;
 
 const MARKER_TTL_DEFAULT: Duration = Duration::from_secs(3_600);

@@ -187,7 +187,9 @@ impl Watcher {
         }
         // Opened before the error is returned, so that no change is lost after the caller has read the values again.
         self.reader = open_reader(&self.bucket, &self.keys, self.from, self.stop_at_tail).await?;
-        if let Some(error) = self.expired.take().filter(|_| self.from == WatchFrom::Now) {
+        if let Some(error) = self.expired.take()
+            && self.from == WatchFrom::Now
+        {
             return Err(error);
         }
         self.unconfirmed.extend(self.live.drain());

@@ -34,8 +34,10 @@ impl Cursor {
             out.extend_from_slice(&shard.to_le_bytes());
             out.extend_from_slice(&sequence.get().to_le_bytes());
         }
-        for mark in self.marks.iter().filter(|_| with_marks) {
-            out.extend_from_slice(&mark.to_le_bytes());
+        if with_marks {
+            for mark in &self.marks {
+                out.extend_from_slice(&mark.to_le_bytes());
+            }
         }
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_le_bytes());
@@ -64,8 +66,10 @@ impl Cursor {
             next.push((shard, Sequence::new(u64::from_le_bytes(take(&mut rest)?))));
         }
         let mut marks = Vec::new();
-        for _ in next.iter().filter(|_| version == VERSION_WITH_MARKS) {
-            marks.push(u64::from_le_bytes(take(&mut rest)?));
+        if version == VERSION_WITH_MARKS {
+            for _ in 0..count {
+                marks.push(u64::from_le_bytes(take(&mut rest)?));
+            }
         }
         if !rest.is_empty() {
             return Err("it has trailing bytes");

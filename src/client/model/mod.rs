@@ -4,6 +4,7 @@
 pub mod batch;
 pub mod counter;
 pub mod cursor;
+pub mod date;
 pub mod ids;
 pub mod instruction;
 pub mod limits;
@@ -11,6 +12,7 @@ pub mod node_name;
 pub mod partition;
 pub mod rollup;
 pub mod schedule;
+pub mod size;
 pub mod stored;
 pub mod subject;
 pub mod transform;
@@ -21,3 +23,8 @@ pub use ids::{Epoch, GroupId, LogIndex, NodeId, ReplicaId, Revision, Sequence, S
 pub use partition::{Partitioning, ShardMap, Slot};
 pub use stored::{OF_SCHEDULE, OF_SOURCE, ProducerNumber, StoredBatch};
 pub use subject::{Filter, FilterSet, Subject};
+
+/// Converts a duration to microseconds, saturating at `u64::MAX`.
+pub fn micros(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}

@@ -300,8 +300,13 @@ fn matches_general(filter: &[u8], subject: &[u8]) -> bool {
 
 /// Returns whether some subject matches both filters.
 pub fn overlaps(a: &Filter, b: &Filter) -> bool {
-    let mut left = Some(a.text.as_bytes());
-    let mut right = Some(b.text.as_bytes());
+    texts_overlap(a.as_str(), b.as_str())
+}
+
+/// Like [`overlaps`], for filters that have not been validated.
+pub fn texts_overlap(a: &str, b: &str) -> bool {
+    let mut left = Some(a.as_bytes());
+    let mut right = Some(b.as_bytes());
     loop {
         match (left, right) {
             (None, None) => return true,

@@ -103,14 +103,14 @@ mod tests {
 
     #[test]
     fn wildcards_are_replaced_by_their_matches() {
-        assert_eq!(new_of("", "", "a.b").as_deref(), Some("a.b"));
-        assert_eq!(new_of("", "eu.>", "a.b").as_deref(), Some("eu.a.b"));
+        assert_eq!(transformed("", "", "a.b").as_deref(), Some("a.b"));
+        assert_eq!(transformed("", "eu.>", "a.b").as_deref(), Some("eu.a.b"));
         assert_eq!(
-            new_of("orders.*.*.>", "o.*.x.*.>", "orders.eu.7.a.b").as_deref(),
+            transformed("orders.*.*.>", "o.*.x.*.>", "orders.eu.7.a.b").as_deref(),
             Some("o.eu.x.7.a.b")
         );
-        assert_eq!(new_of("orders.*", "all", "orders.eu").as_deref(), Some("all"));
-        assert_eq!(new_of("orders.*", "all", "orders.eu.7"), None);
+        assert_eq!(transformed("orders.*", "all", "orders.eu").as_deref(), Some("all"));
+        assert_eq!(transformed("orders.*", "all", "orders.eu.7"), None);
     }
 
     #[test]

@@ -75,9 +75,10 @@ impl EncodedBatch {
     /// Passes the outcome to the waiting callers.
     pub(super) fn resolve(&mut self, outcome: Outcome) {
         self.is_resolved = true;
-        match self.is_last {
-            true => self.ticket.resolve(outcome),
-            false => self.ticket.resolve_below(self.begin + self.messages, outcome),
+        if self.is_last {
+            self.ticket.resolve(outcome)
+        } else {
+            self.ticket.resolve_below(self.begin + self.messages, outcome)
         };
     }
 }
@@ -218,7 +219,7 @@ impl Flight {
     /// Returns whether a new batch can be admitted. If that batch is too large for the window, it waits and blocks
     /// further admissions.
     pub(super) fn wants_more(&self) -> bool {
-        self.fits_window(1) && self.lanes.iter().all(|l| l.waiting == 0 || l.refused)
+        self.fits_window(1) && self.lanes.iter().all(|l| l.waiting == 0 || l.has_rejected)
     }
 
     /// Returns whether this shard admits new batches. It does not while rejected batches await a resend, or while a new
@@ -226,7 +227,7 @@ impl Flight {
     pub(super) fn shard_is_open(&self, shard: u32) -> bool {
         self.lanes
             .get(shard as usize)
-            .is_some_and(|l| !l.refused && l.is_divisible())
+            .is_some_and(|l| !l.has_rejected && l.is_divisible())
     }
 
     /// Assigns the next producer sequence to a batch and queues it for sending.
@@ -244,7 +245,7 @@ impl Flight {
     pub(super) fn can_send(&self) -> bool {
         self.lanes
             .iter()
-            .filter(|l| !l.refused)
+            .filter(|l| !l.has_rejected)
             .filter_map(|l| l.first_waiting().map(|index| &l.entries[index]))
             .any(|e| self.fits_window(e.batch.bytes.len()))
     }
@@ -262,7 +263,10 @@ impl Flight {
         for step in 0..lanes {
             let at = (self.next_lane + step) % lanes;
             let lane = &self.lanes[at];
-            let Some(index) = lane.first_waiting().filter(|_| !lane.refused) else {
+            if lane.has_rejected {
+                continue;
+            }
+            let Some(index) = lane.first_waiting() else {
                 continue;
             };
             let bytes = lane.entries[index].batch.bytes.len();
@@ -272,9 +276,9 @@ impl Flight {
             let lane = &mut self.lanes[at];
             let divisible = lane.is_divisible() && lane.entries[index].batch.messages > 1;
             let entry = &mut lane.entries[index];
-            entry.is_whole = !divisible && entry.batch.messages > 1;
+            entry.is_indivisible = !divisible && entry.batch.messages > 1;
             // A rejection would consume this batch's sequence, so later batches would be stored.
-            entry.is_probe |= lane.strict && (!divisible || self.has_counters);
+            entry.is_barrier |= lane.strict && (!divisible || self.has_counters);
             // For any later sequence, a server that has expired the producer returns an error instead.
             if entry.sequence == 1
                 && entry.uncertain
@@ -284,7 +288,7 @@ impl Flight {
             }
             entry.sent_at.get_or_insert(now);
             entry.state = State::Sent;
-            entry.travelled |= entry.session != 0 && entry.session != self.session;
+            entry.spans_sessions |= entry.session != 0 && entry.session != self.session;
             entry.session = self.session;
             lane.waiting -= 1;
             lane.sent += 1;
@@ -312,10 +316,10 @@ impl Flight {
     ) -> Result<(Vec<Completed>, NextStep), ClientError> {
         let shard = receipt.shard;
         let lane = self.record_response(shard, sequence, State::Done(Ok(receipt)), false)?;
-        if sequence + 1 >= lane.former.end {
-            lane.former = 0..0;
+        if sequence + 1 >= lane.previous_cluster_sequences.end {
+            lane.previous_cluster_sequences = 0..0;
         }
-        lane.strikes = 0;
+        lane.rejections = 0;
         Ok(lane.settle(now))
     }
 
@@ -338,7 +342,7 @@ impl Flight {
         };
         let lane = self.record_response(error.shard, error.producer_sequence, state, uncertain)?;
         if found_retry == RetryClass::DidNotHappen && !error.records.is_empty() {
-            lane.is_unfit(error.producer_sequence, &error.records);
+            lane.set_rejected_positions(error.producer_sequence, &error.records);
         }
         Ok(lane.settle(now))
     }
@@ -365,11 +369,11 @@ impl Flight {
             .get_mut(index)
             .filter(|e| matches!(e.state, State::Sent))
             .ok_or_else(stray)?;
-        lane.refused |= matches!(state, State::Refused(_));
+        lane.has_rejected |= matches!(state, State::Rejected(_));
         entry.state = match state {
             State::Done(Err(error)) => State::Done(Err(entry.failure(error))),
             State::Done(Ok(mut receipt)) => {
-                receipt.drop_uncertain_place(entry.batch.messages);
+                receipt.clear_unreliable_first(entry.batch.messages);
                 State::Done(Ok(receipt))
             }
             state @ (State::Waiting | State::Sent | State::Rejected(_)) => state,
@@ -415,8 +419,10 @@ impl Flight {
 
     /// Returns when any shard last made progress, or `None` if nothing is in flight.
     pub(super) fn idle_since(&self) -> Option<Instant> {
-        let last = self.lanes.iter().filter_map(|l| l.last_progress).max();
-        last.filter(|_| !self.is_empty())
+        if self.is_empty() {
+            return None;
+        }
+        self.lanes.iter().filter_map(|l| l.last_progress).max()
     }
 
     /// Returns when the longest-stalled shard last made progress, or `None` if nothing is in flight.
@@ -531,7 +537,7 @@ impl Lane {
         self.has_rejected = false;
         self.sent = 0;
         for entry in &mut self.entries {
-            if matches!(entry.state, State::Refused(_)) {
+            if matches!(entry.state, State::Rejected(_)) {
                 entry.state = State::Waiting;
             }
         }

@@ -79,7 +79,7 @@ mod tests {
         let mut leaders = Leaders::default();
         announce(&mut leaders, &[(0, 2), (1, 2)]);
         assert_eq!(
-            leaders.elsewhere(now),
+            leaders.better_node(now),
             None,
             "an older server does not say which node it is"
         );
@@ -87,16 +87,16 @@ mod tests {
             node_id: 1,
             ..v1::PublishOpened::default()
         });
-        assert_eq!(leaders.elsewhere(now), Some("n2"));
+        assert_eq!(leaders.better_node(now), Some("n2"));
         assert_eq!(
-            leaders.elsewhere(now + MOVE_EVERY / 2),
+            leaders.better_node(now + MOVE_INTERVAL_MIN / 2),
             None,
             "a move was suggested too recently"
         );
         // On a tie, the session stays until the leaders change again.
         announce(&mut leaders, &[(1, 1)]);
-        assert_eq!(leaders.elsewhere(now + MOVE_EVERY), None);
+        assert_eq!(leaders.better_node(now + MOVE_INTERVAL_MIN), None);
         announce(&mut leaders, &[(2, 3), (3, 3)]);
-        assert_eq!(leaders.elsewhere(now + MOVE_EVERY), Some("n3"));
+        assert_eq!(leaders.better_node(now + MOVE_INTERVAL_MIN), Some("n3"));
     }
 }

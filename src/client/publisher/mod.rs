@@ -215,7 +215,7 @@ impl PublisherBuilder {
             Ok(opened) => opened,
             Err(error) => {
                 // The stream may live in a linked cluster.
-                self.connection = self.connection.toward(&error).ok_or(error)?;
+                self.connection = self.connection.redirect_target(&error).ok_or(error)?;
                 open_retrying(
                     &self.connection,
                     &self.config.stream,
@@ -397,10 +397,10 @@ impl Publisher {
             let _ = ticket.wait().await;
         }
         let ack = self.enqueue(push).await?;
-        ack.fate.ticket().wait().await.map_err(|e| ClientError::clone(&e))?;
+        ack.outcome.ticket().wait().await.map_err(|e| ClientError::clone(&e))?;
         // The message was stored, so the cached rules are out of date.
         if let Some(rules) = &self.rules {
-            rules.forget();
+            rules.invalidate();
         }
         Ok(ack)
     }

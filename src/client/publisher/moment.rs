@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use crate::model::micros;
+
 /// A point in time on both the monotonic and the wall clock. The monotonic clock stops during system suspend, and the
 /// wall clock can be set back.
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +29,7 @@ impl Moment {
 
     /// Returns the elapsed time in microseconds, for `first_sent_us_ago`.
     pub(crate) fn ago_us(self) -> u64 {
-        u64::try_from(Moment::now().since(self).as_micros()).unwrap_or(u64::MAX)
+        micros(Moment::now().since(self))
     }
 }
 

@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::session::Producer;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
-use crate::connection::{Backoff, Connection, Idempotency, Inbox, should_retry};
+use crate::connection::{Connection, Idempotency, Inbox, retry_backoff, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};
@@ -117,7 +117,7 @@ pub(super) async fn open_retrying(
     tried: &mut usize,
 ) -> Result<(Transport, v1::PublishOpened), ClientError> {
     let started = Instant::now();
-    let mut backoff = Backoff::new();
+    let mut backoff = retry_backoff();
     let before = *tried;
     let mut earlier = None;
     loop {
@@ -134,7 +134,7 @@ pub(super) async fn open_retrying(
             earlier = Some(error);
             continue;
         }
-        let pause = backoff.next();
+        let pause = backoff.next_delay();
         if started.elapsed() + pause >= retry_for {
             return Err(error);
         }

@@ -17,7 +17,7 @@ use super::stall::StallState;
 use super::ticket::BatchReceipt;
 use super::{BatchReport, PublisherConfig};
 use crate::connection::liveness::BUSY_PROBE_DELAY;
-use crate::connection::{Backoff, Connection, Idempotency, should_retry};
+use crate::connection::{Connection, Idempotency, retry_backoff, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::Codec;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};
@@ -86,7 +86,7 @@ impl Session {
     /// Runs until the publisher is closed and all batches have completed, or until a permanent error.
     pub(super) async fn run(mut self, line: Transport) {
         let mut line = Some(line);
-        let mut backoff = Backoff::new();
+        let mut backoff = retry_backoff();
         loop {
             let end = match line.take() {
                 Some(line) => {
@@ -116,12 +116,12 @@ impl Session {
                 }
                 SessionEnd::Fatal(e) => return self.fail(e),
                 SessionEnd::Reopen => {
-                    tokio::time::sleep(backoff.next()).await;
+                    tokio::time::sleep(backoff.next_delay()).await;
                     continue;
                 }
                 SessionEnd::Reconnect(e) => e,
             };
-            if let Err(e) = self.wait_before_reconnect(error, backoff.next()).await {
+            if let Err(e) = self.wait_before_reconnect(error, backoff.next_delay()).await {
                 return self.fail(e);
             }
             if self.is_done() {
@@ -162,7 +162,7 @@ impl Session {
             ["NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"].contains(&error.reason.as_str());
         let stuck = self.flight.idle_since();
         lacks_leader
-            && self.connection.choices() > 1
+            && self.connection.address_count() > 1
             && stuck.is_some_and(|since| now.saturating_duration_since(since) >= NO_LEADER_TIMEOUT)
     }
 
@@ -214,7 +214,7 @@ impl Session {
         let old = self.queue.splitter();
         let new = old.with_map(map).map_err(SessionEnd::Fatal)?;
         let busy = !self.flight.is_empty() || !self.queue.is_empty();
-        if busy && !new.places_like(&old) {
+        if busy && !new.has_same_slots(&old) {
             return Err(SessionEnd::Fatal(ClientError::local(
                 Code::Aborted,
                 reason::MAP_CHANGED,
@@ -239,7 +239,9 @@ impl Session {
                 line.end().await;
                 return (SessionEnd::Done, progress);
             }
-            if let Some(error) = self.stop.clone().filter(|_| draining.is_none()) {
+            if draining.is_none()
+                && let Some(error) = self.stop.clone()
+            {
                 // Wait for the in-flight batches of other shards first.
                 draining = Some((now + GO_AWAY_TIMEOUT, SessionEnd::Fatal(error)));
             }
@@ -317,13 +319,13 @@ impl Session {
                     let now = Instant::now();
                     match self.handle_frame(frame, now) {
                         Ok(None) => progress = true,
-                        Ok(Some(wish)) => {
+                        Ok(Some(requested_end)) => {
                             progress = true;
-                            if let SessionEnd::Reconnect(error) = &wish {
-                                self.connection.move_on(line.address, error);
+                            if let SessionEnd::Reconnect(error) = &requested_end {
+                                self.connection.fail_over(line.address, error);
                             }
                             // Wait for outstanding batches first.
-                            draining.get_or_insert((now + GO_AWAY_TIMEOUT, wish));
+                            draining.get_or_insert((now + GO_AWAY_TIMEOUT, requested_end));
                         }
                         Err(end) => return (end, progress),
                     }
@@ -365,15 +367,16 @@ impl Session {
         if is_lost {
             self.link_failures += 1;
             // Another node of the home cluster may reach the linked cluster.
-            if self.link_failures < self.connection.choices() {
+            if self.link_failures < self.connection.address_count() {
                 return false;
             }
         }
         self.link_failures = 0;
-        let other = match is_lost {
+        let other = if is_lost {
             // Ask the home cluster, which knows whether a region failover has happened.
-            true => Some(Arc::clone(&self.home)),
-            false => self.connection.toward(error),
+            Some(Arc::clone(&self.home))
+        } else {
+            self.connection.redirect_target(error)
         };
         let Some(other) = other else { return false };
         self.connection = other;
@@ -386,7 +389,7 @@ impl Session {
         if self.follow_redirect(&error) {
             return SessionEnd::Reconnect(error);
         }
-        self.connection.move_on(address, &error);
+        self.connection.fail_over(address, &error);
         // Batches have sequences, so a new session is always safe unless the server calls the error permanent.
         if error.retry != RetryClass::CannotWork {
             SessionEnd::Reconnect(error)
@@ -455,7 +458,7 @@ impl Session {
                 return Ok(None);
             }
             Some(response::Frame::Nodes(nodes)) => {
-                self.connection.take_nodes(&nodes.nodes);
+                self.connection.set_nodes(&nodes.nodes);
                 return Ok(None);
             }
             Some(response::Frame::Opened(_)) => {

@@ -211,7 +211,7 @@ async fn faults_cause_no_loss_duplication_or_reordering() {
 #[tokio::test]
 async fn memory_is_bounded() {
     let peer = MockServer::start(1).await;
-    peer.state.lock().faults.extend(vec![Fault::Silence; 1_000]);
+    peer.state.lock().faults.extend(vec![Fault::NoResponse; 1_000]);
     let publisher = peer
         .client()
         .publisher("s")
@@ -346,7 +346,7 @@ async fn retry_timeout_classifies_each_message() {
         .open()
         .await
         .unwrap();
-    peer.state.lock().refuse_open = Some((Code::Unavailable, "not now"));
+    peer.state.lock().reject_open = Some((Code::Unavailable, "not now"));
     let mut acks = Vec::new();
     for n in 0..20 {
         acks.push(publisher.publish(&message(n)).await.unwrap());
@@ -371,7 +371,7 @@ async fn retry_timeout_classifies_each_message() {
 #[tokio::test]
 async fn missing_stream_fails_without_retries() {
     let peer = MockServer::start(1).await;
-    peer.state.lock().refuse_open = Some((Code::NotFound, "no such stream"));
+    peer.state.lock().reject_open = Some((Code::NotFound, "no such stream"));
     let e = within(peer.client().publisher("s").open()).await.unwrap_err();
     assert!(e.is_not_found());
 }
@@ -420,7 +420,7 @@ async fn close_waits_for_all_acks() {
 #[tokio::test]
 async fn drop_fails_pending_acks() {
     let peer = MockServer::start(1).await;
-    peer.state.lock().faults.extend(vec![Fault::Silence; 100]);
+    peer.state.lock().faults.extend(vec![Fault::NoResponse; 100]);
     let publisher = peer.client().publisher("s").open().await.unwrap();
     let sent = publisher.publish(&message(0)).await.unwrap();
     while peer.state.lock().batches == 0 {
@@ -437,7 +437,7 @@ async fn drop_fails_pending_acks() {
 #[tokio::test]
 async fn unresponsive_server_times_out() {
     let peer = MockServer::start(1).await;
-    peer.state.lock().faults.extend(vec![Fault::Silence; 10]);
+    peer.state.lock().faults.extend(vec![Fault::NoResponse; 10]);
     let publisher = peer
         .client()
         .publisher("s")
@@ -468,7 +468,7 @@ async fn failure_is_recorded_before_waiters_wake() {
     peer.state.lock().faults.push_back(Fault::Break);
     let publisher = peer.client().publisher("s").batch_messages(1);
     let publisher = publisher.retry_for(Duration::from_millis(200)).open().await.unwrap();
-    peer.state.lock().refuse_open = Some((Code::Unavailable, "not now"));
+    peer.state.lock().reject_open = Some((Code::Unavailable, "not now"));
     let asks = Arc::new(FailureChecker(Arc::clone(&publisher.queue), Mutex::default()));
     let waker = std::task::Waker::from(Arc::clone(&asks));
     // Exceed the window, so that some batches are never sent.
@@ -580,7 +580,7 @@ async fn bench_publish_cpu_cost() {
     };
     for shards in [1, 4] {
         let peer = MockServer::start(shards).await;
-        peer.state.lock().forget = true;
+        peer.state.lock().discard_batches = true;
         let publisher = peer.client().publisher("s").open().await.unwrap();
         let payload = [7u8; 128];
         let count = 3_000_000;

@@ -152,8 +152,11 @@ impl State {
 
     /// Returns the outcome of the whole batch once it is complete: the first failure, if any.
     fn batch_outcome(&self) -> Option<Outcome> {
+        if !self.complete {
+            return None;
+        }
         let failed = self.parts.iter().find(|part| part.outcome.is_err());
-        let first_failure_or_last = failed.or(self.parts.last()).filter(|_| self.complete)?;
+        let first_failure_or_last = failed.or(self.parts.last())?;
         Some(first_failure_or_last.outcome.clone())
     }
 }
@@ -272,10 +275,10 @@ impl Future for PendingAck {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let position = self.position;
-        let OutcomeFuture { ticket, slot } = &mut self.fate;
-        let fate = ticket.poll(slot, cx, |state| state.of(position));
+        let OutcomeFuture { ticket, slot } = &mut self.outcome;
+        let fate = ticket.poll(slot, cx, |state| state.outcome_at(position));
         fate.map(|(outcome, begin)| match outcome {
-            Ok(receipt) => Ok(receipt.of(position - begin)),
+            Ok(receipt) => Ok(receipt.ack_at(position - begin)),
             Err(e) => Err(ClientError::clone(&e)),
         })
     }
@@ -331,7 +334,7 @@ mod tests {
                 (Some(13), false)
             ]
         );
-        assert_eq!(receipt(None, vec![0]).of(0).sequence, None);
+        assert_eq!(receipt(None, vec![0]).ack_at(0).sequence, None);
     }
 
     #[tokio::test]
@@ -345,7 +348,7 @@ mod tests {
         assert_eq!(waiting.await.expect("task").expect("stored").first, Some(3));
         assert_eq!(
             PendingAck {
-                fate: ticket.wait(),
+                outcome: ticket.wait(),
                 position: 2
             }
             .await

@@ -24,7 +24,7 @@ use partial::PartialBatch;
 use settings::ReaderConfig;
 
 use super::config::GRPC_MESSAGE_BYTES_MAX;
-use super::connection::{Backoff, Connection, Idempotency, Inbox, should_retry};
+use super::connection::{Connection, Idempotency, Inbox, retry_backoff, should_retry};
 use super::error::{ClientError, RetryClass, reason};
 use super::message::StoredMessage;
 use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
@@ -176,7 +176,7 @@ impl Reader {
     /// reported. Before the first message it points at the start position, except that older servers yield `None`.
     pub fn cursor(&self) -> Option<&Bytes> {
         match &self.partial {
-            Some(partly) => partly.standing(&self.next).cursor.as_ref(),
+            Some(partly) => partly.position(&self.next).cursor.as_ref(),
             None => self.cursor.as_ref(),
         }
     }
@@ -190,7 +190,7 @@ impl Reader {
     /// Returns the next sequence to be read from each shard.
     pub fn positions(&self) -> &BTreeMap<u32, u64> {
         match &self.partial {
-            Some(partly) => &partly.standing(&self.next).positions,
+            Some(partly) => &partly.position(&self.next).positions,
             None => &self.next,
         }
     }
@@ -205,7 +205,7 @@ impl Reader {
         loop {
             if let Some(partly) = &mut self.partial {
                 let message = partly.next();
-                if partly.is_over() {
+                if partly.is_exhausted() {
                     self.partial = None;
                 }
                 if message.is_some() {
@@ -272,7 +272,7 @@ impl Reader {
                 Err(status) => {
                     self.transport = None;
                     let error = ClientError::from(status);
-                    self.connection.move_on(address, &error);
+                    self.connection.fail_over(address, &error);
                     if !should_retry(&error, Idempotency::Safe) {
                         return Err(error);
                     }
@@ -329,10 +329,10 @@ impl Reader {
                             "the server asked the client to reconnect",
                         )
                     };
-                    self.connection.move_on(address, &away);
+                    self.connection.fail_over(address, &away);
                     self.transport = None;
                 }
-                Some(response::Frame::Nodes(nodes)) => self.connection.take_nodes(&nodes.nodes),
+                Some(response::Frame::Nodes(nodes)) => self.connection.set_nodes(&nodes.nodes),
                 Some(response::Frame::Opened(_)) => {
                     return Err(ClientError::bad_response("the server opened the session twice"));
                 }
@@ -396,7 +396,7 @@ impl Reader {
     /// reachable.
     async fn reopen(&mut self, unreachable_limit: Duration) -> Result<(), ClientError> {
         let started = Instant::now();
-        let mut backoff = Backoff::new();
+        let mut backoff = retry_backoff();
         let mut tried = 0;
         let mut earlier = None;
         loop {
@@ -406,7 +406,9 @@ impl Reader {
             };
             tried += 1;
             // The stream may live in a linked cluster.
-            if let Some(other) = self.connection.toward(&error).filter(|_| tried < REDIRECTS_MAX) {
+            if tried < REDIRECTS_MAX
+                && let Some(other) = self.connection.redirect_target(&error)
+            {
                 self.connection = other;
                 continue;
             }
@@ -414,11 +416,11 @@ impl Reader {
                 return Err(error);
             }
             let error = error.merge_earlier(earlier.take());
-            if tried < self.connection.choices() {
+            if tried < self.connection.address_count() {
                 earlier = Some(error);
                 continue;
             }
-            let pause = backoff.next();
+            let pause = backoff.next_delay();
             let is_unreachable = error.is_connection_failure() || error.reason == "CLUSTER_UNREACHABLE";
             let retry_for = if is_unreachable {
                 unreachable_limit
@@ -491,10 +493,10 @@ impl Reader {
             Ok(opened) => opened,
             Err(_) => Err(connection_lost("timed out while opening the session")),
         };
-        let (line, opened) = match connection.vet(address, &same, opened).await {
+        let (line, opened) = match connection.verify_session(address, &same, opened).await {
             Ok(opened) => opened,
             Err(e) => {
-                connection.failed(address, same, &e).await;
+                connection.discover_and_fail_over(address, same, &e).await;
                 return Err(match &self.identity {
                     // The cursor was valid for the original stream, so the stream must have been replaced.
                     Some((id, _)) if e.reason == "BAD_CURSOR" => replaced(id, &e.message),
@@ -502,8 +504,8 @@ impl Reader {
                 });
             }
         };
-        connection.answered(address);
-        connection.learn(address, same).await;
+        connection.mark_reachable(address);
+        connection.discover_nodes(address, same).await;
         match &self.identity {
             None => self.identity = Some((opened.stream_id, opened.epoch)),
             Some((id, epoch)) if *id == opened.stream_id && *epoch == opened.epoch => {}
@@ -514,7 +516,9 @@ impl Reader {
                 ));
             }
         }
-        if let Some(watch) = self.config.watch.as_mut().filter(|_| self.cursor.is_none()) {
+        if self.cursor.is_none()
+            && let Some(watch) = &mut self.config.watch
+        {
             watch.snapshot_end = opened.snapshot_end;
         }
         for position in &opened.positions {

@@ -118,6 +118,6 @@ mod tests {
         };
         let mut partly = PartialBatch::new(MessageBatch::parse(frame).expect("intact"), None);
         partly.next().expect("a message");
-        assert_eq!(partly.standing(&BTreeMap::new()).cursor, Some(cursor(2).encode()));
+        assert_eq!(partly.position(&BTreeMap::new()).cursor, Some(cursor(2).encode()));
     }
 }

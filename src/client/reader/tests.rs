@@ -70,7 +70,7 @@ async fn reader_resumes_after_broken_session() {
 #[tokio::test]
 async fn reader_fails_over_to_discovered_node() {
     let (busy, other) = (MockServer::start(1).await, filled(1, 10).await);
-    busy.state.lock().refuse_reads = u32::MAX;
+    busy.state.lock().reject_reads = u32::MAX;
     busy.state.lock().others = vec![busy.address.to_string(), other.address.to_string()];
     let mut config = crate::ClientConfig::new([busy.address.to_string()]);
     config.retry_for = Duration::ZERO;
@@ -85,7 +85,7 @@ async fn opening_a_reader_is_retried() {
     let mut config = crate::ClientConfig::new([peer.address.to_string()]);
     config.retry_for = Duration::ZERO;
     let client = crate::Client::new(config).unwrap();
-    peer.state.lock().refuse_reads = 5;
+    peer.state.lock().reject_reads = 5;
     let e = client.reader("s").retry_for(Duration::ZERO).open().await.unwrap_err();
     assert_eq!(e.reason, "NOT_LEADER");
     let mut reader = client.reader("s").stop_at_tail().open().await.unwrap();
@@ -234,7 +234,7 @@ async fn truncation_after_catching_up_is_a_gap() {
     let first = reader.next_event().await.unwrap();
     assert!(matches!(first, Some(ReadEvent::CaughtUp { .. })), "{first:?}");
     // While the reader is disconnected, 30 messages are published and 20 of them expire.
-    reader.line = None;
+    reader.transport = None;
     peer.state.lock().shards[0] = stored[2..].to_vec();
     assert_eq!(reader.next().await.unwrap_err().reason, reason::TRUNCATED);
     assert_eq!(reader.next().await.unwrap().unwrap().sequence, 21);

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::{micros, strings};
+use super::strings;
 use crate::Client;
 use crate::error::ClientError;
+use crate::model::micros;
 use crate::reader::Start;
 use crate::wire::v1;
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{micros, strings};
+use super::strings;
 use crate::Client;
 use crate::error::ClientError;
+use crate::model::micros;
 use crate::wire::v1::{self, partitioning::By};
 
 /// When messages are removed, in addition to the stream's limits.

@@ -27,7 +27,7 @@ impl Session {
                 outbox.note_late(sent.settled());
             }
             self.finish_naks(&sent, outbox);
-            self.buffer.keep(&sent.acks, sent.since, self.ack_wait);
+            self.buffer.extend_deadlines(&sent.acks, sent.since, self.ack_wait);
             for (_, waiting) in sent.waiting {
                 let _ = waiting.send(());
             }
@@ -63,7 +63,7 @@ impl Session {
         }
         for message in self.buffer.remove(|_| true) {
             outbox.push(Command::Taken(message.size));
-            outbox.push(Command::Ack(message.unused(), None));
+            outbox.push(Command::Ack(message.unused_ack(), None));
         }
     }
 

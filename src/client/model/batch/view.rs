@@ -221,7 +221,11 @@ impl BatchView {
         if bytes > BATCH_BYTES_MAX {
             return Err(BatchError::TooLarge { bytes });
         }
-        let built = changed.build(Codec::None).filter(|_| found == declared);
+        let built = if found == declared {
+            changed.build(Codec::None)
+        } else {
+            None
+        };
         built.ok_or(BatchError::Fewer { declared, found })
     }
 

@@ -13,7 +13,9 @@ impl Flight {
 
     /// Returns whether every shard must report its last sequence before any batch is sent.
     pub(in crate::publisher) fn needs_all_shards(&self) -> bool {
-        self.lanes.iter().any(|l| l.has_moved && !l.former.is_empty())
+        self.lanes
+            .iter()
+            .any(|l| l.has_moved && !l.previous_cluster_sequences.is_empty())
     }
 
     /// Continues the sequences of an earlier publisher with the same producer ID. Must be called before the first
@@ -42,10 +44,10 @@ impl Flight {
             let has_moved = std::mem::take(&mut lane.has_moved);
             if applied < completed_up_to {
                 if has_moved {
-                    lane.former = completed_up_to..lane.last_sequence + 1;
+                    lane.previous_cluster_sequences = completed_up_to..lane.last_sequence + 1;
                 }
                 lane.renumber_after(applied, has_moved && applied > 0)?;
-            } else if has_moved && applied > completed_up_to && lane.former.contains(&applied) {
+            } else if has_moved && applied > completed_up_to && lane.previous_cluster_sequences.contains(&applied) {
                 lane.renumber_after(applied, false)?;
             }
             if applied > lane.last_sequence {

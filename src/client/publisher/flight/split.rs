@@ -60,7 +60,7 @@ impl Entry {
     }
 
     fn is_rejected_with(&self, reason: &str) -> bool {
-        matches!(&self.state, State::Refused(why) if why.reason == reason)
+        matches!(&self.state, State::Rejected(why) if why.reason == reason)
     }
 
     fn is_rejected_as_full(&self) -> bool {
@@ -71,7 +71,9 @@ impl Entry {
     fn split_points(&self) -> Vec<u32> {
         let mut ends = isolating_split_points(&self.rejected_positions);
         // The server reports only the first message whose subject is full. Parts of doubling size locate the others.
-        if let Some(last) = ends.last().copied().filter(|_| self.is_rejected_with("SUBJECT_FULL")) {
+        if self.is_rejected_with("SUBJECT_FULL")
+            && let Some(&last) = ends.last()
+        {
             ends.extend((0..u32::BITS).filter_map(|n| last.checked_add(1 << n)));
         }
         ends
@@ -87,7 +89,7 @@ impl Lane {
     /// Records the positions of the messages that the server rejected in a batch.
     pub(super) fn set_rejected_positions(&mut self, sequence: u64, messages: &[u32]) {
         if let Some(entry) = self.entries.iter_mut().find(|e| e.sequence == sequence) {
-            entry.unfit = messages.to_vec();
+            entry.rejected_positions = messages.to_vec();
         }
     }
 
@@ -96,7 +98,7 @@ impl Lane {
     ///
     /// Returns whether anything changed. If so, the remaining batches have new sequences and must be resent.
     pub(super) fn split_rejected(&mut self, landed: &mut Vec<Completed>) -> bool {
-        let is_open = |e: &Entry| e.can_renumber() && matches!(e.state, State::Refused(_) | State::Waiting);
+        let is_open = |e: &Entry| e.can_renumber() && matches!(e.state, State::Rejected(_) | State::Waiting);
         let Some(mut sequence) = self.entries.front().map(|e| e.sequence) else {
             return false;
         };
@@ -109,8 +111,8 @@ impl Lane {
         for (index, mut entry) in entries.into_iter().enumerate() {
             let mut ends = match index {
                 // Parts of doubling size determine how many messages still fit.
-                0 if entry.is_unwanted() => (1..u32::BITS).map(|n| (1 << n) - 1).collect(),
-                _ => entry.cuts(),
+                0 if entry.is_rejected_as_full() => (1..u32::BITS).map(|n| (1 << n) - 1).collect(),
+                _ => entry.split_points(),
             };
             ends.retain(|end| *end < entry.batch.messages);
             if ends.is_empty() {
@@ -118,8 +120,8 @@ impl Lane {
                 continue;
             }
             changed = true;
-            let rejected = std::mem::take(&mut entry.unfit);
-            divided.extend(entry.batch.divide(&ends).into_iter().map(|part| {
+            let rejected = std::mem::take(&mut entry.rejected_positions);
+            divided.extend(entry.batch.split(&ends).into_iter().map(|part| {
                 let first = part.begin - entry.batch.begin;
                 Entry {
                     is_barrier: self.strict && rejected.binary_search(&first).is_ok(),
@@ -145,7 +147,7 @@ impl Lane {
     fn fail_rejected_as_full(&mut self, landed: &mut Vec<Completed>) -> bool {
         let mut found = false;
         while let Some(front) = self.entries.front()
-            && front.is_unwanted()
+            && front.is_rejected_as_full()
             && front.batch.messages == 1
         {
             let ticket = Arc::clone(&front.batch.ticket);

@@ -191,7 +191,7 @@ async fn fenced_publisher_does_not_adopt_successor_epoch() {
         };
         peer.state.lock().faults.push_back(overloaded);
         let refused = first.publish(&Message::new("s", "late")).await.unwrap().await;
-        assert_eq!(refused.unwrap_err().reason, "PRODUCER_FENCED", "{tells_at_open}");
+        assert_eq!(refused.unwrap_err().reason, "PRODUCER_FENCED", "{fences_at_open}");
         second
             .publish(&Message::new("s", "third"))
             .await
@@ -200,7 +200,7 @@ async fn fenced_publisher_does_not_adopt_successor_epoch() {
             .unwrap();
         let stored = peer.stored().remove(0);
         let payloads: Vec<_> = stored.iter().map(|(_, payload)| &payload[..]).collect();
-        assert_eq!(payloads, [&b"first"[..], b"second", b"third"], "{tells_at_open}");
+        assert_eq!(payloads, [&b"first"[..], b"second", b"third"], "{fences_at_open}");
     }
 }
 
@@ -225,13 +225,14 @@ async fn rejected_messages_do_not_fail_their_batch() {
     const BAD: [usize; 6] = [0, 700, 1_500, 1_501, 2_000, 2_999];
     for shards in [1, 3] {
         let peer = MockServer::start(shards).await;
-        peer.state.lock().unfit = Some("bad");
+        peer.state.lock().rejected_subject = Some("bad");
         let publisher = peer.client().publisher("s").open().await.unwrap();
         let mut acks = Vec::new();
         for n in 0..3_000 {
-            let subject = match BAD.contains(&n) {
-                true => "bad".to_owned(),
-                false => format!("s.{}", n % 7),
+            let subject = if BAD.contains(&n) {
+                "bad".to_owned()
+            } else {
+                format!("s.{}", n % 7)
             };
             acks.push(publisher.publish(&Message::new(subject, n.to_string())).await.unwrap());
         }
@@ -254,7 +255,7 @@ async fn rejected_messages_do_not_fail_their_batch() {
 async fn full_stream_stores_every_message_that_fits() {
     for (capacity, batch) in [(1_000, 10_000), (1, 10_000), (0, 700), (999, 100)] {
         let peer = MockServer::start(1).await;
-        peer.state.lock().room = Some(capacity);
+        peer.state.lock().capacity = Some(capacity);
         let publisher = peer.client().publisher("s").batch_messages(batch).open().await.unwrap();
         let mut acks = Vec::new();
         for n in 0..3_000 {
@@ -263,10 +264,13 @@ async fn full_stream_stores_every_message_that_fits() {
         for (n, ack) in acks.into_iter().enumerate() {
             match within(ack).await {
                 Ok(ack) => assert_eq!(ack.sequence, Some(n as u64 + 1)),
-                Err(e) => assert!(n >= room as usize && e.reason == "STREAM_FULL", "{n} of {room}: {e}"),
+                Err(e) => assert!(
+                    n >= capacity as usize && e.reason == "STREAM_FULL",
+                    "{n} of {capacity}: {e}"
+                ),
             }
         }
-        assert_eq!(stored(&peer)[0], (0..room as usize).collect::<Vec<_>>());
+        assert_eq!(stored(&peer)[0], (0..capacity as usize).collect::<Vec<_>>());
     }
 }
 
@@ -275,7 +279,7 @@ async fn full_stream_stores_every_message_that_fits() {
 async fn stop_at_failure_stores_no_later_messages() {
     for (shards, is_known) in [(1, false), (1, true), (3, true)] {
         let peer = MockServer::start(shards).await;
-        peer.state.lock().unfit = Some("bad");
+        peer.state.lock().rejected_subject = Some("bad");
         if is_known {
             peer.state.lock().spec.subjects = vec!["s.*".to_owned()];
         }
