@@ -55,8 +55,8 @@ class StreamServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def CreateStream(self, request, context):
-        """Creating the identical stream again succeeds (`existed` is set); a different one with that name is refused
-        (ALREADY_EXISTS) with the difference.
+        """Creates a stream. If an identical stream exists, the call succeeds with `existed` set. If a different stream has
+        the name, the call fails with ALREADY_EXISTS and describes the difference.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -81,7 +81,7 @@ class StreamServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteStream(self, request, context):
-        """The stream stops at once; its data stays until the grace period ends.
+        """Deletes a stream. It becomes unavailable immediately, but its data is kept until the grace period ends.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -94,7 +94,7 @@ class StreamServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PurgeStream(self, request, context):
-        """Removes messages.
+        """Deletes messages from a stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -75,84 +75,87 @@ class ClusterServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def GetCluster(self, request, context):
-        """Who the cluster is, and who leads its catalog.
+        """Returns the cluster's identity, settings and catalog leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListNodes(self, request, context):
-        """Every node, with what it holds.
+        """Lists the nodes with their replica counts and sizes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetReport(self, request, context):
-        """How groups and shards stand, and what is wrong. Works while nodes are down, and without a quorum of anything.
+        """Returns the state of groups and shards, and any problems. Works while nodes are down and without any quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchEvents(self, request, context):
-        """What happens from now on: leaders, nodes, changes of replicas, problems that come and go. The first event is
-        `watching`. It is looked once in `interval_us`, so that what comes and goes in between may not be seen.
+        """Streams changes of leaders, nodes, replicas and problems. The first event is `watching`. The server polls every
+        `interval_us`, so shorter-lived states may be missed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StepDown(self, request, context):
-        """Lets the leader of a group hand over to another voter, in less than 100 ms if that one is well. Nothing that was
-        proposed is lost.
+        """Transfers leadership of a group to another voter. Takes less than 100 ms if that voter is healthy, and loses no
+        proposed entries.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MoveReplica(self, request, context):
-        """Replaces one replica of a group by one on another node: learner, caught up, then one joint change. Returns when the
-        change is planned; reports show how far it is.
+        """Moves a replica to another node. The new replica catches up as a learner and then replaces the old one in a joint
+        consensus change. Returns once the move is planned. Reports show its progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainNode(self, request, context):
-        """The node takes nothing new, hands over what it leads, and gives its replicas away. Returns at once; it is empty when
-        ListNodes shows no replicas on it. With `leaders_only`, for a restart, it keeps its replicas, which go on voting, and
-        which are not rebuilt elsewhere while it is away. Again: no change; the one may follow the other.
+        """Stops placing replicas on a node, and moves its leaders and replicas away. Returns immediately. The node is empty
+        once ListNodes shows no replicas on it.
+
+        With `leaders_only`, which is meant for restarts, the node keeps its replicas. They continue to vote and are not
+        rebuilt elsewhere while the node is offline. The call is idempotent, and a node can be switched from one mode to
+        the other.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UndrainNode(self, request, context):
-        """The node takes leaders and replicas again.
+        """Makes a drained node eligible for leaders and replicas again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """Takes a node out for good. Refused while it holds replicas (NODE_HOLDS_REPLICAS) unless `force`, and where a quorum
-        would be lost (WOULD_BREAK_QUORUM) unless `accept_loss`.
+        """Removes a node permanently. Rejected if the node holds replicas (NODE_HOLDS_REPLICAS) unless `force` is set, and if
+        a group would lose its quorum (WOULD_BREAK_QUORUM) unless `accept_loss` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Plan(self, request, context):
-        """What the planner would do now, and why. Changes nothing.
+        """Returns the actions that the placement planner would take now, with reasons. Changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateSettings(self, request, context):
-        """Changes what the cluster as a whole is set to. What is out of its range is refused (BAD_SETTINGS), and nothing is
-        changed then. GetCluster tells the settings in force, and their defaults.
+        """Updates cluster-wide settings. If any value is out of range, the call fails with BAD_SETTINGS and changes nothing.
+        GetCluster returns the current settings and their defaults.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

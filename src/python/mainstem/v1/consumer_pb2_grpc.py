@@ -75,7 +75,7 @@ class ConsumerServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def CreateConsumer(self, request, context):
-        """Creating the identical one again succeeds.
+        """Creates a consumer. Succeeds if an identical consumer exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -106,42 +106,43 @@ class ConsumerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ResetConsumer(self, request, context):
-        """Forgets what was delivered and acknowledged, and begins again.
+        """Discards all delivery and ack state, and restarts the consumer at a start position.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseConsumer(self, request, context):
-        """Takes an exclusive consumer from the client that has it, and gives it to the one that has waited longest.
+        """Revokes an exclusive consumer from its active client and assigns it to the client that has waited longest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListDeadLetters(self, request, context):
-        """Messages that were delivered as often as allowed, or given up by a client.
+        """Lists the messages that reached `max_deliver` or that a client terminated.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SettleDeadLetters(self, request, context):
-        """Delivers them again, or drops them.
+        """Redelivers or discards dead letters.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Consume(self, request, context):
-        """Takes acks, and returns the next messages: for simple clients. When it answers, its acks are durable; when it fails, they may be.
+        """Applies acks and returns the next messages, for simple clients. If the call succeeds, the acks are durable. If it
+        fails, they may or may not be.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ConsumeSession(self, request_iterator, context):
-        """Messages as they come, with credit, and acks.
+        """Streams messages with credit-based flow control, and accepts acks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

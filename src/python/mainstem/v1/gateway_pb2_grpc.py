@@ -60,8 +60,8 @@ class GatewayServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def SetRemote(self, request, context):
-        """Links this cluster to another one, or changes the link. The other cluster needs a link to this one, too. Each
-        cluster decides what the other one may do in it.
+        """Creates or updates the link to another cluster. The other cluster also needs a link to this one. Each cluster
+        decides which rights it grants to the other.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -82,36 +82,38 @@ class GatewayServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CreateMirror(self, request, context):
-        """Creates a mirror of another cluster's stream: a copy with the same sequences, times and bytes, which follows it.
+        """Creates a mirror of another cluster's stream: an asynchronous copy with the same sequences, times and bytes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListMirrors(self, request, context):
-        """Returns the streams that other clusters write or have written, with the state of each shard.
+        """Lists the streams that another cluster writes or used to write, with the state of each shard.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PromoteMirror(self, request, context):
-        """Lets this cluster write the stream. The cluster that writes it now hands it over, and nothing is lost; with `force`, it is not
-        asked, and what it has and this cluster has not stays there.
+        """Makes this cluster the writer of the stream. By default, the current writer takes part in the failover and no
+        message is lost. With `force`, the current writer is not contacted, and messages that were not mirrored yet remain
+        only there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RejoinMirror(self, request, context):
-        """Lets a copy that another cluster has taken over follow that cluster. What only this copy has is kept as another stream.
+        """Turns a fenced former writer into a mirror of the new writer. Messages that exist only in this copy are kept in a
+        separate stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DetachMirror(self, request, context):
-        """Makes a mirror a stream of its own. The other cluster does not notice.
+        """Converts a mirror into an independent stream. The other cluster is not notified.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -30,18 +30,18 @@ class PublishServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Publish(self, request, context):
-        """Publish a few messages and wait for the ack. For a steady flow use PublishSession.
+        """Publishes a few messages and waits for their acks. Use PublishSession for sustained traffic.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PublishSession(self, request_iterator, context):
-        """Publish batches with producer sequences; acks come back in order per shard.
+        """Publishes batches with producer sequences. Acks are returned in order per shard.
 
-        The client sends `open` once, the server answers `opened`, then the client sends batches without waiting, within
-        the window. When the server says `go_away`, the client stops sending, takes the acks that still come, and
-        reconnects (to one of the addresses given, if any).
+        The client sends `open` and the server responds with `opened`. The client then pipelines batches up to the window.
+        After `go_away`, the client stops sending, collects the outstanding acks and reconnects, preferring the addresses
+        in that frame.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

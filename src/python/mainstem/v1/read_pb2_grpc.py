@@ -45,35 +45,35 @@ class ReadServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Get(self, request, context):
-        """One message: by sequence, last by subject, first at a time, next that matches.
+        """Returns one message: by sequence, last on a subject, first at a time, or next matching a filter.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetMany(self, request, context):
-        """Several messages of a stream, each as `Get` finds it.
+        """Performs several `Get` lookups on one stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Fetch(self, request, context):
-        """A page of decoded messages, for simple clients; can wait for new ones. The shards take turns.
+        """Returns a page of decoded messages, for simple clients. Can wait for new messages. Shards are read round-robin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadSession(self, request_iterator, context):
-        """Batches as stored, with credit, over one shard or all.
+        """Streams stored batches from some or all shards, with credit-based flow control.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListSubjects(self, request, context):
-        """The subjects of a stream, and how many messages each has.
+        """Lists the subjects of a stream with their message counts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
