@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Builds and installs the wheel, runs the linters, and tests it against a server. Arguments are passed to pytest.
+# Without arguments, it also tests the commands and programs in the manual.
 #
 # MAINSTEM_PROGRAM is the server binary. The default is the output of `make build`, or else `mainstem` on the PATH.
 set -euo pipefail
@@ -24,7 +25,11 @@ wheel=$(echo "$cache"/wheel/*.whl)
 pip install "$wheel[dev]"
 pip install --force-reinstall --no-deps "$wheel"
 
-"$bin/ruff" check .
-"$bin/ruff" format --check .
+manual=../../tests/manual
+"$bin/ruff" check . "$manual"
+"$bin/ruff" format --check . "$manual"
 "$bin/mypy"
 "$bin/pytest" "$@"
+if (($# == 0)); then
+  "$bin/pytest" "$manual"
+fi
