@@ -11,38 +11,10 @@ use super::shared::Shared;
 use super::space::SpaceMeter;
 use super::state::StateDb;
 
-/// Factor by which the flush interval grows while less than `flush_min_bytes` is dirty. Each flush creates a file, and
-/// a small amount of data pins only a small part of the log.
-const IDLE_INTERVALS: u32 = 60;
-
 /// Flushes `state/` when a size-triggered flush is requested, or periodically if it has unflushed writes.
 pub(super) fn run_flusher(state: &StateDb, interval: Duration, min_bytes: usize) {
-    let inner = &*state.0;
     let mut last = Instant::now();
-    loop {
-        {
-            let mut signal = inner.flush_signal.lock();
-            if signal.closing {
-                return;
-            }
-            if !signal.wanted {
-                inner.flush_wanted.wait_for(&mut signal, interval);
-            }
-            if signal.closing {
-                return;
-            }
-            let dirty = inner.dirty_bytes.load(Ordering::Relaxed);
-            let due = if dirty >= min_bytes {
-                interval
-            } else {
-                interval * IDLE_INTERVALS
-            };
-            let by_time = dirty > 0 && last.elapsed() >= due;
-            if !signal.wanted && !by_time {
-                continue;
-            }
-            signal.wanted = false;
-        }
+    while state.0.flush.wait_until_due(last, interval, min_bytes) {
         last = Instant::now();
         if let Err(error) = state.flush() {
             tracing::error!(%error, "flushing state/ failed; the flusher has stopped");

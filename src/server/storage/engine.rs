@@ -121,9 +121,9 @@ pub fn open_state(
     opts: &StoreOptions,
     cache: &Cache,
     floors: &Arc<DurableFloors>,
-    how: OpenMode,
+    mode: OpenMode,
 ) -> Result<DB, rocksdb::Error> {
-    open_with_retries(|| open_state_once(dir, opts, cache, floors, how))
+    open_with_retries(|| open_state_once(dir, opts, cache, floors, mode))
 }
 
 fn open_state_once(
@@ -131,17 +131,17 @@ fn open_state_once(
     opts: &StoreOptions,
     cache: &Cache,
     floors: &Arc<DurableFloors>,
-    how: OpenMode,
+    mode: OpenMode,
 ) -> Result<DB, rocksdb::Error> {
     let string = "avoid_flush_during_shutdown=true;force_consistency_checks=true";
-    let mut db = base_options(match how {
+    let mut db = base_options(match mode {
         OpenMode::Create | OpenMode::Open => string,
         OpenMode::BestEffort => {
             "avoid_flush_during_shutdown=true;force_consistency_checks=true;best_efforts_recovery=true"
         }
     })?;
-    db.create_if_missing(how == OpenMode::Create);
-    db.create_missing_column_families(how == OpenMode::Create);
+    db.create_if_missing(mode == OpenMode::Create);
+    db.create_missing_column_families(mode == OpenMode::Create);
     db.set_atomic_flush(true);
     db.set_bytes_per_sync(1 << 20);
 

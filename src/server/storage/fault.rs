@@ -49,19 +49,17 @@ fn classify(kind: ErrorKind, text: &str) -> Fault {
         | ErrorKind::ColumnFamilyDropped
         | ErrorKind::Unknown => false,
     };
-    match failed_check {
-        true => Fault::Damage,
-        false => Fault::System,
-    }
+    if failed_check { Fault::Damage } else { Fault::System }
 }
 
 impl Poison {
     /// Classifies the error that poisoned the store. If a compaction finds a corrupt file before any reader does, the
     /// corruption is reported by a later write.
     pub(super) fn fault(&self) -> Fault {
-        match self.detail.starts_with("Corruption") {
-            true => Fault::Damage,
-            false => Fault::System,
+        if self.detail.starts_with("Corruption") {
+            Fault::Damage
+        } else {
+            Fault::System
         }
     }
 }
@@ -160,7 +158,7 @@ mod tests {
             (ErrorKind::Unknown, "Unknown code(99): ".into(), Fault::System),
         ];
         for (kind, text, fault) in table {
-            assert_eq!(judge(kind, &text), fault, "{text}");
+            assert_eq!(classify(kind, &text), fault, "{text}");
         }
         let group = GroupId::new(1);
         let poisoned = |detail: &str| {

@@ -71,7 +71,7 @@ pub(super) struct Reclaim {
     log: LogDb,
     state: StateDb,
     opts: StoreOptions,
-    upkeep: Arc<StopSignal>,
+    stop: Arc<StopSignal>,
     /// Floor at the last compaction of each shard's index.
     indexed: HashMap<ShardId, Sequence>,
     /// Shards whose removed batches are not compacted yet.
@@ -93,12 +93,12 @@ pub(super) struct Reclaim {
 }
 
 impl Reclaim {
-    pub fn new(log: LogDb, state: StateDb, opts: StoreOptions, upkeep: Arc<StopSignal>) -> Reclaim {
+    pub fn new(log: LogDb, state: StateDb, opts: StoreOptions, stop: Arc<StopSignal>) -> Reclaim {
         Reclaim {
             log,
             state,
             opts,
-            upkeep,
+            stop,
             indexed: HashMap::new(),
             pending: HashSet::new(),
             leftovers_compacted: false,
@@ -131,7 +131,7 @@ impl Reclaim {
             } else {
                 STAGED_IDLE_TIMEOUT
             });
-            if self.upkeep.wait(self.opts.reclaim_interval) {
+            if self.stop.wait(self.opts.reclaim_interval) {
                 return;
             }
             if let Err(error) = self.step() {
@@ -152,18 +152,18 @@ impl Reclaim {
             self.compact_left_over();
             self.leftovers_compacted = true;
         }
-        let is_waiting = !self.pending.is_empty() || !self.state.0.dropped.lock().is_empty();
-        if is_waiting && !self.upkeep.is_closing() && Instant::now() >= self.compact_not_before {
-            let begun = Instant::now();
+        let is_waiting = !self.pending.is_empty() || !self.state.0.garbage.dropped.lock().is_empty();
+        if is_waiting && !self.stop.is_closing() && Instant::now() >= self.compact_not_before {
+            let started = Instant::now();
             self.compact_removed()?;
-            self.compact_not_before = Instant::now() + begun.elapsed() * COMPACT_PAUSE_FACTOR;
+            self.compact_not_before = Instant::now() + started.elapsed() * COMPACT_PAUSE_FACTOR;
         }
-        if !self.upkeep.is_closing() && Instant::now() >= self.collect_not_before {
-            let begun = Instant::now();
+        if !self.stop.is_closing() && Instant::now() >= self.collect_not_before {
+            let started = Instant::now();
             self.collect_garbage(quiet)?;
-            self.collect_not_before = Instant::now() + begun.elapsed() * COLLECT_PAUSE_FACTOR;
+            self.collect_not_before = Instant::now() + started.elapsed() * COLLECT_PAUSE_FACTOR;
         }
-        if !self.upkeep.is_closing() {
+        if !self.stop.is_closing() {
             self.compact_indexes();
             self.shorten_idle_log();
         }
@@ -173,8 +173,7 @@ impl Reclaim {
     /// Flushes `state/` if trims have been waiting to become durable. At a low write rate, the next periodic flush may
     /// be minutes away.
     fn flush_waiting_trims(&mut self) -> Result<(), StorageError> {
-        let inner = &*self.state.0;
-        let waiting = *inner.floors.read() != *inner.durable_floors.snapshot();
+        let waiting = self.state.0.floors.has_pending();
         match self.waiting_since {
             _ if !waiting => self.waiting_since = None,
             None => self.waiting_since = Some(Instant::now()),
@@ -189,12 +188,12 @@ impl Reclaim {
 
     fn remove_trimmed(&mut self) -> Result<(), StorageError> {
         let inner = &*self.state.0;
-        let floors = inner.durable_floors.snapshot();
+        let floors = inner.floors.durable();
         for shard in floors.keys() {
             // Hold the gate, because the shard could otherwise be dropped and recreated concurrently.
-            let _gate = inner.shard_gate.write();
+            let _gate = inner.garbage.gate.write();
             let to = self.state.durable_floor(*shard);
-            let mut removed = inner.removed.lock();
+            let mut removed = inner.garbage.removed.lock();
             let from = Sequence::new(removed.get(shard).copied().unwrap_or(0));
             if to <= from {
                 continue;
@@ -228,7 +227,7 @@ impl Reclaim {
         let inner = &*self.state.0;
         for file in inner.db.live_files().unwrap_or_default() {
             let holds_deletions = file.column_family_name == engine::BATCHES && file.num_deletions > 0;
-            if holds_deletions && !self.upkeep.is_closing() {
+            if holds_deletions && !self.stop.is_closing() {
                 inner
                     .db
                     .compact_range_cf_opt(inner.batches(), file.start_key, file.end_key, &non_exclusive());
@@ -239,15 +238,15 @@ impl Reclaim {
     fn compact_removed(&mut self) -> Result<(), StorageError> {
         let inner = &*self.state.0;
         let mut pending = std::mem::take(&mut self.pending);
-        let dropped = std::mem::take(&mut *inner.dropped.lock());
+        let dropped = std::mem::take(&mut *inner.garbage.dropped.lock());
         // Compaction keeps data that a snapshot export is reading, so it must be repeated after the export.
-        let is_held = self.state.is_exporting();
+        let is_held = inner.floors.is_pinned();
         // The range deletions must be in tables before a compaction can use them.
         self.state.flush()?;
         self.compact_dropped_indexes(&dropped);
         if is_held {
             self.pending.clone_from(&pending);
-            inner.dropped.lock().extend(&dropped);
+            inner.garbage.dropped.lock().extend(&dropped);
         }
         pending.extend(&dropped);
         let options = non_exclusive();
@@ -257,7 +256,7 @@ impl Reclaim {
                 .compact_range_cf_opt(inner.batches(), None::<&[u8]>, None::<&[u8]>, &options);
         } else {
             for shard in pending {
-                let to = Sequence::new(inner.removed.lock().get(&shard).copied().unwrap_or(u64::MAX));
+                let to = Sequence::new(inner.garbage.removed.lock().get(&shard).copied().unwrap_or(u64::MAX));
                 let range = (envelope::key(shard, Sequence::new(0)), envelope::key(shard, to));
                 inner
                     .db
@@ -334,7 +333,7 @@ impl Reclaim {
 
     fn compact_indexes(&mut self) {
         let inner = &*self.state.0;
-        for (shard, floors) in inner.durable_floors.snapshot().iter() {
+        for (shard, floors) in inner.floors.durable().iter() {
             let last = self.indexed.get(shard).copied().unwrap_or(Sequence::new(0));
             let stale = floors.batches.since(last);
             let live = self.last_base(*shard).since(floors.batches);
@@ -347,7 +346,7 @@ impl Reclaim {
                 inner.db.compact_range(Some(&from), Some(&to));
             }
             self.indexed.insert(*shard, floors.batches);
-            if self.upkeep.is_closing() {
+            if self.stop.is_closing() {
                 return;
             }
         }

@@ -83,9 +83,10 @@ impl SpaceMeter {
             free,
             total: self.total.load(Ordering::Relaxed),
             low,
-            low_for: match low {
-                true => self.low_at.lock().map_or(Duration::ZERO, |at| at.elapsed()),
-                false => Duration::ZERO,
+            low_for: if low {
+                self.low_at.lock().map_or(Duration::ZERO, |at| at.elapsed())
+            } else {
+                Duration::ZERO
             },
             needed: if low { again } else { min_free },
             held: self.held.load(Ordering::Relaxed),

@@ -8,11 +8,9 @@ use parking_lot::Mutex;
 use rocksdb::Cache;
 use tokio::sync::watch;
 
-use super::background;
-use super::background::StopSignal;
+use super::background::{self, StopSignal};
 use super::datadir::create;
-use super::datadir::identity;
-use super::datadir::identity::{IDENTITY_FILE, Identity};
+use super::datadir::identity::{self, IDENTITY_FILE, Identity};
 use super::datadir::lock::DirLock;
 use super::error::{OpenError, Poison, StorageError};
 use super::log::committer::Committer;
@@ -46,7 +44,7 @@ pub struct Store {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Set only if the store runs without background threads.
     pub(super) committer: OnceLock<Arc<Mutex<Committer>>>,
-    upkeep: Arc<StopSignal>,
+    stop: Arc<StopSignal>,
 }
 
 impl Store {
@@ -103,8 +101,8 @@ impl Store {
             .measure(&opts.dir, &shared)
             .map_err(|e| io("measuring free space", e))?;
         let state = state_open::open(&opts, &opened.groups, &cache, &shared, &meter, &lock)?;
-        witness.settle(opened.mark).map_err(|e| io("writing the witness", e))?;
-        identity.open_again(rand::random());
+        witness.persist(opened.mark).map_err(|e| io("writing the witness", e))?;
+        identity.record_start(rand::random());
         identity::write_atomically(&opts.dir, IDENTITY_FILE, &identity.to_text())
             .map_err(|e| io("incrementing the incarnation", e))?;
 
@@ -126,7 +124,7 @@ impl Store {
             opts,
             threads: Mutex::new(Vec::new()),
             committer: OnceLock::new(),
-            upkeep: Arc::new(StopSignal::default()),
+            stop: Arc::new(StopSignal::default()),
         });
         store.start_threads(witness, opened.mark)?;
         Ok(store)
@@ -149,14 +147,14 @@ impl Store {
             self.log.clone(),
             self.state.clone(),
             self.opts.clone(),
-            self.upkeep.clone(),
+            self.stop.clone(),
         );
         let meter = self.meter.clone();
         let (space_meter, shared, opts, space_upkeep) = (
             self.meter.clone(),
             self.shared.clone(),
             self.opts.clone(),
-            self.upkeep.clone(),
+            self.stop.clone(),
         );
         let (state, flush_interval, flush_min) =
             (self.state.clone(), self.opts.flush_interval, self.opts.flush_min_bytes);
@@ -291,7 +289,7 @@ impl Store {
             self.log.clone(),
             self.state.clone(),
             self.opts.clone(),
-            self.upkeep.clone(),
+            self.stop.clone(),
         )
         .step()
     }
@@ -329,12 +327,8 @@ impl Store {
 
     fn stop_threads(&self) {
         self.log.0.queue.close();
-        {
-            let mut signal = self.state.0.flush_signal.lock();
-            signal.closing = true;
-        }
-        self.state.0.flush_wanted.notify_all();
-        self.upkeep.close();
+        self.state.0.flush.close();
+        self.stop.close();
         let threads = std::mem::take(&mut *self.threads.lock());
         for thread in threads {
             if thread.join().is_err() {

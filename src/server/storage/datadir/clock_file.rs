@@ -114,12 +114,12 @@ mod tests {
         for start in [0, 10] {
             let mut file = ClockFile::open(dir.path()).expect("opened");
             for n in 1..=3 {
-                file.note(start + n).expect("written");
+                file.record(start + n).expect("written");
                 assert_eq!(last_time_us(dir.path()), Some(start + n));
             }
         }
         // The recorded time can decrease.
-        ClockFile::open(dir.path()).expect("opened").note(5).expect("written");
+        ClockFile::open(dir.path()).expect("opened").record(5).expect("written");
         assert_eq!(last_time_us(dir.path()), Some(5));
         let good = std::fs::read(&path).expect("there");
         let newest = if good[24] == 5 { 0 } else { slots::STRIDE as usize };
@@ -132,7 +132,7 @@ mod tests {
         std::fs::write(&path, &good[..20]).expect("written");
         assert_eq!(last_time_us(dir.path()), None);
         let mut file = ClockFile::open(dir.path()).expect("a truncated file can be reopened");
-        file.note(20).expect("written");
+        file.record(20).expect("written");
         assert_eq!(last_time_us(dir.path()), Some(20));
     }
 }

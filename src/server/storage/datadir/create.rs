@@ -10,8 +10,7 @@ use super::identity::{self, FORMAT_FILE, FORMAT_VERSION, IDENTITY_FILE, Identity
 use super::lock::LOCK_FILE;
 use super::rebuild::{QUARANTINE_PREFIX, REBUILD_FILE, Rebuild};
 use crate::model::NodeId;
-use crate::storage::engine;
-use crate::storage::engine::OpenMode;
+use crate::storage::engine::{self, OpenMode};
 use crate::storage::error::{Area, OpenError};
 use crate::storage::log::witness::Witness;
 use crate::storage::options::StoreOptions;

@@ -132,11 +132,11 @@ fn recycled_record(bytes: &[u8]) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::log::crc32c::crc32c;
+    use crate::storage::log::wal_check::masked_crc;
 
     fn record(kind: u8, length: usize) -> Vec<u8> {
         let content = [vec![kind], vec![7; length]].concat();
-        let crc = crc32c(&content).rotate_right(15).wrapping_add(0xA282_EAD8);
+        let crc = masked_crc(&content);
         [&crc.to_le_bytes()[..], &(length as u16).to_le_bytes(), &content].concat()
     }
 

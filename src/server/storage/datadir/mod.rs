@@ -1,4 +1,5 @@
-//! DESCRIBE THIS MODULE.
+//! The data directory: creating and locking it, the small files beside the two databases, and rebuilding it after
+//! corruption.
 
 pub(super) mod clock_file;
 pub(super) mod clock_past;

@@ -136,7 +136,7 @@ impl Rebuild {
             self.former_store_id,
             self.former_node.get(),
             self.cluster_id,
-            self.aside
+            self.quarantine_dir
         );
         for peer in &self.peers {
             text.push_str(&format!("peer {peer}\n"));
@@ -252,19 +252,22 @@ mod tests {
             (former.store_id, former.node_id)
         );
         assert_eq!(
-            (rebuild.peers.as_slice(), rebuild.aside.as_str()),
+            (rebuild.peers.as_slice(), rebuild.quarantine_dir.as_str()),
             (&["there:1".to_owned()][..], "damaged-5")
         );
-        assert_eq!(Rebuild::of(dir, 6).map(|again| again.store_id), Some(rebuild.store_id));
+        assert_eq!(
+            Rebuild::plan(dir, 6).map(|again| again.store_id),
+            Some(rebuild.store_id)
+        );
         rebuild.begin(dir).expect("written");
         assert_eq!(Rebuild::load(dir).expect("read"), Some(rebuild.clone()));
-        assert!(rebuild.is_to_be_set_aside(dir));
+        assert!(rebuild.needs_quarantine(dir));
         // Simulate a move that was interrupted before the identity file.
         fs::create_dir_all(dir.join("damaged-5")).expect("a folder");
         fs::rename(dir.join("log"), dir.join("damaged-5/log")).expect("moved");
-        assert!(rebuild.is_to_be_set_aside(dir));
-        let aside = rebuild.set_aside(dir).expect("set aside");
-        assert!(!rebuild.is_to_be_set_aside(dir));
+        assert!(rebuild.needs_quarantine(dir));
+        let aside = rebuild.quarantine(dir).expect("set aside");
+        assert!(!rebuild.needs_quarantine(dir));
         assert_eq!(read_identity(&aside), Some(former));
         assert!(aside.join("log").is_dir() && aside.join("state").is_dir());
         let store = Store::open(options(dir), None).expect("a new store");
@@ -285,7 +288,7 @@ mod tests {
             .expect("a new store")
             .close()
             .expect("closed");
-        assert_eq!(Rebuild::of(dir.path(), 5), None);
+        assert_eq!(Rebuild::plan(dir.path(), 5), None);
     }
 
     #[test]

@@ -66,9 +66,10 @@ pub fn decode_head<'v>(key: &[u8], value: &'v [u8]) -> Result<(StoredBatch, &'v 
     );
     let (is_numbered, list) = (list & NUMBERED != 0, list & !NUMBERED);
     let (list, mut batch) = rest.split_at_checked(list as usize).ok_or_else(|| bad("too short"))?;
-    let producer = match is_numbered {
-        true => Some(take_number(&mut batch).ok_or_else(|| bad("invalid producer number"))?),
-        false => None,
+    let producer = if is_numbered {
+        Some(take_number(&mut batch).ok_or_else(|| bad("invalid producer number"))?)
+    } else {
+        None
     };
     let rejected = if list.is_empty() {
         Vec::new()

@@ -10,8 +10,7 @@ use super::record::{frame, put_varint, take_varint, unframe};
 use crate::model::{GroupId, LogIndex, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::storage::datadir::identity::{FORMAT_VERSION, Identity, TextFault, format_text, parse_format};
 use crate::storage::error::Area;
-use crate::storage::keys;
-use crate::storage::keys::Key;
+use crate::storage::keys::{self, Key};
 use crate::storage::log::committer::{decode_batch_record, encode_batch_record, next_digest};
 use crate::storage::log::witness::{WriteMark, encode_slot};
 

@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! Encodings of stored values. Keys are defined in [`keys`](super::keys).
 
 pub(super) mod envelope;
 #[cfg(test)]

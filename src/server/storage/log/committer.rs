@@ -24,8 +24,7 @@ use crate::model::{GroupId, LogIndex, ReplicaId};
 use crate::storage::engine;
 use crate::storage::error::StorageError;
 use crate::storage::format::record::{frame, frame_into};
-use crate::storage::keys;
-use crate::storage::keys::Key;
+use crate::storage::keys::{self, Key};
 use crate::storage::metric_names as names;
 use crate::storage::shared::Shared;
 
@@ -184,10 +183,10 @@ impl Committer {
         let Some(mut committer) = committer.try_lock() else {
             return Err((op, done));
         };
-        if committer.usual_sync > INLINE_SYNC_LIMIT || committer.ended_at.elapsed() < INLINE_IDLE_MIN {
+        if committer.average_sync > INLINE_SYNC_LIMIT || committer.ended_at.elapsed() < INLINE_IDLE_MIN {
             return Err((op, done));
         }
-        committer.queue.push_alone(group, op, done)?;
+        committer.queue.push_inline(group, op, done)?;
         let max = committer.batch_bytes_max;
         if let Some(taken) = committer.queue.take(max) {
             // The committer thread detects a poisoned store itself.
@@ -205,7 +204,7 @@ impl Committer {
     fn commit_inner(&mut self, taken: CommitBatch) -> Result<(), ()> {
         let started = Instant::now();
         if let Some(first) = taken.requests.first() {
-            metrics::histogram!(names::COMMIT_WAIT_SECONDS).record(started - first.asked_at);
+            metrics::histogram!(names::COMMIT_WAIT_SECONDS).record(started - first.queued_at);
         }
         let requests = taken.requests.len();
         let mut batch = WriteBatch::default();
@@ -458,7 +457,7 @@ impl Committer {
     fn publish(&self, outcomes: &[Outcome], committed: BTreeMap<GroupId, Bytes>) {
         let mut groups = self.groups.lock();
         for outcome in outcomes {
-            if matches!(outcome.change, Change::Refused) && !groups.contains_key(&outcome.group) {
+            if matches!(outcome.change, Change::Rejected) && !groups.contains_key(&outcome.group) {
                 continue;
             }
             let log = groups.entry(outcome.group).or_default();

@@ -1,7 +1,6 @@
 //! The Raft logs of all groups on a node: entries, votes and purge markers.
 
 pub(super) mod committer;
-pub(super) mod crc32c;
 pub(super) mod open;
 pub(super) mod queue;
 pub(super) mod wal_check;
@@ -222,7 +221,7 @@ impl LogDb {
                 if matches!(error, StorageError::Hole { .. }) && end_now < end {
                     return Ok(Vec::new());
                 }
-                self.0.shared.note(Err(error))
+                self.0.shared.track_damage(Err(error))
             }
         }
     }
@@ -332,7 +331,7 @@ mod tests {
                 result.expect("it is written");
                 tx.send(thread::current().id()).expect("waited for");
             });
-            store.log().append_aside(GroupId::new(1), entries, done);
+            store.log().append_queued(GroupId::new(1), entries, done);
             assert_ne!(written_by.recv().expect("it is done"), thread::current().id());
             // Stay idle for long enough that an ordinary append would be committed inline.
             thread::sleep(std::time::Duration::from_micros(100));

@@ -14,11 +14,9 @@ use super::witness::{WITNESS_FILE, WriteMark};
 use crate::model::{GroupId, LogIndex, ReplicaId};
 use crate::storage::engine;
 use crate::storage::error::{Area, OpenError, StorageError};
-use crate::storage::fault;
-use crate::storage::fault::Fault;
+use crate::storage::fault::{self, Fault};
 use crate::storage::format::record::{corrupt, take_u64, unframe};
-use crate::storage::keys;
-use crate::storage::keys::{Key, KeyRange};
+use crate::storage::keys::{self, Key, KeyRange};
 use crate::storage::options::StoreOptions;
 use crate::storage::shared::read_error;
 
@@ -29,8 +27,8 @@ pub(crate) struct OpenedLog {
     pub mark: WriteMark,
 }
 
-pub(crate) fn open(opts: &StoreOptions, cache: &Cache, known: Expected) -> Result<OpenedLog, OpenError> {
-    let (dir, witness) = (opts.dir.join(Area::Log.as_str()), known.witness);
+pub(crate) fn open(opts: &StoreOptions, cache: &Cache, expected: Expected) -> Result<OpenedLog, OpenError> {
+    let (dir, witness) = (opts.dir.join(Area::Log.as_str()), expected.witness);
     // An I/O error does not mean that the log is corrupt.
     let failed = |what, fault, e: &dyn std::fmt::Display| match fault {
         Fault::Damage => damaged(&dir, e),
@@ -40,7 +38,7 @@ pub(crate) fn open(opts: &StoreOptions, cache: &Cache, known: Expected) -> Resul
         return Err(damaged(&dir, crate::storage::error::FOLDER_MISSING));
     }
     let aside = opts.dir.join(crate::storage::store::ASIDE_DIR);
-    let report = wal_check::check(&dir, &aside, known).map_err(|fault| match fault {
+    let report = wal_check::check(&dir, &aside, expected).map_err(|fault| match fault {
         WalFault::Damaged { file, what } => OpenError::LogDamaged { what, file },
         WalFault::Io(e) => io(&opts.dir, "reading the write-ahead log", e),
     })?;

@@ -28,10 +28,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::committer::{BATCH_HEAD_BYTES, decode_batch_record, next_digest};
-use super::crc32c::{crc32c, unmask};
+
 use super::witness::WriteMark;
 use crate::storage::datadir::identity::sync_dir;
-use crate::storage::error::Area;
+use crate::storage::error::{Area, StorageError};
 use crate::storage::format::record::{FRAME_BYTES, unframe};
 use crate::storage::keys::Key;
 
@@ -234,7 +234,7 @@ pub(crate) fn truncate_tail(bad: &InvalidTail, aside: &Path) -> std::io::Result<
 
 /// The state of a scan of one WAL file.
 struct Scan {
-    known: Expected,
+    expected: Expected,
     marks: Vec<WriteMark>,
     /// End offset of the last write that the witness proves to be durable.
     proven_end: u64,
@@ -257,9 +257,9 @@ struct Scan {
 }
 
 impl Scan {
-    fn run(path: &Path, before: Option<WriteMark>, known: Expected) -> std::io::Result<Scan> {
+    fn run(path: &Path, before: Option<WriteMark>, expected: Expected) -> std::io::Result<Scan> {
         let mut scan = Scan {
-            known,
+            expected,
             marks: Vec::new(),
             proven_end: 0,
             has_ids: false,
@@ -367,9 +367,9 @@ impl Scan {
         let mark = match read_mark(content) {
             Ok(Some(mark)) => mark,
             Ok(None) => return self.good(end),
-            Err(what) => {
+            Err(error) => {
                 if self.bad.is_none() {
-                    self.broken_chain = Some(what);
+                    self.broken_chain = Some(error.to_string());
                 }
                 return;
             }
@@ -379,7 +379,7 @@ impl Scan {
             return;
         }
         let store = store_of(content);
-        if store.is_some_and(|id| id != self.known.store_id) {
+        if store.is_some_and(|id| id != self.expected.store_id) {
             self.broken_chain = Some(format!("write {} belongs to another store", mark.number));
             return;
         }
@@ -403,7 +403,7 @@ impl Scan {
         self.in_file = true;
         self.has_ids |= store.is_some();
         self.marks.push(mark);
-        if mark.number <= self.known.witness.number {
+        if mark.number <= self.expected.witness.number {
             self.proven_end = end;
         }
         self.good(end);
@@ -413,11 +413,16 @@ impl Scan {
     /// payload.
     fn is_later(&self, mark: WriteMark, content: &[u8]) -> bool {
         let ours = match store_of(content) {
-            Some(id) => id == self.known.store_id,
+            Some(id) => id == self.expected.store_id,
             None => !self.has_ids,
         };
         ours && self.before.is_none_or(|before| mark.number > before.number)
     }
+}
+
+/// Returns the CRC-32C of `bytes`, masked as RocksDB stores it.
+pub(in crate::storage) fn masked_crc(bytes: &[u8]) -> u32 {
+    crc32c::crc32c(bytes).rotate_right(15).wrapping_add(0xA282_EAD8)
 }
 
 /// Parses the record at the start of `bytes` and returns its type and content.
@@ -431,7 +436,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<(u8, &[u8]), &'static str> {
     let Some(content) = bytes.get(HEADER..HEADER + length) else {
         return Err("a record that runs past its block");
     };
-    if crc32c(&bytes[6..HEADER + length]) != unmask(crc) {
+    if masked_crc(&bytes[6..HEADER + length]) != crc {
         return Err("a record with a wrong checksum");
     }
     Ok((kind, content))
@@ -443,8 +448,19 @@ fn store_of(content: &[u8]) -> Option<u128> {
     id.first_chunk().map(|id| u128::from_le_bytes(*id))
 }
 
+/// Error returned when a write has no valid batch record.
+#[derive(Debug, thiserror::Error)]
+enum MarkError {
+    #[error("a write that does not end with its number")]
+    Missing,
+    #[error(transparent)]
+    Corrupt(#[from] StorageError),
+    #[error("a write with an unreadable number")]
+    Malformed,
+}
+
 /// Reads the mark at the end of a write. Returns `None` for an empty write, which RocksDB occasionally produces.
-fn read_mark(content: &[u8]) -> Result<Option<WriteMark>, String> {
+fn read_mark(content: &[u8]) -> Result<Option<WriteMark>, MarkError> {
     if content.len() == BATCH_HEAD_BYTES {
         return Ok(None);
     }
@@ -458,11 +474,9 @@ fn read_mark(content: &[u8]) -> Result<Option<WriteMark>, String> {
         .and_then(|t| t.strip_prefix(&[1, key.len() as u8]))
         .and_then(|t| t.strip_prefix(&key[..]))
         .and_then(|t| t.strip_prefix(&[RECORD_VALUE as u8]))
-        .ok_or("a write that does not end with its number")?;
-    let payload = unframe(Area::Log, &key, value).map_err(|e| e.to_string())?;
-    decode_batch_record(payload)
-        .map(Some)
-        .ok_or_else(|| "a write with an unreadable number".to_string())
+        .ok_or(MarkError::Missing)?;
+    let payload = unframe(Area::Log, &key, value)?;
+    decode_batch_record(payload).map(Some).ok_or(MarkError::Malformed)
 }
 
 fn read_full(file: &mut File, buffer: &mut [u8]) -> std::io::Result<usize> {

@@ -23,7 +23,10 @@ pub struct Comparison {
 impl Staging {
     /// Compares the sender's pieces with the local data. `next` must yield the pieces in order, then `None`. Reads the
     /// group's entire state and blocks, so do not call it from an async task.
-    pub fn compare(&mut self, next: impl FnMut() -> Result<Option<Piece>, String>) -> Result<Comparison, StageError> {
+    pub fn compare(
+        &mut self,
+        next: impl FnMut() -> Result<Option<Piece>, StageError>,
+    ) -> Result<Comparison, StageError> {
         let options = TableOptions::new();
         let mut writer = self.writer(&options);
         let staged: HashSet<Digest> = digests(&self.files);
@@ -46,14 +49,14 @@ impl Staging {
             here.retain(|shard, _| owned(shard));
             view.walk(&here, &ExportRange::everything(), |record| {
                 if let Visited::Damaged(_, _, error) = &record {
-                    db.0.shared.note_error(error);
+                    db.0.shared.record_error(error);
                 }
                 matcher.visit(record)
             })
         });
         if let Err(error) = &walked {
             tracing::warn!(%group, %error, "could not compare all local state with the snapshot; the rest will be replaced");
-            matcher.spoilt = true;
+            matcher.mismatch = true;
         }
         let found = matcher.end()?;
         writer.close()?;
@@ -80,14 +83,14 @@ impl Staging {
         };
         let mut kept = Vec::new();
         for (at, (piece, same)) in found.iter().enumerate() {
-            let stretch = ExportRange {
+            let range = ExportRange {
                 from: piece.from.clone(),
                 to: found.get(at + 1).map(|(next, _)| next.from.clone()),
             };
             if *same && piece.from.family == Family::Batches {
-                kept.push(stretch);
+                kept.push(range);
             } else if !staged.contains(&piece.digest) {
-                compared.wanted.push(stretch);
+                compared.wanted.push(range);
                 compared.wanted_bytes += piece.bytes;
                 continue;
             }
@@ -116,11 +119,11 @@ struct PieceMatcher<N, T> {
 
 impl<N, T> PieceMatcher<N, T>
 where
-    N: FnMut() -> Result<Option<Piece>, String>,
+    N: FnMut() -> Result<Option<Piece>, StageError>,
     T: FnMut(&Piece, Bytes) -> Result<(), StageError>,
 {
     fn new(next: N, take: T) -> Result<Self, StageError> {
-        let mut along = Self {
+        let mut matcher = Self {
             next,
             take,
             current: None,
@@ -130,13 +133,13 @@ where
             found: Vec::new(),
             failed: None,
         };
-        along.following = along.pull()?;
-        along.advance()?;
-        Ok(along)
+        matcher.following = matcher.pull()?;
+        matcher.advance()?;
+        Ok(matcher)
     }
 
     fn pull(&mut self) -> Result<Option<Piece>, StageError> {
-        let piece = (self.next)().map_err(StageError::Interrupted)?;
+        let piece = (self.next)()?;
         match (&self.following, &piece) {
             (Some(before), Some(piece)) if before.from >= piece.from => {
                 Err(StageError::Rejected("pieces are out of order".into()))

@@ -5,7 +5,6 @@
 //! is exported before the batches, each in key order. Records below a floor are omitted.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, ReadOptions};
@@ -17,34 +16,16 @@ use crate::storage::engine;
 use crate::storage::error::{Area, StorageError};
 use crate::storage::format::envelope;
 use crate::storage::format::record::{corrupt, take_u64, unframe};
-use crate::storage::keys;
-use crate::storage::keys::{Key, KeyRange};
+use crate::storage::keys::{self, Key, KeyRange};
 use crate::storage::shared::read_error;
 use crate::storage::state::StateDb;
-use crate::storage::state::floors::{FloorTable, Floors};
+use crate::storage::state::floors::{FloorPin, FloorTable, Floors};
 
 /// The totals of an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Exported {
     pub records: u64,
     pub bytes: u64,
-}
-
-/// Stops durable floors from advancing during an export. This is necessary because the compaction filter ignores
-/// RocksDB snapshots and would remove trimmed records that the export still needs.
-struct ExportGuard<'a>(&'a StateDb);
-
-impl<'a> ExportGuard<'a> {
-    fn new(db: &'a StateDb) -> Self {
-        db.0.exports.fetch_add(1, Ordering::SeqCst);
-        ExportGuard(db)
-    }
-}
-
-impl Drop for ExportGuard<'_> {
-    fn drop(&mut self) {
-        self.0.0.exports.fetch_sub(1, Ordering::SeqCst);
-    }
 }
 
 /// The shards of an export, with their floors.
@@ -57,7 +38,7 @@ pub struct GroupView<'a> {
     snapshot: rocksdb::Snapshot<'a>,
     applied: Option<(LogIndex, Bytes)>,
     shards: ExportedShards,
-    _guard: ExportGuard<'a>,
+    _pin: FloorPin<'a>,
 }
 
 /// A record found while scanning a view.
@@ -86,14 +67,14 @@ fn ranges_of(group: GroupId, shards: &ExportedShards) -> Vec<(Family, KeyRange)>
 
 impl<'a> GroupView<'a> {
     fn new(db: &'a StateDb, group: GroupId) -> Result<Self, StorageError> {
-        let held = ExportGuard::new(db);
+        let pin = db.0.floors.pin();
         let mut view = Self {
             db,
             group,
             snapshot: db.0.db.snapshot(),
             applied: None,
             shards: ExportedShards::new(),
-            _guard: held,
+            _pin: pin,
         };
         if let Some(value) = view.get(&Key::Applied(group))? {
             let mut payload = &value[..];
@@ -144,10 +125,10 @@ impl<'a> GroupView<'a> {
 
     fn cut(&self, ranges: &[ExportRange], mut sink: impl FnMut(Chunk) -> bool) -> Result<bool, StorageError> {
         let mut cutter = Chunker::default();
-        for stretch in ranges {
+        for range in ranges {
             let mut last = Family::Index;
             let mut failed = None;
-            let keep_going = self.walk(&self.shards, stretch, |record| match record {
+            let keep_going = self.walk(&self.shards, range, |record| match record {
                 Visited::Record(family, key, value) => {
                     // A piece never spans column families.
                     let before = (family != last).then(|| cutter.take()).flatten();
@@ -174,19 +155,19 @@ impl<'a> GroupView<'a> {
     pub(crate) fn walk(
         &self,
         shards: &ExportedShards,
-        stretch: &ExportRange,
+        range: &ExportRange,
         mut visit: impl FnMut(Visited<'_>) -> bool,
     ) -> Result<bool, StorageError> {
         let inner = &*self.db.0;
         let floors: FloorTable = shards.iter().map(|(shard, floors)| (*shard, *floors)).collect();
         for (family, (mut from, mut to)) in ranges_of(self.group, shards) {
-            if family < stretch.from.family || (family == stretch.from.family && to[..] <= stretch.from.key[..]) {
+            if family < range.from.family || (family == range.from.family && to[..] <= range.from.key[..]) {
                 continue;
             }
-            if family == stretch.from.family && from[..] < stretch.from.key[..] {
-                from = stretch.from.key.to_vec();
+            if family == range.from.family && from[..] < range.from.key[..] {
+                from = range.from.key.to_vec();
             }
-            if let Some(end) = &stretch.to {
+            if let Some(end) = &range.to {
                 if family > end.family || (family == end.family && from[..] >= end.key[..]) {
                     break;
                 }
@@ -305,18 +286,18 @@ pub(crate) fn check(
         return rejected(format!("unexpected {} record", key.kind()));
     };
     if matches!(key, Key::Shard(_)) && take_u64(&mut payload) != Some(group.get()) {
-        return rejected(format!("{of} belongs to another group"));
+        return rejected(format!("{shard} belongs to another group"));
     }
     if let Key::BatchFloor(_) | Key::IdFloor(_) = key {
         let of_batches = matches!(key, Key::BatchFloor(_));
         let announced = shards.get(&shard).map(|f| if of_batches { f.batches } else { f.ids });
         if take_u64(&mut payload).map(Sequence::new) != announced {
-            return rejected(format!("a floor of {of} differs from the announced value"));
+            return rejected(format!("a floor of {shard} differs from the announced value"));
         }
     }
     let right_family = (family == Family::Batches) == matches!(key, Key::Batch(..));
     if !right_family || !shards.contains_key(&shard) {
-        return rejected(format!("unexpected {} record for {of}", key.kind()));
+        return rejected(format!("unexpected {} record for {shard}", key.kind()));
     }
     Ok(())
 }
@@ -329,7 +310,7 @@ impl StateDb {
         work: impl FnOnce(&GroupView<'_>) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         let result = GroupView::new(self, group).and_then(|view| work(&view));
-        self.0.shared.note(result)
+        self.0.shared.track_damage(result)
     }
 
     /// Exports a group's entire state in chunks of about 512 KiB. Stops and returns `Ok(None)` if `sink` returns

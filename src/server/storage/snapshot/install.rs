@@ -70,7 +70,7 @@ impl StateDb {
         marker: &[u8],
     ) -> Result<(), StorageError> {
         self.0.shared.check()?;
-        let base = self.0.applied.lock().get(&staged.incoming.group).copied();
+        let base = self.applied_index(staged.incoming.group);
         let manifest = Manifest::of(&staged, sealed, applied, marker, base);
         if manifest.keeps_data() {
             self.still_owns(&staged)?;
@@ -134,9 +134,10 @@ impl StateDb {
         for shard in replaced {
             // A kept range extends to the start of the next piece, so it can cover shards that the sender does not
             // have.
-            let kept = match manifest.shards.contains_key(&shard) {
-                true => &manifest.kept[..],
-                false => &[],
+            let kept = if manifest.shards.contains_key(&shard) {
+                &manifest.kept[..]
+            } else {
+                &[]
             };
             batch.drop_shard_except(shard, kept);
         }
@@ -233,9 +234,9 @@ impl StateDb {
                     };
                     let text = String::from_utf8(bytes).map_err(|_| bad("the file is not valid UTF-8"))?;
                     let manifest = Manifest::parse(&text).ok_or_else(|| bad("the file is corrupt"))?;
-                    let here = self.0.applied.lock().get(&manifest.group).copied();
-                    let expected = [manifest.base, Some(manifest.index_meanwhile()), Some(manifest.applied)];
-                    if manifest.keeps() && !expected.contains(&here) {
+                    let here = self.applied_index(manifest.group);
+                    let expected = [manifest.base, Some(manifest.interim_index()), Some(manifest.applied)];
+                    if manifest.keeps_data() && !expected.contains(&here) {
                         return Err(bad(
                             "the local state is not the one that the snapshot was compared with",
                         ));
@@ -372,11 +373,11 @@ fn links_to(files: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Converts a range of the batches column family to a key range.
-fn batches_in(stretch: &ExportRange) -> KeyRange {
+fn batches_in(range: &ExportRange) -> KeyRange {
     let end = |place: &ExportPosition| place.key.to_vec();
     // Sorts after every batch key.
-    let to = stretch.to.as_ref().map_or_else(|| vec![u8::MAX; 32], end);
-    (stretch.from.key.to_vec(), to)
+    let to = range.to.as_ref().map_or_else(|| vec![u8::MAX; 32], end);
+    (range.from.key.to_vec(), to)
 }
 
 #[cfg(test)]

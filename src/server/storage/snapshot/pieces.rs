@@ -318,23 +318,23 @@ mod tests {
     #[test]
     fn ranges_merge_and_intersect() {
         let place = |n: u8| ExportPosition::new(Family::Index, vec![n]);
-        let stretch = |from: u8, to: u8| ExportRange {
+        let range = |from: u8, to: u8| ExportRange {
             from: place(from),
             to: (to > 0).then(|| place(to)),
         };
         let many = vec![
-            stretch(5, 7),
-            stretch(1, 2),
-            stretch(2, 3),
-            stretch(6, 6),
-            stretch(9, 0),
-            stretch(10, 12),
+            range(5, 7),
+            range(1, 2),
+            range(2, 3),
+            range(6, 6),
+            range(9, 0),
+            range(10, 12),
         ];
         let one = merge_ranges(many);
-        assert_eq!(one, [stretch(1, 3), stretch(5, 7), stretch(9, 0)]);
-        assert_eq!(common(&one, &[stretch(2, 6)]), [stretch(2, 3), stretch(5, 6)]);
-        assert_eq!(common(&one, &[Stretch::everything()]), one);
-        assert_eq!(common(&one, &[stretch(3, 5)]), []);
+        assert_eq!(one, [range(1, 3), range(5, 7), range(9, 0)]);
+        assert_eq!(intersect_ranges(&one, &[range(2, 6)]), [range(2, 3), range(5, 6)]);
+        assert_eq!(intersect_ranges(&one, &[ExportRange::everything()]), one);
+        assert_eq!(intersect_ranges(&one, &[range(3, 5)]), []);
     }
 
     #[test]

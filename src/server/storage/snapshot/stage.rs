@@ -32,8 +32,8 @@ pub enum StageError {
     #[error("invalid snapshot data: {0}")]
     Rejected(String),
     /// The transfer was interrupted.
-    #[error("{0}")]
-    Interrupted(String),
+    #[error("the transfer ended early")]
+    Interrupted,
     #[error("cannot write the received snapshot: {0}")]
     Io(String),
     #[error("a snapshot of {0} is already being received")]
@@ -184,7 +184,7 @@ impl Staging {
                 }
             }
         }
-        let kept: HashSet<String> = files.iter().flat_map(|f| [f.name.clone(), f.note_name()]).collect();
+        let kept: HashSet<String> = files.iter().flat_map(|f| [f.name.clone(), f.toc_name()]).collect();
         for name in others.iter().filter(|name| !kept.contains(*name)) {
             fs::remove_file(incoming.dir.join(name)).map_err(io_error)?;
         }
@@ -202,7 +202,7 @@ impl Staging {
     /// Returns whether a comparison could save anything, because there are staged files or local state for the group.
     pub fn has_local_data(&self) -> bool {
         let db = &self.incoming.db;
-        !self.files.is_empty() || db.0.applied.lock().contains_key(&self.incoming.group)
+        !self.files.is_empty() || db.applied_index(self.incoming.group).is_some()
     }
 
     /// Deletes all staged files.
@@ -229,7 +229,7 @@ impl Staging {
     pub fn receive(
         &mut self,
         wanted: &[ExportRange],
-        mut next: impl FnMut() -> Result<Option<(u32, Bytes)>, String>,
+        mut next: impl FnMut() -> Result<Option<(u32, Bytes)>, StageError>,
     ) -> Result<Received, StageError> {
         let options = TableOptions::new();
         let mut writer = self.writer(&options);
@@ -239,7 +239,7 @@ impl Staging {
             let (crc, data) = match next() {
                 Ok(Some(chunk)) => chunk,
                 Ok(None) => break Ok(()),
-                Err(text) => break Err(StageError::Interrupted(text)),
+                Err(error) => break Err(error),
             };
             if crc != crc32fast::hash(&data) {
                 tracing::warn!(group = %self.incoming.group, "a snapshot piece was corrupted in transit and will be resent");
@@ -360,11 +360,11 @@ impl StateDb {
         &self,
         group: GroupId,
         shards: ExportedShards,
-        mut next: impl FnMut() -> Result<Option<Bytes>, String>,
+        mut next: impl FnMut() -> Result<Option<Bytes>, StageError>,
     ) -> Result<StagedGroup, StageError> {
         let mut staging = Staging::open(self, group, shards)?;
         for file in staging.files.drain(..) {
-            file.remove(&staging.place.dir);
+            file.remove(&staging.incoming.dir);
         }
         let with_crc = |data: Bytes| (crc32fast::hash(&data), data);
         staging.receive(&[ExportRange::everything()], || Ok(next()?.map(with_crc)))?;

@@ -196,7 +196,7 @@ impl<'o> TableWriter<'o> {
         // RocksDB fsyncs the file.
         writer.finish().map_err(io_error)?;
         file.crc = crc_of(&self.dir.join(&file.name)).map_err(io_error)?;
-        identity::write_atomically(&self.dir, &file.note_name(), &file.to_text()).map_err(io_error)?;
+        identity::write_atomically(&self.dir, &file.toc_name(), &file.to_text()).map_err(io_error)?;
         self.done.push(file);
         Ok(())
     }

@@ -15,8 +15,7 @@ use super::read::decode_posting;
 use crate::machine::port::{Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 use crate::storage::format::envelope;
-use crate::storage::keys;
-use crate::storage::keys::Key;
+use crate::storage::keys::{self, Key};
 
 /// The shared iterator is not bounded to one subject, so a seek could run into the tombstones of any number of other
 /// subjects. After skipping this many keys, the lookup is repeated with a bounded iterator.

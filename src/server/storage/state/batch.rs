@@ -9,8 +9,7 @@ use crate::model::{GroupId, LogIndex, Sequence, ShardId, StoredBatch, TimeUs};
 use crate::storage::format::envelope;
 use crate::storage::format::offsets;
 use crate::storage::format::record::frame_into;
-use crate::storage::keys;
-use crate::storage::keys::{Key, KeyRange};
+use crate::storage::keys::{self, Key, KeyRange};
 
 /// A change to the in-memory state, applied in order once the batch has been written.
 pub(crate) enum Effect {
@@ -122,7 +121,7 @@ impl StateBatch {
                 Effect::Applied(..) | Effect::Floors(..) | Effect::DropShard(_) | Effect::DropApplied(_) => {}
             }
         }
-        self.db.0.floors.read().get(&shard).copied().unwrap_or_default()
+        self.db.0.floors.get(shard)
     }
 }
 

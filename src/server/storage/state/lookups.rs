@@ -9,8 +9,7 @@ use crate::storage::error::{Area, StorageError};
 use crate::storage::format::envelope;
 use crate::storage::format::offsets;
 use crate::storage::format::record::{corrupt, unframe};
-use crate::storage::keys;
-use crate::storage::keys::Key;
+use crate::storage::keys::{self, Key};
 use crate::storage::shared::read_error;
 
 /// Lookups in one shard. Each method sees the shard as of its own first call. Corruption is returned but not recorded
@@ -53,8 +52,10 @@ impl Lookups<'_> {
         let (Some(Key::Posting(_, found, base)), Some(list)) = (Key::decode(key), list) else {
             return Err(corrupt(Area::State, key, "not a posting"));
         };
-        let last = list.last().filter(|_| found == subject.as_bytes());
-        Ok(last.map(|offset| base.plus(u64::from(*offset))))
+        if found != subject.as_bytes() {
+            return Ok(None);
+        }
+        Ok(list.last().map(|offset| base.plus(u64::from(*offset))))
     }
 
     /// Returns the batch that contains `sequence`.

@@ -7,6 +7,7 @@
 pub(super) mod apply_view;
 pub(super) mod batch;
 pub(super) mod floors;
+mod flush;
 pub(super) mod lookups;
 pub(super) mod next_match;
 pub(super) mod open;
@@ -18,14 +19,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{ColumnFamily, DB};
-use tokio::sync::watch;
 
 use super::datadir::lock::DirLock;
 use super::engine;
 use super::error::{Area, StorageError};
-use super::format::record::{take_u64, unframe};
+use super::format::record::{corrupt, take_u64, unframe};
 use super::keys::{self, Key};
 use super::metric_names as names;
 use super::shared::{Shared, read_error};
@@ -33,54 +33,48 @@ use super::space::SpaceMeter;
 use crate::machine::port::ShardSink as _;
 use crate::model::{GroupId, LogIndex, ShardId};
 use batch::{Effect, StateBatch};
-use floors::{DurableFloors, FloorTable};
+use floors::{FloorTable, FloorTracker};
+use flush::FlushControl;
 
-/// Commands for the flusher thread.
-#[derive(Debug, Default)]
-pub(super) struct FlushSignal {
-    pub wanted: bool,
-    pub closing: bool,
+/// Deleted data whose disk space has not been reclaimed yet. Shared between writers and the reclaim task.
+#[derive(Default)]
+pub(super) struct Garbage {
+    /// Held exclusively while dropping a shard or deleting trimmed batches, so that neither deletes data that was just
+    /// written. All other writers hold it shared.
+    pub gate: RwLock<()>,
+    /// For each shard, the sequence below which trimmed batches have been physically deleted. Not persisted.
+    pub removed: Mutex<HashMap<ShardId, u64>>,
+    /// Dropped shards whose ranges have not been compacted yet.
+    pub dropped: Mutex<BTreeSet<ShardId>>,
+}
+
+impl Garbage {
+    fn add_dropped(&self, shard: ShardId) {
+        self.removed.lock().remove(&shard);
+        self.dropped.lock().insert(shard);
+    }
 }
 
 pub(super) struct StateInner {
     // Dropped in this order: the database before the lock on its directory.
     pub db: DB,
     pub shared: Arc<Shared>,
-    /// Current trim floors, including unflushed changes.
-    pub floors: RwLock<FloorTable>,
-    pub durable_floors: Arc<DurableFloors>,
+    pub floors: FloorTracker,
+    pub flush: FlushControl,
+    pub garbage: Garbage,
     /// Applied index of each group, including unflushed writes.
-    pub applied: Mutex<BTreeMap<GroupId, LogIndex>>,
+    applied: Mutex<BTreeMap<GroupId, LogIndex>>,
     /// Applied index of each group as of the last flush.
-    pub durable_applied: RwLock<BTreeMap<GroupId, LogIndex>>,
-    /// Bytes written since the last flush began.
-    pub dirty_bytes: AtomicUsize,
+    durable_applied: RwLock<BTreeMap<GroupId, LogIndex>>,
     /// Number of writes started. A write is in progress while this differs from `writes_ended`.
-    pub writes_started: AtomicUsize,
-    pub writes_ended: AtomicUsize,
-    /// A flush is requested when this many bytes are dirty.
-    pub flush_at_bytes: usize,
+    writes_started: AtomicUsize,
+    writes_ended: AtomicUsize,
     /// Free space below which publishes are rejected.
     pub min_free_bytes: u64,
     pub meter: Arc<SpaceMeter>,
-    /// Serializes flushes. Holds the generation of the last flush.
-    pub flushing: Mutex<u64>,
-    pub generation: watch::Sender<u64>,
-    pub flush_signal: Mutex<FlushSignal>,
-    pub flush_wanted: Condvar,
-    /// Held exclusively while dropping a shard or deleting trimmed batches, so that neither deletes data that was just
-    /// written. All other writers hold it shared.
-    pub shard_gate: RwLock<()>,
-    /// For each shard, the sequence below which trimmed batches have been physically deleted. Not persisted.
-    pub removed: Mutex<HashMap<ShardId, u64>>,
-    /// Dropped shards whose space has not been reclaimed yet.
-    pub dropped: Mutex<BTreeSet<ShardId>>,
-    /// Number of snapshot exports in progress. While this is nonzero, durable floors do not advance, so compaction
-    /// cannot remove data that an export still needs.
-    pub exports: AtomicUsize,
     /// Groups for which a snapshot is being received.
     pub receiving: Mutex<BTreeSet<GroupId>>,
-    pub _lock: Arc<DirLock>,
+    _lock: Arc<DirLock>,
 }
 
 /// The applied state of the node. Cheap to clone.
@@ -118,9 +112,9 @@ impl StateDb {
         let bytes = batch.bytes();
         let (writes, effects) = batch.into_parts();
         let drops_shard = effects.iter().any(|e| matches!(e, Effect::DropShard(_)));
-        inner.writes_begun.fetch_add(1, Ordering::Relaxed);
-        let exclusive = drops_shard.then(|| inner.shard_gate.write());
-        let shared = (!drops_shard).then(|| inner.shard_gate.read());
+        inner.writes_started.fetch_add(1, Ordering::Relaxed);
+        let exclusive = drops_shard.then(|| inner.garbage.gate.write());
+        let shared = (!drops_shard).then(|| inner.garbage.gate.read());
         let written = inner.db.write_opt(writes, &engine::unlogged());
         inner.writes_ended.fetch_add(1, Ordering::Relaxed);
         written.map_err(|e| inner.shared.poison("writing state/", e))?;
@@ -128,25 +122,15 @@ impl StateDb {
         drop((exclusive, shared));
         metrics::counter!(names::STATE_WRITE_BYTES).increment(bytes as u64);
         inner.shared.accepted_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        let before = inner.dirty_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if before < inner.flush_at_bytes && before + bytes >= inner.flush_at_bytes {
-            inner.flush_signal.lock().wanted = true;
-            inner.flush_wanted.notify_all();
-        }
+        inner.flush.add_dirty(bytes);
         Ok(())
-    }
-
-    /// Returns whether writes are at risk of stalling, because the second write buffer is filling while the first is
-    /// being flushed. Once both are full, every write blocks.
-    pub fn may_stall(&self) -> bool {
-        self.dirty_bytes() >= self.0.flush_at_bytes / 4 && self.0.flushing.is_locked()
     }
 
     /// Returns the number of completed writes if a write is in progress. A value that does not change indicates a hung
     /// disk.
     pub fn writes_before_pending(&self) -> Option<usize> {
         let ended = self.0.writes_ended.load(Ordering::Relaxed);
-        (self.0.writes_begun.load(Ordering::Relaxed) != ended).then_some(ended)
+        (self.0.writes_started.load(Ordering::Relaxed) != ended).then_some(ended)
     }
 
     fn take_effect(&self, effects: Vec<Effect>) {
@@ -159,14 +143,11 @@ impl StateDb {
                     self.0.applied.lock().remove(&group);
                 }
                 Effect::Floors(shard, floors) => {
-                    self.0.floors.write().insert(shard, floors);
+                    self.0.floors.set(shard, floors);
                 }
                 Effect::DropShard(shard) => {
-                    let mut floors = self.0.floors.write();
-                    floors.remove(&shard);
-                    self.0.durable_floors.forget(shard);
-                    self.0.removed.lock().remove(&shard);
-                    self.0.dropped.lock().insert(shard);
+                    self.0.floors.remove(shard);
+                    self.0.garbage.add_dropped(shard);
                 }
             }
         }
@@ -179,8 +160,7 @@ impl StateDb {
             return Ok(None);
         };
         let mut payload = &value[..];
-        let index =
-            take_u64(&mut payload).ok_or_else(|| super::format::record::corrupt(Area::State, &key, "too short"))?;
+        let index = take_u64(&mut payload).ok_or_else(|| corrupt(Area::State, &key, "too short"))?;
         Ok(Some((LogIndex::new(index), Bytes::copy_from_slice(payload))))
     }
 
@@ -231,21 +211,6 @@ impl StateDb {
         self.flush()
     }
 
-    /// Returns a channel that is notified after each flush, when `durable_applied` may have advanced.
-    pub fn flush_generation(&self) -> watch::Receiver<u64> {
-        self.0.generation.subscribe()
-    }
-
-    /// Returns whether a snapshot export is in progress. An export pins data that was deleted after it started.
-    pub(super) fn is_exporting(&self) -> bool {
-        self.0.exports.load(Ordering::SeqCst) > 0
-    }
-
-    /// Bytes written since the last flush began.
-    pub fn dirty_bytes(&self) -> usize {
-        self.0.dirty_bytes.load(Ordering::Relaxed)
-    }
-
     /// Reads and verifies one index record.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let inner = &*self.0;
@@ -257,54 +222,7 @@ impl StateDb {
                 None => Ok(None),
                 Some(value) => unframe(Area::State, key, &value).map(|p| Some(p.to_vec())),
             });
-        inner.shared.note(found)
-    }
-
-    /// Makes all previous writes durable. Blocks, so do not call it from an async task.
-    ///
-    /// The applied indexes and floors are captured before the flush and published as durable after it.
-    pub fn flush(&self) -> Result<(), StorageError> {
-        let inner = &*self.0;
-        let mut number = inner.flushing.lock();
-        inner.shared.check()?;
-        let started = std::time::Instant::now();
-        let applied = inner.applied.lock().clone();
-        let floors = inner.floors.read().clone();
-        inner.dirty_bytes.store(0, Ordering::Relaxed);
-        *number += 1;
-        // Write a record first. With an empty write buffer, RocksDB could return while an earlier flush is still
-        // running.
-        let key = Key::Flush.encode();
-        let value = super::format::record::frame(&key, 8, |out| out.extend_from_slice(&number.to_le_bytes()));
-        inner
-            .db
-            .put_opt(&key, value, &engine::unlogged())
-            .and_then(|()| {
-                inner
-                    .db
-                    .flush_cfs_opt(&[inner.index(), inner.batches()], &rocksdb::FlushOptions::default())
-            })
-            .map_err(|e| inner.shared.poison("flushing state/", e))?;
-        if !self.is_exporting() {
-            // A shard that was dropped in the meantime must not get its old floor back.
-            let now = inner.floors.read();
-            let still: FloorTable = floors
-                .into_iter()
-                .filter_map(|(shard, captured)| {
-                    let current = now.get(&shard)?;
-                    let floors = floors::Floors {
-                        batches: captured.batches.min(current.batches),
-                        ids: captured.ids.min(current.ids),
-                    };
-                    Some((shard, floors))
-                })
-                .collect();
-            inner.durable_floors.advance(still);
-        }
-        *inner.durable_applied.write() = applied;
-        metrics::histogram!(names::STATE_FLUSH_SECONDS).record(started.elapsed());
-        inner.generation.send_replace(*number);
-        Ok(())
+        inner.shared.track_damage(found)
     }
 
     /// Loads the in-memory applied indexes and floors at open. They were read from disk, so they are all durable.
@@ -332,11 +250,10 @@ impl StateDb {
         })?;
         *inner.durable_applied.write() = applied.clone();
         *inner.applied.lock() = applied;
-        inner.durable_floors.advance(floors.clone());
-        *inner.floors.write() = floors;
+        inner.floors.load(floors);
         let key = Key::Flush.encode();
         if let Some(value) = self.get(&key)? {
-            *inner.flushing.lock() = take_u64(&mut &value[..]).unwrap_or(0);
+            inner.flush.set_generation(take_u64(&mut &value[..]).unwrap_or(0));
         }
         Ok(())
     }

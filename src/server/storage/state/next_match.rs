@@ -10,8 +10,7 @@ use crate::model::{FilterSet, Sequence, ShardId};
 use crate::storage::error::{Area, StorageError};
 use crate::storage::format::offsets;
 use crate::storage::format::record::{corrupt, unframe};
-use crate::storage::keys;
-use crate::storage::keys::Key;
+use crate::storage::keys::{self, Key};
 use crate::storage::shared::read_error;
 
 /// The result of [`StateDb::next_match`].
@@ -35,7 +34,7 @@ impl StateDb {
         subjects_max: usize,
     ) -> Result<NextMatch, StorageError> {
         let result = self.find_match(shard, filters, from, subjects_max);
-        self.0.shared.note(result)
+        self.0.shared.track_damage(result)
     }
 
     /// Lists matching subjects that sort after `after`, stopping at `max` subjects or at the deadline `until`. If it
@@ -49,7 +48,7 @@ impl StateDb {
         (max, until): (usize, Instant),
     ) -> Result<(Vec<String>, Option<String>), StorageError> {
         let result = self.find_subjects(shard, filters, after, (max, until));
-        self.0.shared.note(result)
+        self.0.shared.track_damage(result)
     }
 
     /// The first subject after `after` that begins with `prefix` and has a posting.
@@ -129,9 +128,12 @@ impl StateDb {
             let (mut at, end) = keys::postings_of(shard, prefix.as_bytes());
             loop {
                 iter.seek(&at);
-                let Some(subject) = subject_here(&iter)?.filter(|_| iter.key() < Some(end.as_slice())) else {
+                let Some(subject) = subject_here(&iter)? else {
                     break;
                 };
+                if iter.key() >= Some(end.as_slice()) {
+                    break;
+                }
                 examined += 1;
                 if examined > subjects_max {
                     return Ok(NextMatch::TooManySubjects);

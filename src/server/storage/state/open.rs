@@ -12,19 +12,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{Cache, DB};
-use tokio::sync::watch;
 
-use super::floors::DurableFloors;
-use super::{FlushSignal, StateDb, StateInner};
+use super::floors::{DurableFloors, FloorTracker};
+use super::flush::FlushControl;
+use super::{Garbage, StateDb, StateInner};
 use crate::model::{GroupId, LogIndex};
 use crate::storage::datadir::lock::DirLock;
-use crate::storage::engine;
-use crate::storage::engine::OpenMode;
+use crate::storage::engine::{self, OpenMode};
 use crate::storage::error::{Area, FOLDER_MISSING, OpenError};
-use crate::storage::fault;
-use crate::storage::fault::Fault;
+use crate::storage::fault::{self, Fault};
 use crate::storage::format::record::{take_u64, unframe};
 use crate::storage::keys::Key;
 use crate::storage::log::LogState;
@@ -75,24 +73,15 @@ pub(crate) fn open(
     let state = StateDb(Arc::new(StateInner {
         db,
         shared: shared.clone(),
-        floors: RwLock::default(),
-        durable_floors,
+        floors: FloorTracker::new(durable_floors),
+        flush: FlushControl::new(opts.state_write_buffer_bytes),
+        garbage: Garbage::default(),
         applied: Mutex::default(),
         durable_applied: RwLock::default(),
-        dirty_bytes: AtomicUsize::new(0),
-        flush_at_bytes: opts.state_write_buffer_bytes,
-        min_free_bytes: opts.min_free_bytes,
-        meter: meter.clone(),
-        flushing: Mutex::new(0),
-        generation: watch::Sender::new(0),
-        flush_signal: Mutex::new(FlushSignal::default()),
-        flush_wanted: Condvar::new(),
-        shard_gate: RwLock::new(()),
-        removed: Mutex::default(),
-        dropped: Mutex::default(),
         writes_started: AtomicUsize::new(0),
         writes_ended: AtomicUsize::new(0),
-        exports: AtomicUsize::new(0),
+        min_free_bytes: opts.min_free_bytes,
+        meter: meter.clone(),
         receiving: Mutex::default(),
         _lock: lock.clone(),
     }));

@@ -12,8 +12,7 @@ use crate::storage::error::{Area, StorageError};
 use crate::storage::format::envelope;
 use crate::storage::format::offsets;
 use crate::storage::format::record::{corrupt, take_u64, unframe};
-use crate::storage::keys;
-use crate::storage::keys::{Key, KeyRange};
+use crate::storage::keys::{self, Key, KeyRange};
 use crate::storage::shared::read_error;
 
 /// Number of bytes that a `BatchScan` reads at a time.
@@ -78,14 +77,14 @@ impl StateDb {
 
     /// Returns the base sequence of the first retained batch, or 0 if the shard has never been trimmed.
     pub fn batch_floor(&self, shard: ShardId) -> Sequence {
-        self.0.floors.read().get(&shard).map_or(Sequence::new(0), |f| f.batches)
+        self.0.floors.get(shard).batches
     }
 
     /// Returns the shard's batch floor as of the last flush.
     pub fn durable_floor(&self, shard: ShardId) -> Sequence {
         self.0
-            .durable_floors
-            .snapshot()
+            .floors
+            .durable()
             .get(&shard)
             .map_or(Sequence::new(0), |f| f.batches)
     }
@@ -99,7 +98,7 @@ impl StateDb {
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, StorageError> {
         let result = self.read_batches_inner(shard, from, bytes_max);
-        self.0.shared.note(result)
+        self.0.shared.track_damage(result)
     }
 
     fn read_batches_inner(
@@ -132,7 +131,7 @@ impl StateDb {
             iter.next();
             next = Self::batch_here(&iter).unwrap_or_else(|error| {
                 // Return the intact batches. The next read starts at the corrupt batch and gets the error.
-                self.0.shared.note_error(&error);
+                self.0.shared.record_error(&error);
                 None
             });
         }
@@ -186,7 +185,7 @@ impl StateDb {
     /// within a shard.
     pub fn first_batch_at_time(&self, shard: ShardId, time: TimeUs) -> Result<Option<StoredBatch>, StorageError> {
         let result = self.bisect_time(shard, time);
-        self.0.shared.note(result)
+        self.0.shared.track_damage(result)
     }
 
     fn bisect_time(&self, shard: ShardId, time: TimeUs) -> Result<Option<StoredBatch>, StorageError> {
@@ -246,7 +245,7 @@ impl StateDb {
             iter.status()
                 .map_err(|e| read_error(Area::State, "scanning records", &e))
         })();
-        self.0.shared.note(result)
+        self.0.shared.track_damage(result)
     }
 
     /// Returns every shard with its group and its record.
@@ -304,7 +303,7 @@ impl StateDb {
 
     /// Returns a shard's message ID blocks at or above its ID floor, in order.
     pub fn id_blocks(&self, shard: ShardId) -> Result<Vec<(Sequence, Bytes)>, StorageError> {
-        let floor = self.0.floors.read().get(&shard).map_or(Sequence::new(0), |f| f.ids);
+        let floor = self.0.floors.get(shard).ids;
         let (_, to) = keys::ids_of(shard);
         let mut out = Vec::new();
         self.scan((Key::Ids(shard, floor).encode(), to), |key, payload| {
@@ -379,7 +378,7 @@ impl StateDb {
     }
 
     pub(crate) fn view<T>(&self, result: Result<T, StorageError>) -> Result<T, ViewError> {
-        self.0.shared.note(result).map_err(|e| ViewError(e.to_string()))
+        self.0.shared.track_damage(result).map_err(|e| ViewError(e.to_string()))
     }
 }
 

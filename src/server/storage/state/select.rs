@@ -72,7 +72,7 @@ impl StateDb {
             let status = iter.status();
             status.map_err(|e| read_error(Area::State, "reading batches", &e))
         };
-        match self.0.shared.note(read()) {
+        match self.0.shared.track_damage(read()) {
             Err(error) if found.is_empty() => Err(error),
             // Return the intact batches. The next read starts at the corrupt batch and gets the error.
             Ok(()) | Err(_) => Ok(found),

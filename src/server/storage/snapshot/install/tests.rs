@@ -115,10 +115,10 @@ pub(in crate::storage) fn crash_in_install(
         state.remove_replaced(&manifest).unwrap();
     }
     if steps > 2 {
-        state.take_files_over(&dir, &manifest, Family::Index).unwrap();
+        state.ingest_files(&dir, &manifest, Family::Index).unwrap();
     }
     if steps > 3 {
-        state.take_files_over(&dir, &manifest, Family::Batches).unwrap();
+        state.ingest_files(&dir, &manifest, Family::Batches).unwrap();
     }
     if steps > 4 {
         state.set_installed(&manifest).unwrap();
@@ -257,11 +257,11 @@ fn interrupted_install_completes_at_next_start() {
         let staged = stage_all(&to, &from);
         crash_in_install(to, staged, &BTreeSet::new(), LogIndex::new(90), steps);
         let to = open(dirs[1].path());
-        let begun = steps > 0;
-        assert_eq!(chunks(&to), if begun { source } else { before }, "{steps} steps");
-        let applied = LogIndex::new(if begun { 90 } else { 20 });
+        let started = steps > 0;
+        assert_eq!(chunks(&to), if started { source } else { before }, "{steps} steps");
+        let applied = LogIndex::new(if started { 90 } else { 20 });
         assert_eq!(to.state().durable_applied(GROUP), Some(applied));
-        assert_eq!(incoming(dirs[1].path()), usize::from(!begun));
+        assert_eq!(incoming(dirs[1].path()), usize::from(!started));
     }
 }
 
@@ -360,7 +360,7 @@ fn install_fails_if_kept_state_was_lost() {
     fill(&from, &[1], 40);
     let mut staged = stage_all(&to, &from);
     let (begin, _) = crate::storage::keys::batches_of(ShardId::new(1));
-    staged.kept = vec![Stretch {
+    staged.kept = vec![ExportRange {
         from: ExportPosition::new(Family::Batches, begin),
         to: None,
     }];
@@ -383,7 +383,7 @@ fn corrupt_or_foreign_records_are_rejected() {
     let mut damaged = source[0].to_vec();
     let middle = damaged.len() / 2;
     damaged[middle] ^= 1;
-    let refused = |chunks: &[Bytes]| matches!(stage(&to, &from, chunks), Err(StageError::Refused(_)));
+    let refused = |chunks: &[Bytes]| matches!(stage(&to, &from, chunks), Err(StageError::Rejected(_)));
     assert!(refused(&[damaged.into()]));
     assert!(refused(&[source[0].slice(..source[0].len() - 1)]));
     assert!(refused(&[source[0].clone(), source[0].clone()]), "out of order");
@@ -394,17 +394,17 @@ fn corrupt_or_foreign_records_are_rejected() {
         move || Ok(chunks.next())
     };
     let other = state.stage_group(GroupId::new(8), shards_of(&from), all());
-    assert!(matches!(other, Err(StageError::Refused(_))), "{other:?}");
+    assert!(matches!(other, Err(StageError::Rejected(_))), "{other:?}");
     let unknown = state.stage_group(GROUP, ExportedShards::new(), all());
-    assert!(matches!(unknown, Err(StageError::Refused(_))), "{unknown:?}");
+    assert!(matches!(unknown, Err(StageError::Rejected(_))), "{unknown:?}");
     let mut floors = shards_of(&from);
     for floors in floors.values_mut() {
         floors.batches = Sequence::new(1);
     }
     let floors = state.stage_group(GROUP, floors, all());
-    assert!(matches!(floors, Err(StageError::Refused(_))), "{floors:?}");
-    let ended = state.stage_group(GROUP, shards_of(&from), || Err("the sender has gone".into()));
-    assert!(matches!(ended, Err(StageError::Ended(_))), "{ended:?}");
+    assert!(matches!(floors, Err(StageError::Rejected(_))), "{floors:?}");
+    let ended = state.stage_group(GROUP, shards_of(&from), || Err(StageError::Interrupted));
+    assert!(matches!(ended, Err(StageError::Interrupted)), "{ended:?}");
 }
 
 #[test]

@@ -232,13 +232,13 @@ fn snapshot_is_incremental() {
     let dirs = dirs();
     let (history, from, to) = pair(&dirs, 11, 5);
     let mut staging = begin(&to, &from);
-    assert!(staging.has_something());
+    assert!(staging.has_local_data());
     let compared = compare(&mut staging, &from);
     assert_eq!(compared.wanted_bytes + compared.reused_bytes, total(&from));
     assert!(compared.wanted_bytes < total(&from) / 3, "{compared:?}");
     assert!(!staging.kept.is_empty(), "batches stay where they are");
     let received = receive(&mut staging, &from, &compared.wanted);
-    assert_eq!(received.again, []);
+    assert_eq!(received.resend, []);
     install(&to, complete(staging), history.ops.len());
     assert!(chunks(&to) == chunks(&from));
     to.compact_all_for_test();
@@ -324,9 +324,9 @@ fn interrupted_transfer_resumes() {
     let half = all.len() / 2;
     let mut some = all[..half].iter().cloned();
     let ended = staging.receive(&[ExportRange::everything()], || {
-        some.next().map(Some).ok_or("it broke off".into())
+        some.next().map(Some).ok_or(StageError::Interrupted)
     });
-    assert!(matches!(ended, Err(StageError::Ended(_))), "{ended:?}");
+    assert!(matches!(ended, Err(StageError::Interrupted)), "{ended:?}");
     let there: usize = all[..half].iter().map(|(_, data)| data.len()).sum();
     assert_eq!(staging.bytes(), there as u64, "everything received is kept");
     drop((staging, to));
@@ -349,7 +349,7 @@ fn only_corrupt_pieces_are_resent() {
     let dirs = dirs();
     let (history, from, to) = pair(&dirs, 16, 400);
     let mut staging = begin(&to, &from);
-    assert!(!staging.has_something());
+    assert!(!staging.has_local_data());
     let everything = [ExportRange::everything()];
     let mut all = wanted_chunks(&from, &everything);
     let count = all.len();
@@ -365,10 +365,10 @@ fn only_corrupt_pieces_are_resent() {
     }
     let mut all = all.into_iter();
     let received = staging.receive(&everything, || Ok(all.next())).unwrap();
-    assert_eq!(received.again.len(), 3, "two of the pieces are adjacent");
-    let again = wanted_chunks(&from, &received.again);
+    assert_eq!(received.resend.len(), 3, "two of the pieces are adjacent");
+    let again = wanted_chunks(&from, &received.resend);
     assert_eq!(again.iter().map(|(_, data)| data.len()).sum::<usize>(), bytes);
-    assert_eq!(receive(&mut staging, &from, &received.again).again, []);
+    assert_eq!(receive(&mut staging, &from, &received.resend).resend, []);
     install(&to, complete(staging), history.ops.len());
     assert!(chunks(&to) == chunks(&from));
 }
@@ -448,7 +448,7 @@ fn random_interruptions_converge_to_sender_state() {
                 from.reclaim_now().unwrap();
             }
             let mut staging = begin(&to, &from);
-            let mut wanted = vec![Stretch::everything()];
+            let mut wanted = vec![ExportRange::everything()];
             if staging.has_local_data() {
                 wanted = compare(&mut staging, &from).wanted;
             }
@@ -459,7 +459,7 @@ fn random_interruptions_converge_to_sender_state() {
             };
             let mut chunks_of = wanted_chunks(&from, &wanted).into_iter();
             let received = staging.receive(&wanted, || {
-                left = left.checked_sub(1).ok_or("it broke off")?;
+                left = left.checked_sub(1).ok_or(StageError::Interrupted)?;
                 Ok(chunks_of.next())
             });
             if received.is_err() {

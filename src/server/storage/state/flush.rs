@@ -1,0 +1,146 @@
+//! Flushing `state/`, which is the only way its contents become durable.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::watch;
+
+use super::StateDb;
+use crate::storage::engine;
+use crate::storage::error::StorageError;
+use crate::storage::format::record::frame;
+use crate::storage::keys::Key;
+use crate::storage::metric_names as names;
+
+/// Factor by which the flush interval grows while less than `flush_min_bytes` is dirty. Each flush creates a file, and
+/// a small amount of data pins only a small part of the log.
+const IDLE_INTERVALS: u32 = 60;
+
+/// Commands for the flusher thread.
+#[derive(Debug, Default)]
+struct Signal {
+    wanted: bool,
+    closing: bool,
+}
+
+/// Tracks unflushed writes, decides when a flush is due, and serializes flushes.
+pub(in crate::storage) struct FlushControl {
+    /// Bytes written since the last flush started.
+    dirty_bytes: AtomicUsize,
+    /// A flush is requested when this many bytes are dirty.
+    flush_at_bytes: usize,
+    /// Held during a flush. Contains the generation of the last flush.
+    running: Mutex<u64>,
+    completed: watch::Sender<u64>,
+    signal: Mutex<Signal>,
+    signal_changed: Condvar,
+}
+
+impl FlushControl {
+    pub(super) fn new(flush_at_bytes: usize) -> Self {
+        Self {
+            dirty_bytes: AtomicUsize::new(0),
+            flush_at_bytes,
+            running: Mutex::new(0),
+            completed: watch::Sender::new(0),
+            signal: Mutex::default(),
+            signal_changed: Condvar::new(),
+        }
+    }
+
+    /// Restores the generation that the previous run stored.
+    pub(super) fn set_generation(&self, generation: u64) {
+        *self.running.lock() = generation;
+    }
+
+    /// Accounts for a write, and wakes the flusher if the write buffer is now full.
+    pub(super) fn add_dirty(&self, bytes: usize) {
+        let before = self.dirty_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if before < self.flush_at_bytes && before + bytes >= self.flush_at_bytes {
+            self.signal.lock().wanted = true;
+            self.signal_changed.notify_all();
+        }
+    }
+
+    fn dirty_bytes(&self) -> usize {
+        self.dirty_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Blocks until a flush is due by size, or by time since `last_flush`. Returns `false` on shutdown.
+    pub fn wait_until_due(&self, last_flush: Instant, interval: Duration, min_bytes: usize) -> bool {
+        loop {
+            let mut signal = self.signal.lock();
+            if !signal.closing && !signal.wanted {
+                self.signal_changed.wait_for(&mut signal, interval);
+            }
+            if signal.closing {
+                return false;
+            }
+            let dirty = self.dirty_bytes();
+            let delay = if dirty >= min_bytes {
+                interval
+            } else {
+                interval * IDLE_INTERVALS
+            };
+            if signal.wanted || (dirty > 0 && last_flush.elapsed() >= delay) {
+                signal.wanted = false;
+                return true;
+            }
+        }
+    }
+
+    /// Stops the flusher thread.
+    pub fn close(&self) {
+        self.signal.lock().closing = true;
+        self.signal_changed.notify_all();
+    }
+}
+
+impl StateDb {
+    /// Makes all previous writes durable. Blocks, so do not call it from an async task.
+    ///
+    /// The applied indexes and floors are captured before the flush and published as durable after it.
+    pub fn flush(&self) -> Result<(), StorageError> {
+        let inner = &*self.0;
+        let mut generation = inner.flush.running.lock();
+        inner.shared.check()?;
+        let started = Instant::now();
+        let applied = inner.applied.lock().clone();
+        let floors = inner.floors.capture();
+        inner.flush.dirty_bytes.store(0, Ordering::Relaxed);
+        *generation += 1;
+        // Write a record first. With an empty write buffer, RocksDB could return while an earlier flush is still
+        // running.
+        let key = Key::Flush.encode();
+        let value = frame(&key, 8, |out| out.extend_from_slice(&generation.to_le_bytes()));
+        let families = [inner.index(), inner.batches()];
+        inner
+            .db
+            .put_opt(&key, value, &engine::unlogged())
+            .and_then(|()| inner.db.flush_cfs_opt(&families, &rocksdb::FlushOptions::default()))
+            .map_err(|e| inner.shared.poison("flushing state/", e))?;
+        inner.floors.mark_durable(floors);
+        *inner.durable_applied.write() = applied;
+        metrics::histogram!(names::STATE_FLUSH_SECONDS).record(started.elapsed());
+        inner.flush.completed.send_replace(*generation);
+        Ok(())
+    }
+
+    /// Returns a channel that is notified after each flush, when `durable_applied` may have advanced.
+    pub fn flush_generation(&self) -> watch::Receiver<u64> {
+        self.0.flush.completed.subscribe()
+    }
+
+    /// Returns the number of bytes written since the last flush started.
+    pub fn dirty_bytes(&self) -> usize {
+        self.0.flush.dirty_bytes()
+    }
+
+    /// Returns whether writes are at risk of stalling, because the second write buffer is filling while the first is
+    /// being flushed. Once both are full, every write blocks.
+    pub fn may_stall(&self) -> bool {
+        let flush = &self.0.flush;
+        flush.dirty_bytes() >= flush.flush_at_bytes / 4 && flush.running.is_locked()
+    }
+}
