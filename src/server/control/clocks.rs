@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Control;
+use super::local::LocalNode;
 use crate::base::alarms::AlarmKind;
 use crate::base::clock::{Agreement, Correction, DISAGREEMENT_US_MAX, PeerReading};
 use crate::model::NodeId;
@@ -31,9 +31,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
 const NO_MAJORITY_ALARM_DELAY: Duration = Duration::from_secs(60);
 
 /// Compares this node's clock with those of its peers until cancelled.
-pub(super) async fn compare(control: Arc<Control>, peers: Peers, token: CancellationToken) {
-    let mut changes = control.view.watch();
-    while control.view.cluster().is_none() {
+pub(super) async fn compare(local: Arc<LocalNode>, peers: Peers, token: CancellationToken) {
+    let mut changes = local.view.watch();
+    while local.view.cluster().is_none() {
         match token.run_until_cancelled(changes.changed()).await {
             Some(Ok(())) => {}
             Some(Err(_)) | None => return,
@@ -44,7 +44,7 @@ pub(super) async fn compare(control: Arc<Control>, peers: Peers, token: Cancella
     let mut legacy_nodes = BTreeSet::new();
     loop {
         connected.borrow_and_update();
-        let round = control.compare_once(&peers, &mut legacy_nodes, begun);
+        let round = local.compare_once(&peers, &mut legacy_nodes, begun);
         let pause = match token.run_until_cancelled(round).await {
             None => return,
             Some(Agreement::Unknown) => FAST_POLL_INTERVAL,
@@ -61,7 +61,7 @@ pub(super) async fn compare(control: Arc<Control>, peers: Peers, token: Cancella
     }
 }
 
-impl Control {
+impl LocalNode {
     pub(super) fn clock_report(&self) -> pb::NodeClock {
         let own = self.clock.own_time();
         pb::NodeClock {

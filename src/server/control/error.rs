@@ -76,3 +76,7 @@ impl AdminError {
         Some(actual.get())
     }
 }
+
+pub(super) fn unexpected_response() -> AdminError {
+    AdminError::NotReady("the catalog returned an unexpected response to a command".into())
+}

@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use super::Control;
+use super::local::LocalNode;
 use crate::base::alarms::AlarmKind;
 use crate::raft::transport::Peers;
 use crate::wire::internal::v1::NodeState;
 
 /// Waits until the catalog or a peer reports that this node was removed, then raises the alarm.
-pub(super) async fn watch(control: Arc<Control>, peers: Peers, token: CancellationToken) {
-    let (mut changes, mut notified) = (control.view.watch(), peers.watch_removal());
+pub(super) async fn watch(local: Arc<LocalNode>, peers: Peers, token: CancellationToken) {
+    let (mut changes, mut notified) = (local.view.watch(), peers.watch_removal());
     loop {
         changes.borrow_and_update();
-        let known = control.view.node(control.facts.node);
+        let known = local.view.node(local.facts.node);
         if *notified.borrow_and_update() || known.is_some_and(|node| node.state() == NodeState::Removed) {
-            control.alarms.raise(
+            local.alarms.raise(
                 AlarmKind::Removed,
                 "this node was permanently removed from its cluster and serves no clients: stop it; to reuse the \
                  machine, start it with an empty data directory",

@@ -21,6 +21,25 @@ const FIRST_EPOCH: WriterEpoch = WriterEpoch {
     mark: 0,
 };
 
+/// The reason why a copy's role does not allow a transition.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FailoverError {
+    #[error("a promotion request to cluster {cluster:?} is pending")]
+    PromotionPending { cluster: String },
+    #[error("it is not a mirror")]
+    NotAMirror,
+    #[error("this cluster is already the writer")]
+    AlreadyWriter,
+    #[error("a failover to another cluster is in progress and should finish within seconds")]
+    InProgress,
+    #[error("it is a read-only stream of quarantined messages")]
+    Quarantined,
+    #[error("it is fenced and does not follow the writer, cluster {writer:?}: rejoin it first")]
+    Fenced { writer: String },
+    #[error("no other cluster is known to have become the writer")]
+    NoOtherWriter,
+}
+
 /// Returns the epoch of a copy. `None` represents the first epoch.
 pub fn epoch_of(epoch: Option<WriterEpoch>) -> WriterEpoch {
     epoch.unwrap_or(FIRST_EPOCH)
@@ -99,9 +118,11 @@ pub fn on_remote_state(
 }
 
 /// Fails if this mirror has a pending promotion. Changing its state could leave a granted stream without a writer.
-fn check_no_pending_promotion(own: &StreamCopy) -> Result<(), String> {
+fn check_no_pending_promotion(own: &StreamCopy) -> Result<(), FailoverError> {
     match own.role() == CopyRole::Mirror && own.hand_over != 0 {
-        true => Err(format!("a promotion request to cluster {:?} is pending", own.cluster)),
+        true => Err(FailoverError::PromotionPending {
+            cluster: own.cluster.clone(),
+        }),
         false => Ok(()),
     }
 }
@@ -110,7 +131,7 @@ fn check_no_pending_promotion(own: &StreamCopy) -> Result<(), String> {
 ///
 /// The epoch is lowered to the earliest one with the same number. If `cluster` is also a mirror, its next announcement
 /// then counts as later and redirects this mirror to the writer.
-pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, String> {
+pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, FailoverError> {
     match own.role() {
         CopyRole::Mirror if own.cluster == cluster => Ok(None),
         CopyRole::Mirror => {
@@ -124,14 +145,12 @@ pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, Str
                 ..own.clone()
             }))
         }
-        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced | CopyRole::Aside => {
-            Err("it is not a mirror".into())
-        }
+        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced | CopyRole::Aside => Err(FailoverError::NotAMirror),
     }
 }
 
 /// Makes this cluster the writer without the consent of the current writer.
-pub fn force_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
+pub fn force_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, FailoverError> {
     match own.role() {
         CopyRole::Mirror | CopyRole::Fenced => Ok(StreamCopy {
             role: CopyRole::Writer.into(),
@@ -145,16 +164,14 @@ pub fn force_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String
             hand_over: 0,
             ..own.clone()
         }),
-        CopyRole::Writer => Err("this cluster is already the writer".into()),
-        CopyRole::HandingOver => {
-            Err("a failover to another cluster is in progress and should finish within seconds".into())
-        }
-        CopyRole::Aside => Err("it is a read-only stream of quarantined messages".into()),
+        CopyRole::Writer => Err(FailoverError::AlreadyWriter),
+        CopyRole::HandingOver => Err(FailoverError::InProgress),
+        CopyRole::Aside => Err(FailoverError::Quarantined),
     }
 }
 
 /// Starts a planned promotion by recording a request to the current writer.
-pub fn request_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
+pub fn request_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, FailoverError> {
     match own.role() {
         // A repeated call keeps the token of the pending request.
         CopyRole::Mirror => Ok(StreamCopy {
@@ -162,10 +179,9 @@ pub fn request_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, Stri
             refused: String::new(),
             ..own.clone()
         }),
-        CopyRole::Fenced => Err(format!(
-            "it is fenced and does not follow the writer, cluster {:?}: rejoin it first",
-            own.cluster
-        )),
+        CopyRole::Fenced => Err(FailoverError::Fenced {
+            writer: own.cluster.clone(),
+        }),
         CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => force_promotion(own, mark),
     }
 }
@@ -295,7 +311,7 @@ pub fn abort_failover(own: &StreamCopy) -> Option<StreamCopy> {
 
 /// Turns a fenced copy into a mirror of the new writer. Also accepts a mirror, which may hold divergent messages that
 /// must be quarantined.
-pub fn rejoin(own: &StreamCopy) -> Result<StreamCopy, String> {
+pub fn rejoin(own: &StreamCopy) -> Result<StreamCopy, FailoverError> {
     check_no_pending_promotion(own)?;
     match own.role() {
         CopyRole::Fenced | CopyRole::Mirror => Ok(StreamCopy {
@@ -303,14 +319,12 @@ pub fn rejoin(own: &StreamCopy) -> Result<StreamCopy, String> {
             hand_over: 0,
             ..own.clone()
         }),
-        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => {
-            Err("no other cluster is known to have become the writer".into())
-        }
+        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => Err(FailoverError::NoOtherWriter),
     }
 }
 
 /// Turns a mirror into an independent stream.
-pub fn detach(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
+pub fn detach(own: &StreamCopy, mark: u64) -> Result<StreamCopy, FailoverError> {
     check_no_pending_promotion(own)?;
     match own.role() {
         CopyRole::Mirror | CopyRole::Fenced => {
@@ -320,7 +334,7 @@ pub fn detach(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
                 ..forced
             })
         }
-        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => Err("it is not a mirror".into()),
+        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => Err(FailoverError::NotAMirror),
     }
 }
 

@@ -61,7 +61,7 @@ impl HintsKeeper {
             if view.cluster().is_some() {
                 let now = routes(&view);
                 if published.as_ref() != Some(&now) {
-                    self.learn(&view);
+                    self.update_from_view(&view);
                     let (nodes, replicas) = now.clone();
                     map.replace(nodes, replicas);
                     published = Some(now);

@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
+use super::streams::{StreamAdmin, stream_of};
 use super::view::StreamView;
-use super::{AdminError, Control, stream_of, unexpected_response};
+use super::{AdminError, unexpected_response};
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::StreamId;
 use crate::wire::internal as pb;
@@ -36,7 +37,7 @@ pub fn localize_sources(theirs: &v1::StreamSpec, (other, own): (&str, &str)) -> 
     named.filter(is_other).collect()
 }
 
-impl Control {
+impl StreamAdmin {
     /// Creates a mirror of another cluster's stream and waits until its shards exist. `spec` must be normalised. The
     /// flag is true if the mirror already existed.
     pub async fn create_mirror(
@@ -46,7 +47,7 @@ impl Control {
         copy: pb::StreamCopy,
         request_id: String,
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
-        if self.view.feature_level() < 2 {
+        if self.local.view.feature_level() < 2 {
             let what = "mirrors require every node to be upgraded to this version; `mainstem cluster info` lists the \
                 nodes that are not";
             return Err(AdminError::NotReady(what.into()));
@@ -58,7 +59,7 @@ impl Control {
             copy: Some(copy),
             ..pb::CreateStream::default()
         };
-        let outcome = self.propose_meta(request_id, Op::CreateStream(create)).await?;
+        let outcome = self.catalog.propose_meta(request_id, Op::CreateStream(create)).await?;
         let existed = matches!(outcome, MetaOutcome::StreamExisted(_));
         let is_created = |stream: &StreamView| stream.state != v1::StreamState::Creating;
         Ok((
@@ -75,8 +76,8 @@ impl Control {
         decide: impl Fn(&pb::StreamCopy) -> Result<Option<pb::StreamCopy>, E>,
     ) -> Result<Result<Option<Arc<StreamView>>, E>, AdminError> {
         for _ in 0..MAX_ATTEMPTS {
-            self.barrier().await?;
-            let Some(now) = self.view.stream_by_id(stream) else {
+            self.catalog.barrier().await?;
+            let Some(now) = self.local.view.stream_by_id(stream) else {
                 return Err(AdminError::NotReady("the stream no longer exists".into()));
             };
             let copy = match decide(&now.copy.clone().unwrap_or_default()) {
@@ -89,8 +90,8 @@ impl Control {
                 base_revision: now.revision.get(),
                 copy: Some(copy),
             };
-            let outcome = self.propose_meta(String::new(), Op::SetCopy(set)).await?;
-            if matches!(outcome, MetaOutcome::Refused(MetaRefusal::RevisionMismatch { .. })) {
+            let outcome = self.catalog.propose_meta(String::new(), Op::SetCopy(set)).await?;
+            if matches!(outcome, MetaOutcome::Rejected(MetaRejection::RevisionMismatch { .. })) {
                 continue;
             }
             let (namespace, name) = now.key();
@@ -119,7 +120,7 @@ impl Control {
             copy: Some(copy),
             ..pb::SetAside::default()
         };
-        let outcome = self.propose_meta(String::new(), Op::SetAside(set)).await?;
+        let outcome = self.catalog.propose_meta(String::new(), Op::SetAside(set)).await?;
         let (namespace, name) = stream.key();
         let is_created = |stream: &StreamView| stream.state != v1::StreamState::Creating;
         self.wait_for_outcome(&namespace, &name, outcome, is_created).await
@@ -154,7 +155,11 @@ impl Control {
             stream_id: stream.id.to_string(),
             ..pb::UpdateStream::default()
         };
-        match stream_of(self.propose_meta(String::new(), Op::UpdateStream(update)).await?) {
+        match stream_of(
+            self.catalog
+                .propose_meta(String::new(), Op::UpdateStream(update))
+                .await?,
+        ) {
             Ok(_) => Ok(()),
             Err(Some(refusal)) => Err(AdminError::Refused(refusal)),
             Err(None) => Err(unexpected_response()),

@@ -3,7 +3,7 @@
 //! A rescue can roll the catalog back to an older state. Data created after that state is missing from the catalog, but
 //! must not be deleted.
 
-use super::Control;
+use super::local::LocalNode;
 use super::reconcile::is_member;
 use super::view::MovingShard;
 use crate::machine::ShardMachine;
@@ -11,7 +11,7 @@ use crate::model::{GroupId, ReplicaId, ShardId};
 use crate::raft::Group;
 use crate::storage::StorageError;
 
-impl Control {
+impl LocalNode {
     /// Returns true if the replica may have been added by a change that a rescue rolled back. The entries that the
     /// rescue commits may have reassigned its id to another replica.
     pub(super) fn is_forgotten_replica(&self, group: GroupId, replica: ReplicaId) -> bool {
@@ -35,7 +35,7 @@ impl Control {
         // either been applied or never will be.
         let is_current = self
             .groups
-            .is(GroupId::new(on.moving.to_group), Group::has_applied_current_term);
+            .check(GroupId::new(on.moving.to_group), Group::has_applied_current_term);
         !(is_current && self.is_adopted(on) == Some(false))
     }
 
@@ -60,7 +60,7 @@ impl Control {
         if self.view.cluster().is_none_or(|cluster| cluster.skipped.is_empty()) {
             return Ok(Vec::new());
         }
-        let mut kept = self.groups.left_here();
+        let mut kept = self.groups.stored_replicas();
         kept.retain(|(group, owner)| {
             owner.is_some_and(|owner| !is_member(self, *group, owner) && self.is_forgotten_replica(*group, owner))
         });

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::clocks;
-use super::executor::{self, AbsentShards, Comparisons, GroupTaskState, Liveness};
+use super::catalog::Catalog;
+use super::executor::{self, Executor, GroupTasks, PingHandler};
+use super::local::LocalNode;
 use super::view::View;
-use super::{AdminError, Control, catalog, eviction, reconcile, version};
+use super::{AdminError, Control, StreamAdmin, clocks, eviction, peer_service, reconcile, version};
 use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
 use crate::base::tasks::Tasks;
@@ -110,18 +112,23 @@ impl Control {
         facts: NodeIdentity,
         peers: Option<Peers>,
     ) -> Arc<Self> {
-        Arc::new(Self {
+        let local = Arc::new(LocalNode {
             view,
             groups,
             clock,
             alarms,
             facts,
             peers,
-            liveness: Liveness::default(),
-            orders: GroupTaskState::default(),
-            comparisons: Comparisons::default(),
-            gone: AbsentShards::default(),
-            stopping: Default::default(),
+            stopping: AtomicBool::new(false),
+        });
+        let catalog = Arc::new(Catalog::new(local.clone()));
+        let group_tasks = Arc::new(GroupTasks::new(local.clone(), catalog.clone()));
+        Arc::new(Self {
+            streams: StreamAdmin::new(local.clone(), catalog.clone()),
+            pings: PingHandler::new(local.clone(), catalog.clone(), group_tasks.clone()),
+            local,
+            catalog,
+            group_tasks,
         })
     }
 
@@ -132,7 +139,7 @@ impl Control {
     /// catalog's quorum.
     pub async fn start(self: &Arc<Self>, meta_start: Option<MetaStart>, tasks: &Tasks) -> Result<(), AdminError> {
         match meta_start {
-            None => self.start_alone().await?,
+            None => self.start_standalone().await?,
             Some(start) => self.start_with_peers(start, tasks).await?,
         }
         tasks.spawn_vital("reconciler", reconcile::run(self.clone(), tasks.token()));
@@ -141,71 +148,72 @@ impl Control {
 
     async fn start_standalone(&self) -> Result<(), AdminError> {
         // The founder's catalog replica is always replica 1.
-        let meta = self.groups.start(GroupId::META, ReplicaId::new(1)).await?;
+        let meta = self.local.groups.start(GroupId::META, ReplicaId::new(1)).await?;
         meta.wait_ready(START_TIMEOUT).await?;
         self.found_cluster(uuid::Uuid::now_v7().simple().to_string(), None)
             .await?;
         self.register_as_leader().await?;
         version::raise(self).await;
         self.start_groups(true).await?;
-        for group in self.groups.all() {
+        for group in self.local.groups.all() {
             group.wait_ready(START_TIMEOUT).await?;
         }
         Ok(())
     }
 
     async fn start_with_peers(self: &Arc<Self>, start: MetaStart, tasks: &Tasks) -> Result<(), AdminError> {
-        catalog::serve(self, &start.peers);
+        peer_service::serve(self, &start.peers);
         tasks.spawn_vital(
             "clocks",
-            clocks::compare(self.clone(), start.peers.clone(), tasks.token()),
+            clocks::compare(self.local.clone(), start.peers.clone(), tasks.token()),
         );
-        let watch = eviction::watch(self.clone(), start.peers.clone(), tasks.token());
+        let watch = eviction::watch(self.local.clone(), start.peers.clone(), tasks.token());
         tasks.spawn("removal", watch);
         // The hints file may name an older replica than the one on disk.
-        let replica = self.groups.owner(GroupId::META).unwrap_or(start.replica);
+        let replica = self.local.groups.owner(GroupId::META).unwrap_or(start.replica);
         // A replacement for the first replica must join the group, even though the hints mark this node as the founder.
-        let is_first = replica.get() == FIRST_META_REPLICA && !self.groups.never_runs(GroupId::META, replica);
+        let is_first =
+            replica.get() == FIRST_META_REPLICA && !self.local.groups.needs_replacement(GroupId::META, replica);
         let founds = start.founder && is_first;
         let origin = match founds {
             true => StartMode::Bootstrap([replica].into()),
             // Joining has no effect if the log already has entries.
             false => StartMode::Join,
         };
-        let damage = self.groups.damage_found();
-        let started = self.groups.start_as(GroupId::META, replica, origin).await;
-        if founds && self.view.cluster().is_none() {
+        let damage = self.local.groups.damage_found();
+        let started = self.local.groups.start_as(GroupId::META, replica, origin).await;
+        if founds && self.local.view.cluster().is_none() {
             started?.wait_ready(START_TIMEOUT).await?;
             let settings = pb::ClusterSettings {
-                replace_after_us: u64::try_from(self.facts.replace_after.as_micros()).unwrap_or(u64::MAX),
+                replace_after_us: u64::try_from(self.local.facts.replace_after.as_micros()).unwrap_or(u64::MAX),
                 ..pb::ClusterSettings::default()
             };
             self.found_cluster(start.cluster_id, Some(settings)).await?;
-            self.register_here().await?;
+            self.register_as_leader().await?;
             // A new cluster starts at the highest version that its founder supports.
             version::raise(self).await;
         } else if let Err(error) = started {
-            if self.groups.damage_found() > damage {
+            if self.local.groups.damage_found() > damage {
                 return Err(error.into());
             }
             // Start the other known groups anyway. This replica is retried or replaced later.
             tracing::error!(%replica, %error, "cannot start this node's catalog replica");
         }
         tasks.spawn("registration", register(self.clone(), tasks.token()));
-        let (mut changes, begun) = (self.view.watch(), tokio::time::Instant::now());
+        let (mut changes, begun) = (self.local.view.watch(), tokio::time::Instant::now());
         // Check the deadline only between iterations, so that starting a replica is never cancelled halfway.
-        while self.view.cluster().is_none() && begun.elapsed() < START_TIMEOUT {
-            self.keep_meta().await;
+        while self.local.view.cluster().is_none() && begun.elapsed() < START_TIMEOUT {
+            self.ensure_catalog_replica().await;
             // Poll again after a change or after the interval.
             let _ = tokio::time::timeout(CATALOG_POLL_INTERVAL, changes.changed()).await;
         }
-        if self.view.cluster().is_none() {
+        if self.local.view.cluster().is_none() {
             tracing::warn!(
                 "this node has not received the catalog from its cluster yet and serves no requests until it does"
             );
         }
         self.start_groups(true).await?;
-        let all = self.groups.all();
+        let all = self.local.groups.all();
         let leaders_known = futures_util::future::join_all(all.iter().map(|group| async move {
             let mut leader = group.watch_leader();
             // An error means that the replica has stopped, which is reported elsewhere.
@@ -218,34 +226,36 @@ impl Control {
             tracing::warn!("some Raft groups on this node have no leader yet");
         }
         tasks.spawn_vital("cluster version", version::run(self.clone(), tasks.token()));
-        tasks.spawn_vital("executor", executor::run_planner(self.clone(), tasks.token()));
-        tasks.spawn_vital("group duties", executor::run_group_tasks(self.clone(), tasks.token()));
-        let cut_off = executor::watch_for_partition(self.clone(), tasks.token());
-        tasks.spawn_vital("cut off", cut_off);
+        let executor = Executor::new(self.local.clone(), self.catalog.clone());
+        tasks.spawn_vital("executor", executor.run(tasks.token()));
+        tasks.spawn_vital("group tasks", self.group_tasks.clone().run(tasks.token()));
+        let partition = executor::watch_for_partition(self.group_tasks.clone(), tasks.token());
+        tasks.spawn_vital("partition check", partition);
         Ok(())
     }
 
     async fn found_cluster(&self, cluster_id: String, settings: Option<pb::ClusterSettings>) -> Result<(), AdminError> {
-        if self.view.cluster().is_some() {
+        if self.local.view.cluster().is_some() {
             return Ok(());
         }
-        self.propose_meta(
-            String::new(),
-            pb::meta_command::Op::InitCluster(pb::InitCluster {
-                cluster_id,
-                cluster_name: self.facts.cluster_name.clone(),
-                pool_groups: self.facts.pool_groups,
-                settings,
-            }),
-        )
-        .await?;
+        self.catalog
+            .propose_meta(
+                String::new(),
+                pb::meta_command::Op::InitCluster(pb::InitCluster {
+                    cluster_id,
+                    cluster_name: self.local.facts.cluster_name.clone(),
+                    pool_groups: self.local.facts.pool_groups,
+                    settings,
+                }),
+            )
+            .await?;
         Ok(())
     }
 
     /// Registers this node in the catalog. This node must be the catalog leader.
     async fn register_as_leader(&self) -> Result<(), AdminError> {
-        let op = pb::meta_command::Op::JoinNode(self.facts.join_node());
-        if let MetaOutcome::Rejected(refusal) = self.propose_meta(String::new(), op).await? {
+        let op = pb::meta_command::Op::JoinNode(self.local.facts.join_node());
+        if let MetaOutcome::Rejected(refusal) = self.catalog.propose_meta(String::new(), op).await? {
             return Err(AdminError::Refused(refusal));
         }
         Ok(())
@@ -258,34 +268,38 @@ impl Control {
     /// deleted.
     pub(super) async fn ensure_catalog_replica(&self) {
         let id = GroupId::META;
-        let known = self.view.node(self.facts.node).map(|node| node.meta_replica_id);
-        let wanted = self.liveness.own_meta().max(ReplicaId::new(known.unwrap_or(0)));
-        let former = self.groups.owner(id);
+        let known = self
+            .local
+            .view
+            .node(self.local.facts.node)
+            .map(|node| node.meta_replica_id);
+        let wanted = self.catalog.liveness.own_meta().max(ReplicaId::new(known.unwrap_or(0)));
+        let former = self.local.groups.owner(id);
         let Some(replica) = former.max(Some(wanted)).filter(|replica| replica.get() != 0) else {
             return;
         };
         if let Some(former) = former.filter(|former| *former < wanted) {
             // A replica that is still in contact with the group is notified of its removal and stops on its own.
-            let running = self.groups.get(id).filter(|meta| meta.fault().is_none());
+            let running = self.local.groups.get(id).filter(|meta| meta.fault().is_none());
             if running.is_some_and(|meta| !has_lost_leader_contact(&meta)) {
                 return;
             }
             // The others may have no leader because they need this replica's vote. Wait until a leader confirms that it
             // has none. Leaders at cluster version 1 do not send this confirmation.
-            if self.view.feature_level() >= 2 && !self.liveness.has_no_vote(former) {
+            if self.local.view.feature_level() >= 2 && !self.catalog.liveness.has_no_vote(former) {
                 return;
             }
             tracing::warn!(%replica, "replacing this node's catalog replica");
-            if let Err(error) = self.groups.clear_out(id).await {
+            if let Err(error) = self.local.groups.delete_replica(id).await {
                 tracing::warn!(%error, "cannot delete the data of the previous catalog replica yet");
                 return;
             }
-        } else if known == Some(0) || !self.groups.may_start(id) {
+        } else if known == Some(0) || !self.local.groups.may_start(id) {
             // Either the node was removed and has no replica, or the replica is running or waiting for its restart
             // delay.
             return;
         }
-        if let Err(error) = self.groups.start_as(id, replica, StartMode::Join).await {
+        if let Err(error) = self.local.groups.start_as(id, replica, StartMode::Join).await {
             tracing::warn!(%replica, %error, "cannot start this node's catalog replica");
         }
     }
@@ -293,26 +307,31 @@ impl Control {
     /// Starts every group that has a replica on this node and is not running. If `start` is true, the node itself is
     /// starting, and corrupt data is a fatal error.
     pub(super) async fn start_groups(&self, start: bool) -> Result<(), ProposeError> {
-        for place in self.view.groups() {
+        for place in self.local.view.groups() {
             for (replica, node) in &place.replicas {
-                if *node != self.facts.node || !self.groups.may_start(place.group) {
+                if *node != self.local.facts.node || !self.local.groups.may_start(place.group) {
                     continue;
                 }
-                if self.peers.is_none() {
-                    self.groups.start(place.group, *replica).await?;
-                } else if self.groups.is_other(place.group, *replica) {
+                if self.local.peers.is_none() {
+                    self.local.groups.start(place.group, *replica).await?;
+                } else if self.local.groups.has_foreign_data(place.group, *replica) {
                     // The reconciler deletes the previous replica's data once the catalog shows its removal.
                     tracing::debug!(group = %place.group, %replica, "waiting for the previous replica's data to be deleted");
                 } else {
                     let origin = self.origin(place.group, *replica);
-                    let floor = self.view.group_record(place.group).map_or(0, |record| record.log_floor);
-                    let damage = self.groups.damage_found();
+                    let floor = self
+                        .local
+                        .view
+                        .group_record(place.group)
+                        .map_or(0, |record| record.log_floor);
+                    let damage = self.local.groups.damage_found();
                     let started = self
+                        .local
                         .groups
                         .start_at(place.group, *replica, origin, LogIndex::new(floor))
                         .await;
                     if let Err(error) = started {
-                        if start && self.groups.damage_found() > damage {
+                        if start && self.local.groups.damage_found() > damage {
                             return Err(error);
                         }
                         // Start the other groups anyway.
@@ -327,7 +346,7 @@ impl Control {
     /// Decides how a replica starts. The initial voters of a new group bootstrap it together. A replica added to an
     /// existing group starts empty and joins.
     fn origin(&self, group: GroupId, replica: ReplicaId) -> StartMode {
-        let Some(record) = self.view.group_record(group) else {
+        let Some(record) = self.local.view.group_record(group) else {
             return StartMode::Join;
         };
         let voters = voters_of(&record).map(|replica| ReplicaId::new(replica.replica_id));
@@ -350,12 +369,14 @@ fn has_lost_leader_contact(replica: &Group) -> bool {
 async fn register(control: Arc<Control>, token: CancellationToken) {
     let mut last = String::new();
     loop {
-        let known = control.view.node(control.facts.node);
-        if known.is_some_and(|known| control.facts.is_registered(&known)) {
+        let known = control.local.view.node(control.local.facts.node);
+        if known.is_some_and(|known| control.local.facts.is_registered(&known)) {
             return;
         }
-        let op = pb::meta_command::Op::JoinNode(control.facts.join_node());
-        let outcome = token.run_until_cancelled(control.propose_meta(String::new(), op)).await;
+        let op = pb::meta_command::Op::JoinNode(control.local.facts.join_node());
+        let outcome = token
+            .run_until_cancelled(control.catalog.propose_meta(String::new(), op))
+            .await;
         let pause = match outcome {
             None => return,
             Some(Ok(MetaOutcome::NodeRegistered { .. })) => return,

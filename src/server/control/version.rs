@@ -31,13 +31,17 @@ pub(super) fn supported_versions(nodes: &[pb::NodeRecord]) -> (u32, u32) {
 
 /// Activates the highest version that all nodes support, if it is above the current one.
 pub(super) async fn raise(control: &Control) {
-    let now = control.view.cluster().map(|cluster| cluster.cluster_version.max(1));
-    let (all, _) = supported_versions(&control.view.nodes());
+    let now = control
+        .local
+        .view
+        .cluster()
+        .map(|cluster| cluster.cluster_version.max(1));
+    let (all, _) = supported_versions(&control.local.view.nodes());
     if now.is_none_or(|now| all <= now) {
         return;
     }
     let op = pb::meta_command::Op::SetClusterVersion(pb::SetClusterVersion { version: all });
-    if control.try_propose("raising the cluster version", op).await {
+    if control.catalog.try_propose("raising the cluster version", op).await {
         tracing::info!(
             version = all,
             "all nodes support this cluster version; it is now active"
@@ -47,10 +51,15 @@ pub(super) async fn raise(control: &Control) {
 
 /// Raises the version whenever possible while this node leads the catalog. Runs until cancelled.
 pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
-    let mut changes = control.view.watch();
+    let mut changes = control.local.view.watch();
     loop {
         changes.borrow_and_update();
-        if control.groups.get(GroupId::META).is_some_and(|meta| meta.leads()) {
+        if control
+            .local
+            .groups
+            .get(GroupId::META)
+            .is_some_and(|meta| meta.is_leader())
+        {
             raise(&control).await;
         }
         // Node changes wake this task through the catalog. A leader change does not, hence the timeout.
@@ -76,8 +85,11 @@ mod tests {
             .into(),
             ..pb::NodeRecord::default()
         };
-        assert_eq!(known(&[]), (1, 1));
-        assert_eq!(known(&[node(0, false), node(3, false)]), (1, 3));
-        assert_eq!(known(&[node(2, false), node(3, false), node(1, true)]), (2, 3));
+        assert_eq!(supported_versions(&[]), (1, 1));
+        assert_eq!(supported_versions(&[node(0, false), node(3, false)]), (1, 3));
+        assert_eq!(
+            supported_versions(&[node(2, false), node(3, false), node(1, true)]),
+            (2, 3)
+        );
     }
 }

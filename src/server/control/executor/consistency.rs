@@ -8,6 +8,7 @@
 //! majority on every shard, because a rebuilt replica receives its whole state from the leader.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -15,9 +16,11 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::TRANSFER_TIMEOUT;
+use super::shard_moves::MoveBlocker;
 use crate::base::abbreviate_list;
 use crate::base::alarms::AlarmKind;
-use crate::control::Control;
+use crate::control::catalog::Catalog;
+use crate::control::local::LocalNode;
 use crate::machine::GroupOutcome;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId};
 use crate::raft::transport::PeerMethod;
@@ -43,10 +46,6 @@ const MAX_LISTED_SHARDS: usize = 5;
 
 /// The digests that each replica returned, one for each compared shard.
 type Digests = BTreeMap<ReplicaId, Vec<u64>>;
-
-/// Progress of the comparison of each locally led group.
-#[derive(Default)]
-pub struct Comparisons(Mutex<HashMap<GroupId, Comparison>>);
 
 /// One leader's comparison of one group. It restarts when the group's membership epoch changes.
 struct Comparison {
@@ -134,16 +133,34 @@ fn describe_divergent_shards(compared: &[ShardId], answers: &Digests) -> String 
     abbreviate_list(found.iter(), MAX_LISTED_SHARDS)
 }
 
-impl Control {
+/// Compares the replicas of locally led groups, and serves the comparisons of other leaders.
+pub(super) struct ConsistencyChecker {
+    local: Arc<LocalNode>,
+    catalog: Arc<Catalog>,
+    comparisons: Mutex<HashMap<GroupId, Comparison>>,
+}
+
+impl ConsistencyChecker {
+    pub(super) fn new(local: Arc<LocalNode>, catalog: Arc<Catalog>) -> Self {
+        Self {
+            local,
+            catalog,
+            comparisons: Mutex::default(),
+        }
+    }
+
     /// Returns `Some` if the group is due for a comparison and all its replicas are available. The value is true if a
     /// shard move is waiting for the comparison.
     pub(super) fn comparison_due(&self, group: &Group, current: &BTreeSet<ReplicaId>) -> Option<bool> {
-        let record = self.view.group_record(group.id)?;
-        if self.peers.is_none() || record.replicas.len() < 2 || self.view.feature_level() < MIN_FEATURE_LEVEL {
+        let record = self.local.view.group_record(group.id)?;
+        if self.local.peers.is_none()
+            || record.replicas.len() < 2
+            || self.local.view.feature_level() < MIN_FEATURE_LEVEL
+        {
             return None;
         }
         let urgent = {
-            let mut all = self.comparisons.0.lock();
+            let mut all = self.comparisons.lock();
             let known = all.entry(group.id).or_insert_with(|| Comparison::new(record.epoch));
             if known.epoch != record.epoch {
                 *known = Comparison::new(record.epoch);
@@ -160,35 +177,37 @@ impl Control {
 
     /// Returns true if no membership change is in progress and no shard move has passed the planning step.
     fn may_compare(&self, group: GroupId, record: &pb::GroupRecord) -> bool {
-        let moves = self.view.moves_of(group);
+        let moves = self.local.view.moves_of(group);
         record.change.is_none() && moves.iter().all(|on| on.moving.step() == MoveStep::Planned)
     }
 
     /// Discards the comparison of a group that this node no longer leads. The new leader starts its own.
     pub(super) fn stop_comparing(&self, group: GroupId) {
-        if self.comparisons.0.lock().remove(&group).is_some() {
-            self.alarms.clear_for(AlarmKind::ReplicasDiffer, &group.to_string());
+        if self.comparisons.lock().remove(&group).is_some() {
+            self.local
+                .alarms
+                .clear_for(AlarmKind::ReplicasDiffer, &group.to_string());
         }
     }
 
     /// Discards the comparisons of groups that no longer run on this node.
     pub(super) fn prune_comparisons(&self) {
-        let is_gone = |group: &&GroupId| self.groups.get(**group).is_none();
-        let gone: Vec<GroupId> = self.comparisons.0.lock().keys().filter(is_gone).copied().collect();
+        let is_gone = |group: &&GroupId| self.local.groups.get(**group).is_none();
+        let gone: Vec<GroupId> = self.comparisons.lock().keys().filter(is_gone).copied().collect();
         gone.into_iter().for_each(|group| self.stop_comparing(group));
     }
 
     fn with_comparison<T>(&self, group: GroupId, f: impl FnOnce(&mut Comparison) -> T) -> Option<T> {
-        self.comparisons.0.lock().get_mut(&group).map(f)
+        self.comparisons.lock().get_mut(&group).map(f)
     }
 
     /// Compares the next batch of shards, and acts on the result after the last batch.
     pub(super) async fn compare(&self, group: &Group) -> Result<(), ProposeError> {
-        let Some(record) = self.view.group_record(group.id) else {
+        let Some(record) = self.local.view.group_record(group.id) else {
             return Ok(());
         };
         let all = || {
-            let here = self.groups.directory().all();
+            let here = self.local.groups.directory().all();
             let ours = here.iter().filter(|handle| handle.group() == group.id);
             ours.map(|handle| handle.shard).collect()
         };
@@ -207,8 +226,13 @@ impl Control {
             return Ok(());
         };
         let finished = self.with_comparison(group.id, |known| {
-            let done = known.note(shards, answers);
-            done.then(|| (std::mem::take(&mut known.compared), std::mem::take(&mut known.answers)))
+            let done = known.record(shards, answers);
+            done.then(|| {
+                (
+                    std::mem::take(&mut known.compared),
+                    std::mem::take(&mut known.digests_by_replica),
+                )
+            })
         });
         let Some((compared, mut answers)) = finished.flatten() else {
             return Ok(());
@@ -218,7 +242,7 @@ impl Control {
         let subject = group.id.to_string();
         match evaluate_digests(&group.members().voters, &answers) {
             Verdict::Equal => {
-                self.alarms.clear_for(AlarmKind::ReplicasDiffer, &subject);
+                self.local.alarms.clear_for(AlarmKind::ReplicasDiffer, &subject);
                 self.with_comparison(group.id, over);
             }
             Verdict::Undecided => {
@@ -229,7 +253,7 @@ impl Control {
                      shards cannot be moved; see docs/operate/recovery.md",
                     group.id
                 );
-                self.alarms.raise_for(AlarmKind::ReplicasDiffer, &subject, reason);
+                self.local.alarms.raise_for(AlarmKind::ReplicasDiffer, &subject, reason);
                 self.with_comparison(group.id, over);
                 self.with_comparison(group.id, |known| known.undecided = true);
             }
@@ -274,10 +298,10 @@ impl Control {
         }
         let purged = self.purge_logs(group, good, index).await;
         let is_as_before = || {
-            let now = self.view.group_record(group.id);
+            let now = self.local.view.group_record(group.id);
             now.is_some_and(|now| now.epoch == record.epoch && self.may_compare(group.id, &now))
         };
-        if !purged || self.barrier().await.is_err() || !is_as_before() || !group.is_leader() {
+        if !purged || self.catalog.barrier().await.is_err() || !is_as_before() || !group.is_leader() {
             tracing::info!(group = %group.id, "postponing the rebuild of a diverged replica: the other replicas are not ready");
             return;
         }
@@ -308,31 +332,29 @@ impl Control {
         &self,
         group: &Group,
         shard: ShardId,
-    ) -> Result<Result<(), String>, ProposeError> {
+    ) -> Result<Result<(), MoveBlocker>, ProposeError> {
         let Some(record) = self
+            .local
             .view
             .group_record(group.id)
-            .filter(|_| self.view.feature_level() >= MIN_FEATURE_LEVEL)
+            .filter(|_| self.local.view.feature_level() >= MIN_FEATURE_LEVEL)
         else {
             return Ok(Ok(()));
         };
         let (_, answers) = self.collect_digests(group, &record, &[shard]).await?;
         let Some(answers) = answers else {
-            return Ok(Err(format!(
-                "not every replica of {} has returned its digest",
-                group.id
-            )));
+            return Ok(Err(MoveBlocker::MissingDigest { group: group.id }));
         };
         if evaluate_digests(&group.members().voters, &answers) == Verdict::Equal {
             return Ok(Ok(()));
         }
         self.with_comparison(group.id, |known| {
-            if known.over && !known.undecided {
+            if known.finished && !known.undecided {
                 *known = Comparison::new(known.epoch);
             }
-            known.urgent = !known.over;
+            known.urgent = !known.finished;
         });
-        Ok(Err(format!("the replicas of {} differ in {shard}", group.id)))
+        Ok(Err(MoveBlocker::Diverged { group: group.id, shard }))
     }
 
     /// Returns each replica's digests of `shards` at the same log index, or `None` if a replica does not respond. Skips
@@ -347,13 +369,13 @@ impl Control {
             shard_ids: shards.iter().map(|shard| shard.get()).collect(),
         };
         let (index, applied) = group
-            .execute(self.view.feature_level(), GroupOp::CheckShards(check))
+            .execute(self.local.view.feature_level(), GroupOp::CheckShards(check))
             .await?;
         if !matches!(applied, Applied::Command(GroupOutcome::Checked(_))) {
             return Ok((index, None));
         }
         let comes_back = |replica: &&pb::ReplicaRecord| {
-            let node = self.view.node(NodeId::new(replica.node_id));
+            let node = self.local.view.node(NodeId::new(replica.node_id));
             node.is_none_or(|node| node.state() != pb::NodeState::Removed)
         };
         let answers = record.replicas.iter().filter(comes_back).map(|replica| async move {
@@ -379,7 +401,7 @@ impl Control {
             step: step.into(),
         };
         let node = NodeId::new(replica.node_id);
-        let Some(peers) = self.peers.as_ref().filter(|_| node != self.facts.node) else {
+        let Some(peers) = self.local.peers.as_ref().filter(|_| node != self.local.facts.node) else {
             return tokio::time::timeout(timeout, self.handle_compare_step(&call))
                 .await
                 .ok()
@@ -397,7 +419,7 @@ impl Control {
     /// or has failed.
     pub(super) async fn handle_compare_step(&self, call: &pb::CompareReplica) -> Option<pb::Compared> {
         let (id, index) = (GroupId::new(call.group_id), LogIndex::new(call.index));
-        let group = self.groups.get(id)?;
+        let group = self.local.groups.get(id)?;
         if group.replica.get() != call.replica_id || group.fault().is_some() {
             return None;
         }
@@ -406,13 +428,13 @@ impl Control {
                 if !group.wait_applied(index, DIGEST_TIMEOUT).await {
                     return None;
                 }
-                let digests = group.checked(index)?;
+                let digests = group.digests_at(index)?;
                 Some(pb::Compared { digests })
             }
             CompareStep::Purge => {
                 group.set_floor(index);
                 while group.is_below_floor() {
-                    self.groups.purge_to_floors().await;
+                    self.local.groups.purge_to_floors().await;
                     tokio::time::sleep(PURGE_POLL_INTERVAL).await;
                 }
                 Some(pb::Compared::default())
@@ -420,10 +442,10 @@ impl Control {
             CompareStep::GiveUp => {
                 // Decline if this replica has become the leader or is not the one that was compared. The comparison
                 // will be repeated.
-                if group.status().is_leader || group.checked(index).is_none() {
+                if group.status().is_leader || group.digests_at(index).is_none() {
                     return None;
                 }
-                self.groups.give_up(&group);
+                self.local.groups.stop_diverged(&group);
                 Some(pb::Compared::default())
             }
             CompareStep::Unspecified => None,
@@ -447,21 +469,30 @@ mod tests {
     #[test]
     fn replica_that_differs_in_any_shard_is_diverged() {
         let voters = ids(&[1, 2, 3]);
-        assert_eq!(judge(&voters, &digests(&[&[7, 8], &[7, 8], &[7, 8]])), Verdict::Equal);
         assert_eq!(
-            judge(&voters, &digests(&[&[7, 8], &[7, 9], &[7, 8]])),
-            Verdict::Odd(ids(&[2]))
+            evaluate_digests(&voters, &digests(&[&[7, 8], &[7, 8], &[7, 8]])),
+            Verdict::Equal
+        );
+        assert_eq!(
+            evaluate_digests(&voters, &digests(&[&[7, 8], &[7, 9], &[7, 8]])),
+            Verdict::Diverged(ids(&[2]))
         );
         let two = digests(&[&[7, 8, 1], &[7, 9, 1], &[6, 8, 1]]);
         assert_eq!(
-            judge(&voters, &two),
+            evaluate_digests(&voters, &two),
             Verdict::Undecided,
             "no two replicas agree on all shards"
         );
-        assert_eq!(judge(&ids(&[1, 2]), &digests(&[&[7], &[8]])), Verdict::Undecided);
+        assert_eq!(
+            evaluate_digests(&ids(&[1, 2]), &digests(&[&[7], &[8]])),
+            Verdict::Undecided
+        );
         // A learner does not count towards the majority, but can still be found to have diverged.
-        assert_eq!(judge(&ids(&[1]), &digests(&[&[7], &[8]])), Verdict::Odd(ids(&[2])));
-        assert_eq!(unequal(&[4, 5, 6].map(ShardId::new), &two), "s4, s5");
+        assert_eq!(
+            evaluate_digests(&ids(&[1]), &digests(&[&[7], &[8]])),
+            Verdict::Diverged(ids(&[2]))
+        );
+        assert_eq!(describe_divergent_shards(&[4, 5, 6].map(ShardId::new), &two), "s4, s5");
     }
 
     #[test]

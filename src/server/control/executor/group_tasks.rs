@@ -16,8 +16,10 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::TRANSFER_TIMEOUT;
-use crate::control::Control;
-use crate::control::catalog::QUORUM_TIMEOUT;
+use super::consistency::ConsistencyChecker;
+use super::shard_moves::{MoveBlocker, ShardMover};
+use crate::control::catalog::{Catalog, QUORUM_TIMEOUT};
+use crate::control::local::LocalNode;
 use crate::control::view::MovingShard;
 use crate::machine::placement::voters_of;
 use crate::model::{GroupId, ReplicaId};
@@ -34,44 +36,26 @@ pub(super) const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of queued leadership transfers.
 const MAX_QUEUED_TRANSFERS: usize = 256;
 
-/// State shared by the tasks of locally led groups.
+/// Tracks blocked voter changes (keyed by epoch) and shard moves (keyed by move id), with the times at which each was
+/// first and last found to be blocked. A group never has both at the same time.
 #[derive(Default)]
-pub struct GroupTaskState {
-    /// Blocked voter changes (keyed by epoch) and shard moves (keyed by move id), with the times at which each was
-    /// first and last found to be blocked. A group never has both at the same time.
-    blocked: Mutex<HashMap<(GroupId, u64), (Instant, Instant)>>,
-    transfers: Mutex<VecDeque<(GroupId, ReplicaId)>>,
-    transfer_queued: Notify,
-    /// Serialises catalog voter changes with node removals, because each is validated against state that the other
-    /// modifies.
-    pub(in crate::control) meta_members: tokio::sync::Mutex<()>,
-}
+pub(super) struct BlockedOperations(Mutex<HashMap<(GroupId, u64), (Instant, Instant)>>);
 
-impl GroupTaskState {
+impl BlockedOperations {
     /// Records that an operation is blocked. Returns true if it has been blocked for at least `after`.
-    pub(super) fn record_blocked(&self, key: (GroupId, u64), after: Duration) -> bool {
-        let mut impossible = self.blocked.lock();
+    pub(super) fn record(&self, key: (GroupId, u64), after: Duration) -> bool {
+        let mut blocked = self.0.lock();
         // Drop the entries of operations that have ended and are no longer checked.
-        impossible.retain(|_, (_, found)| found.elapsed() < ABORT_TIMEOUT);
+        blocked.retain(|_, (_, found)| found.elapsed() < ABORT_TIMEOUT);
         let now = Instant::now();
-        let (since, found) = impossible.entry(key).or_insert((now, now));
+        let (since, found) = blocked.entry(key).or_insert((now, now));
         *found = now;
         since.elapsed() >= after
     }
 
     /// Clears the blocked state of an operation that has proceeded or was aborted.
-    pub(super) fn clear_blocked(&self, key: (GroupId, u64)) {
-        self.blocked.lock().remove(&key);
-    }
-
-    /// Queues a leadership transfer. If the queue is full, the request is dropped, and the planner repeats it in the
-    /// next round.
-    pub(super) fn queue_transfer(&self, group: GroupId, to: ReplicaId) {
-        let mut waiting = self.transfers.lock();
-        if waiting.len() < MAX_QUEUED_TRANSFERS && !waiting.iter().any(|(id, _)| *id == group) {
-            waiting.push_back((group, to));
-            self.transfer_queued.notify_one();
-        }
+    pub(super) fn clear(&self, key: (GroupId, u64)) {
+        self.0.lock().remove(&key);
     }
 }
 
@@ -86,50 +70,10 @@ pub(super) enum GroupTask {
     Change(BTreeSet<ReplicaId>),
     TransferLeadership(ReplicaId),
     Seal(MovingShard),
-    AbortMove(MovingShard, String),
+    AbortMove(MovingShard, MoveBlocker),
     Unseal(MovingShard),
     Adopt(MovingShard),
     Compare,
-}
-
-/// Runs the tasks of locally led groups until cancelled. Groups run concurrently, with one task per group at a time.
-pub async fn run_group_tasks(control: Arc<Control>, token: CancellationToken) {
-    let mut busy: HashSet<GroupId> = HashSet::new();
-    let mut work: FuturesUnordered<BoxFuture<'static, GroupId>> = FuturesUnordered::new();
-    let mut changes = control.view.watch();
-    let mut events = control.groups.events();
-    loop {
-        changes.borrow_and_update();
-        let orders: Vec<_> = control.orders.waiting.lock().drain(..).collect();
-        control.stop_comparing_gone();
-        for group in control.groups.all() {
-            if busy.contains(&group.id) {
-                continue;
-            }
-            if !group.leads_quorum(QUORUM_TIMEOUT) {
-                control.stop_comparing(group.id);
-                continue;
-            }
-            let ordered = orders
-                .iter()
-                .find(|(id, to)| *id == group.id && group.members().voters.contains(to));
-            let duty = ordered.map(|(_, to)| GroupTask::TransferLeadership(*to));
-            if let Some(duty) = duty.or_else(|| control.duty_of(&group)) {
-                busy.insert(group.id);
-                let control = control.clone();
-                work.push(async move { control.do_duty(group, duty).await }.boxed());
-            }
-        }
-        tokio::select! {
-            () = token.cancelled() => return,
-            Some(done) = work.next(), if !work.is_empty() => drop(busy.remove(&done)),
-            _ = changes.changed() => {}
-            // The periodic check covers missed events.
-            _ = events.recv() => {}
-            () = control.orders.more.notified() => {}
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
-    }
 }
 
 /// Converts a group's membership for a report to the catalog.
@@ -299,20 +243,101 @@ fn to_change_error(group: GroupId, error: &ProposeError) -> ChangeError {
     }
 }
 
-impl Control {
+/// Runs the tasks of the groups that this node leads.
+pub(in crate::control) struct GroupTasks {
+    pub(super) local: Arc<LocalNode>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) blocked: Arc<BlockedOperations>,
+    pub(super) consistency: Arc<ConsistencyChecker>,
+    pub(super) mover: ShardMover,
+    /// Requested leadership transfers.
+    transfers: Mutex<VecDeque<(GroupId, ReplicaId)>>,
+    transfer_queued: Notify,
+}
+
+impl GroupTasks {
+    pub fn new(local: Arc<LocalNode>, catalog: Arc<Catalog>) -> Self {
+        let blocked = Arc::<BlockedOperations>::default();
+        let consistency = Arc::new(ConsistencyChecker::new(local.clone(), catalog.clone()));
+        Self {
+            mover: ShardMover::new(local.clone(), catalog.clone(), blocked.clone(), consistency.clone()),
+            local,
+            catalog,
+            blocked,
+            consistency,
+            transfers: Mutex::default(),
+            transfer_queued: Notify::new(),
+        }
+    }
+
+    /// Runs the tasks of locally led groups until cancelled. Groups run concurrently, with one task per group at a time.
+    pub async fn run(self: Arc<Self>, token: CancellationToken) {
+        let mut busy: HashSet<GroupId> = HashSet::new();
+        let mut work: FuturesUnordered<BoxFuture<'static, GroupId>> = FuturesUnordered::new();
+        let mut changes = self.local.view.watch();
+        let mut events = self.local.groups.events();
+        loop {
+            changes.borrow_and_update();
+            let orders: Vec<_> = self.transfers.lock().drain(..).collect();
+            self.consistency.prune_comparisons();
+            for group in self.local.groups.all() {
+                if busy.contains(&group.id) {
+                    continue;
+                }
+                if !group.leads_quorum(QUORUM_TIMEOUT) {
+                    self.consistency.stop_comparing(group.id);
+                    continue;
+                }
+                let ordered = orders
+                    .iter()
+                    .find(|(id, to)| *id == group.id && group.members().voters.contains(to));
+                let duty = ordered.map(|(_, to)| GroupTask::TransferLeadership(*to));
+                if let Some(duty) = duty.or_else(|| self.next_task(&group)) {
+                    busy.insert(group.id);
+                    let tasks = self.clone();
+                    work.push(async move { tasks.run_task(group, duty).await }.boxed());
+                }
+            }
+            tokio::select! {
+                () = token.cancelled() => return,
+                Some(done) = work.next(), if !work.is_empty() => drop(busy.remove(&done)),
+                _ = changes.changed() => {}
+                // The periodic check covers missed events.
+                _ = events.recv() => {}
+                () = self.transfer_queued.notified() => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Queues a leadership transfer. If the queue is full, the request is dropped, and the planner repeats it in the
+    /// next round.
+    pub(super) fn queue_transfer(&self, group: GroupId, to: ReplicaId) {
+        let mut waiting = self.transfers.lock();
+        if waiting.len() < MAX_QUEUED_TRANSFERS && !waiting.iter().any(|(id, _)| *id == group) {
+            waiting.push_back((group, to));
+            self.transfer_queued.notify_one();
+        }
+    }
+
     pub(super) fn next_task(&self, group: &Group) -> Option<GroupTask> {
         let (members, current) = (group.members(), group.in_sync_replicas());
         if group.id == GroupId::META {
-            return next_catalog_task(&self.view.cluster()?.meta?, &members, &current);
+            return next_catalog_task(&self.local.view.cluster()?.meta?, &members, &current);
         }
-        let duty = next_data_task(&*self.view.group_record(group.id)?, group.replica, &members, &current);
+        let duty = next_data_task(
+            &*self.local.view.group_record(group.id)?,
+            group.replica,
+            &members,
+            &current,
+        );
         if duty.is_some() {
             return duty;
         }
-        match self.comparison_due(group, &current) {
+        match self.consistency.comparison_due(group, &current) {
             Some(true) => Some(GroupTask::Compare),
-            Some(false) => self.next_move_task(group).or(Some(GroupTask::Compare)),
-            None => self.next_move_task(group),
+            Some(false) => self.mover.next_move_task(group).or(Some(GroupTask::Compare)),
+            None => self.mover.next_move_task(group),
         }
     }
 
@@ -331,7 +356,7 @@ impl Control {
                             leader: None,
                         });
                     }
-                    if !self.try_propose(what, op.clone()).await {
+                    if !self.catalog.try_propose(what, op.clone()).await {
                         // Back off, so that a rejected proposal is not repeated in a tight loop.
                         tokio::time::sleep(POLL_INTERVAL).await;
                     }
@@ -342,14 +367,30 @@ impl Control {
                 GroupTask::Change(voters) if id == GroupId::META => self.change_meta_voters(&group, voters).await,
                 GroupTask::Change(voters) => self.change_voters(&group, voters).await,
                 GroupTask::TransferLeadership(to) => group.transfer_leader(*to, TRANSFER_TIMEOUT).await,
-                GroupTask::Seal(on) => self.seal_shard(&group, on).await.map_err(|e| to_change_error(id, &e)),
+                GroupTask::Seal(on) => self
+                    .mover
+                    .seal_shard(&group, on)
+                    .await
+                    .map_err(|e| to_change_error(id, &e)),
                 GroupTask::AbortMove(on, why) => {
-                    self.request_move_abort(&group, on, why.clone()).await;
+                    self.mover.request_move_abort(&group, on, why.clone()).await;
                     Ok(())
                 }
-                GroupTask::Unseal(on) => self.unseal_shard(&group, on).await.map_err(|e| to_change_error(id, &e)),
-                GroupTask::Adopt(on) => self.adopt_shard(&group, on).await.map_err(|e| to_change_error(id, &e)),
-                GroupTask::Compare => self.compare(&group).await.map_err(|e| to_change_error(id, &e)),
+                GroupTask::Unseal(on) => self
+                    .mover
+                    .unseal_shard(&group, on)
+                    .await
+                    .map_err(|e| to_change_error(id, &e)),
+                GroupTask::Adopt(on) => self
+                    .mover
+                    .adopt_shard(&group, on)
+                    .await
+                    .map_err(|e| to_change_error(id, &e)),
+                GroupTask::Compare => self
+                    .consistency
+                    .compare(&group)
+                    .await
+                    .map_err(|e| to_change_error(id, &e)),
             }
         };
         match tokio::time::timeout(TASK_TIMEOUT, work).await {
@@ -431,7 +472,7 @@ mod tests {
         };
         assert_eq!(
             step(&before, &members(&[1, 2, 3], &[]), &[1, 2]),
-            Some(Duty::AddLearner(ReplicaId::new(4)))
+            Some(GroupTask::AddLearner(ReplicaId::new(4)))
         );
         assert_eq!(
             step(&before, &members(&[1, 2, 3], &[4]), &[1, 2]),
@@ -439,11 +480,11 @@ mod tests {
             "the learner has not caught up"
         );
         let caught_up = step(&before, &members(&[1, 2, 3], &[4]), &[1, 2, 4]);
-        assert!(matches!(caught_up, Some(Duty::Report(_, Op::ReplicaCaughtUp(_)))));
+        assert!(matches!(caught_up, Some(GroupTask::Report(_, Op::ReplicaCaughtUp(_)))));
         let ready = record(&[1, 2, 3], &[4], &[3], true);
         assert_eq!(
             step(&ready, &members(&[1, 2, 3], &[4]), &[1, 2, 4]),
-            Some(Duty::Change(set(&[1, 2, 4])))
+            Some(GroupTask::Change(set(&[1, 2, 4])))
         );
         let joint = Members {
             joint: true,
@@ -451,7 +492,7 @@ mod tests {
         };
         assert_eq!(
             step(&ready, &joint, &[1, 2, 4]),
-            Some(Duty::Change(set(&[1, 2, 4]))),
+            Some(GroupTask::Change(set(&[1, 2, 4]))),
             "the new leader completes the joint change"
         );
         let entered = Members {
@@ -464,12 +505,12 @@ mod tests {
             "the joint change is not committed yet"
         );
         let done = step(&ready, &members(&[1, 2, 4], &[]), &[1, 2, 4]);
-        assert!(matches!(done, Some(Duty::Report(_, Op::ChangeCommitted(_)))));
+        assert!(matches!(done, Some(GroupTask::Report(_, Op::ChangeCommitted(_)))));
         let over = record(&[1, 2, 4], &[], &[], false);
         assert_eq!(step(&over, &members(&[1, 2, 4], &[]), &[1, 2, 4]), None);
         assert_eq!(
             step(&over, &members(&[1, 2, 4], &[9]), &[1, 2, 4]),
-            Some(Duty::RemoveLearner(ReplicaId::new(9)))
+            Some(GroupTask::RemoveLearner(ReplicaId::new(9)))
         );
     }
 
@@ -487,13 +528,16 @@ mod tests {
             ..record(&[1, 2, 3], &[], &[3], true)
         };
         let now = members(&[1, 2, 3], &[]);
-        assert_eq!(data_duty(&fewer, own, &now, &current), Some(Duty::Change(set(&[1, 2]))));
+        assert_eq!(
+            next_data_task(&fewer, own, &now, &current),
+            Some(GroupTask::Change(set(&[1, 2])))
+        );
         let once_more = Members {
             index: LogIndex::new(10),
             ..now.clone()
         };
         assert_eq!(
-            abort(&data_duty(&fewer, own, &once_more, &current)),
+            abort(&next_data_task(&fewer, own, &once_more, &current)),
             Some(membership(&once_more))
         );
         let two_more = pb::GroupRecord {
@@ -501,11 +545,11 @@ mod tests {
             ..record(&[1, 2, 3], &[4, 5], &[3], true)
         };
         assert_eq!(
-            data_duty(&two_more, own, &members(&[1, 2, 3], &[4]), &current),
-            Some(Duty::RemoveLearner(ReplicaId::new(4)))
+            next_data_task(&two_more, own, &members(&[1, 2, 3], &[4]), &current),
+            Some(GroupTask::RemoveLearner(ReplicaId::new(4)))
         );
         assert_eq!(
-            abort(&data_duty(&two_more, own, &now, &current)),
+            abort(&next_data_task(&two_more, own, &now, &current)),
             Some(membership(&now))
         );
     }
@@ -514,7 +558,7 @@ mod tests {
     fn leader_being_removed_transfers_leadership() {
         let ready = record(&[1, 2, 3], &[4], &[1], true);
         let duty = next_data_task(&ready, ReplicaId::new(1), &members(&[1, 2, 3], &[4]), &set(&[1, 3, 4]));
-        assert_eq!(duty, Some(Duty::HandOver(ReplicaId::new(3))));
+        assert_eq!(duty, Some(GroupTask::TransferLeadership(ReplicaId::new(3))));
     }
 
     #[test]
@@ -522,9 +566,9 @@ mod tests {
         let mut new = record(&[1, 2, 3], &[], &[], false);
         new.formed = false;
         let own = ReplicaId::new(2);
-        assert_eq!(data_duty(&new, own, &members(&[1, 2], &[]), &set(&[1, 2])), None);
+        assert_eq!(next_data_task(&new, own, &members(&[1, 2], &[]), &set(&[1, 2])), None);
         let duty = next_data_task(&new, own, &members(&[1, 2, 3], &[]), &set(&[2]));
-        assert!(matches!(duty, Some(Duty::Report(_, Op::GroupFormed(_)))));
+        assert!(matches!(duty, Some(GroupTask::Report(_, Op::GroupFormed(_)))));
     }
 
     #[test]
@@ -537,7 +581,7 @@ mod tests {
         let step = |members: &Members, current: &[u64]| next_catalog_task(&wanted, members, &set(current));
         assert_eq!(
             step(&members(&[1], &[2]), &[1, 2]),
-            Some(Duty::AddLearner(ReplicaId::new(3)))
+            Some(GroupTask::AddLearner(ReplicaId::new(3)))
         );
         assert_eq!(
             step(&members(&[1], &[2, 3, 4]), &[1, 2]),
@@ -546,11 +590,11 @@ mod tests {
         );
         assert_eq!(
             step(&members(&[1], &[2, 3, 4]), &[1, 2, 3]),
-            Some(Duty::Change(set(&[1, 2, 3])))
+            Some(GroupTask::Change(set(&[1, 2, 3])))
         );
         assert_eq!(
             step(&members(&[1, 2, 3], &[4, 5]), &[1, 2, 3]),
-            Some(Duty::RemoveLearner(ReplicaId::new(5)))
+            Some(GroupTask::RemoveLearner(ReplicaId::new(5)))
         );
         assert_eq!(step(&members(&[1, 2, 3], &[4]), &[1, 2, 3]), None);
     }

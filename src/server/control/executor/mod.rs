@@ -6,13 +6,11 @@
 
 mod consistency;
 mod group_tasks;
-mod liveness;
 mod partition;
 mod ping;
 mod shard_moves;
 mod voters;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,18 +18,15 @@ use futures_util::future::join_all;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
-pub(super) use consistency::Comparisons;
-pub(super) use group_tasks::{GroupTaskState, run_group_tasks};
-pub(super) use liveness::Liveness;
+pub(super) use group_tasks::GroupTasks;
 pub(super) use partition::watch_for_partition;
-pub(super) use ping::AbsentShards;
+pub(super) use ping::PingHandler;
 
-use super::Control;
-use super::catalog::QUORUM_TIMEOUT;
+use super::catalog::{Catalog, PING_TIMEOUT, QUORUM_TIMEOUT};
+use super::local::LocalNode;
 use super::placement::{Action, GroupReport, MetaReport, NodeReport, Reports, Step, plan};
-use super::view::{ShardPlace, StreamView};
-use crate::machine::MetaOutcome;
-use crate::machine::placement::{is_lost, voters_of};
+use super::view::ShardPlace;
+use crate::machine::placement::is_lost;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId, TimeUs};
 use crate::raft::Group;
 use crate::raft::transport::PeerMethod;
@@ -41,8 +36,6 @@ use crate::wire::{internal as pb, v1};
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between rounds while shards are being created or deleted on other nodes.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout for a ping.
-const PING_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of actions executed in one round.
@@ -76,51 +69,61 @@ impl Observations {
     }
 }
 
-/// Runs planning rounds while this node leads the catalog, until cancelled.
-pub(super) async fn run_planner(control: Arc<Control>, token: CancellationToken) {
-    let mut changes = control.view.watch();
-    let mut observed: Option<Observations> = None;
-    let mut last_round = Instant::now();
-    loop {
-        changes.borrow_and_update();
-        // Discard observations after a process pause. Otherwise every other node would appear to have been unresponsive
-        // for the whole pause.
-        if control.clock.stood_still_since(last_round) {
-            observed = None;
-        }
-        last_round = Instant::now();
-        let meta = control.groups.get(GroupId::META);
-        let leads = meta.filter(|meta| meta.leads_quorum(QUORUM_TIMEOUT));
-        let mut pause = ROUND_INTERVAL;
-        match leads {
-            Some(meta) => {
-                let observed = observed.get_or_insert_with(Observations::new);
-                control.liveness.lead(observed.begun);
-                match token.run_until_cancelled(control.round(&meta, observed)).await {
-                    None => return,
-                    Some(waiting) if waiting => pause = BUSY_INTERVAL,
-                    Some(_) => {}
-                }
-            }
-            None => {
-                observed = None;
-                control.liveness.follow();
-            }
-        }
-        // Wake early on a catalog change, with a short delay that batches consecutive changes.
-        let wait = async {
-            tokio::select! {
-                _ = changes.changed() => tokio::time::sleep(BUSY_INTERVAL.min(pause)).await,
-                () = tokio::time::sleep(pause) => {}
-            }
-        };
-        if token.run_until_cancelled(wait).await.is_none() {
-            return;
-        }
-    }
+/// Runs the planner on the catalog leader and executes its actions.
+pub(super) struct Executor {
+    local: Arc<LocalNode>,
+    catalog: Arc<Catalog>,
 }
 
-impl Control {
+impl Executor {
+    pub fn new(local: Arc<LocalNode>, catalog: Arc<Catalog>) -> Self {
+        Self { local, catalog }
+    }
+
+    /// Runs planning rounds while this node leads the catalog, until cancelled.
+    pub async fn run(self, token: CancellationToken) {
+        let mut changes = self.local.view.watch();
+        let mut observed: Option<Observations> = None;
+        let mut last_round = Instant::now();
+        loop {
+            changes.borrow_and_update();
+            // Discard observations after a process pause. Otherwise every other node would appear to have been unresponsive
+            // for the whole pause.
+            if self.local.clock.paused_since(last_round) {
+                observed = None;
+            }
+            last_round = Instant::now();
+            let meta = self.local.groups.get(GroupId::META);
+            let leads = meta.filter(|meta| meta.has_quorum(QUORUM_TIMEOUT));
+            let mut pause = ROUND_INTERVAL;
+            match leads {
+                Some(meta) => {
+                    let observed = observed.get_or_insert_with(Observations::new);
+                    self.catalog.liveness.lead(observed.begun);
+                    match token.run_until_cancelled(self.run_round(&meta, observed)).await {
+                        None => return,
+                        Some(waiting) if waiting => pause = BUSY_INTERVAL,
+                        Some(_) => {}
+                    }
+                }
+                None => {
+                    observed = None;
+                    self.catalog.liveness.follow();
+                }
+            }
+            // Wake early on a catalog change, with a short delay that batches consecutive changes.
+            let wait = async {
+                tokio::select! {
+                    _ = changes.changed() => tokio::time::sleep(BUSY_INTERVAL.min(pause)).await,
+                    () = tokio::time::sleep(pause) => {}
+                }
+            };
+            if token.run_until_cancelled(wait).await.is_none() {
+                return;
+            }
+        }
+    }
+
     /// Runs one planning round. Returns true if shards are being created or deleted. Their progress does not change the
     /// view, so it must be polled.
     async fn run_round(&self, meta: &Group, observed: &mut Observations) -> bool {
@@ -128,12 +131,14 @@ impl Control {
         let in_question = self.transitional_shards();
         self.collect_observations(meta, observed, &in_question).await;
         self.finish_stream_transitions(observed).await;
-        let Some(shape) = self.view.shape() else { return false };
+        let Some(shape) = self.local.view.shape() else {
+            return false;
+        };
         let actions = plan(&shape, &observed.reports, observed.now());
         let unblocked = actions.iter().filter(|action| action.blocked.is_none());
         for action in unblocked.take(MAX_ACTIONS_PER_ROUND) {
             // Stop if leadership may have been lost. The next leader plans from its own observations.
-            if !meta.has_quorum(QUORUM_TIMEOUT) || self.clock.paused_since(begun) {
+            if !meta.has_quorum(QUORUM_TIMEOUT) || self.local.clock.paused_since(begun) {
                 break;
             }
             self.execute_action(meta, action).await;
@@ -143,7 +148,7 @@ impl Control {
 
     /// Returns the shards of streams that are being created or deleted.
     fn transitional_shards(&self) -> Vec<pb::ShardPlacement> {
-        let streams = self.view.unsettled();
+        let streams = self.local.view.transitional_streams();
         let unsettled = streams
             .iter()
             .filter(|stream| stream.state == v1::StreamState::Creating || stream.doomed);
@@ -158,68 +163,18 @@ impl Control {
         places.collect()
     }
 
-    /// Pings every node that has not been removed, and returns the responses that arrive within `timeout`.
-    pub(super) async fn ping_nodes(
-        &self,
-        shards: &[pb::ShardPlacement],
-        timeout: Duration,
-    ) -> Vec<(NodeId, pb::NodePong)> {
-        let Some(peers) = &self.peers else { return Vec::new() };
-        let mut nodes = self.view.nodes();
-        nodes.retain(|node| node.state() != pb::NodeState::Removed);
-        let members = self.meta().ok().filter(Group::is_leader).map(|meta| meta.members());
-        let voters = members
-            .filter(|members| members.committed)
-            .map(|members| members.voters);
-        let voters: Vec<u64> = voters.into_iter().flatten().map(ReplicaId::get).collect();
-        let pings = nodes.into_iter().map(|node| {
-            let ping = pb::NodePing {
-                shards: shards.to_vec(),
-                meta_replica_id: node.meta_replica_id,
-                meta_voters: voters.clone(),
-                ..pb::NodePing::default()
-            };
-            let node = NodeId::new(node.node_id);
-            async move {
-                let ping = ping.encode_to_vec().into();
-                let answer = peers.call(node, PeerMethod::NodePing, ping, timeout).await.ok()?;
-                Some((node, pb::NodePong::decode(answer).ok()?))
-            }
-        });
-        join_all(pings).await.into_iter().flatten().collect()
-    }
-
-    /// Returns true if the group's leader reports that a majority of the voters is caught up, not counting `replica`.
-    pub(in crate::control) async fn has_majority_without(&self, group: GroupId, replica: ReplicaId) -> bool {
-        let Some(record) = self.view.group_record(group) else {
-            return false;
-        };
-        let voters: BTreeSet<u64> = voters_of(&record).map(|voter| voter.replica_id).collect();
-        let pongs = self.ping_nodes(&[], PING_TIMEOUT).await;
-        let groups = pongs.into_iter().flat_map(|(_, pong)| pong.groups);
-        let led = groups.filter(|pong| pong.group_id == group.get() && pong.leads);
-        // After a rescue, the group may depend on voters that the catalog has forgotten.
-        let is_listed = |id: &u64| record.replicas.iter().any(|known| known.replica_id == *id);
-        let led = led.filter(|pong| pong.voters.iter().all(is_listed));
-        let complete = led.map(|pong| {
-            let others = pong.current.iter().filter(|id| **id != replica.get());
-            others.filter(|id| voters.contains(id)).count()
-        });
-        complete.max().is_some_and(|complete| complete * 2 > voters.len())
-    }
-
     async fn collect_observations(&self, meta: &Group, observed: &mut Observations, asked: &[pb::ShardPlacement]) {
-        if self.peers.is_none() {
+        if self.local.peers.is_none() {
             return;
         }
-        let pongs = self.ping_nodes(asked, PING_TIMEOUT).await;
+        let pongs = self.catalog.liveness.ping_nodes(asked, PING_TIMEOUT).await;
         let now = observed.now();
         observed.existing_shards.clear();
         observed.deleted_shards.clear();
         observed.unrecoverable.clear();
         observed.reports.groups.clear();
         for (node, pong) in pongs {
-            self.liveness.record_response(node, &pong.damaged);
+            self.catalog.liveness.record_response(node, &pong.damaged);
             observed.unrecoverable.extend(&pong.unrecoverable);
             observed
                 .existing_shards
@@ -269,18 +224,18 @@ impl Control {
     /// never elect a leader again.
     fn is_lost(&self, group: GroupId, unrecoverable: &std::collections::HashSet<u64>) -> bool {
         let is_gone = |replica: &pb::ReplicaRecord| {
-            let node = self.view.node(NodeId::new(replica.node_id));
+            let node = self.local.view.node(NodeId::new(replica.node_id));
             unrecoverable.contains(&replica.replica_id)
                 || node.is_some_and(|node| node.state() == pb::NodeState::Removed)
         };
-        (self.view.group_record(group)).is_some_and(|record| is_lost(&record, is_gone))
+        (self.local.view.group_record(group)).is_some_and(|record| is_lost(&record, is_gone))
     }
 
     /// Activates streams whose shards all exist, and deletes the records of removed streams whose shards are all
     /// deleted.
     async fn finish_stream_transitions(&self, observed: &Observations) {
         let begun = Instant::now();
-        for stream in self.view.unsettled() {
+        for stream in self.local.view.transitional_streams() {
             // Limit the time between pings, or nodes would appear unreachable. The next round continues.
             if begun.elapsed() >= ROUND_INTERVAL {
                 break;
@@ -292,50 +247,20 @@ impl Control {
             };
             // Corrupt data may become readable again, so record these shards for later cleanup.
             let is_left = |p: &&ShardPlace| !is_gone(p);
-            let may_leave = self.view.feature_level() >= 2;
+            let may_leave = self.local.view.feature_level() >= 2;
             let gone = || {
                 let mut left = stream.shards.iter().filter(is_left);
                 left.all(|p| may_leave && self.is_lost(p.group, &observed.unrecoverable))
             };
             if stream.state == v1::StreamState::Creating && all(&observed.existing_shards) {
-                self.activate(&stream).await;
+                self.catalog.activate(&stream).await;
             } else if stream.state == v1::StreamState::Removed && stream.doomed && gone() {
                 let op = pb::meta_command::Op::ForgetStream(pb::ForgetStream {
                     stream_id: stream.id.to_string(),
                     dropped: true,
                     left_shards: stream.shards.iter().filter(is_left).map(|p| p.shard.get()).collect(),
                 });
-                self.try_propose("deleting a stream record", op).await;
-            }
-        }
-    }
-
-    /// Proposes the stream's activation. Returns true if the catalog accepted it.
-    pub(super) async fn activate(&self, seen: &StreamView) -> bool {
-        let stream = seen.id;
-        // Avoid proposing an activation that the catalog is certain to reject.
-        if let Some(wait) = self.view.activation_waits_for(stream) {
-            tracing::debug!(%stream, wait, "the stream cannot be activated yet");
-            return false;
-        }
-        let op = pb::meta_command::Op::ActivateStream(pb::ActivateStream {
-            stream_id: stream.to_string(),
-            shard_id: seen.shards.first().map_or(0, |place| place.shard.get()),
-        });
-        self.try_propose("activating a stream", op).await
-    }
-
-    /// Proposes a command that a later round retries on failure. Returns true if the catalog accepted it.
-    pub(super) async fn try_propose(&self, what: &'static str, op: pb::meta_command::Op) -> bool {
-        match self.propose_meta(String::new(), op).await {
-            Ok(MetaOutcome::Rejected(refusal)) => {
-                tracing::debug!(what, %refusal, "the catalog rejected the proposal");
-                false
-            }
-            Ok(_) => true,
-            Err(error) => {
-                tracing::info!(what, %error, "catalog proposal failed; retrying");
-                false
+                self.catalog.try_propose("deleting a stream record", op).await;
             }
         }
     }
@@ -343,7 +268,7 @@ impl Control {
     async fn execute_action(&self, meta: &Group, action: &Action) {
         if let Step::ChangeReplicas { group, add, .. } = &action.step {
             // A node cannot receive a new replica of a group until it has deleted the data of its previous one.
-            let record = self.view.group_record(*group);
+            let record = self.local.view.group_record(*group);
             let was_on = |node: &NodeId| {
                 let record = record.as_ref();
                 record.is_some_and(|record| record.removed.iter().any(|replica| replica.node_id == node.get()))
@@ -355,7 +280,7 @@ impl Control {
         }
         if let Some(op) = action.step.command() {
             tracing::info!(%action, "executing a planned action");
-            self.try_propose("a planned step", op).await;
+            self.catalog.try_propose("a planned step", op).await;
             return;
         }
         let (group, to) = match &action.step {
@@ -373,11 +298,11 @@ impl Control {
             | Step::Hold { .. } => return,
         };
         // The target node may have become unreachable since the ping.
-        let node = match self.view.group(group) {
+        let node = match self.local.view.group(group) {
             Some(place) => place.replicas.iter().find(|(id, _)| *id == to).map(|(_, node)| *node),
-            None => self.view.meta_node(to),
+            None => self.local.view.meta_node(to),
         };
-        if node.is_some_and(|node| self.unreachable_nodes().contains(&node.get())) {
+        if node.is_some_and(|node| self.catalog.liveness.unreachable_nodes().contains(&node.get())) {
             return;
         }
         tracing::info!(%action, "transferring leadership");
@@ -390,7 +315,7 @@ impl Control {
 
     /// Sends a transfer request to every node that has a replica of the group. Only the leader acts on it.
     async fn request_transfer(&self, group: GroupId, to: ReplicaId) {
-        let (Some(peers), Some(place)) = (&self.peers, self.view.group(group)) else {
+        let (Some(peers), Some(place)) = (&self.local.peers, self.local.view.group(group)) else {
             return;
         };
         let ping = pb::NodePing {

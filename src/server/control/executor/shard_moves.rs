@@ -7,17 +7,20 @@
 //! group has applied it and flushed its state, so that each node can adopt the shard regardless of what happens to the
 //! logs. If a replica does not respond, the catalog aborts the move and the source group unseals the shard.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::group_tasks::{ABORT_TIMEOUT, GroupTask, POLL_INTERVAL};
+use super::consistency::ConsistencyChecker;
+use super::group_tasks::{ABORT_TIMEOUT, BlockedOperations, GroupTask, POLL_INTERVAL};
 use crate::base::blocking::run_blocking;
-use crate::control::Control;
+use crate::control::catalog::Catalog;
+use crate::control::local::LocalNode;
 use crate::control::view::MovingShard;
 use crate::machine::GroupOutcome;
-use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, Sequence};
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, Sequence, ShardId};
 use crate::raft::transport::PeerMethod;
 use crate::raft::{Applied, Group, ProposeError};
 use crate::wire::internal as pb;
@@ -36,11 +39,52 @@ enum SyncLevel {
     Flushed,
 }
 
-impl Control {
+/// The reason why a shard move cannot proceed.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+pub(super) enum MoveBlocker {
+    #[error("another move out of the same group was aborted")]
+    OtherMoveAborted,
+    #[error("{group} has not formed or has no leader")]
+    TargetNotReady { group: GroupId },
+    #[error("the source group has already aborted the move")]
+    AlreadyAborted,
+    #[error("the group no longer exists")]
+    GroupDeleted,
+    #[error("{node} has not confirmed that its replica of {group} is up to date")]
+    Unconfirmed { node: NodeId, group: GroupId },
+    #[error("not every replica of {group} has returned its digest")]
+    MissingDigest { group: GroupId },
+    #[error("the replicas of {group} differ in {shard}")]
+    Diverged { group: GroupId, shard: ShardId },
+}
+
+/// Executes the steps of shard moves on a group's leader.
+pub(super) struct ShardMover {
+    local: Arc<LocalNode>,
+    catalog: Arc<Catalog>,
+    blocked: Arc<BlockedOperations>,
+    consistency: Arc<ConsistencyChecker>,
+}
+
+impl ShardMover {
+    pub(super) fn new(
+        local: Arc<LocalNode>,
+        catalog: Arc<Catalog>,
+        blocked: Arc<BlockedOperations>,
+        consistency: Arc<ConsistencyChecker>,
+    ) -> Self {
+        Self {
+            local,
+            catalog,
+            blocked,
+            consistency,
+        }
+    }
+
     /// Returns the leader's next task for shards that are moving into or out of its group. Unsealing has priority,
     /// because publishes are blocked until it completes.
     pub(super) fn next_move_task(&self, group: &Group) -> Option<GroupTask> {
-        let moves = self.view.moves_of(group.id);
+        let moves = self.local.view.moves_of(group.id);
         let leaves = |on: &&MovingShard| on.moving.from_group == group.id.get();
         let given_up = |on: &&MovingShard| leaves(on) && on.moving.step() == MoveStep::GivenUp;
         if let Some(on) = moves.iter().find(given_up) {
@@ -48,16 +92,16 @@ impl Control {
             // is unresolved. Abort the group's other sealed moves first.
             let mut duty = GroupTask::Unseal(on.clone());
             for other in moves.iter().filter(leaves) {
-                let Some(handle) = self.groups.directory().get(other.shard) else {
+                let Some(handle) = self.local.groups.directory().get(other.shard) else {
                     continue;
                 };
                 if given_up(&other) {
-                    handle.give_up(other.moving.move_id);
+                    handle.mark_move_aborted(other.moving.move_id);
                 } else if other.moving.step() == MoveStep::Planned
                     && handle.target().is_some()
-                    && !self.is_in_doubt(other)
+                    && !self.local.is_in_doubt(other)
                 {
-                    duty = GroupTask::AbortMove(other.clone(), "another move out of the same group was aborted".into());
+                    duty = GroupTask::AbortMove(other.clone(), MoveBlocker::OtherMoveAborted);
                 }
             }
             return Some(duty);
@@ -69,13 +113,8 @@ impl Control {
                 (MoveStep::Planned, true) if self.can_adopt(to) => Some(GroupTask::Seal(on)),
                 // Replicas cannot be replaced during a shard move, so the target group may never become ready. Abort
                 // after a timeout.
-                (MoveStep::Planned, true)
-                    if self.orders.record_blocked((group.id, on.moving.move_id), ABORT_TIMEOUT) =>
-                {
-                    Some(GroupTask::AbortMove(
-                        on,
-                        format!("{to} has not formed or has no leader"),
-                    ))
+                (MoveStep::Planned, true) if self.blocked.record((group.id, on.moving.move_id), ABORT_TIMEOUT) => {
+                    Some(GroupTask::AbortMove(on, MoveBlocker::TargetNotReady { group: to }))
                 }
                 (MoveStep::Sealed, false) => Some(GroupTask::Adopt(on)),
                 (
@@ -93,14 +132,19 @@ impl Control {
     /// Returns true if the target group has formed and has a leader. It runs on the same nodes as the source group, so
     /// it has a local replica.
     fn can_adopt(&self, to: GroupId) -> bool {
-        let formed = self.view.group_record(to).is_some_and(|record| record.formed);
-        let led = || self.groups.get(to).is_some_and(|group| group.status().leader.is_some());
+        let formed = self.local.view.group_record(to).is_some_and(|record| record.formed);
+        let led = || {
+            self.local
+                .groups
+                .get(to)
+                .is_some_and(|group| group.status().leader.is_some())
+        };
         formed && led()
     }
 
     /// Seals a shard in its source group, if the move is still current and every replica is available.
     pub(super) async fn seal_shard(&self, group: &Group, on: &MovingShard) -> Result<(), ProposeError> {
-        if self.barrier().await.is_err() || !self.view.moves_of(group.id).contains(on) {
+        if self.catalog.barrier().await.is_err() || !self.local.view.moves_of(group.id).contains(on) {
             return Ok(());
         }
         // Check the replicas before sealing, so that publishes are not blocked by an offline replica. Flushing now also
@@ -109,17 +153,17 @@ impl Control {
         let steps = [(here, SyncLevel::Applied), (here, SyncLevel::Flushed)];
         let ready = match self.sync_all_replicas(group, &steps).await {
             // A diverged replica would fail the adoption and stop.
-            Ok(()) => self.check_shard_consistent(group, on.shard).await?,
+            Ok(()) => self.consistency.check_shard_consistent(group, on.shard).await?,
             Err(why) => Err(why),
         };
         if let Err(why) = ready {
-            let handle = self.groups.directory().get(on.shard);
+            let handle = self.local.groups.directory().get(on.shard);
             let sealed = handle.is_some_and(|handle| handle.target().is_some());
             // If a previous leader has already sealed the shard, publishes are blocked, so abort immediately.
-            if sealed || self.orders.record_blocked((group.id, on.moving.move_id), ABORT_TIMEOUT) {
+            if sealed || self.blocked.record((group.id, on.moving.move_id), ABORT_TIMEOUT) {
                 self.request_move_abort(group, on, why).await;
             } else {
-                tracing::info!(shard = %on.shard, group = %group.id, why, "cannot seal the shard yet");
+                tracing::info!(shard = %on.shard, group = %group.id, why = why.to_string(), "cannot seal the shard yet");
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             return Ok(());
@@ -130,13 +174,13 @@ impl Control {
             move_id: on.moving.move_id,
         };
         let (index, applied) = group
-            .execute(self.view.feature_level(), GroupOp::SealShard(seal))
+            .execute(self.local.view.feature_level(), GroupOp::SealShard(seal))
             .await?;
         let applied = match applied {
             // The shard may have been adopted before a rescue rolled the catalog back. The target group then confirms
             // the adoption without checking the seal, so a placeholder is enough.
-            Applied::Command(GroupOutcome::NoShard) if self.is_in_doubt(on) => {
-                Applied::Command(match self.is_adopted(on) {
+            Applied::Command(GroupOutcome::NoShard) if self.local.is_in_doubt(on) => {
+                Applied::Command(match self.local.is_adopted(on) {
                     Some(true) => GroupOutcome::Sealed {
                         tail: Sequence::FIRST,
                         digest: 0,
@@ -166,15 +210,15 @@ impl Control {
                     move_id: on.moving.move_id,
                     seal: Some(seal),
                 };
-                self.try_propose("reporting a sealed shard", Op::ShardSealed(sealed))
+                self.catalog
+                    .try_propose("reporting a sealed shard", Op::ShardSealed(sealed))
                     .await;
             }
             // The shard was deleted with its stream.
             Applied::Command(GroupOutcome::NoShard) => self.finish_move_abort(on, "the shard was removed").await,
             // The move was already aborted, and a rescue may have rolled that back in the catalog.
             Applied::Command(GroupOutcome::Unsealed) => {
-                self.request_move_abort(group, on, "the source group has already aborted the move".into())
-                    .await
+                self.request_move_abort(group, on, MoveBlocker::AlreadyAborted).await
             }
             other @ (Applied::Done | Applied::Command(_)) => {
                 tracing::error!(shard = %on.shard, group = %group.id, ?other, "cannot seal the shard")
@@ -184,8 +228,9 @@ impl Control {
     }
 
     /// Asks the catalog to abort the move, so that the shard stays in its source group.
-    pub(super) async fn request_move_abort(&self, group: &Group, on: &MovingShard, why: String) {
-        if self.is_in_doubt(on) {
+    pub(super) async fn request_move_abort(&self, group: &Group, on: &MovingShard, why: MoveBlocker) {
+        let why = why.to_string();
+        if self.local.is_in_doubt(on) {
             tracing::info!(shard = %on.shard, why, "a shard move from before the rescue is blocked: remove the lost nodes");
             return tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -196,8 +241,12 @@ impl Control {
             move_id: on.moving.move_id,
             why,
         };
-        match self.try_propose("aborting a shard move", Op::GiveUpShardMove(up)).await {
-            true => self.orders.clear_blocked((group.id, on.moving.move_id)),
+        match self
+            .catalog
+            .try_propose("aborting a shard move", Op::GiveUpShardMove(up))
+            .await
+        {
+            true => self.blocked.clear((group.id, on.moving.move_id)),
             // The catalog has no leader or rejected the command.
             false => tokio::time::sleep(POLL_INTERVAL).await,
         }
@@ -210,7 +259,7 @@ impl Control {
             move_id: on.moving.move_id,
         };
         let (_, applied) = group
-            .execute(self.view.feature_level(), GroupOp::UnsealShard(unseal))
+            .execute(self.local.view.feature_level(), GroupOp::UnsealShard(unseal))
             .await?;
         match applied {
             Applied::Command(GroupOutcome::Unsealed | GroupOutcome::NoShard) => {
@@ -231,16 +280,21 @@ impl Control {
             move_id: on.moving.move_id,
             why: why.into(),
         };
-        self.try_propose("reporting an aborted shard move", Op::AbortShardMove(abort))
+        self.catalog
+            .try_propose("reporting an aborted shard move", Op::AbortShardMove(abort))
             .await;
     }
 
     /// Waits until every replica of the group has completed `steps` in order. Skips replicas on removed nodes, which
     /// never run again.
-    async fn sync_all_replicas(&self, group: &Group, steps: &[(LogIndex, SyncLevel)]) -> Result<(), String> {
-        let record = self.view.group_record(group.id).ok_or("the group no longer exists")?;
+    async fn sync_all_replicas(&self, group: &Group, steps: &[(LogIndex, SyncLevel)]) -> Result<(), MoveBlocker> {
+        let record = self
+            .local
+            .view
+            .group_record(group.id)
+            .ok_or(MoveBlocker::GroupDeleted)?;
         let comes_back = |replica: &&pb::ReplicaRecord| {
-            let node = self.view.node(NodeId::new(replica.node_id));
+            let node = self.local.view.node(NodeId::new(replica.node_id));
             node.is_none_or(|node| node.state() != pb::NodeState::Removed)
         };
         for (index, ask) in steps {
@@ -254,10 +308,7 @@ impl Control {
                 let node = NodeId::new(replica.node_id);
                 match self.request_flush(node, order).await {
                     true => Ok(()),
-                    false => Err(format!(
-                        "{node} has not confirmed that its replica of {} is up to date",
-                        group.id
-                    )),
+                    false => Err(MoveBlocker::Unconfirmed { node, group: group.id }),
                 }
             });
             join_all(answers).await.into_iter().collect::<Result<(), _>>()?;
@@ -266,7 +317,7 @@ impl Control {
     }
 
     async fn request_flush(&self, node: NodeId, order: pb::FlushOrder) -> bool {
-        let Some(peers) = self.peers.as_ref().filter(|_| node != self.facts.node) else {
+        let Some(peers) = self.local.peers.as_ref().filter(|_| node != self.local.facts.node) else {
             return self.flush(&order).await;
         };
         let ping = pb::NodePing {
@@ -285,7 +336,7 @@ impl Control {
     pub(super) async fn flush(&self, order: &pb::FlushOrder) -> bool {
         let (id, index) = (GroupId::new(order.group_id), LogIndex::new(order.index));
         let replica = ReplicaId::new(order.replica_id);
-        let Some(group) = self.groups.get(id).filter(|group| group.replica == replica) else {
+        let Some(group) = self.local.groups.get(id).filter(|group| group.replica == replica) else {
             return false;
         };
         if !group.wait_applied(index, APPLY_TIMEOUT).await {
@@ -294,7 +345,7 @@ impl Control {
         if order.only_applied {
             return true;
         }
-        let state = self.groups.state().clone();
+        let state = self.local.groups.state().clone();
         let flushed = move || {
             if state.durable_applied(id) < Some(index) {
                 state.flush()?;
@@ -307,7 +358,7 @@ impl Control {
     /// Adopts a sealed shard in its target group. A barrier confirms the move first, so that a leader with a stale view
     /// cannot adopt a shard that has since moved again.
     pub(super) async fn adopt_shard(&self, group: &Group, on: &MovingShard) -> Result<(), ProposeError> {
-        if self.barrier().await.is_err() || !self.view.moves_of(group.id).contains(on) {
+        if self.catalog.barrier().await.is_err() || !self.local.view.moves_of(group.id).contains(on) {
             return Ok(());
         }
         let adopt = pb::AdoptShard {
@@ -317,7 +368,7 @@ impl Control {
             seal: on.moving.seal,
         };
         let (index, applied) = group
-            .execute(self.view.feature_level(), GroupOp::AdoptShard(adopt))
+            .execute(self.local.view.feature_level(), GroupOp::AdoptShard(adopt))
             .await?;
         match applied {
             Applied::Command(GroupOutcome::Adopted { tail, .. }) => {
@@ -328,7 +379,8 @@ impl Control {
                     move_id: on.moving.move_id,
                     index: index.get(),
                 };
-                self.try_propose("reporting an adopted shard", Op::ShardAdopted(adopted))
+                self.catalog
+                    .try_propose("reporting an adopted shard", Op::ShardAdopted(adopted))
                     .await;
             }
             other @ (Applied::Done | Applied::Command(_)) => {

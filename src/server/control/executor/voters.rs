@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::group_tasks::{ABORT_TIMEOUT, GroupTask, POLL_INTERVAL, ids};
-use crate::control::Control;
+use super::group_tasks::{ABORT_TIMEOUT, GroupTask, GroupTasks, POLL_INTERVAL, ids};
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::{ChangeError, Group};
 use crate::wire::internal as pb;
@@ -18,12 +17,12 @@ const REMOVAL_ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the new voters to respond.
 const VOTER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 
-impl Control {
+impl GroupTasks {
     /// Adds a learner after a barrier confirms that the catalog still requests it. With a stale view, the leader could
     /// add a replica whose change was aborted and whose data is being deleted.
     pub(super) async fn add_learner(&self, group: &Group, replica: ReplicaId) -> Result<(), ChangeError> {
         let is_stale = group.id != GroupId::META
-            && (self.barrier().await.is_err() || self.next_task(group) != Some(GroupTask::AddLearner(replica)));
+            && (self.catalog.barrier().await.is_err() || self.next_task(group) != Some(GroupTask::AddLearner(replica)));
         if is_stale {
             tokio::time::sleep(POLL_INTERVAL).await;
             return Ok(());
@@ -38,12 +37,12 @@ impl Control {
     /// then reported to the catalog.
     pub(super) async fn change_voters(&self, group: &Group, voters: &BTreeSet<ReplicaId>) -> Result<(), ChangeError> {
         let wanted = || self.next_task(group) == Some(GroupTask::Change(voters.clone()));
-        if self.barrier().await.is_err() || !wanted() {
+        if self.catalog.barrier().await.is_err() || !wanted() {
             tokio::time::sleep(POLL_INTERVAL).await;
             return Ok(());
         }
         let responded = group.probe_majority(voters, VOTER_RESPONSE_TIMEOUT).await;
-        let Some(record) = self.view.group_record(group.id).filter(|_| wanted()) else {
+        let Some(record) = self.local.view.group_record(group.id).filter(|_| wanted()) else {
             return Ok(());
         };
         let key = (group.id, record.epoch);
@@ -51,7 +50,7 @@ impl Control {
         let has_all = |id| members.joint || current.contains(id);
         // Replicas on removed nodes never count. One may remain a voter until a later change replaces it.
         let is_removed = |node: u64| {
-            let node = self.view.node(NodeId::new(node));
+            let node = self.local.view.node(NodeId::new(node));
             node.is_some_and(|node| node.state() == pb::NodeState::Removed)
         };
         let removed = record.replicas.iter().filter(|replica| is_removed(replica.node_id));
@@ -61,7 +60,7 @@ impl Control {
         let responded = responded && (members.joint || !adds_removed);
         if responded && voters.difference(&members.voters).all(has_all) && (members.joint || reached * 2 > voters.len())
         {
-            self.orders.clear_blocked(key);
+            self.blocked.clear(key);
             return group
                 .change_membership_from(members.index, voters.clone())
                 .await
@@ -72,11 +71,11 @@ impl Control {
             Some(change) if change.add.is_empty() => REMOVAL_ABORT_TIMEOUT,
             Some(_) | None => ABORT_TIMEOUT,
         };
-        if !self.orders.record_blocked(key, timeout) {
+        if !self.blocked.record(key, timeout) {
             tokio::time::sleep(POLL_INTERVAL).await;
             return Ok(());
         }
-        self.orders.clear_blocked(key);
+        self.blocked.clear(key);
         let Some(change) = change else { return Ok(()) };
         tracing::info!(group = %group.id, why = change.why, "aborting the replica change: too few of the new voters are responding");
         if change.add.is_empty() {
@@ -96,11 +95,11 @@ impl Control {
         voters: &BTreeSet<ReplicaId>,
     ) -> Result<(), ChangeError> {
         // A newly elected leader may not have applied all committed entries yet.
-        if self.barrier().await.is_err() || !group.probe_majority(voters, VOTER_RESPONSE_TIMEOUT).await {
+        if self.catalog.barrier().await.is_err() || !group.probe_majority(voters, VOTER_RESPONSE_TIMEOUT).await {
             tokio::time::sleep(POLL_INTERVAL).await;
             return Ok(());
         }
-        let _no_removal = self.orders.meta_members.lock().await;
+        let _no_removal = self.catalog.membership_lock.lock().await;
         let known = group.members().index;
         if self.next_task(group) != Some(GroupTask::Change(voters.clone())) {
             return Ok(());

@@ -63,7 +63,7 @@ enum Verdict {
 
 /// Returns true if the node with this number is at one of the join addresses.
 fn is_listed(number: u64, answers: &[ProbeResult]) -> bool {
-    let is_own = |answer: &ProbeResult| matches!(answer, ProbeResult::Outside(other) if other.number == number);
+    let is_own = |answer: &ProbeResult| matches!(answer, ProbeResult::Unjoined(other) if other.number == number);
     answers.iter().any(is_own)
 }
 
@@ -180,16 +180,16 @@ mod tests {
         for (announced, answers, verdict) in [
             (true, vec![joiner.clone()], Verdict::Found),
             (false, vec![joiner.clone()], Verdict::Announce),
-            (true, vec![joiner.clone(), ProbeResult::Nothing], Verdict::Wait),
+            (true, vec![joiner.clone(), ProbeResult::NoResponse], Verdict::Wait),
             (true, vec![ProbeResult::Member, joiner.clone()], Verdict::Wait),
             (true, vec![outside(4, true), joiner.clone()], Verdict::Wait),
             (true, vec![joiner.clone(), outside(6, true)], Verdict::Announce),
         ] {
             let all = [answers.clone(), vec![itself.clone()]].concat();
-            assert_eq!(judge(own, announced, &all), verdict, "{announced} {all:?}");
+            assert_eq!(decide(own, announced, &all), verdict, "{announced} {all:?}");
             // The listed nodes never contact an unlisted node, so they could found a second cluster.
             assert_eq!(
-                judge(own, announced, &answers),
+                decide(own, announced, &answers),
                 Verdict::Wait,
                 "not listed: {announced} {answers:?}"
             );

@@ -211,7 +211,7 @@ impl<'a> Rounds<'a> {
             Some(Err(AttemptError::Transient(answer, text))) => (answer, text),
         };
         let (place, text) = (place.to_string(), format!("{place}: {text}"));
-        let trouble = !self.may_found || !matches!(answer, ProbeResult::Outside(_));
+        let trouble = !self.may_found || !matches!(answer, ProbeResult::Unjoined(_));
         if trouble && self.logged.get(&place) != Some(&text) {
             tracing::warn!("cannot join the cluster yet; retrying: {text}");
             self.logged.insert(place, text.clone());
@@ -224,7 +224,7 @@ impl<'a> Rounds<'a> {
     pub async fn pause(&mut self, answers: &[(JoinAddress, ProbeResult)]) -> Result<(), JoinError> {
         let others = answers
             .iter()
-            .any(|(_, answer)| matches!(answer, ProbeResult::Outside(_)));
+            .any(|(_, answer)| matches!(answer, ProbeResult::Unjoined(_)));
         let pause = self.pause.min(if others {
             MAX_BOOTSTRAP_RETRY_DELAY
         } else {

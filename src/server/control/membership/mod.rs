@@ -9,6 +9,7 @@
 mod bootstrap;
 mod client;
 mod proof;
+mod registrar;
 mod server;
 
 pub use bootstrap::UnjoinedNode;

@@ -96,10 +96,10 @@ mod tests {
             accepted: b"",
         };
         let proof = prove(b"secret", Role::Request, transcript);
-        assert!(holds(b"secret", Role::Request, transcript, &proof));
-        assert!(!holds(b"Secret", Role::Request, transcript, &proof));
-        assert!(!holds(b"secret", Role::Answer, transcript, &proof));
-        assert!(!holds(
+        assert!(verify(b"secret", Role::Request, transcript, &proof));
+        assert!(!verify(b"Secret", Role::Request, transcript, &proof));
+        assert!(!verify(b"secret", Role::Answer, transcript, &proof));
+        assert!(!verify(
             b"secret",
             Role::Request,
             Transcript {
@@ -116,7 +116,7 @@ mod tests {
             challenge: &other,
             ..transcript
         };
-        assert!(!holds(b"secret", Role::Request, other, &proof));
+        assert!(!verify(b"secret", Role::Request, other, &proof));
         let founds = pb::JoinChallenge {
             standing: bytes::Bytes::from_static(b"founds"),
             ..challenge.clone()
@@ -125,6 +125,6 @@ mod tests {
             challenge: &founds,
             ..transcript
         };
-        assert!(!holds(b"secret", Role::Request, founds, &proof));
+        assert!(!verify(b"secret", Role::Request, founds, &proof));
     }
 }

@@ -10,9 +10,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::bootstrap::UnjoinedNode;
 use super::proof::{self, Role, Transcript};
+use super::registrar::Registrar;
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
-use crate::control::{AdminError, Control, unexpected_response};
-use crate::machine::{MetaOutcome, MetaRejection};
+use crate::control::{AdminError, Control};
+use crate::machine::MetaRejection;
 use crate::wire::internal as pb;
 use pb::join_frame::Step;
 
@@ -20,8 +21,6 @@ use pb::join_frame::Step;
 const JOINS_MAX: usize = 32;
 /// Maximum size of a join message.
 const FRAME_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of attempts to assign a node id when concurrent joins conflict.
-const ATTEMPTS_MAX: usize = 16;
 
 /// The gRPC service for joining. Clones share their state.
 #[derive(Clone)]
@@ -97,7 +96,7 @@ impl pb::joining_server::Joining for JoinServer {
     type JoinStream = Pin<Box<dyn Stream<Item = Result<pb::JoinFrame, Status>> + Send>>;
 
     async fn join(&self, request: Request<Streaming<pb::JoinFrame>>) -> Result<Response<Self::JoinStream>, Status> {
-        let place = self.0.places.clone().try_acquire_owned();
+        let place = self.0.permits.clone().try_acquire_owned();
         let exchange = Exchange {
             inner: self.0.clone(),
             inbound: request.into_inner(),
@@ -117,7 +116,7 @@ impl pb::joining_server::Joining for JoinServer {
 impl Exchange {
     async fn step(&mut self) -> Option<Step> {
         let at = std::mem::replace(&mut self.at, ExchangeState::Done);
-        if matches!(at, At::Over) {
+        if matches!(at, ExchangeState::Done) {
             return None;
         }
         let frame = tokio::time::timeout(STEP_TIMEOUT, self.inbound.message()).await.ok()?;
@@ -143,7 +142,7 @@ impl Exchange {
         if hello.protocol != PROTOCOL_VERSION || hello.nonce.len() != proof::NONCE_BYTES || hello.store_id.len() != 16 {
             return rejection(
                 format!(
-                    "the contacted node uses version {PROTOCOL} of the join protocol, and the joining node uses \
+                    "the contacted node uses version {PROTOCOL_VERSION} of the join protocol, and the joining node uses \
                      version {}: upgrade the older node first",
                     hello.protocol
                 ),
@@ -160,7 +159,7 @@ impl Exchange {
                 false,
             );
         }
-        let (cluster_id, standing) = inner.side.standing();
+        let (cluster_id, standing) = inner.side.status();
         let standing = match hello.standing {
             true => standing.encode_to_vec(),
             false => Vec::new(),
@@ -189,12 +188,12 @@ impl Membership {
         match self {
             Membership::Member { control, cluster_id } => {
                 let standing = pb::JoinStanding {
-                    node_id: control.upgrade().map_or(0, |control| control.facts.node.get()),
+                    node_id: control.upgrade().map_or(0, |control| control.local.facts.node.get()),
                     ..pb::JoinStanding::default()
                 };
                 (cluster_id.clone(), standing)
             }
-            Membership::Unjoined(seeker) => (String::new(), seeker.standing()),
+            Membership::Unjoined(seeker) => (String::new(), seeker.status()),
         }
     }
 }
@@ -229,9 +228,12 @@ impl Inner {
             return rejection("the contacted node is stopping", true);
         };
         let former = (node.former_node_id, node.former_store_id.clone());
+        let registrar = Registrar::new(&control);
         let admitted = async {
-            control.give_up(former.0, &former.1, &node.store_id).await?;
-            control.let_in(node).await
+            registrar
+                .remove_previous_identity(former.0, &former.1, &node.store_id)
+                .await?;
+            registrar.admit_node(node).await
         };
         match admitted.await {
             Ok(accepted) => {
@@ -309,128 +311,4 @@ impl pb::peer_server::Peer for NoPeer {
 
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-impl Control {
-    /// Removes the previous identity of a node whose data is corrupt, so that its replicas never vote again and are
-    /// replaced. Like any removal, this fails if a group would lose its quorum.
-    async fn remove_previous_identity(&self, node_id: u64, store_id: &str, successor: &str) -> Result<(), AdminError> {
-        if node_id == 0 {
-            return Ok(());
-        }
-        self.barrier().await?;
-        let nodes = self.view.nodes();
-        let known = nodes
-            .iter()
-            .find(|node| node.node_id == node_id && node.store_id == store_id);
-        let Some(former) = known.filter(|node| node.state() != pb::NodeState::Removed) else {
-            return Ok(());
-        };
-        if successor == store_id {
-            return Err(AdminError::NotReady(
-                "the new store id is the same as the previous one".into(),
-            ));
-        }
-        let links = self.peers.as_ref().map(|peers| peers.links()).unwrap_or_default();
-        let down = links.iter().filter(|link| !link.up).map(|link| link.node.get());
-        let remove = pb::RemoveNode {
-            node_id,
-            force: true,
-            accept_loss: false,
-            unreachable_nodes: down.collect(),
-            // No operator has accepted the loss of removed streams that can still be restored.
-            keep_removed: true,
-            // The catalog leader fills in the remaining fields.
-            ..pb::RemoveNode::default()
-        };
-        let op = pb::meta_command::Op::RemoveNode(remove);
-        let outcome = self.propose_meta(String::new(), op).await?;
-        if let MetaOutcome::Rejected(refused) = outcome {
-            return Err(AdminError::Refused(refused));
-        }
-        if !matches!(outcome, MetaOutcome::NodeChanged(_)) {
-            return Err(unexpected_response());
-        }
-        tracing::warn!(
-            node = former.name,
-            "a node with corrupt data is rejoining as a new node; its replicas will be rebuilt from the other nodes"
-        );
-        Ok(())
-    }
-
-    /// Registers a node in the catalog. A known store keeps its node id, and a new store is assigned one.
-    async fn admit_node(&self, mut join: pb::JoinNode) -> Result<pb::JoinAccepted, AdminError> {
-        let mut refusal = None;
-        for _ in 0..ATTEMPTS_MAX {
-            self.barrier().await?;
-            let nodes = self.view.nodes();
-            // Wait until the founder is registered, so that its id cannot be assigned to a joining node.
-            if !nodes.iter().any(|node| node.node_id == self.facts.node.get()) {
-                return Err(AdminError::NotReady("the cluster is being founded".into()));
-            }
-            let own = nodes.iter().find(|node| node.store_id == join.store_id);
-            if let Some(other) = own.filter(|own| self.is_cloned_store(own, &join)) {
-                return Err(AdminError::Refused(MetaRejection::StoreTaken {
-                    store_id: join.store_id,
-                    node_id: other.node_id,
-                }));
-            }
-            let highest = nodes.iter().map(|node| node.node_id).max().unwrap_or(0);
-            let highest = highest.max(self.view.cluster().map_or(0, |cluster| cluster.skipped_node_ids()));
-            join.node_id = own.map_or(highest + 1, |node| node.node_id);
-            let op = pb::meta_command::Op::JoinNode(join.clone());
-            let outcome = self.propose_meta(String::new(), op).await?;
-            if let MetaOutcome::NodeRegistered { node, .. } = outcome {
-                return Ok(self.accepted(&node));
-            }
-            let MetaOutcome::Rejected(refused) = outcome else {
-                return Err(unexpected_response());
-            };
-            // Retry if another node took the id, or if this node was registered concurrently through another member.
-            if !matches!(refused, MetaRefusal::OtherStore { .. } | MetaRefusal::StoreTaken { .. }) {
-                return Err(AdminError::Refused(refused));
-            }
-            refusal = Some(refused);
-        }
-        Err(refusal.map_or_else(unexpected_response, AdminError::Refused))
-    }
-
-    /// Returns true if a known store id is presented by a different machine, which happens when a disk image that
-    /// includes the data directory is cloned.
-    ///
-    /// A node that legitimately retries under a new name or address has never contacted a peer. It also has a higher
-    /// incarnation, unless its store has yet to be created by a rebuild.
-    fn is_cloned_store(&self, known: &pb::NodeRecord, join: &pb::JoinNode) -> bool {
-        let is_as_before = known.name == join.name && known.peer_address == join.peer_address;
-        if is_as_before || known.state() == pb::NodeState::Removed {
-            return false;
-        }
-        let mut seen = self.peers.iter().flat_map(|peers| peers.known());
-        known.node_id == self.facts.node.get()
-            || (1..=known.incarnation).contains(&join.incarnation)
-            || seen.any(|peer| peer.node.get() == known.node_id)
-    }
-
-    fn accepted(&self, node: &pb::NodeRecord) -> pb::JoinAccepted {
-        let peers = self
-            .view
-            .nodes()
-            .into_iter()
-            .filter(|other| other.node_id != node.node_id && other.state() != pb::NodeState::Removed)
-            .map(|other| pb::JoinPeer {
-                node_id: other.node_id,
-                peer_address: other.peer_address,
-                meta_replica_id: other.meta_replica_id,
-            });
-        pb::JoinAccepted {
-            cluster_id: self
-                .view
-                .cluster()
-                .map(|cluster| cluster.cluster_id)
-                .unwrap_or_default(),
-            node_id: node.node_id,
-            meta_replica_id: node.meta_replica_id,
-            peers: peers.collect(),
-        }
-    }
 }

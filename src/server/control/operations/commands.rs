@@ -24,7 +24,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_TRANSFER_ATTEMPTS: u32 = 5;
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-const _: () = assert!(HAND_OVER.as_micros() <= HAND_OVER_MAX.as_micros());
+const _: () = assert!(TRANSFER_TIMEOUT.as_micros() <= MAX_TRANSFER_TIMEOUT.as_micros());
 
 /// The shard or Raft group that a command applies to.
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ impl Operations {
         };
         let nodes = record.replicas.iter().map(|r| NodeId::new(r.node_id)).collect();
         let led = |gathered: &NodeReports| ClusterState::new(gathered).leader(group).is_some();
-        let gathered = self.gatherer.ask(nodes, &call, DEFAULT_TIMEOUT, led).await;
+        let gathered = self.gatherer.collect(nodes, &call, DEFAULT_TIMEOUT, led).await;
         let picture = ClusterState::new(&gathered);
         if let Some((node, _)) = picture.leader(group) {
             return Ok(node);
@@ -174,7 +174,7 @@ impl Operations {
         let (from, to) = (self.find_node(from)?, self.find_node(to)?);
         let record = self.group_record(group)?;
         // The client may be retrying after a lost response.
-        if let Some(MetaOutcome::GroupChanged(planned)) = self.control.earlier_outcome(&request_id)?
+        if let Some(MetaOutcome::GroupChanged(planned)) = self.control.catalog.cached_outcome(&request_id)?
             && planned.group_id == record.group_id
             && planned.replicas.iter().any(|r| r.node_id == to.node_id)
         {
@@ -198,6 +198,7 @@ impl Operations {
         }
         let outcome = self
             .control
+            .catalog
             .propose_meta(
                 request_id,
                 Op::PlanReplicaChange(pb::PlanReplicaChange {
@@ -231,11 +232,14 @@ impl Operations {
     }
 
     async fn change_node(&self, request_id: String, op: Op) -> Result<v1::Node, OperationError> {
-        let outcome = self.control.propose_meta(request_id, op).await?;
+        let outcome = self.control.catalog.propose_meta(request_id, op).await?;
         let MetaOutcome::NodeChanged(record) = outcome else {
             return Err(outcome_error(outcome));
         };
-        let gathered = self.gatherer.all(&pb::NodeReportCall::default(), DEFAULT_TIMEOUT).await;
+        let gathered = self
+            .gatherer
+            .collect_all(&pb::NodeReportCall::default(), DEFAULT_TIMEOUT)
+            .await;
         let mut nodes = self.nodes_of(&gathered, true);
         let at = nodes.iter().position(|node| node.node_id == record.node_id);
         let mut node = at.map(|at| nodes.swap_remove(at)).unwrap_or_default();
@@ -276,7 +280,7 @@ impl Operations {
     ) -> Result<v1::Node, OperationError> {
         // A stale view could resolve the name to a node that has since been replaced.
         self.control.catch_up().await?;
-        let node_id = match self.control.earlier_outcome(&request_id)? {
+        let node_id = match self.control.catalog.cached_outcome(&request_id)? {
             // The client is retrying after a lost response.
             Some(MetaOutcome::NodeChanged(removed)) if removed.name == node => removed.node_id,
             Some(_) | None => self.find_node(node)?.node_id,
@@ -285,12 +289,12 @@ impl Operations {
             no_groups: true,
             ..pb::NodeReportCall::default()
         };
-        let gathered = self.gatherer.all(&call, DEFAULT_TIMEOUT).await;
+        let gathered = self.gatherer.collect_all(&call, DEFAULT_TIMEOUT).await;
         let remove = pb::RemoveNode {
             node_id,
             force,
             accept_loss,
-            unreachable_nodes: gathered.silent.keys().map(|node| node.get()).collect(),
+            unreachable_nodes: gathered.unresponsive.keys().map(|node| node.get()).collect(),
             keep_removed: true,
             // The catalog leader fills in the remaining fields.
             ..pb::RemoveNode::default()
@@ -306,6 +310,7 @@ impl Operations {
     ) -> Result<v1::ClusterSettings, OperationError> {
         let outcome = self
             .control
+            .catalog
             .propose_meta(request_id, Op::UpdateSettings(update))
             .await?;
         let MetaOutcome::ClusterChanged(cluster) = outcome else {
@@ -318,7 +323,10 @@ impl Operations {
 
     /// Returns the actions that the planner would take now, based on fresh node reports.
     pub async fn plan(&self) -> v1::PlanResponse {
-        let gathered = self.gatherer.all(&pb::NodeReportCall::default(), DEFAULT_TIMEOUT).await;
+        let gathered = self
+            .gatherer
+            .collect_all(&pb::NodeReportCall::default(), DEFAULT_TIMEOUT)
+            .await;
         let now = self.reporter.clock.monotonic_us();
         let reports = self.gatherer.for_planner(&gathered, now);
         let shape = self.view().shape().unwrap_or_default();
@@ -351,7 +359,7 @@ fn replica_on(record: &pb::GroupRecord, node: &pb::NodeRecord) -> Result<u64, Op
 }
 
 /// Converts a rejected or unexpected outcome into an error.
-pub(super) fn outcome_error(outcome: MetaOutcome) -> OperationError {
+pub(in crate::control) fn outcome_error(outcome: MetaOutcome) -> OperationError {
     if let MetaOutcome::Rejected(refusal) = outcome {
         return OperationError::Admin(AdminError::Refused(refusal));
     }

@@ -25,8 +25,9 @@ use crate::storage::Store;
 use crate::wire::{internal as pb, v1};
 
 pub use commands::Target;
+pub(super) use commands::outcome_error;
 pub use error::OperationError;
-pub use remotes::Links;
+pub use remotes::{LinkError, Links};
 pub use report::ReportQuery;
 
 /// Default time that a report waits for node responses.
@@ -78,7 +79,7 @@ impl Operations {
         let gatherer = Arc::new(ReportCollector::new(reporter.clone()));
         if let Some(peers) = reporter.groups.peers() {
             peers.serve_calls(METHODS, Arc::new(ReportService(reporter.clone())));
-            tasks.spawn_vital("node probe", gatherer.clone().look(tasks.token()));
+            tasks.spawn_vital("node probe", gatherer.clone().probe_peers(tasks.token()));
             let log_leaders = leader_log::log_leaders(reporter.groups.clone(), reporter.view.clone(), tasks.token());
             tasks.spawn("leader log", log_leaders);
         }
@@ -151,7 +152,7 @@ impl Operations {
 
     async fn find_stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, OperationError> {
         let namespace = if namespace.is_empty() { "default" } else { namespace };
-        Ok(self.control.find(namespace, name).await?)
+        Ok(self.control.streams().find(namespace, name).await?)
     }
 
     async fn find_shard(&self, address: &v1::ShardAddress) -> Result<GroupId, OperationError> {
@@ -190,7 +191,7 @@ impl Operations {
             groups.iter().all(|group| picture.leader(*group).is_some())
         };
         self.gatherer
-            .ask(nodes.into_iter().collect(), &call, STREAM_TIMEOUT, enough)
+            .collect(nodes.into_iter().collect(), &call, STREAM_TIMEOUT, enough)
             .await
     }
 
@@ -198,7 +199,7 @@ impl Operations {
     pub fn group_report(&self, picture: &ClusterState<'_>, group: GroupId) -> Option<v1::GroupReport> {
         let record = self.view().group_record(group)?;
         let names = self.names();
-        let last_response = |node| self.gatherer.heard_us(node);
+        let last_response = |node| self.gatherer.last_response_us(node);
         Some(picture.group(&record, &|node| names.get(node), &last_response))
     }
 }

@@ -5,14 +5,18 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::commands::outcome_error;
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::control::view::StreamView;
-use crate::control::{AdminError, Control};
-use crate::machine::MetaOutcome;
 use crate::model::Sequence;
 use crate::wire::internal::meta_command::Op;
 use crate::wire::{internal as pb, v1};
+
+/// An error from the gateway. The control plane only displays it.
+pub type LinkError = Box<dyn std::error::Error + Send + Sync>;
+
+#[derive(Debug, thiserror::Error)]
+#[error("this node is starting")]
+struct GatewayNotStarted;
 
 /// The control plane's interface to the gateway, which owns this node's links.
 pub trait Links: Send + Sync + 'static {
@@ -37,10 +41,10 @@ pub trait Links: Send + Sync + 'static {
         cluster: &'a str,
         namespace: &'a str,
         name: &'a str,
-    ) -> BoxFuture<'a, Result<v1::Stream, String>>;
+    ) -> BoxFuture<'a, Result<v1::Stream, LinkError>>;
 
     /// Checks that another cluster allows this cluster to mirror its stream.
-    fn may_mirror<'a>(&'a self, cluster: &'a str, stream_id: &'a str) -> BoxFuture<'a, Result<(), String>>;
+    fn may_mirror<'a>(&'a self, cluster: &'a str, stream_id: &'a str) -> BoxFuture<'a, Result<(), LinkError>>;
 
     /// Returns a reason to reject a promotion if this cluster would not retain the messages that the consumers in
     /// `origin` need.
@@ -48,7 +52,7 @@ pub trait Links: Send + Sync + 'static {
         &'a self,
         stream: &'a StreamView,
         origin: &'a str,
-    ) -> BoxFuture<'a, Result<Option<String>, String>>;
+    ) -> BoxFuture<'a, Result<Option<String>, LinkError>>;
 
     /// Compares a stream with its copy in another cluster. For each shard, returns the local tail and the sequence up
     /// to which both copies are equal.
@@ -56,7 +60,7 @@ pub trait Links: Send + Sync + 'static {
         &'a self,
         stream: &'a StreamView,
         cluster: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<(Sequence, Sequence)>, String>>;
+    ) -> BoxFuture<'a, Result<Vec<(Sequence, Sequence)>, LinkError>>;
 }
 
 /// Status of all mirrors and sources in the cluster.
@@ -66,42 +70,6 @@ pub struct ReplicationStatus {
     pub gathered: Vec<v1::GatheredSource>,
     /// Names of the nodes that did not respond.
     pub silent: Vec<String>,
-}
-
-impl Control {
-    /// Proposes a change to the links. Requires cluster version 2, because a version 1 node would stop when it applied
-    /// the command.
-    async fn change_remotes(&self, request_id: String, op: Op) -> Result<pb::ClusterRecord, OperationError> {
-        if self.view().feature_level() < 2 {
-            let what = "links to other clusters require every node to be upgraded to this version; `mainstem cluster \
-                info` lists the nodes that are not";
-            return Err(AdminError::NotReady(what.into()).into());
-        }
-        let outcome = self.propose_meta(request_id, op).await?;
-        if let MetaOutcome::ClusterChanged(cluster) = &outcome {
-            return Ok(pb::ClusterRecord::clone(cluster));
-        }
-        Err(outcome_error(outcome))
-    }
-
-    /// Adds a link from this node's configuration, unless it has been added before.
-    pub async fn add_configured_remote(&self, remote: v1::Remote) -> Result<pb::ClusterRecord, OperationError> {
-        let done = |cluster: &pb::ClusterRecord| cluster.configured_remotes.contains(&remote.name);
-        if let Some(cluster) = self.view().cluster().filter(done) {
-            return Ok(cluster);
-        }
-        let set = pb::SetRemote {
-            remote: Some(remote),
-            renew: false,
-            configured: true,
-        };
-        self.change_remotes(String::new(), Op::SetRemote(set)).await
-    }
-
-    /// Pins a remote to the id of the first cluster that responded under its name.
-    pub async fn pin_remote(&self, pin: pb::PinRemote) -> Result<(), OperationError> {
-        self.change_remotes(String::new(), Op::PinRemote(pin)).await.map(drop)
-    }
 }
 
 impl Operations {
@@ -123,22 +91,22 @@ impl Operations {
             renew,
             configured: false,
         };
-        let cluster = self.control.change_remotes(request_id, Op::SetRemote(set)).await?;
+        let cluster = self.control.remotes().change(request_id, Op::SetRemote(set)).await?;
         let set = cluster.remotes.into_iter().find(|remote| remote.name == name);
         Ok(set.unwrap_or_default())
     }
 
     pub async fn remove_remote(&self, name: String, request_id: String) -> Result<(), OperationError> {
         let remove = pb::RemoveRemote { name };
-        let removed = self.control.change_remotes(request_id, Op::RemoveRemote(remove));
-        removed.await.map(drop)
+        self.control
+            .remotes()
+            .change(request_id, Op::RemoveRemote(remove))
+            .await
+            .map(drop)
     }
 
-    fn links(&self) -> Result<&Arc<dyn Links>, String> {
-        self.reporter
-            .links
-            .get()
-            .ok_or_else(|| "this node is starting".to_owned())
+    fn links(&self) -> Result<&Arc<dyn Links>, LinkError> {
+        self.reporter.links.get().ok_or_else(|| GatewayNotStarted.into())
     }
 
     /// See [`Links::taken_over_by`].
@@ -154,17 +122,17 @@ impl Operations {
     }
 
     /// See [`Links::describe`].
-    pub async fn describe_in(&self, cluster: &str, namespace: &str, name: &str) -> Result<v1::Stream, String> {
+    pub async fn describe_in(&self, cluster: &str, namespace: &str, name: &str) -> Result<v1::Stream, LinkError> {
         self.links()?.describe(cluster, namespace, name).await
     }
 
     /// See [`Links::may_mirror`].
-    pub async fn may_mirror(&self, cluster: &str, stream_id: &str) -> Result<(), String> {
+    pub async fn may_mirror(&self, cluster: &str, stream_id: &str) -> Result<(), LinkError> {
         self.links()?.may_mirror(cluster, stream_id).await
     }
 
     /// See [`Links::retention_conflict`].
-    pub async fn retention_conflict(&self, stream: &StreamView, origin: &str) -> Result<Option<String>, String> {
+    pub async fn retention_conflict(&self, stream: &StreamView, origin: &str) -> Result<Option<String>, LinkError> {
         self.links()?.retention_conflict(stream, origin).await
     }
 
@@ -173,7 +141,7 @@ impl Operations {
         &self,
         stream: &StreamView,
         cluster: &str,
-    ) -> Result<Vec<(Sequence, Sequence)>, String> {
+    ) -> Result<Vec<(Sequence, Sequence)>, LinkError> {
         self.links()?.compare(stream, cluster).await
     }
 
@@ -184,10 +152,10 @@ impl Operations {
             links: true,
             ..pb::NodeReportCall::default()
         };
-        let gathered = self.gatherer.all(&call, DEFAULT_TIMEOUT).await;
+        let gathered = self.gatherer.collect_all(&call, DEFAULT_TIMEOUT).await;
         let names = self.names();
         let mut copied = ReplicationStatus {
-            silent: gathered.silent.keys().map(|node| names.get(*node)).collect(),
+            silent: gathered.unresponsive.keys().map(|node| names.get(*node)).collect(),
             ..ReplicationStatus::default()
         };
         for report in gathered.reports.into_values() {
@@ -204,7 +172,7 @@ impl Operations {
             links: true,
             ..pb::NodeReportCall::default()
         };
-        let gathered = self.gatherer.all(&call, DEFAULT_TIMEOUT).await;
+        let gathered = self.gatherer.collect_all(&call, DEFAULT_TIMEOUT).await;
         let cluster = self.view().cluster().unwrap_or_default();
         let mut links: BTreeMap<String, Vec<v1::GatewayLink>> = BTreeMap::new();
         let mut refused: Vec<v1::RefusedCaller> = Vec::new();
@@ -228,7 +196,7 @@ impl Operations {
                 })
                 .collect(),
             refused,
-            silent_nodes: gathered.silent.keys().map(|node| names.get(*node)).collect(),
+            silent_nodes: gathered.unresponsive.keys().map(|node| names.get(*node)).collect(),
         }
     }
 }

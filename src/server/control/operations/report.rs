@@ -120,7 +120,7 @@ impl Operations {
             links: true,
             ..page.call()
         };
-        let gathered = self.gatherer.all(&call, query.timeout).await;
+        let gathered = self.gatherer.collect_all(&call, query.timeout).await;
         let picture = ClusterState::new(&gathered);
         let names = self.names();
         let all = self.reports(&picture, &names);
@@ -178,7 +178,7 @@ impl Operations {
             group_bytes_lately: true,
             ..page.call()
         };
-        let gathered = self.gatherer.all(&call, timeout).await;
+        let gathered = self.gatherer.collect_all(&call, timeout).await;
         let picture = ClusterState::new(&gathered);
         let names = self.names();
         let records = on_page

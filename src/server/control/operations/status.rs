@@ -38,7 +38,7 @@ pub(super) fn is_live(stream: &StreamView) -> bool {
 
 impl Operations {
     async fn gather_all(&self, timeout: Duration) -> NodeReports {
-        self.gatherer.all(&pb::NodeReportCall::default(), timeout).await
+        self.gatherer.collect_all(&pb::NodeReportCall::default(), timeout).await
     }
 
     pub(super) fn reports(&self, picture: &ClusterState<'_>, names: &NodeNames) -> Vec<v1::GroupReport> {
@@ -51,7 +51,7 @@ impl Operations {
         picture: &ClusterState<'_>,
         names: &NodeNames,
     ) -> Vec<v1::GroupReport> {
-        let last_response = |node| self.gatherer.heard_us(node);
+        let last_response = |node| self.gatherer.last_response_us(node);
         let name = |node| names.get(node);
         let records = records.into_iter();
         records
@@ -60,7 +60,7 @@ impl Operations {
     }
 
     pub(super) fn meta_report(&self, picture: &ClusterState<'_>, names: &NodeNames) -> v1::GroupReport {
-        let last_response = |node| self.gatherer.heard_us(node);
+        let last_response = |node| self.gatherer.last_response_us(node);
         picture.group(&self.meta_record(), &|node| names.get(node), &last_response)
     }
 
@@ -70,7 +70,7 @@ impl Operations {
             groups: vec![GroupId::META.get()],
             ..pb::NodeReportCall::default()
         };
-        let gathered = self.gatherer.all(&call, DEFAULT_TIMEOUT).await;
+        let gathered = self.gatherer.collect_all(&call, DEFAULT_TIMEOUT).await;
         let picture = ClusterState::new(&gathered);
         let record = self.view().cluster().unwrap_or_default();
         let settings = settings_report(Settings::of(&record));
@@ -153,7 +153,7 @@ impl Operations {
         };
         if report.is_none() && node.state() != pb::NodeState::Removed {
             entry.silence = gathered.unresponsive.get(&id).cloned().unwrap_or_default();
-            entry.last_heard_us = self.gatherer.heard_us(id);
+            entry.last_heard_us = self.gatherer.last_response_us(id);
         }
         for record in records {
             let Some(replica) = record.replicas.iter().find(|r| r.node_id == node.node_id) else {
@@ -187,7 +187,7 @@ impl Operations {
                 node_id: node.get(),
                 name: names.get(*node),
                 reason: reason.clone(),
-                last_heard_us: self.gatherer.heard_us(*node),
+                last_heard_us: self.gatherer.last_response_us(*node),
             })
             .collect()
     }

@@ -90,7 +90,7 @@ impl Planner<'_> {
         let node = self.reports.nodes.get(&replica.node);
         let leader = self.reports.groups.get(&group.id);
         self.is_active(replica.node)
-            && node.is_some_and(|report| report.without_room.contains(&group.id))
+            && node.is_some_and(|report| report.no_space_for.contains(&group.id))
             && leader.is_some_and(|report| !report.current.contains(&replica.id))
     }
 

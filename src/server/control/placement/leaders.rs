@@ -141,7 +141,7 @@ impl Planner<'_> {
         // Do not revert a recently requested transfer.
         let ordered = |group: &GroupShape| {
             let mut reports = self.reports.nodes.values();
-            reports.any(|report| report.handed_over.contains(&group.id))
+            reports.any(|report| report.recently_transferred.contains(&group.id))
         };
         for group in view
             .groups

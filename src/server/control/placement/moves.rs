@@ -139,7 +139,7 @@ impl Planner<'_> {
             let blocked = if changing {
                 Some(format!("a replica change is in progress in {}", group.id))
             } else if in_progress >= MOVES_MAX {
-                Some(format!("{under_way} shard moves are already in progress"))
+                Some(format!("{in_progress} shard moves are already in progress"))
             } else {
                 self.health(group).blocker().or_else(|| self.unavailable_replica(group))
             };

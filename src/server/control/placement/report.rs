@@ -73,7 +73,7 @@ impl Reports {
     /// Returns true if the node does not have enough free space for the group's data.
     pub fn is_out_of_space(&self, node: NodeId, group: GroupId) -> bool {
         let report = self.nodes.get(&node);
-        report.is_some_and(|report| report.full || report.without_room.contains(&group))
+        report.is_some_and(|report| report.full || report.no_space_for.contains(&group))
     }
 
     /// Returns true if the node is too low on disk space to accept new data.

@@ -26,17 +26,17 @@ impl ViewFreshness {
     pub(super) fn begin_round(&mut self, control: &Control, is_full: bool) {
         self.barrier_failed = false;
         if is_full {
-            self.terms.retain(|group, _| control.groups.get(*group).is_some());
+            self.terms.retain(|group, _| control.local.groups.get(*group).is_some());
         }
     }
 
     /// Returns true if the view is at least as recent as that of any previous leader of the group.
     async fn is_view_current(&mut self, control: &Control, group: &Group) -> bool {
         let term = group.status().term;
-        if control.peers.is_none() || self.terms.get(&group.id) == Some(&term) {
+        if control.local.peers.is_none() || self.terms.get(&group.id) == Some(&term) {
             return true;
         }
-        self.barrier_failed = self.barrier_failed || control.barrier().await.is_err();
+        self.barrier_failed = self.barrier_failed || control.catalog.barrier().await.is_err();
         if self.barrier_failed {
             return false;
         }
@@ -56,20 +56,21 @@ pub(super) async fn create(
     for place in &stream.shards {
         if local_revision(control, place.shard).is_some() {
             let led = control
+                .local
                 .groups
                 .get(place.group)
                 .is_some_and(|group| is_leader(control, &group));
             all_here &= led;
             continue;
         }
-        let Some(group) = control.groups.get(place.group) else {
+        let Some(group) = control.local.groups.get(place.group) else {
             // The group runs on other nodes or has not started yet. Continue with the other shards.
             all_here = false;
             continue;
         };
-        if control.peers.is_none() {
+        if control.local.peers.is_none() {
             group.wait_ready(START_TIMEOUT).await?;
-        } else if !group.leads_quorum(QUORUM_TIMEOUT) {
+        } else if !group.has_quorum(QUORUM_TIMEOUT) {
             all_here = false;
             if is_new_leader(&group) {
                 done = Progress::Pending;
@@ -81,11 +82,16 @@ pub(super) async fn create(
             continue;
         }
         // The stream may have been removed during this round, and replaced by a mirror with the same id.
-        let now = control.view.stream_of(place.shard).filter(|now| now.id == stream.id);
+        let now = control
+            .local
+            .view
+            .stream_of(place.shard)
+            .filter(|now| now.id == stream.id);
         if now.is_none_or(|now| now.state != v1::StreamState::Creating) {
             return Ok(done);
         }
         let created = control
+            .local
             .propose_shard(
                 &group,
                 pb::group_command::Op::CreateShard(pb::CreateShard {
@@ -105,7 +111,7 @@ pub(super) async fn create(
     }
     // If other nodes lead some of the shards, the catalog leader activates the stream instead.
     if all_here {
-        control.activate(stream).await;
+        control.catalog.activate(stream).await;
     }
     Ok(done)
 }

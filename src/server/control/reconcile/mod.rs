@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use self::create::{ViewFreshness, create};
 use super::Control;
 use super::catalog::QUORUM_TIMEOUT;
+use super::local::LocalNode;
 use super::view::{ShardPlace, StreamView};
 use crate::machine::meta::{accepts_publishes, epoch_mark};
 use crate::model::{GroupId, LogIndex, ReplicaId, Revision, ShardId, StreamId};
@@ -46,10 +47,16 @@ struct WorkQueue {
 impl WorkQueue {
     /// Adds the changed streams to the queue, or all streams if a full scan is due. Returns true for a full scan.
     fn refill(&mut self, control: &Control) -> bool {
-        self.streams.append(&mut control.view.take_touched());
+        self.streams.append(&mut control.local.view.take_touched());
         let all = Instant::now() >= self.next_full_scan;
         if all {
-            self.streams = control.view.all_streams().iter().map(|stream| stream.id).collect();
+            self.streams = control
+                .local
+                .view
+                .all_streams()
+                .iter()
+                .map(|stream| stream.id)
+                .collect();
         }
         all
     }
@@ -69,8 +76,8 @@ enum Progress {
 }
 
 pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
-    let mut changes = control.view.watch();
-    let mut events = control.groups.events();
+    let mut changes = control.local.view.watch();
+    let mut events = control.local.groups.events();
     let mut queue = WorkQueue {
         streams: BTreeSet::new(),
         next_full_scan: Instant::now(),
@@ -104,16 +111,16 @@ async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, Pro
     queue.terms.begin_round(control, all);
     control.ensure_catalog_replica().await;
     let mut done = delete_removed_replicas(control).await;
-    if control.peers.is_some() {
+    if control.local.peers.is_some() {
         resolve_sealed_shards(control, (!all).then_some(&queue.streams)).await;
     }
     control.start_groups(false).await?;
     delete_orphaned_shards(control).await;
-    if control.peers.is_some() {
+    if control.local.peers.is_some() {
         purge_to_floors(control).await;
     }
     for id in queue.streams.clone() {
-        let Some(stream) = control.view.stream_by_id(id) else {
+        let Some(stream) = control.local.view.stream_by_id(id) else {
             queue.streams.remove(&id);
             continue;
         };
@@ -170,7 +177,12 @@ fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardConfig {
 }
 
 fn local_revision(control: &Control, shard: ShardId) -> Option<Revision> {
-    control.groups.directory().get(shard).map(|s| s.positions().revision)
+    control
+        .local
+        .groups
+        .directory()
+        .get(shard)
+        .map(|s| s.positions().revision)
 }
 
 async fn update(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
@@ -187,7 +199,7 @@ async fn report_updated_shards(control: &Control, stream: &StreamView) -> Result
     let is_reported = |place: &&ShardPlace| {
         // Applied state is committed, so any replica could report it. Only the leader does, to avoid duplicates.
         let applied = local_revision(control, place.shard).is_some_and(|here| here >= stream.awaited);
-        let group = control.groups.get(place.group);
+        let group = control.local.groups.get(place.group);
         applied && is_awaited(stream, place) && group.is_some_and(|group| is_leader(control, &group))
     };
     let shard_ids: Vec<u64> = stream
@@ -203,6 +215,7 @@ async fn report_updated_shards(control: &Control, stream: &StreamView) -> Result
             shard_ids,
         };
         control
+            .catalog
             .try_propose("reporting updated shards", pb::meta_command::Op::ShardsUpdated(updated))
             .await;
     }
@@ -223,6 +236,7 @@ async fn update_shards(
             continue;
         }
         let Some(group) = control
+            .local
             .groups
             .get(place.group)
             .filter(|group| is_leader(control, group))
@@ -230,6 +244,7 @@ async fn update_shards(
             continue;
         };
         control
+            .local
             .propose_shard(
                 &group,
                 pb::group_command::Op::UpdateShard(pb::UpdateShard {
@@ -247,20 +262,20 @@ async fn update_shards(
 async fn delete_removed_stream(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
     if !stream.doomed {
         // A wrong or jumping clock must not end a grace period early.
-        let Some(expiry) = control.clock.expiry() else {
+        let Some(expiry) = control.local.clock.expiry() else {
             return Ok(());
         };
-        if expiry.of_age_us(stream.grace_us) >= stream.removed_until.get() && control.leads_meta() {
+        if expiry.now_for_age_us(stream.grace_us) >= stream.removed_until.get() && control.catalog.leads_meta() {
             propose_forget(control, stream, false, Vec::new()).await;
         }
         // Deletion continues once the view shows the stream as doomed, after which it cannot be restored.
         return Ok(());
     }
     // In a cluster, the catalog leader checks that all shards are deleted.
-    let mut all_dropped = control.peers.is_none();
+    let mut all_dropped = control.local.peers.is_none();
     let mut left = Vec::new();
     for place in &stream.shards {
-        if control.peers.is_none() && control.is_unrecoverable_here(place.group) {
+        if control.local.peers.is_none() && control.local.is_unrecoverable_here(place.group) {
             left.push(place.shard.get());
             continue;
         }
@@ -273,6 +288,7 @@ async fn delete_removed_stream(control: &Control, stream: &StreamView) -> Result
             continue;
         }
         let Some(group) = control
+            .local
             .groups
             .get(place.group)
             .filter(|group| is_leader(control, group))
@@ -282,6 +298,7 @@ async fn delete_removed_stream(control: &Control, stream: &StreamView) -> Result
             continue;
         };
         control
+            .local
             .propose_shard(
                 &group,
                 pb::group_command::Op::RemoveShard(pb::RemoveShard {
@@ -298,6 +315,7 @@ async fn delete_removed_stream(control: &Control, stream: &StreamView) -> Result
 
 async fn propose_forget(control: &Control, stream: &StreamView, dropped: bool, left_shards: Vec<u64>) {
     let outcome = control
+        .catalog
         .propose_meta(
             String::new(),
             pb::meta_command::Op::ForgetStream(pb::ForgetStream {
@@ -315,17 +333,18 @@ async fn propose_forget(control: &Control, stream: &StreamView, dropped: bool, l
 /// Deletes shards whose stream was deleted from the catalog while their group was unavailable.
 async fn delete_orphaned_shards(control: &Control) {
     for group in control
+        .local
         .groups
         .all()
         .into_iter()
         .filter(|group| is_leader(control, group))
     {
-        let record = control.view.group_record(group.id);
+        let record = control.local.view.group_record(group.id);
         let forgotten = record.iter().flat_map(|record| &record.forgotten_shards);
         let forgotten = forgotten.filter(|shard| local_revision(control, ShardId::new(**shard)).is_some());
         for shard_id in forgotten.copied() {
             let remove = pb::group_command::Op::RemoveShard(pb::RemoveShard { shard_id });
-            if let Err(error) = control.propose_shard(&group, remove).await {
+            if let Err(error) = control.local.propose_shard(&group, remove).await {
                 tracing::debug!(group = %group.id, %error, "cannot delete the shard of a deleted stream; retrying");
             }
         }
@@ -334,7 +353,7 @@ async fn delete_orphaned_shards(control: &Control) {
 
 /// Returns true if this node leads the group with a live quorum. Always true on a standalone node.
 fn is_leader(control: &Control, group: &Group) -> bool {
-    control.peers.is_none() || group.has_quorum(QUORUM_TIMEOUT)
+    control.local.peers.is_none() || group.has_quorum(QUORUM_TIMEOUT)
 }
 
 /// Stops replicas that were removed from their groups, deletes their data, and reports the deletion to the catalog. The
@@ -344,7 +363,7 @@ fn is_leader(control: &Control, group: &Group) -> bool {
 /// catalog are kept.
 async fn delete_removed_replicas(control: &Control) -> Progress {
     let (mut cleared, mut done) = (0, Progress::Idle);
-    for (group, owner) in control.groups.left_here() {
+    for (group, owner) in control.local.groups.stored_replicas() {
         if cleared == CLEARED_PER_ROUND_MAX {
             done = Progress::Pending;
             break;
@@ -353,20 +372,20 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
             continue;
         }
         // The membership change may have been aborted since, in which case the replica stays.
-        let is_still_member = owner.is_some_and(|owner| is_member(control, group, owner));
-        if is_still_member && (control.barrier().await.is_err() || !is_removed(control, group, owner)) {
+        let is_still_member = owner.is_some_and(|owner| is_member(&control.local, group, owner));
+        if is_still_member && (control.catalog.barrier().await.is_err() || !is_removed(control, group, owner)) {
             continue;
         }
         // The replica may have run again since the change was planned, and may hold entries that the others are
         // missing.
-        if let Some(owner) = owner.filter(|owner| is_still_member || control.is_forgotten_replica(group, *owner))
-            && !control.has_majority_without(group, owner).await
+        if let Some(owner) = owner.filter(|owner| is_still_member || control.local.is_forgotten_replica(group, *owner))
+            && !control.catalog.liveness.has_majority_without(group, owner).await
         {
             tracing::debug!(%group, %owner, "keeping a removed replica until a majority of the others has caught up");
             continue;
         }
         let replica = owner.map(ReplicaId::get);
-        match control.groups.clear_out(group).await {
+        match control.local.groups.delete_replica(group).await {
             Ok(()) => {
                 cleared += 1;
                 tracing::info!(%group, replica, "deleted the data of a removed replica");
@@ -374,8 +393,8 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
             Err(error) => tracing::warn!(%group, replica, %error, "cannot delete the data of a removed replica yet"),
         }
     }
-    let left = control.groups.left_here();
-    for record in control.view.group_records() {
+    let left = control.local.groups.stored_replicas();
+    for record in control.local.view.group_records() {
         let group = GroupId::new(record.group_id);
         for gone in record.removed.iter().filter(|replica| is_local(control, replica)) {
             let of_it = |owner: &Option<ReplicaId>| owner.is_none_or(|owner| owner.get() == gone.replica_id);
@@ -384,7 +403,7 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
                     group_id: record.group_id,
                     replica_id: gone.replica_id,
                 });
-                control.try_propose("reporting a deleted replica", op).await;
+                control.catalog.try_propose("reporting a deleted replica", op).await;
             }
         }
     }
@@ -396,13 +415,13 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
 ///
 /// If `among` is set, only those streams are checked.
 async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<StreamId>>) {
-    let directory = control.groups.directory();
+    let directory = control.local.groups.directory();
     let left =
         |handle: &ShardHandle| handle.target().is_some() && is_moved_or_deleted(control, handle.shard, handle.group());
     let handles = match among {
         None => directory.all(),
         Some(streams) => {
-            let streams = streams.iter().filter_map(|id| control.view.stream_by_id(*id));
+            let streams = streams.iter().filter_map(|id| control.local.view.stream_by_id(*id));
             streams
                 .flat_map(|stream| {
                     stream
@@ -417,26 +436,26 @@ async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<Stream
     // The leader that committed the unseal may have failed, and the next leader may need to send a snapshot before it
     // can commit anything.
     let stays = |handle: &ShardHandle| {
-        let (view, group) = (&control.view, handle.group());
+        let (view, group) = (&control.local.view, handle.group());
         handle.target().is_some()
             && !view.moves_of(group).iter().any(|on| on.shard == handle.shard)
             && view.owner_of(handle.shard) == Some(group)
     };
     let found: Vec<_> = handles.into_iter().filter(|at| left(at) || stays(at)).collect();
     // Never decide this from a stale view.
-    if found.is_empty() || control.barrier().await.is_err() {
+    if found.is_empty() || control.catalog.barrier().await.is_err() {
         return;
     }
     // Read the cluster record first: if the shard has no move after that, all moves below `next_move_id` have ended.
     // Skip moves that a rescue dropped from the catalog, because the shard may have been adopted.
-    if let Some(cluster) = control.view.cluster() {
+    if let Some(cluster) = control.local.view.cluster() {
         let is_known = |handle: &ShardHandle| handle.target().is_some_and(|to| !cluster.may_have_moved(to.get()));
         let staying = found.iter().filter(|handle| is_known(handle) && stays(handle));
-        staying.for_each(|handle| handle.give_up(cluster.next_move_id.saturating_sub(1)));
+        staying.for_each(|handle| handle.mark_move_aborted(cluster.next_move_id.saturating_sub(1)));
     }
     for handle in found.iter().filter(|handle| left(handle)) {
         let (shard, group) = (handle.shard, handle.group());
-        match control.groups.drop_sealed(group, shard).await {
+        match control.local.groups.drop_sealed(group, shard).await {
             Ok(()) => {
                 tracing::info!(%shard, %group, "the shard has moved to other nodes; deleted the local sealed copy")
             }
@@ -450,7 +469,7 @@ async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<Stream
 /// Returns true if a locally sealed shard was adopted on other nodes or permanently deleted. Relies on ids being
 /// assigned in ascending order and never reused.
 fn is_moved_or_deleted(control: &Control, shard: ShardId, group: GroupId) -> bool {
-    let view = &control.view;
+    let view = &control.local.view;
     let given = |cluster: pb::ClusterRecord| {
         shard.get() < cluster.next_shard_id && !cluster.is_skipped(shard.get(), |ids| ids.shard_id)
     };
@@ -461,13 +480,13 @@ fn is_moved_or_deleted(control: &Control, shard: ShardId, group: GroupId) -> boo
             owner != group
                 && !view.moves_of(group).iter().any(|on| on.shard == shard)
                 && !view.group_record(owner).is_some_and(here)
-                && control.groups.get(owner).is_none()
+                && control.local.groups.get(owner).is_none()
         }
     }
 }
 
 fn is_local(control: &Control, replica: &pb::ReplicaRecord) -> bool {
-    replica.node_id == control.facts.node.get()
+    replica.node_id == control.local.facts.node.get()
 }
 
 /// Returns true if the view shows that this replica was removed from its group.
@@ -475,37 +494,40 @@ fn is_local(control: &Control, replica: &pb::ReplicaRecord) -> bool {
 /// Ids are assigned in ascending order and never reused. A replica whose id is below the next unassigned id, and which
 /// is absent from the group's record, must therefore have been removed.
 fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bool {
-    let Some(cluster) = control.view.cluster() else {
+    let Some(cluster) = control.local.view.cluster() else {
         return false;
     };
-    let Some(record) = control.view.group_record(group) else {
-        return group.get() < cluster.next_group_id && !control.holds_forgotten(group);
+    let Some(record) = control.local.view.group_record(group) else {
+        return group.get() < cluster.next_group_id && !control.local.holds_forgotten(group);
     };
     match owner {
         // The replica has failed permanently and is being replaced on this node.
         Some(owner) if is_being_replaced_locally(control, &record, owner) => true,
-        Some(owner) if owner.get() >= cluster.next_replica_id || is_member(control, group, owner) => false,
+        Some(owner) if owner.get() >= cluster.next_replica_id || is_member(&control.local, group, owner) => false,
         // After a rescue, the replica may belong to a group with the same id that the catalog has lost.
         Some(owner) => {
             record
                 .removed
                 .iter()
                 .any(|gone| gone.replica_id == owner.get() && is_local(control, gone))
-                || !control.holds_forgotten(group)
+                || !control.local.holds_forgotten(group)
         }
         // Older versions quarantined replicas without recording the owner, but only did so for removed replicas.
-        None => control.groups.is_aside(group),
+        None => control.local.groups.is_quarantined(group),
     }
 }
 
-pub(super) fn is_member(control: &Control, group: GroupId, replica: ReplicaId) -> bool {
-    let place = control.view.group(group);
+pub(super) fn is_member(local: &LocalNode, group: GroupId, replica: ReplicaId) -> bool {
+    let place = local.view.group(group);
     place.is_some_and(|place| place.replicas.iter().any(|(id, _)| *id == replica))
 }
 
 /// Returns true if a permanently failed local replica is being replaced by a new replica on this node.
 fn is_being_replaced_locally(control: &Control, record: &pb::GroupRecord, owner: ReplicaId) -> bool {
-    let faulty = control.groups.never_runs(GroupId::new(record.group_id), owner);
+    let faulty = control
+        .local
+        .groups
+        .needs_replacement(GroupId::new(record.group_id), owner);
     let Some(change) = record
         .change
         .as_ref()
@@ -524,40 +546,45 @@ fn is_being_replaced_locally(control: &Control, record: &pb::GroupRecord, owner:
 
 /// Purges each group's log up to its last seal or adopt entry, so that new replicas never replay those entries.
 async fn purge_to_floors(control: &Control) {
-    for group in control.groups.all() {
-        if let Some(record) = control.view.group_record(group.id) {
+    for group in control.local.groups.all() {
+        if let Some(record) = control.local.view.group_record(group.id) {
             group.set_floor(LogIndex::new(record.log_floor));
         }
     }
-    control.groups.purge_to_floors().await;
+    control.local.groups.purge_to_floors().await;
 }
 
 /// Raises the quarantine alarm for shards that belong to no stream. Such shards are never deleted automatically.
 fn report_unknown_shards(control: &Control) {
     // With a stale view, new shards would appear to be unknown.
-    if control.peers.is_some() && !control.leads_meta() && !control.follows_meta() {
+    if control.local.peers.is_some() && !control.catalog.leads_meta() && !control.catalog.follows_meta() {
         return;
     }
-    let here = control.groups.directory().all();
-    let mut unknown = control.view.unknown_of(here.iter().map(|handle| handle.shard));
+    let here = control.local.groups.directory().all();
+    let mut unknown = control
+        .local
+        .view
+        .unknown_shards(here.iter().map(|handle| handle.shard));
     if !unknown.is_empty() {
         // Shards of deleted streams are cleaned up when their groups have a leader again.
-        let groups = control.view.groups();
-        let records = groups.iter().filter_map(|place| control.view.group_record(place.group));
+        let groups = control.local.view.groups();
+        let records = groups
+            .iter()
+            .filter_map(|place| control.local.view.group_record(place.group));
         let forgotten: Vec<u64> = records.flat_map(|record| record.forgotten_shards.clone()).collect();
         unknown.retain(|shard| !forgotten.contains(&shard.get()));
     }
     // Groups missing from the catalog are not running, so their shards must be read from disk.
-    let forgotten = control.forgotten_shards().unwrap_or_default();
+    let forgotten = control.local.forgotten_shards().unwrap_or_default();
     let unknown: BTreeSet<ShardId> = unknown
         .into_iter()
         .chain(forgotten.into_iter().map(|(shard, _)| shard))
-        .chain(control.shards_of_forgotten_replicas().unwrap_or_default())
+        .chain(control.local.shards_of_forgotten_replicas().unwrap_or_default())
         .collect();
     if unknown.is_empty() {
-        control.alarms.clear(crate::base::alarms::AlarmKind::Quarantine);
+        control.local.alarms.clear(crate::base::alarms::AlarmKind::Quarantine);
     } else {
-        control.alarms.raise(
+        control.local.alarms.raise(
             crate::base::alarms::AlarmKind::Quarantine,
             format!(
                 "shards that belong to no stream are quarantined: {}",

@@ -35,6 +35,19 @@ pub struct NodeReports {
     pub partial: bool,
 }
 
+/// The reason why a node's report is missing.
+#[derive(Debug, thiserror::Error)]
+enum ReportError {
+    #[error("this node has no peer listener and cannot contact other nodes")]
+    NoPeers,
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("cannot decode its report: {0}")]
+    Decode(#[from] prost::DecodeError),
+    #[error("it identifies itself as #{0}")]
+    WrongNode(u64),
+}
+
 /// Collects node reports and records when each node last responded.
 pub struct ReportCollector {
     reporter: Arc<Reporter>,
@@ -103,7 +116,7 @@ impl ReportCollector {
                     gathered.reports.insert(node, report);
                 }
                 Some((node, Err(reason))) => {
-                    gathered.unresponsive.insert(node, reason);
+                    gathered.unresponsive.insert(node, reason.to_string());
                 }
             }
         }
@@ -117,21 +130,21 @@ impl ReportCollector {
         node: NodeId,
         payload: bytes::Bytes,
         timeout: Duration,
-    ) -> Result<pb::NodeReport, String> {
+    ) -> Result<pb::NodeReport, ReportError> {
         let Some(peers) = self.reporter.groups.peers() else {
-            return Err("this node has no peer listener and cannot contact other nodes".into());
+            return Err(ReportError::NoPeers);
         };
         let answer = peers
             .call(node, PeerMethod::NodeReport, payload, timeout)
             .await
             .map_err(|e| match e.message.strip_prefix(&format!("node {node} is down: ")) {
                 // Drop the node id, because the error is stored under that node.
-                Some(reason) => reason.to_owned(),
-                None => e.message,
+                Some(reason) => ReportError::Unreachable(reason.to_owned()),
+                None => ReportError::Unreachable(e.message),
             })?;
-        let report = pb::NodeReport::decode(answer).map_err(|e| format!("cannot decode its report: {e}"))?;
+        let report = pb::NodeReport::decode(answer)?;
         if report.node_id != node.get() {
-            return Err(format!("it identifies itself as #{}", report.node_id));
+            return Err(ReportError::WrongNode(report.node_id));
         }
         Ok(report)
     }
@@ -149,7 +162,7 @@ impl ReportCollector {
                 () = token.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
             }
-            let looked = self.all(&call, PROBE_INTERVAL);
+            let looked = self.collect_all(&call, PROBE_INTERVAL);
             if token.run_until_cancelled(looked).await.is_none() {
                 return;
             }

@@ -270,13 +270,13 @@ mod tests {
     #[test]
     fn a_change_is_reported_once() {
         let mut watcher = Watcher::default();
-        assert!(watcher.see(&look(true, Some(2), 3)).is_empty());
-        assert!(watcher.see(&look(true, Some(2), 3)).is_empty());
-        let events = watcher.see(&snapshot(false, None, 3));
+        assert!(watcher.observe(&snapshot(true, Some(2), 3)).is_empty());
+        assert!(watcher.observe(&snapshot(true, Some(2), 3)).is_empty());
+        let events = watcher.observe(&snapshot(false, None, 3));
         assert_eq!(texts(&events), ["node b (#2) is not responding: ", "g7 has no leader"]);
         // A higher term without a leader is not an event.
-        assert!(watcher.see(&look(false, None, 4)).is_empty());
-        let events = watcher.see(&snapshot(true, Some(2), 5));
+        assert!(watcher.observe(&snapshot(false, None, 4)).is_empty());
+        let events = watcher.observe(&snapshot(true, Some(2), 5));
         assert_eq!(
             texts(&events),
             ["node b (#2) is reachable again", "g7 is led by b (t5)"]
@@ -284,7 +284,7 @@ mod tests {
         let mut set = snapshot(true, Some(2), 5);
         set.settings.moves_per_node_max = 3;
         set.nodes[0].set_state(v1::NodeState::Maintenance);
-        let events = watcher.see(&set);
+        let events = watcher.observe(&set);
         assert_eq!(
             texts(&events),
             [

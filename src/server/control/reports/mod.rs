@@ -73,7 +73,7 @@ impl Reporter {
                 .collect();
             report.refused_callers = refused;
             report.mirrored = links.mirrored();
-            report.gathered = links.gathered();
+            report.gathered = links.sources();
         }
         if call.no_groups {
             return report;
@@ -172,8 +172,8 @@ fn state_of(group: &Group) -> pb::GroupState {
                 replica_id: replica.replica.get(),
                 voter: replica.voter,
                 lag: replica.lag,
-                lag_bytes: replica.lacks.bytes,
-                lag_us: micros(replica.lacks.time),
+                lag_bytes: replica.log_lag.bytes,
+                lag_us: micros(replica.log_lag.time),
                 ack_ago_us: replica.last_ack.map(micros),
                 matched: replica.matched.map(|i| i.get()),
             })

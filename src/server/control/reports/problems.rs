@@ -73,7 +73,7 @@ pub(in crate::control) fn problems(
         if group.shards == 0 && !is_meta {
             // A group that is still forming is expected to have no leader.
             if group.formed {
-                spare.see(group);
+                spare.add(group);
             }
             continue;
         }
@@ -84,7 +84,7 @@ pub(in crate::control) fn problems(
                 ProblemKind::Leaderless,
                 None,
                 id,
-                format!("{what}: no leader; {where_}, {} are needed", group.quorum_need),
+                format!("{what}: no leader; {voters}, {} are needed", group.quorum_need),
                 if group.quorum_have < group.quorum_need {
                     quorum_advice(gathered, group)
                 } else {
@@ -96,7 +96,7 @@ pub(in crate::control) fn problems(
                 ProblemKind::NoQuorum,
                 None,
                 id,
-                format!("{what}: no quorum; {where_}, {} are needed", group.quorum_need),
+                format!("{what}: no quorum; {voters}, {} are needed", group.quorum_need),
                 quorum_advice(gathered, group),
             );
         } else if group.under_replicated {
@@ -206,6 +206,6 @@ fn describe(group: &v1::GroupReport, shards: Option<&Vec<String>>, is_meta: bool
     let id = GroupId::new(group.group_id);
     match shards {
         None => id.to_string(),
-        Some(names) => format!("{id} ({})", some_of(names.iter(), NAMED_MAX)),
+        Some(names) => format!("{id} ({})", abbreviate_list(names.iter(), NAMED_MAX)),
     }
 }

@@ -90,7 +90,7 @@ pub(in crate::control) async fn transfer_leadership(
         None => group.step_down(timeout).await?,
     }
     if transfer.to_replica != Some(group.replica.get()) {
-        group.record_order();
+        group.record_transfer_request();
     }
     let now = group.status();
     Ok(pb::GroupAdminAnswer {

@@ -2,6 +2,7 @@
 
 use tokio_util::sync::CancellationToken;
 
+use crate::control::AdminError;
 use crate::machine::meta::accepts_publishes;
 use crate::model::partition::{Partitioning, ShardMap};
 use crate::model::subject::{Filter, FilterSet};
@@ -59,16 +60,42 @@ pub struct StreamView {
     pub takeover: CancellationToken,
 }
 
+/// The reason why a stream record cannot be compiled.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::control) enum InvalidRecord {
+    #[error("it has no spec")]
+    NoSpec,
+    #[error("its id is not 32 hex digits")]
+    BadId,
+    #[error("it has no shard map")]
+    NoShardMap,
+    /// A subject, the partitioning, the transform or the shard map cannot be parsed.
+    #[error(transparent)]
+    Field(Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl InvalidRecord {
+    fn field(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self::Field(error.into())
+    }
+}
+
+impl From<InvalidRecord> for AdminError {
+    fn from(error: InvalidRecord) -> Self {
+        AdminError::NotReady(error.to_string())
+    }
+}
+
 impl StreamView {
-    pub(in crate::control) fn compile(record: &pb::StreamRecord) -> Result<Self, String> {
-        let spec = record.spec.clone().ok_or("it has no spec")?;
+    pub(in crate::control) fn compile(record: &pb::StreamRecord) -> Result<Self, InvalidRecord> {
+        let spec = record.spec.clone().ok_or(InvalidRecord::NoSpec)?;
         let filters = spec
             .subjects
             .iter()
-            .map(|s| Filter::parse(s).map_err(|e| e.to_string()))
+            .map(|s| Filter::parse(s).map_err(InvalidRecord::field))
             .collect::<Result<Vec<_>, _>>()?;
         Ok(Self {
-            id: StreamId::parse(&record.stream_id).ok_or("its id is not 32 hex digits")?,
+            id: StreamId::parse(&record.stream_id).ok_or(InvalidRecord::BadId)?,
             epoch: Epoch::new(record.epoch),
             revision: Revision::new(record.revision),
             publish_revision: Revision::new(record.publish_revision),
@@ -87,7 +114,7 @@ impl StreamView {
                 .as_ref()
                 .map(Partitioning::try_from)
                 .transpose()
-                .map_err(|e| e.to_string())?
+                .map_err(InvalidRecord::field)?
                 .unwrap_or_default(),
             subjects: FilterSet::new(filters),
             transform: spec
@@ -95,8 +122,9 @@ impl StreamView {
                 .as_ref()
                 .map(|transform| Transform::new(&transform.filter, &transform.subject))
                 .transpose()
-                .map_err(|e| e.to_string())?,
-            map: ShardMap::try_from(record.map.as_ref().ok_or("it has no shard map")?).map_err(|e| e.to_string())?,
+                .map_err(InvalidRecord::field)?,
+            map: ShardMap::try_from(record.map.as_ref().ok_or(InvalidRecord::NoShardMap)?)
+                .map_err(InvalidRecord::field)?,
             shards: record
                 .shards
                 .iter()

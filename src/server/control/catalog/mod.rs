@@ -1,19 +1,29 @@
-//! Routes catalog proposals and read barriers to the catalog leader, and serves them on the leader.
+//! Routes catalog proposals and read barriers to the catalog leader, and executes them on the leader.
 
-use std::sync::{Arc, Weak};
+mod encode;
+mod liveness;
+mod removal;
+mod request_cache;
+
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use prost::Message;
 
-use super::encode::{outcome_from_pb, outcome_to_pb};
-use super::{AdminError, Control, unexpected_response};
+use encode::outcome_from_pb;
+pub(super) use encode::outcome_to_pb;
+use liveness::Liveness;
+pub(super) use liveness::PING_TIMEOUT;
+use removal::RemovalCheck;
+
+use super::local::LocalNode;
+use super::view::StreamView;
+use super::{AdminError, unexpected_response};
 use crate::base::RetryClass;
 use crate::machine::{GroupOutcome, MetaOutcome, MetaRejection};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
-use crate::raft::transport::{CallError, CallFailure, PeerMethod, PeerService, Peers};
+use crate::raft::transport::{CallError, PeerMethod};
 use crate::raft::{Applied, BarrierError, ProposeError};
 use crate::wire::internal as pb;
 
@@ -41,27 +51,40 @@ enum Leader {
     Unknown,
 }
 
-impl Control {
+/// This node's access to the catalog's Raft group.
+pub(super) struct Catalog {
+    local: Arc<LocalNode>,
+    pub liveness: Liveness,
+    /// Serialises catalog voter changes with node removals, because each is validated against state that the other
+    /// modifies.
+    pub membership_lock: tokio::sync::Mutex<()>,
+}
+
+impl Catalog {
+    pub fn new(local: Arc<LocalNode>) -> Self {
+        Self {
+            liveness: Liveness::new(local.clone()),
+            local,
+            membership_lock: tokio::sync::Mutex::default(),
+        }
+    }
+
     /// Proposes a command through the catalog leader and returns its outcome. On return, this node's view includes the
     /// command, unless the local replica is lagging badly. The leader fills in the timestamp and the unreachable nodes.
-    pub(super) async fn propose_meta(
-        &self,
-        request_id: String,
-        op: pb::meta_command::Op,
-    ) -> Result<MetaOutcome, AdminError> {
+    pub async fn propose_meta(&self, request_id: String, op: pb::meta_command::Op) -> Result<MetaOutcome, AdminError> {
         let mut command = pb::MetaCommand {
             window_us: 0,
             time_us: 0,
             request_id,
             op: Some(op),
         };
-        if self.peers.is_none() {
+        if self.local.peers.is_none() {
             return Ok(self.propose_as_leader(command).await?.1);
         }
         let repeats = ensure_request_id(&mut command);
         let (begun, mut may_have_happened) = (Instant::now(), false);
         loop {
-            if self.clock.paused_since(begun) {
+            if self.local.clock.paused_since(begun) {
                 // The process was paused, so the client may have retried on another node long ago.
                 return Err(AdminError::Propose(ProposeError::Unknown { group: GroupId::META }));
             }
@@ -91,6 +114,36 @@ impl Control {
         }
     }
 
+    /// Proposes a command that a later round retries on failure. Returns true if the catalog accepted it.
+    pub async fn try_propose(&self, what: &'static str, op: pb::meta_command::Op) -> bool {
+        match self.propose_meta(String::new(), op).await {
+            Ok(MetaOutcome::Rejected(refusal)) => {
+                tracing::debug!(what, %refusal, "the catalog rejected the proposal");
+                false
+            }
+            Ok(_) => true,
+            Err(error) => {
+                tracing::info!(what, %error, "catalog proposal failed; retrying");
+                false
+            }
+        }
+    }
+
+    /// Proposes the stream's activation. Returns true if the catalog accepted it.
+    pub async fn activate(&self, seen: &StreamView) -> bool {
+        let stream = seen.id;
+        // Avoid proposing an activation that the catalog is certain to reject.
+        if let Some(wait) = self.local.view.activation_waits_for(stream) {
+            tracing::debug!(%stream, wait, "the stream cannot be activated yet");
+            return false;
+        }
+        let op = pb::meta_command::Op::ActivateStream(pb::ActivateStream {
+            stream_id: stream.to_string(),
+            shard_id: seen.shards.first().map_or(0, |place| place.shard.get()),
+        });
+        self.try_propose("activating a stream", op).await
+    }
+
     async fn propose_once(&self, command: &pb::MetaCommand) -> Result<MetaOutcome, AdminError> {
         match self.meta_leader()? {
             Leader::Here => Ok(self.propose_as_leader(command.clone()).await?.1),
@@ -110,7 +163,7 @@ impl Control {
                 let outcome = answer.result.and_then(outcome_from_pb).ok_or_else(unreadable)?;
                 let index = LogIndex::new(answer.index);
                 // The command is committed, so succeed even if the local replica is stopped or lagging.
-                if let Ok(meta) = self.meta()
+                if let Ok(meta) = self.local.meta()
                     && !meta.wait_applied(index, CATCH_UP_TIMEOUT).await
                 {
                     tracing::warn!(%index, "this node's copy of the catalog is behind");
@@ -127,7 +180,7 @@ impl Control {
         payload: Vec<u8>,
         timeout: Duration,
     ) -> Result<Bytes, AdminError> {
-        let Some(peers) = &self.peers else {
+        let Some(peers) = &self.local.peers else {
             return Err(AdminError::NotReady("this node has no peers".into()));
         };
         let called = peers.call(node, method, payload.into(), timeout).await;
@@ -135,12 +188,12 @@ impl Control {
     }
 
     fn meta_leader(&self) -> Result<Leader, AdminError> {
-        let status = self.meta()?.status();
-        if self.groups.serving(GroupId::META).is_none() {
+        let status = self.local.meta()?.status();
+        if self.local.groups.serving(GroupId::META).is_none() {
             // The local replica's leader hint may be stale. Try a random node: a non-leader rejects the request, and
             // the caller retries with another.
-            let mut others = self.view.nodes();
-            others.retain(|node| node.node_id != self.facts.node.get() && node.state() != pb::NodeState::Removed);
+            let mut others = self.local.view.nodes();
+            others.retain(|node| node.node_id != self.local.facts.node.get() && node.state() != pb::NodeState::Removed);
             let other = others.get(rand::random_range(0..others.len().max(1)));
             return Ok(other.map_or(Leader::Unknown, |node| Leader::At(NodeId::new(node.node_id))));
         }
@@ -148,29 +201,29 @@ impl Control {
             return Ok(Leader::Here);
         }
         let known = status.leader.and_then(|leader| {
-            let hinted = || self.peers.as_ref().and_then(|peers| peers.map().node_of(leader));
-            self.view.meta_node(leader).or_else(hinted)
+            let hinted = || self.local.peers.as_ref().and_then(|peers| peers.map().node_of(leader));
+            self.local.view.meta_node(leader).or_else(hinted)
         });
         Ok(known
-            .filter(|node| *node != self.facts.node)
+            .filter(|node| *node != self.local.facts.node)
             .map_or(Leader::Unknown, Leader::At))
     }
 
     /// Returns true if this node leads the catalog with a live quorum. Always true on a standalone node.
     pub fn leads_meta(&self) -> bool {
-        let meta = self.groups.get(GroupId::META);
-        self.peers.is_none() || meta.is_some_and(|meta| meta.leads_quorum(QUORUM_TIMEOUT))
+        let meta = self.local.groups.get(GroupId::META);
+        self.local.peers.is_none() || meta.is_some_and(|meta| meta.leads_quorum(QUORUM_TIMEOUT))
     }
 
     /// Returns true if the local catalog replica knows a leader and has applied its whole log.
-    pub(super) fn follows_meta(&self) -> bool {
-        let status = self.groups.serving(GroupId::META).map(|meta| meta.status());
+    pub fn follows_meta(&self) -> bool {
+        let status = self.local.groups.serving(GroupId::META).map(|meta| meta.status());
         status.is_some_and(|status| status.leader.is_some() && status.last_applied == status.last_log)
     }
 
     /// Builds the error for a request that found no leader in time.
     fn no_quorum_error(&self, error: AdminError) -> AdminError {
-        let (Some(peers), Some(meta)) = (&self.peers, self.groups.get(GroupId::META)) else {
+        let (Some(peers), Some(meta)) = (&self.local.peers, self.local.groups.get(GroupId::META)) else {
             return error;
         };
         let voters = meta.members().voters;
@@ -181,11 +234,12 @@ impl Control {
             .map(|link| link.node)
             .collect();
         let reached = self
+            .local
             .view
             .nodes()
             .into_iter()
             .filter(|node| voters.contains(&ReplicaId::new(node.meta_replica_id)))
-            .filter(|node| node.node_id == self.facts.node.get() || up.contains(&NodeId::new(node.node_id)))
+            .filter(|node| node.node_id == self.local.facts.node.get() || up.contains(&NodeId::new(node.node_id)))
             .count();
         AdminError::NoQuorum(format!(
             "this node reaches {reached} of its {} voters, {} are needed ({error})",
@@ -195,7 +249,7 @@ impl Control {
     }
 
     /// Proposes on this node, which must be the catalog leader.
-    async fn propose_as_leader(&self, command: pb::MetaCommand) -> Result<(LogIndex, MetaOutcome), AdminError> {
+    pub async fn propose_as_leader(&self, command: pb::MetaCommand) -> Result<(LogIndex, MetaOutcome), AdminError> {
         let removes = matches!(command.op, Some(pb::meta_command::Op::RemoveNode(_)));
         let mut again = 0;
         loop {
@@ -211,19 +265,21 @@ impl Control {
 
     async fn enrich_and_propose(&self, mut command: pb::MetaCommand) -> Result<(LogIndex, MetaOutcome), AdminError> {
         // Wait for a verified clock. A wrong timestamp would expire the catalog's time-limited records incorrectly.
-        if self.view.cluster().is_some() {
-            self.clock.settled().await;
+        if self.local.view.cluster().is_some() {
+            self.local.clock.settled().await;
         }
-        let (group, feature_level) = (self.meta()?, self.view.feature_level());
+        let (group, feature_level) = (self.local.meta()?, self.local.view.feature_level());
         let _membership_guard = match &mut command.op {
-            Some(op) if self.peers.is_some() => self.prepare_removal(&group, feature_level, op).await?,
+            Some(op) if self.local.peers.is_some() => {
+                RemovalCheck::new(self).prepare(&group, feature_level, op).await?
+            }
             Some(_) | None => None,
         };
-        command.time_us = self.clock.now_us();
+        command.time_us = self.local.clock.now_us();
         if feature_level >= 2 {
             command.window_us = self.request_cache_window_us();
         }
-        if self.peers.is_some() {
+        if self.local.peers.is_some() {
             self.add_liveness(&mut command);
             if group.status().is_leader && !group.has_quorum(QUORUM_TIMEOUT) {
                 return Err(AdminError::NoQuorum(
@@ -234,7 +290,7 @@ impl Control {
         let mut pending = group
             .submit(feature_level, pb::group_command::Op::Meta(command))
             .await?;
-        let (index, _, applied) = if self.peers.is_some() {
+        let (index, _, applied) = if self.local.peers.is_some() {
             let mut quorum_checks = tokio::time::interval(Duration::from_millis(100));
             loop {
                 tokio::select! {
@@ -262,22 +318,22 @@ impl Control {
         use pb::meta_command::Op;
         match &mut command.op {
             Some(Op::CreateStream(create)) => {
-                create.unreachable_nodes = self.unreachable_nodes();
-                create.ended_replicas = self.failed_replica_ids();
+                create.unreachable_nodes = self.liveness.unreachable_nodes();
+                create.ended_replicas = self.liveness.failed_replica_ids();
             }
-            Some(Op::UpdateStream(update)) => update.unreachable_nodes = self.unreachable_nodes(),
+            Some(Op::UpdateStream(update)) => update.unreachable_nodes = self.liveness.unreachable_nodes(),
             Some(Op::SetAside(set)) => {
-                set.unreachable_nodes = self.unreachable_nodes();
-                set.ended_replicas = self.failed_replica_ids();
+                set.unreachable_nodes = self.liveness.unreachable_nodes();
+                set.ended_replicas = self.liveness.failed_replica_ids();
             }
             Some(_) | None => {}
         }
     }
 
     /// Read barrier: waits until the view includes everything that was committed before the call.
-    pub(super) async fn barrier(&self) -> Result<(), AdminError> {
-        if self.peers.is_none() {
-            let barrier = self.meta()?.read_barrier().await;
+    pub async fn barrier(&self) -> Result<(), AdminError> {
+        if self.local.peers.is_none() {
+            let barrier = self.local.meta()?.read_barrier().await;
             return barrier.map_err(|e| AdminError::NotReady(e.to_string()));
         }
         let begun = Instant::now();
@@ -305,7 +361,7 @@ impl Control {
                 LogIndex::new(done.index)
             }
         };
-        match self.meta()?.wait_applied(index, CATCH_UP_TIMEOUT).await {
+        match self.local.meta()?.wait_applied(index, CATCH_UP_TIMEOUT).await {
             true => Ok(()),
             false => Err(AdminError::NotReady(
                 "its copy of the catalog is behind the leader's".into(),
@@ -314,8 +370,8 @@ impl Control {
     }
 
     /// Runs a read barrier on the leader and returns the index that the caller must apply.
-    pub(super) async fn barrier_as_leader(&self) -> Result<LogIndex, AdminError> {
-        let group = self.meta()?;
+    pub async fn barrier_as_leader(&self) -> Result<LogIndex, AdminError> {
+        let group = self.local.meta()?;
         let barrier = tokio::time::timeout(LEADER_TIMEOUT, group.read_barrier()).await;
         match barrier {
             Err(_) => Err(AdminError::NoQuorum(
@@ -353,81 +409,4 @@ fn ensure_request_id(command: &mut pb::MetaCommand) -> bool {
         command.request_id = uuid::Uuid::now_v7().simple().to_string();
     }
     !command.request_id.is_empty()
-}
-
-/// Registers the handlers for proposals, barriers and pings from peers.
-pub(super) fn serve(control: &Arc<Control>, peers: &Peers) {
-    let methods = [PeerMethod::MetaPropose, PeerMethod::MetaBarrier, PeerMethod::NodePing];
-    peers.serve_calls(methods, Arc::new(CatalogService(Arc::downgrade(control))));
-}
-
-struct CatalogService(Weak<Control>);
-
-impl PeerService for CatalogService {
-    fn call(
-        &self,
-        _from: NodeId,
-        method: PeerMethod,
-        payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, CallFailure>> {
-        let control = self.0.upgrade();
-        async move {
-            let Some(control) = control else {
-                return Err(CallFailure {
-                    message: "the node is stopping".into(),
-                    retry: RetryClass::DidNotHappen,
-                });
-            };
-            control.serve(method, payload).await.map_err(|error| CallFailure {
-                retry: error.retry_class(),
-                message: error.to_string(),
-            })
-        }
-        .boxed()
-    }
-}
-
-impl Control {
-    async fn serve(&self, method: PeerMethod, payload: Bytes) -> Result<Bytes, AdminError> {
-        let unreadable = |e: prost::DecodeError| AdminError::Invalid(format!("cannot decode the request: {e}"));
-        let answer = match method {
-            PeerMethod::MetaPropose => {
-                let proposal = pb::MetaProposal::decode(payload).map_err(unreadable)?;
-                let command = proposal.command.ok_or_else(unexpected_response)?;
-                // The operation is from a newer version and cannot be decoded here. Committing it would stop every
-                // catalog replica.
-                if command.op.is_none() {
-                    return Err(AdminError::Invalid(
-                        "the catalog leader runs an older version that does not support this command".into(),
-                    ));
-                }
-                // Never forward a second time. The caller is responsible for finding the leader.
-                let (index, outcome) = self.propose_as_leader(command).await?;
-                let answer = pb::MetaAnswer {
-                    index: index.get(),
-                    result: Some(outcome_to_pb(&outcome)),
-                };
-                answer.encode_to_vec()
-            }
-            PeerMethod::MetaBarrier => {
-                let index = self.barrier_as_leader().await?.get();
-                pb::MetaBarrierDone { index }.encode_to_vec()
-            }
-            PeerMethod::NodePing => {
-                let ping = pb::NodePing::decode(payload).map_err(unreadable)?;
-                self.handle_ping(&ping).await.encode_to_vec()
-            }
-            PeerMethod::Unspecified
-            | PeerMethod::NodeReport
-            | PeerMethod::GroupAdmin
-            | PeerMethod::Publish
-            | PeerMethod::Positions
-            | PeerMethod::Fetch
-            | PeerMethod::Barrier
-            | PeerMethod::Lookup
-            | PeerMethod::Purge
-            | PeerMethod::Consumer => return Err(AdminError::Invalid("the method belongs to another service".into())),
-        };
-        Ok(answer.into())
-    }
 }

@@ -3,7 +3,8 @@
 //! A retried request can fail validation because its first attempt already took effect. The catalog stores a change and
 //! its response atomically, so the cached response is available whenever the change is visible.
 
-use super::{AdminError, Control};
+use super::Catalog;
+use crate::control::AdminError;
 use crate::machine::MetaOutcome;
 use crate::machine::meta::{remembered, remembered_outcome};
 use crate::machine::port::MetaKind;
@@ -13,14 +14,14 @@ fn unreadable(error: impl std::fmt::Display) -> AdminError {
     AdminError::NotReady(format!("cannot read the cached response to the request: {error}"))
 }
 
-impl Control {
+impl Catalog {
     /// Returns the timestamp that is used to expire cached responses.
-    pub(super) fn request_cache_window_us(&self) -> u64 {
-        self.clock.dedup_now_us(crate::model::limits::REQUEST_MEMORY_US)
+    pub fn request_cache_window_us(&self) -> u64 {
+        self.local.clock.dedup_now_us(crate::model::limits::REQUEST_MEMORY_US)
     }
 
     /// Returns the cached response to an earlier update of this stream with the same request id.
-    pub(super) fn cached_update_outcome(
+    pub fn cached_update_outcome(
         &self,
         request_id: &str,
         namespace: &str,
@@ -39,7 +40,7 @@ impl Control {
     }
 
     /// Returns the cached response for this request id, regardless of the operation.
-    pub(super) fn cached_outcome(&self, request_id: &str) -> Result<Option<MetaOutcome>, AdminError> {
+    pub fn cached_outcome(&self, request_id: &str) -> Result<Option<MetaOutcome>, AdminError> {
         match self.request_record(request_id)? {
             Some(record) => remembered_outcome(&record, self.request_cache_window_us()).map_err(unreadable),
             None => Ok(None),
@@ -51,6 +52,7 @@ impl Control {
             return Ok(None);
         }
         let stored = self
+            .local
             .groups
             .state()
             .meta_record(MetaKind::Request, request_id.as_bytes());

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::MutexGuard;
 
-use super::{AdminError, Control};
+use super::Catalog;
+use crate::control::AdminError;
+use crate::control::local::LocalNode;
 use crate::machine::MetaRejection;
 use crate::machine::placement::{may_have_changed, voters_after, voters_of};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
@@ -53,15 +55,26 @@ impl PingResults {
     }
 }
 
-impl Control {
+/// Validates one removal on the catalog leader.
+pub(super) struct RemovalCheck<'a> {
+    local: &'a LocalNode,
+    catalog: &'a Catalog,
+}
+
+impl<'a> RemovalCheck<'a> {
+    pub(super) fn new(catalog: &'a Catalog) -> Self {
+        let local = &catalog.local;
+        Self { local, catalog }
+    }
+
     /// Runs on the catalog leader before a removal is proposed. Waits until the catalog's quorum does not depend on the
     /// node, and adds the leader's observations to the command. The returned guard blocks catalog voter changes.
-    pub(super) async fn prepare_removal(
-        &self,
+    pub(super) async fn prepare(
+        self,
         meta: &Group,
         level: u32,
         op: &mut Op,
-    ) -> Result<Option<MutexGuard<'_, ()>>, AdminError> {
+    ) -> Result<Option<MutexGuard<'a, ()>>, AdminError> {
         let (node, timeout, settle) = if let Op::RemoveNode(remove) = &*op {
             (
                 NodeId::new(remove.node_id),
@@ -76,7 +89,7 @@ impl Control {
         };
         let begun = Instant::now();
         // A newly elected leader may not have applied all committed entries yet.
-        self.barrier_as_leader().await?;
+        self.catalog.barrier_as_leader().await?;
         let mut responses = self.ping_for_removal(node).await;
         let probe = match matches!(op, Op::RemoveNode(_)) && level >= LOG_VOTERS_FEATURE_LEVEL {
             true => self.append_probe(meta, level).await?,
@@ -84,15 +97,20 @@ impl Control {
         };
         loop {
             let left = timeout.saturating_sub(begun.elapsed());
-            let Ok(guard) = tokio::time::timeout(left, self.orders.meta_members.lock()).await else {
+            let Ok(guard) = tokio::time::timeout(left, self.catalog.membership_lock.lock()).await else {
                 return Err(AdminError::Refused(MetaRejection::InFlight {
                     what: "a change of the catalog's voters is in progress".into(),
                 }));
             };
-            responses.exclude_removed(&self.view.nodes());
+            responses.exclude_removed(&self.local.view.nodes());
             // Read in this order. A change that enters the log between the two reads then leads to the voters that the
             // catalog requests at this epoch.
-            let wanted = self.view.cluster().and_then(|cluster| cluster.meta).unwrap_or_default();
+            let wanted = self
+                .local
+                .view
+                .cluster()
+                .and_then(|cluster| cluster.meta)
+                .unwrap_or_default();
             let sets = meta.voter_sets();
             let mut current = meta.in_sync_replicas();
             for replica in meta.report().replicas.iter().filter(|replica| replica.matched < probe) {
@@ -127,8 +145,8 @@ impl Control {
     /// would appear to be caught up.
     async fn append_probe(&self, meta: &Group, level: u32) -> Result<Option<LogIndex>, AdminError> {
         let command = pb::MetaCommand {
-            time_us: self.clock.now_us(),
-            window_us: self.request_cache_window_us(),
+            time_us: self.local.clock.now_us(),
+            window_us: self.catalog.request_cache_window_us(),
             request_id: String::new(),
             op: Some(Op::SetClusterVersion(pb::SetClusterVersion { version: level })),
         };
@@ -154,7 +172,7 @@ impl Control {
     /// Pings every node. The response of the node being removed is used only for the groups that it leads, because only
     /// a leader knows which replicas are caught up.
     async fn ping_for_removal(&self, removed: NodeId) -> PingResults {
-        let pongs = self.ping_nodes(&[], RESPONSE_TIMEOUT).await;
+        let pongs = self.catalog.liveness.ping_nodes(&[], RESPONSE_TIMEOUT).await;
         let nodes = pongs
             .iter()
             .map(|(node, _)| *node)
@@ -172,7 +190,7 @@ impl Control {
     }
 
     fn unresponsive_nodes(&self, responses: &PingResults) -> Vec<u64> {
-        let present = self.view.nodes().into_iter();
+        let present = self.local.view.nodes().into_iter();
         let present = present.filter(|node| node.state() != pb::NodeState::Removed);
         let silent = present.filter(|node| !responses.nodes.contains(&NodeId::new(node.node_id)));
         silent.map(|node| node.node_id).collect()
@@ -187,7 +205,7 @@ impl Control {
         (sets, current): (&[BTreeSet<ReplicaId>], &BTreeSet<ReplicaId>),
         responses: &PingResults,
     ) -> QuorumImpact {
-        let nodes = self.view.nodes();
+        let nodes = self.local.view.nodes();
         let Some(going) = nodes.iter().find(|record| record.node_id == node.get()) else {
             return QuorumImpact::Safe;
         };
@@ -253,9 +271,9 @@ impl Control {
             !majority(voters_of(record).collect())
                 || (may_have_changed(record) && !majority(voters_after(record).collect()))
         };
-        let records = self.view.group_records();
+        let records = self.local.view.group_records();
         let is_used = |record: &pb::GroupRecord| {
-            record.shards > 0 || !self.view.moves_of(GroupId::new(record.group_id)).is_empty()
+            record.shards > 0 || !self.local.view.moves_of(GroupId::new(record.group_id)).is_empty()
         };
         let held = records
             .iter()

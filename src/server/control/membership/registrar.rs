@@ -1,0 +1,159 @@
+//! Registers a joining node in the catalog once it has proved that it holds the cluster token.
+
+use crate::control::catalog::Catalog;
+use crate::control::local::LocalNode;
+use crate::control::{AdminError, Control, unexpected_response};
+use crate::machine::{MetaOutcome, MetaRejection};
+use crate::wire::internal as pb;
+
+/// Maximum number of attempts to assign a node id when concurrent joins conflict.
+const ATTEMPTS_MAX: usize = 16;
+
+/// Adds joining nodes to the catalog.
+pub(super) struct Registrar<'a> {
+    local: &'a LocalNode,
+    catalog: &'a Catalog,
+}
+
+impl<'a> Registrar<'a> {
+    pub(super) fn new(control: &'a Control) -> Self {
+        Self {
+            local: &control.local,
+            catalog: &control.catalog,
+        }
+    }
+
+    /// Removes the previous identity of a node whose data is corrupt, so that its replicas never vote again and are
+    /// replaced. Like any removal, this fails if a group would lose its quorum.
+    pub(super) async fn remove_previous_identity(
+        &self,
+        node_id: u64,
+        store_id: &str,
+        successor: &str,
+    ) -> Result<(), AdminError> {
+        if node_id == 0 {
+            return Ok(());
+        }
+        self.catalog.barrier().await?;
+        let nodes = self.local.view.nodes();
+        let known = nodes
+            .iter()
+            .find(|node| node.node_id == node_id && node.store_id == store_id);
+        let Some(former) = known.filter(|node| node.state() != pb::NodeState::Removed) else {
+            return Ok(());
+        };
+        if successor == store_id {
+            return Err(AdminError::NotReady(
+                "the new store id is the same as the previous one".into(),
+            ));
+        }
+        let links = self.local.peers.as_ref().map(|peers| peers.links()).unwrap_or_default();
+        let down = links.iter().filter(|link| !link.up).map(|link| link.node.get());
+        let remove = pb::RemoveNode {
+            node_id,
+            force: true,
+            accept_loss: false,
+            unreachable_nodes: down.collect(),
+            // No operator has accepted the loss of removed streams that can still be restored.
+            keep_removed: true,
+            // The catalog leader fills in the remaining fields.
+            ..pb::RemoveNode::default()
+        };
+        let op = pb::meta_command::Op::RemoveNode(remove);
+        let outcome = self.catalog.propose_meta(String::new(), op).await?;
+        if let MetaOutcome::Rejected(refused) = outcome {
+            return Err(AdminError::Refused(refused));
+        }
+        if !matches!(outcome, MetaOutcome::NodeChanged(_)) {
+            return Err(unexpected_response());
+        }
+        tracing::warn!(
+            node = former.name,
+            "a node with corrupt data is rejoining as a new node; its replicas will be rebuilt from the other nodes"
+        );
+        Ok(())
+    }
+
+    /// Registers a node in the catalog. A known store keeps its node id, and a new store is assigned one.
+    pub(super) async fn admit_node(&self, mut join: pb::JoinNode) -> Result<pb::JoinAccepted, AdminError> {
+        let mut refusal = None;
+        for _ in 0..ATTEMPTS_MAX {
+            self.catalog.barrier().await?;
+            let nodes = self.local.view.nodes();
+            // Wait until the founder is registered, so that its id cannot be assigned to a joining node.
+            if !nodes.iter().any(|node| node.node_id == self.local.facts.node.get()) {
+                return Err(AdminError::NotReady("the cluster is being founded".into()));
+            }
+            let own = nodes.iter().find(|node| node.store_id == join.store_id);
+            if let Some(other) = own.filter(|own| self.is_cloned_store(own, &join)) {
+                return Err(AdminError::Refused(MetaRejection::StoreTaken {
+                    store_id: join.store_id,
+                    node_id: other.node_id,
+                }));
+            }
+            let highest = nodes.iter().map(|node| node.node_id).max().unwrap_or(0);
+            let highest = highest.max(
+                self.local
+                    .view
+                    .cluster()
+                    .map_or(0, |cluster| cluster.skipped_node_ids()),
+            );
+            join.node_id = own.map_or(highest + 1, |node| node.node_id);
+            let op = pb::meta_command::Op::JoinNode(join.clone());
+            let outcome = self.catalog.propose_meta(String::new(), op).await?;
+            if let MetaOutcome::NodeRegistered { node, .. } = outcome {
+                return Ok(self.accepted(&node));
+            }
+            let MetaOutcome::Rejected(refused) = outcome else {
+                return Err(unexpected_response());
+            };
+            // Retry if another node took the id, or if this node was registered concurrently through another member.
+            if !matches!(refused, MetaRefusal::OtherStore { .. } | MetaRefusal::StoreTaken { .. }) {
+                return Err(AdminError::Refused(refused));
+            }
+            refusal = Some(refused);
+        }
+        Err(refusal.map_or_else(unexpected_response, AdminError::Refused))
+    }
+
+    /// Returns true if a known store id is presented by a different machine, which happens when a disk image that
+    /// includes the data directory is cloned.
+    ///
+    /// A node that legitimately retries under a new name or address has never contacted a peer. It also has a higher
+    /// incarnation, unless its store has yet to be created by a rebuild.
+    fn is_cloned_store(&self, known: &pb::NodeRecord, join: &pb::JoinNode) -> bool {
+        let is_as_before = known.name == join.name && known.peer_address == join.peer_address;
+        if is_as_before || known.state() == pb::NodeState::Removed {
+            return false;
+        }
+        let mut seen = self.local.peers.iter().flat_map(|peers| peers.known());
+        known.node_id == self.local.facts.node.get()
+            || (1..=known.incarnation).contains(&join.incarnation)
+            || seen.any(|peer| peer.node.get() == known.node_id)
+    }
+
+    fn accepted(&self, node: &pb::NodeRecord) -> pb::JoinAccepted {
+        let peers = self
+            .local
+            .view
+            .nodes()
+            .into_iter()
+            .filter(|other| other.node_id != node.node_id && other.state() != pb::NodeState::Removed)
+            .map(|other| pb::JoinPeer {
+                node_id: other.node_id,
+                peer_address: other.peer_address,
+                meta_replica_id: other.meta_replica_id,
+            });
+        pb::JoinAccepted {
+            cluster_id: self
+                .local
+                .view
+                .cluster()
+                .map(|cluster| cluster.cluster_id)
+                .unwrap_or_default(),
+            node_id: node.node_id,
+            meta_replica_id: node.meta_replica_id,
+            peers: peers.collect(),
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Catalog operations on links to other clusters.
+
+use super::AdminError;
+use super::catalog::Catalog;
+use super::operations::{OperationError, outcome_error};
+use super::view::View;
+use crate::machine::MetaOutcome;
+use crate::wire::internal::meta_command::Op;
+use crate::wire::{internal as pb, v1};
+
+/// Changes the catalog's links to other clusters.
+pub struct RemoteAdmin<'a> {
+    view: &'a View,
+    catalog: &'a Catalog,
+}
+
+impl<'a> RemoteAdmin<'a> {
+    pub(super) fn new(view: &'a View, catalog: &'a Catalog) -> Self {
+        Self { view, catalog }
+    }
+
+    /// Proposes a change to the links. Requires cluster version 2, because a version 1 node would stop when it applied
+    /// the command.
+    pub(super) async fn change(&self, request_id: String, op: Op) -> Result<pb::ClusterRecord, OperationError> {
+        if self.view.feature_level() < 2 {
+            let what = "links to other clusters require every node to be upgraded to this version; `mainstem cluster \
+                info` lists the nodes that are not";
+            return Err(AdminError::NotReady(what.into()).into());
+        }
+        let outcome = self.catalog.propose_meta(request_id, op).await?;
+        if let MetaOutcome::ClusterChanged(cluster) = &outcome {
+            return Ok(pb::ClusterRecord::clone(cluster));
+        }
+        Err(outcome_error(outcome))
+    }
+
+    /// Adds a link from this node's configuration, unless it has been added before.
+    pub async fn add_configured(&self, remote: v1::Remote) -> Result<pb::ClusterRecord, OperationError> {
+        let done = |cluster: &pb::ClusterRecord| cluster.configured_remotes.contains(&remote.name);
+        if let Some(cluster) = self.view.cluster().filter(done) {
+            return Ok(cluster);
+        }
+        let set = pb::SetRemote {
+            remote: Some(remote),
+            renew: false,
+            configured: true,
+        };
+        self.change(String::new(), Op::SetRemote(set)).await
+    }
+
+    /// Pins a remote to the id of the first cluster that responded under its name.
+    pub async fn pin(&self, pin: pb::PinRemote) -> Result<(), OperationError> {
+        self.change(String::new(), Op::PinRemote(pin)).await.map(drop)
+    }
+}

@@ -1,0 +1,440 @@
+//! Creates, updates, removes and restores streams, and waits for each change to take effect.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::catalog::Catalog;
+use super::local::LocalNode;
+use super::view::StreamView;
+use super::{AdminError, unexpected_response};
+use crate::base::abbreviate_list;
+use crate::machine::{MetaOutcome, MetaRejection};
+use crate::model::{Revision, Sequence, ShardId, StreamId};
+use crate::wire::{internal as pb, spec, v1};
+
+/// Timeout for a committed admin change to take effect in this node's view.
+const TAKE_EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time an update waits for another stream to release subjects.
+const SUBJECT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for shards to apply a stream's removal, or an update that removes subjects.
+const SHARD_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of shards listed in an error message.
+const MAX_LISTED_SHARDS: usize = 5;
+/// Delay between attempts of an update that is waiting for subjects to be released.
+const SUBJECT_RELEASE_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Default grace period, during which a removed stream can be restored.
+pub const GRACE_DEFAULT_US: u64 = 3_600_000_000;
+
+/// Selects the messages that a purge deletes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PurgeUpto {
+    Everything,
+    Before(Sequence),
+    Keep(u64),
+    /// A single message.
+    Only(Sequence),
+}
+
+impl PurgeUpto {
+    /// Builds the first purge command for a shard. Messages at or after `tail` are never deleted.
+    pub fn for_shard(self, shard: ShardId, filter: &str, tail: Sequence) -> Result<pb::Purge, AdminError> {
+        if !filter.is_empty() {
+            crate::model::subject::Filter::parse(filter).map_err(|e| AdminError::Invalid(e.to_string()))?;
+        }
+        let (before, keep) = match self {
+            PurgeUpto::Everything => (tail, None),
+            PurgeUpto::Before(sequence) => (sequence.min(tail), None),
+            PurgeUpto::Keep(n) => (tail, Some(n)),
+            PurgeUpto::Only(sequence) => {
+                return Ok(pb::Purge {
+                    shard_id: shard.get(),
+                    only_sequence: Some(sequence.get()),
+                    // Feature level 1 ignores `only_sequence`. This bound makes the command a no-op there.
+                    before_sequence: Some(0),
+                    ..pb::Purge::default()
+                });
+            }
+        };
+        Ok(pb::Purge {
+            shard_id: shard.get(),
+            before_sequence: Some(before.get()),
+            keep,
+            filter: filter.to_owned(),
+            ..pb::Purge::default()
+        })
+    }
+}
+
+/// Builds the error for a committed change that some shards did not apply in time.
+fn shard_apply_timeout(shards: &[u32], consequence: &str) -> AdminError {
+    AdminError::Timeout(format!(
+        "the change is committed, but shards {} have not applied it within {} s: {consequence}",
+        some_of(shards.iter().map(u32::to_string), MAX_LISTED_SHARDS),
+        SHARD_APPLY_TIMEOUT.as_secs()
+    ))
+}
+
+/// Extracts the stream record from an outcome. Fails with `None` if the outcome is not about a stream.
+pub(super) fn stream_of(outcome: MetaOutcome) -> Result<Arc<pb::StreamRecord>, Option<MetaRejection>> {
+    match outcome {
+        MetaOutcome::StreamCreated(stream)
+        | MetaOutcome::StreamExisted(stream)
+        | MetaOutcome::StreamActivated(stream)
+        | MetaOutcome::StreamUpdated(stream)
+        | MetaOutcome::StreamRemoved(stream)
+        | MetaOutcome::StreamUndeleted(stream)
+        | MetaOutcome::StreamDoomed(stream)
+        | MetaOutcome::StreamForgotten(stream)
+        | MetaOutcome::ShardMoving(stream)
+        | MetaOutcome::ShardMoved { stream, .. } => Ok(stream),
+        MetaOutcome::Rejected(refusal) => Err(Some(refusal)),
+        MetaOutcome::ClusterInitialised { .. }
+        | MetaOutcome::NodeRegistered { .. }
+        | MetaOutcome::NodeChanged(_)
+        | MetaOutcome::ClusterChanged(_)
+        | MetaOutcome::GroupChanged(_) => Err(None),
+    }
+}
+
+/// Administers streams through the catalog.
+pub struct StreamAdmin {
+    pub(super) local: Arc<LocalNode>,
+    pub(super) catalog: Arc<Catalog>,
+}
+
+impl StreamAdmin {
+    pub(super) fn new(local: Arc<LocalNode>, catalog: Arc<Catalog>) -> Self {
+        Self { local, catalog }
+    }
+
+    fn rejection_error(namespace: &str, name: &str, refusal: MetaRejection) -> AdminError {
+        if matches!(refusal, MetaRefusal::NotFound { .. }) {
+            return AdminError::NotFound {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+            };
+        }
+        AdminError::Refused(refusal)
+    }
+
+    /// Creates a stream and waits until its shards accept publishes. The flag is true if the stream already existed.
+    pub async fn create_stream(
+        &self,
+        requested: v1::StreamSpec,
+        request_id: String,
+    ) -> Result<(Arc<StreamView>, bool), AdminError> {
+        let spec = spec::normalise(&requested).and_then(|spec| spec::for_level(spec, self.local.view.feature_level()));
+        let spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
+        self.check_feature_level(&spec)?;
+        if spec.sealed {
+            let why = "sealed: a stream cannot be created sealed; create it, publish its messages, then seal it with \
+                an update";
+            return Err(AdminError::Invalid(why.into()));
+        }
+        let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
+        let outcome = self
+            .catalog
+            .propose_meta(
+                request_id,
+                pb::meta_command::Op::CreateStream(pb::CreateStream {
+                    stream_id: uuid::Uuid::now_v7().simple().to_string(),
+                    spec: Some(spec),
+                    ..pb::CreateStream::default()
+                }),
+            )
+            .await?;
+        let existed = matches!(outcome, MetaOutcome::StreamExisted(_));
+        let stream = self
+            .wait_for_outcome(&namespace, &name, outcome, |s| s.state != v1::StreamState::Creating)
+            .await?;
+        Ok((stream, existed))
+    }
+
+    /// Rejects settings that require a higher feature level than the cluster's.
+    fn check_feature_level(&self, spec: &v1::StreamSpec) -> Result<(), AdminError> {
+        let newer = spec::newer_settings(spec);
+        if newer.is_empty() || self.local.view.feature_level() >= 2 {
+            return Ok(());
+        }
+        Err(AdminError::NotReady(format!(
+            "{}: every node must be upgraded to this version first; `mainstem cluster info` lists the nodes that are \
+             not",
+            newer.join(", ")
+        )))
+    }
+
+    /// Waits until the view contains `record` and the stream satisfies `done`. Returns the stream as of that change,
+    /// even if later changes have been applied.
+    async fn wait_for_change(
+        &self,
+        record: &pb::StreamRecord,
+        done: impl Fn(&StreamView) -> bool,
+    ) -> Result<Arc<StreamView>, AdminError> {
+        let then = StreamView::compile(record)?;
+        let id = then.id;
+        if self.local.view.stream_by_id(id).is_none() {
+            self.catalog.barrier().await.map_err(|error| {
+                AdminError::Timeout(format!(
+                    "the change is committed, but this node's copy of the catalog is behind: {error}"
+                ))
+            })?;
+            if self.local.view.stream_by_id(id).is_none() {
+                // The stream has been deleted since. A cached response can outlive its stream.
+                return Ok(Arc::new(then));
+            }
+        }
+        let mut changes = self.local.view.watch();
+        let wait = async {
+            loop {
+                if let Some(stream) = self.local.view.stream_by_id(id)
+                    && stream.revision >= Revision::new(record.revision)
+                    && done(&stream)
+                {
+                    return stream;
+                }
+                if changes.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        let now = tokio::time::timeout(TAKE_EFFECT_TIMEOUT, wait).await.map_err(|_| {
+            let wait = self.local.view.activation_waits_for(id);
+            AdminError::Timeout(format!(
+                "the change is committed, but it did not take effect within {} s; `mainstem stream info` shows its state{}",
+                TAKE_EFFECT_TIMEOUT.as_secs(),
+                wait.map(|wait| format!(": {wait}")).unwrap_or_default()
+            ))
+        })?;
+        if now.revision == then.revision {
+            return Ok(now);
+        }
+        Ok(Arc::new(StreamView {
+            state: now.state,
+            removed_until: now.removed_until,
+            grace_us: now.grace_us,
+            ..then
+        }))
+    }
+
+    /// Looks up a stream by name. A miss is confirmed with a read barrier, so `NotFound` is authoritative.
+    pub async fn find(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, AdminError> {
+        if let Some(stream) = self.local.view.stream(namespace, name) {
+            return Ok(stream);
+        }
+        self.catalog.barrier().await?;
+        self.local
+            .view
+            .stream(namespace, name)
+            .ok_or_else(|| AdminError::NotFound {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+            })
+    }
+
+    /// Updates the fields listed in `paths`.
+    pub async fn update_stream(
+        &self,
+        requested: v1::StreamSpec,
+        paths: &[String],
+        (stream_id, expected_revision): (&str, Option<u64>),
+        request_id: String,
+    ) -> Result<Arc<StreamView>, AdminError> {
+        let namespace = if requested.namespace.is_empty() {
+            "default".to_owned()
+        } else {
+            requested.namespace.clone()
+        };
+        let name = requested.name.clone();
+        let planned = self
+            .plan_update(&namespace, &requested, paths, (stream_id, expected_revision))
+            .await;
+        let outcome = match planned {
+            Ok(update) => self.propose_update(&request_id, update).await?,
+            // Validation may have failed because an earlier attempt of this request already took effect. The catalog
+            // stores a change and its response atomically, so in that case the response is available.
+            Err(refused) => self
+                .catalog
+                .cached_update_outcome(&request_id, &namespace, &name)?
+                .ok_or(refused)?,
+        };
+        let stream = self.wait_for_outcome(&namespace, &name, outcome, |_| true).await?;
+        self.wait_for_shards(stream.id).await;
+        let mut behind = self.local.view.shards_behind(stream.id);
+        behind.extend(self.local.view.shards_still_open(stream.id));
+        behind.sort_unstable();
+        behind.dedup();
+        match behind.is_empty() {
+            true => Ok(stream),
+            false => Err(shard_apply_timeout(
+                &behind,
+                "until they do, they use the previous settings",
+            )),
+        }
+    }
+
+    /// Waits until every shard rejects subjects that the stream no longer owns. After that, no node stores or serves
+    /// those subjects under this stream, however stale its view is.
+    ///
+    /// The timeout is short because a shard without a quorum cannot apply anything. Timing out is safe: the catalog
+    /// does not reassign the name or the subjects until the shards have applied the change.
+    async fn wait_for_shards(&self, stream: StreamId) {
+        let mut changes = self.local.view.watch();
+        let wait = async {
+            let is_behind = || self.local.view.is_updating(stream) || !self.local.view.shards_behind(stream).is_empty();
+            while is_behind() && changes.changed().await.is_ok() {}
+        };
+        if tokio::time::timeout(SHARD_APPLY_TIMEOUT, wait).await.is_err() {
+            tracing::warn!(%stream, "some shards have not yet applied the removal of the stream or of its subjects");
+        }
+    }
+
+    /// Proposes an update. Retries while it needs subjects that another stream has dropped but whose shards have not
+    /// yet applied that change.
+    async fn propose_update(&self, request_id: &str, update: pb::UpdateStream) -> Result<MetaOutcome, AdminError> {
+        let begun = tokio::time::Instant::now();
+        loop {
+            let op = pb::meta_command::Op::UpdateStream(update.clone());
+            let outcome = self.catalog.propose_meta(request_id.to_owned(), op).await?;
+            let must_wait = matches!(outcome, MetaOutcome::Refused(MetaRefusal::InFlight { .. }));
+            if !must_wait || begun.elapsed() >= SUBJECT_RELEASE_TIMEOUT {
+                return Ok(outcome);
+            }
+            tokio::time::sleep(SUBJECT_RELEASE_RETRY_DELAY).await;
+        }
+    }
+
+    /// Validates an update request against the current stream and builds the command.
+    async fn plan_update(
+        &self,
+        namespace: &str,
+        requested: &v1::StreamSpec,
+        paths: &[String],
+        (stream_id, expected_revision): (&str, Option<u64>),
+    ) -> Result<pb::UpdateStream, AdminError> {
+        // A stale view could map the name to a stream that has since been replaced.
+        self.catalog.barrier().await?;
+        let current = self.find(namespace, &requested.name).await?;
+        if !stream_id.is_empty() && stream_id != current.id.to_string() {
+            let name = requested.name.clone();
+            return Err(AdminError::Refused(MetaRejection::NotFound { name }));
+        }
+        if expected_revision.is_some_and(|expected| expected != current.revision.get()) {
+            return Err(AdminError::Refused(MetaRejection::RevisionMismatch {
+                name: requested.name.clone(),
+                actual: current.revision,
+            }));
+        }
+        // `base_revision` ensures that no region failover starts between this check and the commit.
+        if let Some(copy) = current.written_elsewhere()
+            && !paths.iter().all(|path| path == "replicas" || path == "placement")
+        {
+            let (name, cluster) = (requested.name.clone(), copy.cluster.clone());
+            return Err(AdminError::IsMirror { name, cluster });
+        }
+        let spec = spec::apply_mask(&current.spec, requested, paths);
+        let spec = spec.and_then(|spec| spec::for_level(spec, self.local.view.feature_level()));
+        let spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
+        self.check_feature_level(&spec)?;
+        Ok(pb::UpdateStream {
+            namespace: namespace.to_owned(),
+            name: requested.name.clone(),
+            spec: Some(spec),
+            base_revision: current.revision.get(),
+            stream_id: current.id.to_string(),
+            ..pb::UpdateStream::default()
+        })
+    }
+
+    pub(super) async fn wait_for_outcome(
+        &self,
+        namespace: &str,
+        name: &str,
+        outcome: MetaOutcome,
+        done: impl Fn(&StreamView) -> bool,
+    ) -> Result<Arc<StreamView>, AdminError> {
+        let record = stream_of(outcome).map_err(|refusal| match refusal {
+            Some(refusal) => Self::rejection_error(namespace, name, refusal),
+            None => unexpected_response(),
+        })?;
+        self.wait_for_change(&record, done).await
+    }
+
+    /// Removes a stream. Its data is kept for the grace period.
+    pub async fn remove_stream(
+        &self,
+        namespace: &str,
+        name: &str,
+        grace_us: Option<u64>,
+        (stream_id, expected_revision): (String, Option<u64>),
+        request_id: String,
+    ) -> Result<Arc<StreamView>, AdminError> {
+        let outcome = self
+            .catalog
+            .propose_meta(
+                request_id,
+                pb::meta_command::Op::RemoveStream(pb::RemoveStream {
+                    namespace: namespace.to_owned(),
+                    name: name.to_owned(),
+                    grace_us: grace_us.unwrap_or(GRACE_DEFAULT_US),
+                    expected_revision,
+                    stream_id,
+                }),
+            )
+            .await?;
+        let record = stream_of(outcome).map_err(|refusal| match refusal {
+            Some(refusal) => Self::rejection_error(namespace, name, refusal),
+            None => unexpected_response(),
+        })?;
+        // Build the result from the outcome, because the reconciler may delete the stream before the view is read.
+        let stream = StreamView::compile(&record)?;
+        // The view must show the removal before it can tell which shards are lagging. If the stream is absent, a
+        // barrier distinguishes a deleted stream from a stale view.
+        let is_known = self.local.view.stream_by_id(stream.id).is_some() || self.catalog.barrier().await.is_ok();
+        let is_shown = || {
+            let now = self.local.view.stream_by_id(stream.id);
+            now.map_or(is_known, |now| now.revision >= stream.revision)
+        };
+        let mut changes = self.local.view.watch();
+        let shown = async { while !is_shown() && changes.changed().await.is_ok() {} };
+        if tokio::time::timeout(SHARD_APPLY_TIMEOUT, shown).await.is_err() {
+            let all: Vec<u32> = stream.shards.iter().map(|place| place.index).collect();
+            return Err(shard_apply_timeout(
+                &all,
+                "this node's copy of the catalog is behind; check the stream again",
+            ));
+        }
+        self.wait_for_shards(stream.id).await;
+        let open = self.local.view.shards_still_open(stream.id);
+        match open.is_empty() {
+            true => Ok(Arc::new(stream)),
+            false => Err(shard_apply_timeout(
+                &open,
+                "if their nodes are only partitioned, they may still accept messages, which will be deleted with the \
+                 stream; if the nodes are down, no action is needed",
+            )),
+        }
+    }
+
+    /// Restores a removed stream during its grace period.
+    pub async fn undelete_stream(
+        &self,
+        namespace: &str,
+        name: &str,
+        stream_id: Option<String>,
+        request_id: String,
+    ) -> Result<Arc<StreamView>, AdminError> {
+        let outcome = self
+            .catalog
+            .propose_meta(
+                request_id,
+                pb::meta_command::Op::UndeleteStream(pb::UndeleteStream {
+                    namespace: namespace.to_owned(),
+                    name: name.to_owned(),
+                    stream_id,
+                }),
+            )
+            .await?;
+        self.wait_for_outcome(namespace, name, outcome, |s| s.state != v1::StreamState::Creating)
+            .await
+    }
+}
