@@ -2,6 +2,7 @@
 //! state transitions are in `control::failover`.
 
 use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::Gateway;
+use super::error::{CallError, PromotionError};
 use super::in_flight::InFlightCalls;
 use crate::base::reason;
 use crate::control::AdminError;
@@ -43,8 +45,8 @@ const COPIES_MAX: usize = 1_000;
 impl Gateway {
     /// Returns the active streams that have a copy state, or none if this node does not lead the catalog.
     fn own_copies(&self) -> Vec<Arc<StreamView>> {
-        let copies = match self.control.leads_meta() {
-            true => self.control.view().copies(),
+        let copies = match self.local.control.leads_meta() {
+            true => self.local.control.view().copies(),
             false => Vec::new(),
         };
         let is_active = |stream: &Arc<StreamView>| stream.state == v1::StreamState::Active;
@@ -52,16 +54,16 @@ impl Gateway {
     }
 
     /// Exchanges copy states with all linked clusters periodically, until cancelled.
-    pub async fn run_state_exchange(self: Arc<Self>, token: CancellationToken) {
+    pub(super) async fn run_state_exchange(self: Arc<Self>, token: CancellationToken) {
         let (this, mut calls) = (&*self, InFlightCalls::new());
         let work = async {
             loop {
                 // Exchange even without local copies. A stream has no copy state until it first fails over to another
                 // cluster.
-                if this.control.leads_meta() {
-                    for cluster in this.linked_names() {
+                if this.local.control.leads_meta() {
+                    for cluster in this.links.names() {
                         calls.start(cluster.clone(), async move {
-                            this.compare_with(&cluster, &this.own_copies()).await
+                            this.exchange_states(&cluster, &this.own_copies()).await
                         });
                     }
                 }
@@ -72,8 +74,8 @@ impl Gateway {
     }
 
     /// Drives planned promotions until cancelled. An unresponsive cluster delays only the promotions that involve it.
-    pub async fn run_promotions(self: Arc<Self>, token: CancellationToken) {
-        let mut changes = self.control.view().watch();
+    pub(super) async fn run_promotions(self: Arc<Self>, token: CancellationToken) {
+        let mut changes = self.local.control.view().watch();
         let mut sealed: HashMap<(StreamId, u64), Instant> = HashMap::new();
         let (this, mut calls) = (&*self, InFlightCalls::new());
         let is_asking = |copy: &pb::StreamCopy| copy.role() == pb::CopyRole::Mirror && copy.hand_over != 0;
@@ -81,7 +83,7 @@ impl Gateway {
             let mut has_led = false;
             loop {
                 changes.borrow_and_update();
-                let leads = this.control.leads_meta();
+                let leads = this.local.control.leads_meta();
                 let copies = this.own_copies();
                 let mut pause = EXCHANGE_INTERVAL;
                 for stream in copies
@@ -89,16 +91,16 @@ impl Gateway {
                     .filter(|s| s.copy.as_ref().is_some_and(is_asking))
                     .cloned()
                 {
-                    if let Some(copy) = stream.copy.as_ref().filter(|_| !has_led) {
+                    if !has_led && let Some(copy) = &stream.copy {
                         // The previous catalog leader may already have requested the grant.
                         this.granting.lock().insert(stream.id, copy.hand_over);
                     }
-                    calls.start(stream.id, async move { this.ask_for(&stream).await });
+                    calls.start(stream.id, async move { this.advance_promotion(&stream).await });
                     pause = STEP_DELAY;
                 }
                 has_led = leads;
                 let until_next = async {
-                    this.reopen(&copies, &mut sealed).await;
+                    this.abort_expired_failovers(&copies, &mut sealed).await;
                     if tokio::time::timeout(pause, changes.changed()).await.is_ok() {
                         tokio::time::sleep(STEP_DELAY).await;
                     }
@@ -120,10 +122,12 @@ impl Gateway {
             parts.push(&[]);
         }
         for some in parts {
-            let Ok(mut client) = self.link_to(cluster).and_then(|link| link.mirrors()) else {
+            let Ok(mut client) = self.links.client(cluster) else {
                 return;
             };
-            let request = self.as_cluster(pb::CompareCopiesRequest { copies: some.to_vec() });
+            let request = self
+                .local
+                .as_cluster(pb::CompareCopiesRequest { copies: some.to_vec() });
             let answer = match tokio::time::timeout(RESPONSE_TIMEOUT, client.compare_copies(request)).await {
                 Ok(Ok(answer)) => answer.into_inner(),
                 Ok(Err(status)) => {
@@ -150,20 +154,20 @@ impl Gateway {
 
     /// Applies another cluster's state for one stream, and updates a mirror's settings.
     pub(super) async fn apply_remote_state(&self, cluster: &str, theirs: &pb::CopyState) {
-        let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
+        let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.local.control.view().stream_by_id(id));
         let Some(stream) = stream.filter(|stream| stream.state != v1::StreamState::Removed) else {
             return;
         };
         let own = stream.copy.clone().unwrap_or_default();
         let is_mirror = own.role() == pb::CopyRole::Mirror;
-        let allowed = |writer: &str| self.allows(writer, RemoteRight::TakeOver);
+        let allowed = |writer: &str| self.access.allows(writer, RemoteRight::TakeOver);
         let next = failover::on_remote_state(&own, cluster, theirs, allowed);
         // Switch a mirror to another cluster only if that cluster allows mirroring.
         let moves = next.as_ref().filter(|next| is_mirror && next.cluster != own.cluster);
         let can_move = match moves {
             Some(next) => {
-                let asked = self.may_follow(&next.cluster, &theirs.stream_id);
-                matches!(tokio::time::timeout(MOMENT, asked).await, Ok(Ok(_)))
+                let asked = self.links.may_follow(&next.cluster, &theirs.stream_id);
+                matches!(tokio::time::timeout(STEP_TIMEOUT, asked).await, Ok(Ok(_)))
             }
             None => true,
         };
@@ -182,8 +186,8 @@ impl Gateway {
                 return;
             }
             let hear =
-                |own: &pb::StreamCopy| Ok::<_, String>(failover::on_remote_state(own, cluster, theirs, may_follow));
-            match self.control.change_copy(stream.id, hear).await {
+                |own: &pb::StreamCopy| Ok::<_, Infallible>(failover::on_remote_state(own, cluster, theirs, may_follow));
+            match self.local.control.streams().change_copy(stream.id, hear).await {
                 Ok(_) if stops => {
                     tracing::warn!(stream = %stream.spec.name, cluster = next.cluster, "the stream has failed over to another cluster");
                 }
@@ -197,11 +201,19 @@ impl Gateway {
         // During a promotion, the mirror takes its settings from the failover response instead.
         let follows =
             own.role() == pb::CopyRole::Mirror && own.hand_over == 0 && own.cluster == cluster && theirs.exists;
-        let Some(spec) = theirs.spec.as_ref().filter(|_| follows) else {
+        if !follows {
+            return;
+        }
+        let Some(spec) = &theirs.spec else {
             return;
         };
-        let clusters = (cluster, self.cluster_name.as_str());
-        let mut followed = self.control.follow_spec(&stream, spec, clusters).await;
+        let clusters = (cluster, self.local.cluster_name.as_str());
+        let mut followed = self
+            .local
+            .control
+            .streams()
+            .sync_mirror_spec(&stream, spec, clusters)
+            .await;
         if matches!(followed, Err(AdminError::Refused(_))) {
             // A local stream may own one of the new subjects. Apply the other settings anyway, or a forced promotion
             // would enforce outdated limits.
@@ -210,7 +222,12 @@ impl Gateway {
                 subjects,
                 ..spec.clone()
             };
-            followed = self.control.follow_spec(&stream, &spec, clusters).await;
+            followed = self
+                .local
+                .control
+                .streams()
+                .sync_mirror_spec(&stream, &spec, clusters)
+                .await;
         }
         if let Err(error) = followed {
             tracing::debug!(stream = %stream.spec.name, %error, "cannot apply the origin's settings to the mirror");
@@ -228,12 +245,12 @@ impl Gateway {
         // Send settings only after a barrier. A partitioned node may have older settings than the mirror, and a
         // promotion would enforce them.
         let is_current = async {
-            let current = || tokio::time::timeout(STEP_TIMEOUT, self.control.catch_up());
+            let current = || tokio::time::timeout(STEP_TIMEOUT, self.local.control.catch_up());
             !announced.is_empty() && matches!(current().await, Ok(Ok(())))
         };
         let (is_current, ()) = tokio::join!(is_current, self.apply_remote_states(caller, announced));
         for theirs in announced {
-            let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
+            let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.local.control.view().stream_by_id(id));
             let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
             copies.push(match stream {
                 Some(stream) => pb::CopyState {
@@ -255,7 +272,7 @@ impl Gateway {
     /// no copy state. If there are too many, returns a random subset.
     fn unlisted_copies(&self, named: &[pb::CopyState]) -> Vec<pb::CopyState> {
         let named: HashSet<&str> = named.iter().map(|copy| copy.stream_id.as_str()).collect();
-        let copies = self.control.view().copies();
+        let copies = self.local.control.view().copies();
         let active = copies.iter().filter(|stream| stream.state == v1::StreamState::Active);
         let states = active.map(|stream| failover::copy_state(&stream.id.to_string(), stream.copy.as_ref()));
         let mut others: Vec<_> = states
@@ -275,8 +292,13 @@ impl Gateway {
         let mut asked = self.send_promotion_request(stream, &copy, None).await;
         if let Ok(Some(HandOverResult::Sealed(sealed))) = &asked {
             let spec = sealed.spec.clone().unwrap_or_default();
-            let clusters = (copy.cluster.as_str(), self.cluster_name.as_str());
-            let settings = self.control.follow_spec(stream, &spec, clusters).await;
+            let clusters = (copy.cluster.as_str(), self.local.cluster_name.as_str());
+            let settings = self
+                .local
+                .control
+                .streams()
+                .sync_mirror_spec(stream, &spec, clusters)
+                .await;
             asked = match settings {
                 // The mirror has caught up with the sealed tails.
                 Ok(()) if self.wait_for_tails(stream, &sealed.ends).await => {
@@ -288,27 +310,27 @@ impl Gateway {
                     "this cluster cannot apply the settings that the stream has in {}: {refusal}",
                     copy.cluster
                 )))),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(error.into()),
             };
         }
         let result = match asked {
             Ok(result) => result,
             Err(error) => {
-                tracing::debug!(stream = %stream.spec.name, error, "a promotion step failed; retrying");
+                tracing::debug!(stream = %stream.spec.name, error = error.to_string(), "a promotion step failed; retrying");
                 return;
             }
         };
         let decided = match result {
             Some(HandOverResult::Granted(epoch)) => {
-                let accept = |own: &pb::StreamCopy| Ok::<_, String>(failover::accept_grant(own, epoch));
-                self.control.change_copy(stream.id, accept).await
+                let accept = |own: &pb::StreamCopy| Ok::<_, Infallible>(failover::accept_grant(own, epoch));
+                self.local.control.streams().change_copy(stream.id, accept).await
             }
             Some(HandOverResult::Refused(why)) => {
                 let stop = |own: &pb::StreamCopy| {
                     let is_same = own.hand_over == copy.hand_over;
-                    Ok::<_, String>(is_same.then(|| failover::cancel_promotion(own, why.clone())))
+                    Ok::<_, Infallible>(is_same.then(|| failover::cancel_promotion(own, why.clone())))
                 };
-                self.control.change_copy(stream.id, stop).await
+                self.local.control.streams().change_copy(stream.id, stop).await
             }
             Some(HandOverResult::Sealed(_) | HandOverResult::Preparing(_)) | None => return,
         };
@@ -326,9 +348,9 @@ impl Gateway {
         stream: &StreamView,
         copy: &pb::StreamCopy,
         spec: v1::StreamSpec,
-    ) -> Result<Option<HandOverResult>, String> {
+    ) -> Result<Option<HandOverResult>, PromotionError> {
         let may_be_granted = self.granting.lock().get(&stream.id) == Some(&copy.hand_over);
-        if !may_be_granted && let Some(conflict) = self.retention_conflict(stream, &copy.cluster).await? {
+        if !may_be_granted && let Some(conflict) = self.retention_check().conflict(stream, &copy.cluster).await? {
             return Ok(Some(HandOverResult::Refused(conflict)));
         }
         self.send_promotion_request(stream, copy, Some(spec)).await
@@ -340,7 +362,7 @@ impl Gateway {
         stream: &StreamView,
         copy: &pb::StreamCopy,
         spec: Option<v1::StreamSpec>,
-    ) -> Result<Option<HandOverResult>, String> {
+    ) -> Result<Option<HandOverResult>, PromotionError> {
         if spec.is_some() {
             // Only a request that includes the settings can be granted.
             self.granting.lock().insert(stream.id, copy.hand_over);
@@ -352,54 +374,46 @@ impl Gateway {
             epoch: copy.epoch,
             ends: self.own_ends(stream).await?,
         };
-        let mut client = self.link_to(&copy.cluster)?.mirrors()?;
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, client.hand_over(self.as_cluster(request))).await;
+        let mut client = self.links.client(&copy.cluster)?;
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, client.hand_over(self.local.as_cluster(request))).await;
         let may_be_granted = || self.granting.lock().get(&stream.id) == Some(&copy.hand_over);
-        match answer.map_err(|_| "the request timed out".to_owned())? {
+        match answer.map_err(|_| CallError::TimedOut)? {
             Ok(answer) => Ok(answer.into_inner().result),
             // A missing right is a final rejection, unless an earlier request may have been granted.
             Err(status) if status.code() == tonic::Code::PermissionDenied && !may_be_granted() => {
                 Ok(Some(HandOverResult::Refused(status.message().to_owned())))
             }
-            Err(status) => Err(status.message().to_owned()),
+            Err(status) => Err(CallError::from(status).into()),
         }
     }
 
     /// Waits up to `STEP_TIMEOUT` for the local shards to reach these tails. Returns true if they do.
     async fn wait_for_tails(&self, stream: &StreamView, ends: &[pb::ShardEnd]) -> bool {
-        let Ok(shards) = self.broker.shards_of(stream, &[]) else {
+        let Ok(shards) = self.local.broker.shards_of(stream, &[]) else {
             return false;
         };
-        let arrive = shards
-            .iter()
-            .zip(ends)
-            .map(|(access, end)| self.broker.reaches(access, Sequence::new(end.tail)));
+        let arrive = shards.iter().zip(ends).map(|(access, end)| {
+            self.local
+                .broker
+                .mirroring()
+                .wait_for_tail(access, Sequence::new(end.tail))
+        });
         tokio::time::timeout(STEP_TIMEOUT, join_all(arrive)).await.is_ok()
     }
 
     /// Waits up to `STEP_TIMEOUT` for every shard to apply the stream's current role. Returns true if they do.
     async fn wait_for_role_applied(&self, stream: StreamId) -> bool {
-        let view = self.control.view();
+        let view = self.local.control.view();
         let stream = view
             .stream_when(stream, STEP_TIMEOUT, StreamView::is_copy_settled)
             .await;
         stream.is_some_and(|stream| stream.is_copy_settled())
     }
 
-    /// Checks that another cluster allows this cluster to mirror a stream.
-    pub(super) async fn may_follow(&self, cluster: &str, stream_id: &str) -> Result<(), String> {
-        let request = pb::FollowRequest {
-            stream_id: stream_id.to_owned(),
-            from: 1,
-            ..pb::FollowRequest::default()
-        };
-        self.open_feed(cluster, request).await.map(drop)
-    }
-
     /// Returns the committed end of each local shard.
-    async fn own_ends(&self, stream: &StreamView) -> Result<Vec<pb::ShardEnd>, String> {
-        let shards = self.broker.shards_of(stream, &[]).map_err(|error| error.to_string())?;
-        let ends = join_all(shards.iter().map(|access| self.committed_state(access))).await;
+    async fn own_ends(&self, stream: &StreamView) -> Result<Vec<pb::ShardEnd>, PromotionError> {
+        let shards = self.local.broker.shards_of(stream, &[])?;
+        let ends = join_all(shards.iter().map(|access| self.local.committed_state(access))).await;
         ends.into_iter()
             .map(|end| {
                 let (epochs, at) = end?;
@@ -421,8 +435,8 @@ impl Gateway {
     ) -> Result<pb::HandOverResponse, ServiceError> {
         let answer = |result| Ok(pb::HandOverResponse { result: Some(result) });
         let refused = |why: String| answer(HandOverResult::Refused(why));
-        self.control.catch_up().await?;
-        let mut stream = self.active_stream(&request.stream_id).await?;
+        self.local.control.catch_up().await?;
+        let mut stream = self.local.active_stream(&request.stream_id).await?;
         let asked = |stream: &StreamView| {
             let own = stream.copy.clone().unwrap_or_default();
             failover::on_promotion_request(&own, caller, request.mark, request.epoch)
@@ -432,14 +446,14 @@ impl Gateway {
                 return refused(format!(
                     "the rescue of cluster {} may have rolled back the stream's settings: check its limits there and \
                      confirm them with `mainstem stream edit`",
-                    self.cluster_name
+                    self.local.cluster_name
                 ));
             }
             // After the failover this cluster mirrors the caller, so check that it is allowed to.
-            if let Err(why) = self.may_follow(caller, &request.stream_id).await {
+            if let Err(why) = self.links.may_follow(caller, &request.stream_id).await {
                 return refused(format!(
                     "cluster {} would be unable to mirror the stream after the failover: {why}",
-                    self.cluster_name
+                    self.local.cluster_name
                 ));
             }
             let seal =
@@ -450,10 +464,10 @@ impl Gateway {
                     }
                     PromotionDecision::Rejected(why) => Err(why),
                 };
-            if let Err(why) = self.control.change_copy(stream.id, seal).await? {
+            if let Err(why) = self.local.control.streams().change_copy(stream.id, seal).await? {
                 return refused(why);
             }
-            stream = self.active_stream(&request.stream_id).await?;
+            stream = self.local.active_stream(&request.stream_id).await?;
         }
         match asked(&stream) {
             PromotionDecision::Granted(epoch) => answer(HandOverResult::Granted(epoch)),
@@ -465,7 +479,7 @@ impl Gateway {
                 answer(HandOverResult::Preparing(pb::Preparing {}))
             }
             PromotionDecision::Sealed => {
-                let unread = |why: String| ServiceError::new(reason::NOT_READY, why);
+                let unread = |error: PromotionError| ServiceError::new(reason::NOT_READY, error.to_string());
                 let ends = self.own_ends(&stream).await.map_err(unread)?;
                 if request.ends != ends || request.spec.as_ref() != Some(&stream.spec) {
                     let spec = Some(stream.spec.clone());
@@ -484,10 +498,10 @@ impl Gateway {
                     PromotionDecision::Seal(_) => Err("the previous writer has resumed writing".to_owned()),
                     PromotionDecision::Rejected(why) => Err(why),
                 };
-                if let Err(why) = self.control.change_copy(stream.id, grant).await? {
+                if let Err(why) = self.local.control.streams().change_copy(stream.id, grant).await? {
                     return refused(why);
                 }
-                let now = self.active_stream(&request.stream_id).await?;
+                let now = self.local.active_stream(&request.stream_id).await?;
                 let granted = now.copy.as_ref().and_then(|copy| copy.granted);
                 match granted.filter(|epoch| epoch.mark == request.mark) {
                     Some(epoch) => answer(HandOverResult::Granted(epoch)),
@@ -517,9 +531,14 @@ impl Gateway {
                 continue;
             }
             let mark = copy.hand_over;
-            let reopen =
-                |own: &pb::StreamCopy| Ok::<_, String>(failover::abort_failover(own).filter(|_| own.hand_over == mark));
-            match self.control.change_copy(stream.id, reopen).await {
+            let reopen = |own: &pb::StreamCopy| {
+                Ok::<_, Infallible>(if own.hand_over == mark {
+                    failover::abort_failover(own)
+                } else {
+                    None
+                })
+            };
+            match self.local.control.streams().change_copy(stream.id, reopen).await {
                 Ok(_) => {
                     tracing::warn!(stream = %stream.spec.name, "the failover timed out; this cluster has resumed writing the stream")
                 }

@@ -9,18 +9,18 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::Gateway;
+use super::local::LocalCluster;
 use crate::base::reason;
+use crate::broker::Consistency;
 use crate::broker::error::ReadError;
 use crate::broker::mirror::{ChunkReader, ShardChunk, stored_count};
-use crate::broker::read::lookup::Consistency;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::machine::Epochs;
 use crate::machine::shard::PurgesSent;
-use crate::model::{Sequence, StreamId};
+use crate::model::Sequence;
 use crate::service::{ServiceError, drained};
-use crate::wire::{internal as pb, v1};
+use crate::wire::internal as pb;
 
 /// Interval at which an idle feed sends its positions, so that the follower knows it is caught up.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,11 +66,12 @@ struct Feed {
 /// Opens a feed that starts at the caller's tail. If a mirror's copy differs from this one below that point, the only
 /// frame reports the divergence.
 pub(super) async fn follow(
-    gateway: &Gateway,
+    local: &LocalCluster,
+    draining: watch::Receiver<bool>,
     request: pb::FollowRequest,
 ) -> Result<BoxStream<'static, Result<pb::FollowFrame, Status>>, ServiceError> {
-    let broker = gateway.broker.clone();
-    let stream = gateway.active_stream(&request.stream_id).await?;
+    let broker = local.broker.clone();
+    let stream = local.active_stream(&request.stream_id).await?;
     if !request.gathers {
         check_mirrorable(&stream)?;
     }
@@ -81,10 +82,10 @@ pub(super) async fn follow(
         return Err(ServiceError::new(reason::MIRROR_FAILED, what));
     }
     let access = broker.shard(&stream, request.shard)?;
-    let access = broker.ready(&access, Consistency::Linearizable).await?;
+    let access = broker.replicas().ready(&access, Consistency::Linearizable).await?;
     let from = Sequence::new(request.from.max(1));
     let tail = access.positions().tail;
-    let mut parts = broker.parts(&access, from);
+    let mut parts = broker.mirroring().chunk_reader(&access, from);
     let part = parts.next().await?;
     let common = Epochs::of(request.epochs).common(from, &part.epochs, tail.max(part.at.tail));
     let is_over = common != Some(from) && !request.gathers;
@@ -107,7 +108,7 @@ pub(super) async fn follow(
         deleted_from: (may_have_some && part.at.last_deletion > 0).then_some(Sequence::FIRST),
         purges: (!is_over && !request.gathers).then(PurgesSent::default),
         first: None,
-        draining: gateway.draining.clone(),
+        draining,
         is_over,
     };
     let at = part.at;
@@ -212,7 +213,7 @@ impl Feed {
         let Some(from) = self.deleted_from.take() else {
             return Ok(Vec::new());
         };
-        let mut deleted = self.broker.deleted(&self.access, from).await?;
+        let mut deleted = self.broker.mirroring().deleted(&self.access, from).await?;
         deleted.truncate(MAX_DELETED_BATCHES);
         // An empty page ends the scan.
         self.deleted_from = deleted.last().map(|last| Sequence::new(last.base + 1));
@@ -222,8 +223,8 @@ impl Feed {
     /// Adds the deduplication state to the frame if the follower has missed a purge of message ids.
     async fn add_ids(&mut self, at: &crate::raft::Positions, frame: &mut pb::FollowFrame) -> Result<(), ServiceError> {
         let Some(purges) = &mut self.purges else { return Ok(()) };
-        if purges.lacks(at.ids_purged, frame.batches.first()) {
-            let ids = self.broker.known_ids(&self.access).await?;
+        if purges.needs_ids(at.ids_purged, frame.batches.first()) {
+            let ids = self.broker.mirroring().known_ids(&self.access).await?;
             purges.note_sent(&ids);
             frame.ids = Some(ids);
         }
@@ -264,7 +265,7 @@ impl Feed {
             tokio::select! {
                 () = self.parts.changed() => {}
                 () = self.removal.cancelled() => {}
-                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => return match self.broker.may_be_old(&self.access) {
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => return match self.broker.replicas().may_be_stale(&self.access) {
                     // The replica may be stale, so it must not claim that there are no new messages.
                     true => Err(ServiceError::new(reason::NOT_READY, "the origin node has lost contact with the shard's leader")),
                     false => Ok(Some(frame)),
@@ -272,25 +273,5 @@ impl Feed {
                 () = drained(&mut self.draining) => return Err(ServiceError::stopping()),
             }
         }
-    }
-}
-
-impl Gateway {
-    /// Returns an active local stream by id. A miss is confirmed with a read barrier.
-    pub(super) async fn active_stream(&self, id: &str) -> Result<Arc<StreamView>, ServiceError> {
-        let view = self.control.view();
-        let find = || view.stream_by_id(StreamId::parse(id)?);
-        let found = match find() {
-            Some(stream) => Some(stream),
-            None => {
-                self.control.catch_up().await?;
-                find()
-            }
-        };
-        let is_active = |stream: &Arc<StreamView>| stream.state == v1::StreamState::Active;
-        found.filter(is_active).ok_or_else(|| {
-            let message = format!("cluster {:?} has no active stream with id {id}", self.cluster_name);
-            ServiceError::new(reason::STREAM_NOT_FOUND, message)
-        })
     }
 }

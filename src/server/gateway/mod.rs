@@ -4,7 +4,9 @@
 //! serves requests from their nodes within the rights that they have been granted. Only requests that are addressed to
 //! a remote cluster ever wait for it.
 
+mod access;
 mod body;
+mod error;
 mod failover;
 mod feed;
 mod forward;
@@ -12,6 +14,7 @@ mod in_flight;
 mod inbound;
 mod link;
 mod liveness;
+mod local;
 mod mirror;
 mod names;
 mod retention;
@@ -20,36 +23,35 @@ mod source;
 mod startup_check;
 mod version;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::access::AccessControl;
+pub use self::access::CLUSTER_URI;
+pub use self::forward::forward;
+pub use self::inbound::{LinkService, admit};
+use self::link::LinkSet;
+use self::local::LocalCluster;
+use self::mirror::Mirrors;
+use self::names::StreamNames;
+use self::retention::RetentionCheck;
+use self::source::Sources;
 use crate::base::Tasks;
 use crate::base::clock::Clock;
 use crate::broker::Broker;
 use crate::control::Control;
-use crate::control::operations::Links;
+use crate::control::operations::{LinkError, Links};
 use crate::control::view::StreamView;
 use crate::model::{Sequence, StreamId};
 use crate::raft::transport::PeerStream;
-use crate::wire::v1::stream_service_client::StreamServiceClient;
 use crate::wire::{internal as pb, v1};
-
-pub use forward::forward;
-pub use inbound::{CLUSTER_URI, LinkService, admit};
-use link::Link;
-use mirror::MirrorTasks;
-use names::KnownNames;
-use source::SourceTasks;
-
-/// Maximum number of rejected callers that a node remembers for its status report.
-const MAX_REJECTED_CALLERS: usize = 32;
 
 /// Connects to nodes of other clusters over TLS, and verifies which cluster they belong to.
 pub trait Dial: Send + Sync + 'static {
@@ -57,37 +59,25 @@ pub trait Dial: Send + Sync + 'static {
     fn dial(&self, address: String, cluster: String) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>>;
 }
 
-/// A node's links to other clusters.
+/// A node's interface to other clusters. It owns the links, mirrors and sources, and runs the region failover protocol.
 pub struct Gateway {
-    control: Arc<Control>,
-    broker: Arc<Broker>,
-    clock: Clock,
-    cluster_name: String,
-    node_name: String,
-    /// `None` if links use plain TCP.
-    dial: Option<Arc<dyn Dial>>,
-    links: RwLock<BTreeMap<String, Arc<Link>>>,
-    /// Notified whenever a link comes up.
-    link_up: watch::Sender<()>,
-    rejected_callers: Mutex<VecDeque<v1::RefusedCaller>>,
-    /// A token for each calling cluster. It is cancelled to end that cluster's calls when it loses a right.
-    inbound_calls: Mutex<BTreeMap<String, CancellationToken>>,
+    local: Arc<LocalCluster>,
+    links: Arc<LinkSet>,
+    access: AccessControl,
+    mirrors: Arc<Mirrors>,
+    sources: Arc<Sources>,
+    names: Arc<StreamNames>,
     /// Becomes true when the node shuts down, which ends forwarded sessions just like local ones.
     draining: watch::Receiver<bool>,
-    following: MirrorTasks,
-    /// Limits the number of mirror entries in flight on this node.
-    mirror_permits: Semaphore,
-    sources: SourceTasks,
     /// For each pending promotion, the token of the last request that may have been granted.
     granting: Mutex<HashMap<StreamId, u64>>,
-    names: KnownNames,
     uncommitted_failovers: startup_check::UncommittedFailovers,
     /// Set once [`check_failovers_at_start`](Self::check_failovers_at_start) has finished.
     startup_check_done: AtomicBool,
 }
 
 impl Gateway {
-    /// Creates a gateway without links. [`run`](Self::run) creates them.
+    /// Creates a gateway without links. [`start`](Self::start) creates them.
     pub fn new(
         (control, broker): (Arc<Control>, Arc<Broker>),
         clock: Clock,
@@ -95,23 +85,23 @@ impl Gateway {
         dial: Option<Arc<dyn Dial>>,
         draining: watch::Receiver<bool>,
     ) -> Arc<Self> {
-        Arc::new(Self {
+        let local = Arc::new(LocalCluster {
             control,
             broker,
             clock,
             cluster_name,
             node_name,
-            dial,
-            links: RwLock::default(),
-            link_up: watch::Sender::default(),
-            rejected_callers: Mutex::default(),
-            inbound_calls: Mutex::default(),
+        });
+        let links = Arc::new(LinkSet::new(local.clone(), dial));
+        Arc::new(Self {
+            access: AccessControl::new(local.clone(), links.clone()),
+            mirrors: Arc::new(Mirrors::new(local.clone(), links.clone())),
+            sources: Arc::new(Sources::new(local.clone(), links.clone())),
+            names: Arc::new(StreamNames::new(local.clone(), links.clone())),
+            local,
+            links,
             draining,
-            following: MirrorTasks::default(),
-            mirror_permits: Semaphore::new(mirror::NODE_IN_FLIGHT_MAX),
-            sources: SourceTasks::default(),
             granting: Mutex::default(),
-            names: KnownNames::default(),
             uncommitted_failovers: RwLock::default(),
             startup_check_done: AtomicBool::new(false),
         })
@@ -119,33 +109,24 @@ impl Gateway {
 
     /// Spawns the background tasks for links, mirrors, sources and failover.
     pub fn start(self: &Arc<Self>, tasks: &Tasks) {
-        tasks.spawn("links", self.clone().run(tasks.clone(), tasks.token()));
-        tasks.spawn("mirrors", self.clone().mirror(tasks.clone(), tasks.token()));
-        tasks.spawn("sources", self.clone().gather(tasks.clone(), tasks.token()));
-        tasks.spawn("copies", self.clone().compare(tasks.token()));
-        tasks.spawn("failovers", self.clone().take_over(tasks.token()));
-        tasks.spawn("names", self.clone().learn_names(tasks.token()));
+        tasks.spawn("links", self.clone().follow_catalog(tasks.clone(), tasks.token()));
+        tasks.spawn("mirrors", self.mirrors.clone().run(tasks.clone(), tasks.token()));
+        tasks.spawn("sources", self.sources.clone().run(tasks.clone(), tasks.token()));
+        tasks.spawn("copies", self.clone().run_state_exchange(tasks.token()));
+        tasks.spawn("failovers", self.clone().run_promotions(tasks.token()));
+        tasks.spawn("names", self.names.clone().run(tasks.token()));
     }
 
-    fn link_to(&self, cluster: &str) -> Result<Arc<Link>, String> {
-        let link = self.links.read().get(cluster).cloned();
-        link.ok_or_else(|| format!("this cluster, {}, has no link to {cluster:?}", self.cluster_name))
-    }
-
-    fn cluster(&self) -> pb::ClusterRecord {
-        self.control.view().cluster().unwrap_or_default()
-    }
-
-    /// Starts and stops links to match the catalog, until cancelled.
-    pub async fn run(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
-        let mut changes = self.control.view().watch();
+    /// Applies changes of the catalog's remote clusters to the links and to inbound calls, until cancelled.
+    async fn follow_catalog(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
+        let mut changes = self.local.control.view().watch();
         let mut known: Vec<v1::Remote> = Vec::new();
         loop {
             changes.borrow_and_update();
-            let remotes = self.cluster().remotes;
+            let remotes = self.local.record().remotes;
             if remotes != known {
-                self.end_guests(&known, &remotes);
-                self.keep(&remotes, &tasks);
+                self.access.revoke(&known, &remotes);
+                self.links.sync(&remotes, &tasks);
                 known = remotes;
             }
             match token.run_until_cancelled(changes.changed()).await {
@@ -153,95 +134,46 @@ impl Gateway {
                 Some(Err(_)) | None => break,
             }
         }
-        self.links.read().values().for_each(|link| link.end());
-    }
-
-    /// Cancels in-flight calls from clusters that were removed, were paused, or have lost a right.
-    fn revoke_inbound_calls(&self, before: &[v1::Remote], now: &[v1::Remote]) {
-        let mut guests = self.inbound_calls.lock();
-        for former in before {
-            let keeps = |now: &v1::Remote| {
-                let keeps_rights = former.rights.iter().all(|right| now.rights.contains(right));
-                now.name == former.name && !now.paused && keeps_rights
-            };
-            if !now.iter().any(keeps)
-                && let Some(token) = guests.remove(&former.name)
-            {
-                token.cancel();
-            }
-        }
-    }
-
-    /// Stops links that were removed or changed, and starts new ones.
-    fn sync_links(self: &Arc<Self>, remotes: &[v1::Remote], tasks: &Tasks) {
-        let mut links = self.links.write();
-        links.retain(|name, link| {
-            let stays = remotes.iter().any(|remote| remote.name == *name && link.is_of(remote));
-            match stays {
-                // The catalog change may have resolved an earlier rejection.
-                true => link.try_again(),
-                false => link.end(),
-            }
-            stays
-        });
-        for remote in remotes {
-            if !links.contains_key(&remote.name) {
-                let link = Link::new(remote.clone());
-                links.insert(remote.name.clone(), link.clone());
-                tasks.spawn(format!("link {}", remote.name), link.run(self.clone()));
-            }
-        }
-    }
-
-    /// Returns the names of the linked clusters.
-    fn linked_names(&self) -> Vec<String> {
-        self.links.read().keys().cloned().collect()
+        self.links.end_all();
     }
 
     /// Makes all links that are down reconnect immediately.
     pub fn try_links_again(&self) {
-        self.links.read().values().for_each(|link| link.try_again());
+        self.links.reconnect_now();
     }
 
     /// Records a rejected caller for the link status report.
     pub fn record_rejected_caller(&self, cluster: &str, reason: &str) {
-        let mut refused = self.rejected_callers.lock();
-        // Repeated rejections of a cluster for the same reason are listed once.
-        refused.retain(|known| known.cluster != cluster || known.reason != reason);
-        refused.truncate(MAX_REJECTED_CALLERS - 1);
-        refused.push_front(v1::RefusedCaller {
-            cluster: cluster.chars().take(64).collect(),
-            reason: reason.to_owned(),
-            time_us: self.clock.now_us(),
-            node: self.node_name.clone(),
-        });
+        self.access.record_rejection(cluster, reason);
+    }
+
+    fn retention_check(&self) -> RetentionCheck<'_> {
+        RetentionCheck {
+            local: &self.local,
+            links: &self.links,
+        }
     }
 }
 
 impl Links for Gateway {
     fn status(&self) -> (Vec<(String, v1::GatewayLink)>, Vec<v1::RefusedCaller>) {
-        let links = self.links.read();
-        let status = links.iter().map(|(name, link)| {
-            let node = self.node_name.clone();
-            (name.clone(), v1::GatewayLink { node, ..link.status() })
-        });
-        (status.collect(), self.rejected_callers.lock().iter().cloned().collect())
+        (self.links.status(), self.access.rejected_callers())
     }
 
     fn mirrored(&self) -> Vec<pb::MirroredShard> {
-        self.mirror_status()
+        self.mirrors.status()
     }
 
     fn sources(&self) -> Vec<v1::GatheredSource> {
-        self.source_status()
+        self.sources.status()
     }
 
-    fn taken_over_by(&self, stream: &crate::control::view::StreamView) -> Option<String> {
+    fn taken_over_by(&self, stream: &StreamView) -> Option<String> {
         self.uncommitted_writer(stream)
     }
 
     fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String> {
-        self.known_in(namespace, name)
+        self.names.clusters_with(namespace, name)
     }
 
     fn describe<'a>(
@@ -249,48 +181,36 @@ impl Links for Gateway {
         cluster: &'a str,
         namespace: &'a str,
         name: &'a str,
-    ) -> BoxFuture<'a, Result<v1::Stream, String>> {
-        Box::pin(async move {
-            let mut client = StreamServiceClient::new(self.link_to(cluster)?.channel()?);
-            let request = self.as_cluster(v1::GetStreamRequest {
-                namespace: namespace.to_owned(),
-                name: name.to_owned(),
-            });
-            let answer = client
-                .get_stream(request)
-                .await
-                .map_err(|status| status.message().to_owned())?;
-            answer
-                .into_inner()
-                .stream
-                .ok_or_else(|| "the response contains no stream".to_owned())
-        })
+    ) -> BoxFuture<'a, Result<v1::Stream, LinkError>> {
+        Box::pin(async move { Ok(self.links.describe(cluster, namespace, name).await?) })
     }
 
-    fn may_mirror<'a>(&'a self, cluster: &'a str, stream_id: &'a str) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(self.may_follow(cluster, stream_id))
+    fn may_mirror<'a>(&'a self, cluster: &'a str, stream_id: &'a str) -> BoxFuture<'a, Result<(), LinkError>> {
+        Box::pin(async move { Ok(self.links.may_follow(cluster, stream_id).await?) })
     }
 
     fn retention_conflict<'a>(
         &'a self,
         stream: &'a StreamView,
         origin: &'a str,
-    ) -> BoxFuture<'a, Result<Option<String>, String>> {
-        Box::pin(Gateway::retention_conflict(self, stream, origin))
+    ) -> BoxFuture<'a, Result<Option<String>, LinkError>> {
+        Box::pin(async move { Ok(self.retention_check().conflict(stream, origin).await?) })
     }
 
     fn compare<'a>(
         &'a self,
         stream: &'a StreamView,
         cluster: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<(Sequence, Sequence)>, String>> {
+    ) -> BoxFuture<'a, Result<Vec<(Sequence, Sequence)>, LinkError>> {
         Box::pin(async move {
-            let shards = self.broker.shards_of(stream, &[]).map_err(|error| error.to_string())?;
+            let shards = self.local.broker.shards_of(stream, &[])?;
             let mut compared = Vec::with_capacity(shards.len());
             for access in &shards {
-                let (epochs, at) = self.committed_state(access).await?;
+                let (epochs, at) = self.local.committed_state(access).await?;
                 let tail = at.tail;
-                let common = self.common_prefix(cluster, stream.id, access.place.index, (tail, &epochs));
+                let common = self
+                    .links
+                    .common_prefix(cluster, stream.id, access.place.index, (tail, &epochs));
                 compared.push((tail, common.await?.unwrap_or(Sequence::FIRST)));
             }
             Ok(compared)

@@ -8,8 +8,9 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::Gateway;
 use super::in_flight::InFlightCalls;
+use super::link::LinkSet;
+use super::local::LocalCluster;
 use crate::wire::{internal as pb, v1};
 
 /// Interval at which linked clusters are polled for changes.
@@ -21,24 +22,37 @@ const NAMES_BYTES_MAX: usize = 16 << 20;
 
 /// The namespaces and names of one cluster's streams.
 #[derive(Debug, Default)]
-pub(super) struct Names {
+struct Names {
     version: String,
     names: HashSet<(String, String)>,
 }
 
-pub(super) type KnownNames = Mutex<BTreeMap<String, Names>>;
+/// The stream names of every linked cluster.
+pub(super) struct StreamNames {
+    local: Arc<LocalCluster>,
+    links: Arc<LinkSet>,
+    by_cluster: Mutex<BTreeMap<String, Names>>,
+}
 
-impl Gateway {
+impl StreamNames {
+    pub(super) fn new(local: Arc<LocalCluster>, links: Arc<LinkSet>) -> Self {
+        Self {
+            local,
+            links,
+            by_cluster: Mutex::default(),
+        }
+    }
+
     /// Polls linked clusters for their stream names until cancelled.
-    pub async fn learn_names(self: Arc<Self>, token: CancellationToken) {
+    pub(super) async fn run(self: Arc<Self>, token: CancellationToken) {
         let (this, mut calls) = (&*self, InFlightCalls::new());
         while token
             .run_until_cancelled(calls.drive_until(tokio::time::sleep(POLL_INTERVAL)))
             .await
             .is_some()
         {
-            let links = this.linked_names();
-            this.names.lock().retain(|cluster, _| links.contains(cluster));
+            let links = this.links.names();
+            this.by_cluster.lock().retain(|cluster, _| links.contains(cluster));
             for cluster in links {
                 calls.start(cluster.clone(), async move { this.learn_from(&cluster).await });
             }
@@ -46,11 +60,11 @@ impl Gateway {
     }
 
     async fn learn_from(&self, cluster: &str) {
-        let Ok(mut client) = self.link_to(cluster).and_then(|link| link.mirrors()) else {
+        let Ok(mut client) = self.links.client(cluster) else {
             return;
         };
-        let known = self.names.lock().get(cluster).map(|names| names.version.clone());
-        let request = self.as_cluster(pb::ListNamesRequest {
+        let known = self.by_cluster.lock().get(cluster).map(|names| names.version.clone());
+        let request = self.local.as_cluster(pb::ListNamesRequest {
             version: known.unwrap_or_default(),
         });
         let Ok(Ok(answer)) = tokio::time::timeout(RESPONSE_TIMEOUT, client.list_names(request)).await else {
@@ -66,13 +80,13 @@ impl Gateway {
                     .map(|name| (name.namespace, name.name))
                     .collect(),
             };
-            self.names.lock().insert(cluster.to_owned(), names);
+            self.by_cluster.lock().insert(cluster.to_owned(), names);
         }
     }
 
     /// Lists the streams that this cluster writes. Omits the list if the caller already has the current version.
     pub(super) fn own_names(&self, request: &pb::ListNamesRequest) -> pb::ListNamesResponse {
-        let streams = self.control.view().all_streams();
+        let streams = self.local.control.view().all_streams();
         let is_ours = |stream: &v1::StreamState| *stream == v1::StreamState::Active;
         let mut names: Vec<_> = streams
             .iter()
@@ -104,8 +118,8 @@ impl Gateway {
     }
 
     /// Returns the linked clusters that have a stream with this name.
-    pub(super) fn known_in(&self, namespace: &str, name: &str) -> Vec<String> {
-        let names = self.names.lock();
+    pub(super) fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String> {
+        let names = self.by_cluster.lock();
         let key = (namespace.to_owned(), name.to_owned());
         let have = names.iter().filter(|(_, known)| known.names.contains(&key));
         have.map(|(cluster, _)| cluster.clone()).collect()

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
-use super::Gateway;
+use super::error::{CallError, PromotionError};
+use super::link::LinkSet;
+use super::local::LocalCluster;
 use crate::base::abbreviate_list;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
@@ -43,19 +45,25 @@ enum Mismatch {
     LateStart,
 }
 
-impl Gateway {
+/// Compares a stream's consumers in this cluster with those in its origin.
+pub(super) struct RetentionCheck<'a> {
+    pub local: &'a LocalCluster,
+    pub links: &'a LinkSet,
+}
+
+impl RetentionCheck<'_> {
     /// Returns a reason to reject a promotion if this cluster would not retain the messages of every consumer that the
     /// stream has in `origin`. Fails if the consumers of either cluster cannot be listed.
-    pub(super) async fn retention_conflict(&self, stream: &StreamView, origin: &str) -> Result<Option<String>, String> {
+    pub(super) async fn conflict(&self, stream: &StreamView, origin: &str) -> Result<Option<String>, PromotionError> {
         match stream.spec.retention() {
             RetentionPolicy::Interest | RetentionPolicy::WorkQueue => {}
             RetentionPolicy::Limits | RetentionPolicy::Unspecified => return Ok(None),
         }
-        let shards = self.broker.shards_of(stream, &[]).map_err(|error| error.to_string())?;
-        let first = shards.first().ok_or("the stream has no shards")?;
+        let shards = self.local.broker.shards_of(stream, &[])?;
+        let first = shards.first().ok_or(PromotionError::NoShards)?;
         let remote = self.remote_consumers(stream, origin).await?;
         let local = self.local_consumers(first).await?;
-        let ends = try_join_all(shards.iter().map(|access| self.committed_state(access))).await?;
+        let ends = try_join_all(shards.iter().map(|access| self.local.committed_state(access))).await?;
         let floors: Vec<u64> = ends.iter().map(|(_, positions)| positions.floor.get()).collect();
         let mut conflicts = Vec::new();
         for theirs in &remote {
@@ -70,7 +78,7 @@ impl Gateway {
             format!(
                 "this cluster would not retain the messages of some consumers of {origin:?} ({}); create them first with the \
                  same name and settings, or remove them in {origin:?}",
-                some_of(conflicts.iter(), LISTED_MAX)
+                abbreviate_list(conflicts.iter(), LISTED_MAX)
             )
         }))
     }
@@ -81,7 +89,7 @@ impl Gateway {
         ours: &pb::ConsumerRecord,
         theirs: &v1::Consumer,
         floors: &[u64],
-    ) -> Result<Option<Mismatch>, String> {
+    ) -> Result<Option<Mismatch>, PromotionError> {
         let (Some(our_spec), Some(their_spec)) = (&ours.spec, &theirs.spec) else {
             return Ok(Some(Mismatch::Missing));
         };
@@ -110,12 +118,12 @@ impl Gateway {
         Ok(skips_messages.then_some(Mismatch::LateStart))
     }
 
-    async fn remote_consumers(&self, stream: &StreamView, cluster: &str) -> Result<Vec<v1::Consumer>, String> {
-        let client = ConsumerServiceClient::new(self.link_to(cluster)?.channel()?);
+    async fn remote_consumers(&self, stream: &StreamView, cluster: &str) -> Result<Vec<v1::Consumer>, CallError> {
+        let client = ConsumerServiceClient::new(self.links.channel(cluster)?);
         let mut client = client.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
         let (mut consumers, mut after) = (Vec::new(), String::new());
         loop {
-            let request = self.as_cluster(v1::ListConsumersRequest {
+            let request = self.local.as_cluster(v1::ListConsumersRequest {
                 namespace: stream.spec.namespace.clone(),
                 stream: stream.spec.name.clone(),
                 after,
@@ -123,8 +131,7 @@ impl Gateway {
             });
             let page = tokio::time::timeout(PAGE_TIMEOUT, client.list_consumers(request))
                 .await
-                .map_err(|_| format!("no response within {PAGE_TIMEOUT:?}"))?
-                .map_err(|status| status.message().to_owned())?
+                .map_err(|_| CallError::NoResponse(PAGE_TIMEOUT))??
                 .into_inner();
             consumers.extend(page.consumers);
             if page.next.is_empty() {
@@ -135,7 +142,10 @@ impl Gateway {
     }
 
     /// Returns this cluster's consumers of a stream, by name.
-    async fn local_consumers(&self, first_shard: &ShardAccess) -> Result<HashMap<String, pb::ConsumerRecord>, String> {
+    async fn local_consumers(
+        &self,
+        first_shard: &ShardAccess,
+    ) -> Result<HashMap<String, pb::ConsumerRecord>, PromotionError> {
         let (mut consumers, mut after) = (HashMap::new(), String::new());
         loop {
             let lookup = pb::RelayConsumerLook {
@@ -159,10 +169,15 @@ impl Gateway {
         &self,
         first_shard: &ShardAccess,
         lookup: pb::RelayConsumerLook,
-    ) -> Result<Vec<pb::ConsumerRecord>, String> {
-        let response = self.broker.ask_consumer(first_shard, What::Look(lookup)).await;
-        let Response::Consumers(found) = response.map_err(|error| error.to_string())? else {
-            return Err("the stream was removed".into());
+    ) -> Result<Vec<pb::ConsumerRecord>, PromotionError> {
+        let response = self
+            .local
+            .broker
+            .consumers()
+            .consumer_request(first_shard, What::Look(lookup))
+            .await;
+        let Response::Consumers(found) = response? else {
+            return Err(PromotionError::StreamRemoved);
         };
         Ok(found.consumers.into_iter().filter_map(|found| found.consumer).collect())
     }

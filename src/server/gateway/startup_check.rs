@@ -35,7 +35,7 @@ impl Gateway {
         let may_have = |remote: &&v1::Remote| {
             !remote.paused && !remote.addresses.is_empty() && remote.rights.contains(&RemoteRight::TakeOver.into())
         };
-        let remotes = self.cluster().remotes;
+        let remotes = self.local.record().remotes;
         let asked = remotes
             .iter()
             .filter(may_have)
@@ -46,8 +46,8 @@ impl Gateway {
 
     async fn query_failovers(&self, cluster: &str) {
         let answer = loop {
-            if let Ok(mut client) = self.link_to(cluster).and_then(|link| link.mirrors()) {
-                let request = self.as_cluster(pb::CompareCopiesRequest::default());
+            if let Ok(mut client) = self.links.client(cluster) {
+                let request = self.local.as_cluster(pb::CompareCopiesRequest::default());
                 match client.compare_copies(request).await {
                     Ok(answer) => break answer,
                     Err(status) if status.code() == tonic::Code::PermissionDenied => return,
@@ -57,7 +57,7 @@ impl Gateway {
             tokio::time::sleep(QUERY_RETRY_DELAY).await;
         };
         for theirs in answer.into_inner().copies {
-            let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
+            let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.local.control.view().stream_by_id(id));
             if let Some(stream) = stream.filter(|stream| self.fenced_by(stream, cluster, &theirs).is_some()) {
                 self.uncommitted_failovers
                     .write()
@@ -70,8 +70,13 @@ impl Gateway {
     fn fenced_by(&self, stream: &StreamView, cluster: &str, theirs: &pb::CopyState) -> Option<String> {
         let own = stream.copy.clone().unwrap_or_default();
         let writes = matches!(own.role(), pb::CopyRole::Writer | pb::CopyRole::HandingOver);
-        let next = failover::on_remote_state(&own, cluster, theirs, |_| false).filter(|_| writes)?;
-        self.allows(cluster, RemoteRight::TakeOver).then_some(next.cluster)
+        if !writes {
+            return None;
+        }
+        let next = failover::on_remote_state(&own, cluster, theirs, |_| false)?;
+        self.access
+            .allows(cluster, RemoteRight::TakeOver)
+            .then_some(next.cluster)
     }
 
     /// Returns the stream's new writer if this node detected a failover that is not in the catalog yet.
@@ -84,16 +89,16 @@ impl Gateway {
     pub async fn commit_detected_failovers(self: Arc<Self>, token: CancellationToken) {
         let work = async {
             loop {
-                let detected = self.heard_at_start.read().clone();
+                let detected = self.uncommitted_failovers.read().clone();
                 if detected.is_empty() {
                     return;
                 }
                 for (id, (cluster, theirs)) in detected {
-                    let stream = self.control.view().stream_by_id(id);
+                    let stream = self.local.control.view().stream_by_id(id);
                     let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
-                    match stream.and_then(|stream| self.heard_writer(&stream)) {
-                        Some(_) => self.heard(&cluster, &theirs).await,
-                        None => drop(self.heard_at_start.write().remove(&id)),
+                    match stream.and_then(|stream| self.uncommitted_writer(&stream)) {
+                        Some(_) => self.apply_remote_state(&cluster, &theirs).await,
+                        None => drop(self.uncommitted_failovers.write().remove(&id)),
                     }
                 }
                 tokio::time::sleep(COMMIT_RETRY_DELAY).await;

@@ -4,17 +4,32 @@
 pub(super) const OLDEST: u32 = 1;
 pub(super) const NEWEST: u32 = 1;
 
-/// Checks that another cluster's version range overlaps this one's. The error names both clusters, because both sides
-/// display it.
-pub(super) fn check((own, other): (&str, &str), (oldest, newest): (u32, u32)) -> Result<(), String> {
+/// Two clusters have no protocol version in common. The message names both, because both sides display it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{own:?} supports versions {OLDEST} to {NEWEST} of the protocol between clusters, and {other:?} supports {oldest} to \
+     {newest}: upgrade {outdated:?}"
+)]
+pub(super) struct VersionMismatch {
+    own: String,
+    other: String,
+    oldest: u32,
+    newest: u32,
+    outdated: String,
+}
+
+/// Checks that another cluster's version range overlaps this one's.
+pub(super) fn check((own, other): (&str, &str), (oldest, newest): (u32, u32)) -> Result<(), VersionMismatch> {
     if oldest <= NEWEST && newest >= OLDEST {
         return Ok(());
     }
-    let older = if newest < OLDEST { other } else { own };
-    Err(format!(
-        "{own:?} supports versions {OLDEST} to {NEWEST} of the protocol between clusters, and {other:?} supports \
-         {oldest} to {newest}: upgrade {older:?}"
-    ))
+    Err(VersionMismatch {
+        own: own.to_owned(),
+        other: other.to_owned(),
+        oldest,
+        newest,
+        outdated: if newest < OLDEST { other } else { own }.to_owned(),
+    })
 }
 
 #[cfg(test)]
@@ -25,7 +40,7 @@ mod tests {
     fn error_names_the_outdated_cluster() {
         let with = |versions| check(("eu", "us"), versions);
         assert_eq!((with((0, NEWEST)), with((NEWEST, NEWEST + 3))), (Ok(()), Ok(())));
-        assert!(with((0, OLDEST - 1)).is_err_and(|why| why.ends_with("upgrade \"us\"")));
-        assert!(with((NEWEST + 1, NEWEST + 2)).is_err_and(|why| why.ends_with("upgrade \"eu\"")));
+        assert!(with((0, OLDEST - 1)).is_err_and(|error| error.to_string().ends_with("upgrade \"us\"")));
+        assert!(with((NEWEST + 1, NEWEST + 2)).is_err_and(|error| error.to_string().ends_with("upgrade \"eu\"")));
     }
 }

@@ -3,6 +3,7 @@
 //! The leader of each mirrored shard opens one feed from the origin over the link, and writes the frames through the
 //! shard's own Raft log.
 
+mod error;
 mod frames;
 mod pipeline;
 mod store;
@@ -13,21 +14,22 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use tonic::Request;
 
+use self::error::MirrorError;
 use self::frames::Frames;
-pub(super) use self::pipeline::NODE_IN_FLIGHT_MAX;
-use self::pipeline::Pipeline;
-use super::Gateway;
-use super::liveness::{RemoteFeed, SILENCE_TIMEOUT};
+use self::pipeline::{NODE_IN_FLIGHT_MAX, Pipeline};
+use self::store::ShardWriter;
+use super::link::{LinkSet, follow_request};
+use super::liveness::SILENCE_TIMEOUT;
+use super::local::LocalCluster;
+use super::retry::retry_until_cancelled;
 use crate::base::Tasks;
-use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
 use crate::machine::Epochs;
-use crate::model::{Sequence, ShardId, StreamId};
-use crate::raft::{Group, Positions, ShardHandle};
-use crate::wire::{PASSED_ON_HEADER, internal as pb, v1};
+use crate::model::{Sequence, ShardId, StreamId, micros};
+use crate::wire::{internal as pb, v1};
 
 /// Interval at which a node checks which shards it must mirror, in addition to reacting to changes.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,23 +79,38 @@ struct Progress {
 }
 
 /// A running replication task for one shard.
-pub(super) struct MirrorTask {
+struct MirrorTask {
     origin: Origin,
     progress: Mutex<Progress>,
     ended: CancellationToken,
 }
 
 /// The shards that this node is mirroring.
-pub(super) type MirrorTasks = Mutex<BTreeMap<ShardId, Arc<MirrorTask>>>;
+pub(super) struct Mirrors {
+    local: Arc<LocalCluster>,
+    links: Arc<LinkSet>,
+    running: Mutex<BTreeMap<ShardId, Arc<MirrorTask>>>,
+    /// Limits the number of log entries in flight across all shards.
+    permits: Semaphore,
+}
 
-impl Gateway {
+impl Mirrors {
+    pub(super) fn new(local: Arc<LocalCluster>, links: Arc<LinkSet>) -> Self {
+        Self {
+            local,
+            links,
+            running: Mutex::default(),
+            permits: Semaphore::new(NODE_IN_FLIGHT_MAX),
+        }
+    }
+
     /// Runs a replication task for every mirrored shard that this node leads, until cancelled.
-    pub async fn run_mirrors(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
-        let mut changes = self.control.view().watch();
-        let mut events = self.broker.groups().events();
+    pub(super) async fn run(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
+        let mut changes = self.local.control.view().watch();
+        let mut events = self.local.broker.groups().events();
         loop {
             changes.borrow_and_update();
-            self.follow_those(self.to_follow(), &tasks, &token);
+            self.sync_mirror_tasks(self.wanted_mirrors(), &tasks, &token);
             tokio::select! {
                 () = token.cancelled() => break,
                 _ = changes.changed() => {}
@@ -101,18 +118,15 @@ impl Gateway {
                 () = tokio::time::sleep(SCAN_INTERVAL) => {}
             }
         }
-        self.following
-            .lock()
-            .values()
-            .for_each(|followed| followed.ended.cancel());
+        self.running.lock().values().for_each(|task| task.ended.cancel());
     }
 
     fn wanted_mirrors(&self) -> BTreeMap<ShardId, Origin> {
         let mut wanted = BTreeMap::new();
-        for stream in self.control.view().copies() {
+        for stream in self.local.control.view().copies() {
             for place in &stream.shards {
                 if let Some(origin) = Origin::of(&stream, place.index)
-                    && self.broker.led_here(place.shard).is_some()
+                    && self.local.broker.replicas().local_leader(place.shard).is_some()
                 {
                     wanted.insert(place.shard, origin);
                 }
@@ -127,57 +141,66 @@ impl Gateway {
         tasks: &Tasks,
         token: &CancellationToken,
     ) {
-        let mut following = self.following.lock();
-        following.retain(|shard, followed| {
-            let stays = wanted.get(shard) == Some(&followed.origin);
+        let mut running = self.running.lock();
+        running.retain(|shard, task| {
+            let stays = wanted.get(shard) == Some(&task.origin);
             if !stays {
-                followed.ended.cancel();
+                task.ended.cancel();
             }
             stays
         });
         for (shard, origin) in wanted {
-            following.entry(shard).or_insert_with(|| {
-                let followed = Arc::new(MirrorTask {
+            running.entry(shard).or_insert_with(|| {
+                let task = Arc::new(MirrorTask {
                     origin,
                     progress: Mutex::default(),
                     ended: token.child_token(),
                 });
-                let follow = self.clone().follow_shard(shard, followed.clone());
+                let follow = self.clone().follow_shard(shard, task.clone());
                 tasks.spawn(format!("mirror {shard}"), follow);
-                followed
+                task
             });
         }
     }
 
-    async fn follow_shard(self: Arc<Self>, shard: ShardId, followed: Arc<MirrorTask>) {
+    async fn follow_shard(self: Arc<Self>, shard: ShardId, task: Arc<MirrorTask>) {
         let failed = |problem| {
             tracing::debug!(%shard, problem, "mirroring was interrupted; retrying");
-            followed.progress.lock().problem = problem;
+            task.progress.lock().problem = problem;
         };
-        self.keep_trying(&followed.ended, || self.follow_once(shard, &followed), failed)
-            .await;
+        retry_until_cancelled(&self.links, &task.ended, || self.follow_once(shard, &task), failed).await;
     }
 
     /// Replicates a shard until an error occurs.
-    async fn follow_once(&self, shard: ShardId, followed: &MirrorTask) -> Result<(), String> {
-        let not_led = || "this node no longer leads the shard".to_owned();
-        let (group, shared) = self.broker.led_here(shard).ok_or_else(not_led)?;
+    async fn follow_once(&self, shard: ShardId, task: &MirrorTask) -> Result<(), MirrorError> {
+        let (group, shared) = self
+            .local
+            .broker
+            .replicas()
+            .local_leader(shard)
+            .ok_or(MirrorError::NotLeader)?;
         // A new leader may not have applied all committed entries yet.
-        group.read_barrier().await.map_err(|error| error.to_string())?;
-        let origin = &followed.origin;
+        group.read_barrier().await?;
+        let origin = &task.origin;
+        let writer = ShardWriter {
+            local: &self.local,
+            group: &group,
+            shard: &shared,
+            origin,
+        };
         // Wait until the shard has applied its mirror settings. Until then it may still accept publishes.
-        self.wait_for_settings(&shared, origin).await?;
-        if let Some(aside) = origin.quarantined
-            && let Err(problem) = self.seed_from_quarantined(aside, origin, (&group, &shared)).await
+        writer.wait_for_settings().await?;
+        if let Some(quarantined) = origin.quarantined
+            && let Err(error) = self.seed_from_quarantined(quarantined, writer).await
         {
             // Not fatal: the origin has all these messages.
-            tracing::debug!(%shard, problem, "cannot reuse messages from the quarantined stream");
+            tracing::debug!(%shard, problem = error.to_string(), "cannot reuse messages from the quarantined stream");
         }
         let (epochs, tail) = shared.epochs();
         let request = follow_request(origin.stream, origin.index, (tail, &epochs));
-        let mut frames = Frames::new(self.open_feed(&origin.cluster, request).await?);
+        let mut frames = Frames::new(self.links.open_feed(&origin.cluster, request).await?);
         let mut rounds_lacking = 0;
-        let mut pipeline = Pipeline::new(self, (&group, &shared), origin);
+        let mut pipeline = Pipeline::new(writer, &self.permits);
         loop {
             let frame = if pipeline.is_empty() {
                 frames.next().await
@@ -187,22 +210,18 @@ impl Gateway {
                 pipeline.finish_oldest().await?;
                 continue;
             };
-            let frame = frame.map_err(|error| error.to_string())?;
+            let frame = frame?;
             if let Some(diverged) = frame.diverged {
                 return Err(match diverged.common {
-                    Some(common) => format!(
-                        "this copy has diverged: from sequence {common} it has messages that the copy in {:?} does \
-                         not have",
-                        origin.cluster
-                    ),
-                    None => format!(
-                        "this copy has no messages in common with the copy in {:?}",
-                        origin.cluster
-                    ),
+                    Some(from) => MirrorError::Diverged {
+                        from,
+                        origin: origin.cluster.clone(),
+                    },
+                    None => MirrorError::Unrelated(origin.cluster.clone()),
                 });
             }
             {
-                let mut progress = followed.progress.lock();
+                let mut progress = task.progress.lock();
                 progress.origin_tail = Some(frame.tail);
                 progress.origin_time = frame.last_time_us;
                 progress.message_bytes = frame.bytes / frame.messages.max(1);
@@ -217,7 +236,7 @@ impl Gateway {
                 .map_or(0, |(_, messages)| messages.saturating_sub(at.messages));
             rounds_lacking = if lacks > 0 { rounds_lacking + 1 } else { 0 };
             if rounds_lacking >= MISSING_MESSAGES_FRAMES {
-                followed.progress.lock().problem = format!(
+                task.progress.lock().problem = format!(
                     "this copy is missing {lacks} messages that the copy in {:?} has: they were acknowledged or \
                      deleted here while that cluster was unreachable. To restore them, remove this copy and create \
                      the mirror again",
@@ -227,62 +246,33 @@ impl Gateway {
         }
     }
 
-    /// Opens a feed from another cluster.
-    pub(super) async fn open_feed(&self, cluster: &str, request: pb::FollowRequest) -> Result<RemoteFeed, String> {
-        self.link_to(cluster)?.follow(self.as_cluster(request)).await
-    }
-
-    /// Opens a feed, returns its first frame, and closes it.
-    async fn first_frame(&self, cluster: &str, request: pb::FollowRequest) -> Result<pb::FollowFrame, String> {
-        let mut feed = self.open_feed(cluster, request).await?;
-        feed.next().await.map_err(|error| error.to_string())
-    }
-
-    /// Returns the sequence up to which a local shard equals its copy in `cluster`, or `None` if they have nothing in
-    /// common.
-    pub(super) async fn common_prefix(
-        &self,
-        cluster: &str,
-        stream: StreamId,
-        shard: u32,
-        copy: (Sequence, &Epochs),
-    ) -> Result<Option<Sequence>, String> {
-        let first = self.first_frame(cluster, follow_request(stream, shard, copy)).await?;
-        Ok(match first.diverged {
-            Some(diverged) => diverged.common.map(Sequence::new),
-            None => Some(copy.0),
-        })
-    }
-
     /// Copies the prefix that the quarantined stream shares with the origin, so that it does not cross the link again.
-    async fn seed_from_quarantined(
-        &self,
-        aside: StreamId,
-        origin: &Origin,
-        (group, shared): (&Group, &Arc<ShardHandle>),
-    ) -> Result<(), String> {
-        let stream = self.control.view().stream_by_id(aside);
+    async fn seed_from_quarantined(&self, quarantined: StreamId, writer: ShardWriter<'_>) -> Result<(), MirrorError> {
+        let (origin, shared) = (writer.origin, writer.shard);
+        let stream = self.local.control.view().stream_by_id(quarantined);
         let Some(stream) = stream.filter(|stream| stream.state == v1::StreamState::Active) else {
             return Ok(());
         };
-        let access = self
-            .broker
-            .shard(&stream, origin.index)
-            .map_err(|error| error.to_string())?;
-        let (epochs, at) = self.committed_state(&access).await?;
+        let access = self.local.broker.shard(&stream, origin.index)?;
+        let (epochs, at) = self.local.committed_state(&access).await?;
         let tail = at.tail;
         if tail <= shared.positions().tail {
             return Ok(());
         }
         let common = self
+            .links
             .common_prefix(&origin.cluster, origin.stream, origin.index, (tail, &epochs))
             .await?;
         let common = common.unwrap_or(Sequence::FIRST);
         let empty = follow_request(origin.stream, origin.index, (Sequence::FIRST, &Epochs::default()));
-        let their_floor = Sequence::new(self.first_frame(&origin.cluster, empty).await?.floor);
-        let mut parts = self.broker.parts(&access, shared.positions().tail);
+        let their_floor = Sequence::new(self.links.first_frame(&origin.cluster, empty).await?.floor);
+        let mut parts = self
+            .local
+            .broker
+            .mirroring()
+            .chunk_reader(&access, shared.positions().tail);
         while shared.positions().tail < common {
-            let mut part = parts.next().await.map_err(|error| error.to_string())?;
+            let mut part = parts.next().await?;
             // Epochs always end at a batch boundary.
             let is_common = |batch: &pb::MirroredBatch| batch.base < common.get();
             // Stop at local deletions. The message may have been superseded by one that the origin does not have.
@@ -302,7 +292,7 @@ impl Gateway {
                 has_schedules: part.at.has_schedules,
                 ..pb::FollowFrame::default()
             };
-            self.store((group, shared), origin, frame).await?;
+            writer.store(frame).await?;
             if usable < all {
                 break;
             }
@@ -310,74 +300,45 @@ impl Gateway {
         Ok(())
     }
 
-    /// Returns a shard's committed epochs and positions.
-    pub(super) async fn committed_state(&self, access: &ShardAccess) -> Result<(Epochs, Positions), String> {
-        let text = |error: crate::broker::error::ReadError| error.to_string();
-        let ready = self
-            .broker
-            .ready(access, crate::broker::read::lookup::Consistency::Linearizable);
-        let ready = ready.await.map_err(text)?;
-        let tail = ready.positions().tail;
-        let part = self.broker.parts(&ready, tail).next().await.map_err(text)?;
-        Ok((part.epochs.below(part.at.tail), part.at))
-    }
-
-    /// Wraps a message in a request that identifies this cluster as the caller.
-    pub(super) fn as_cluster<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        if let Ok(name) = self.cluster_name.parse() {
-            request.metadata_mut().insert(PASSED_ON_HEADER, name);
-        }
-        request
-    }
-
     /// Returns the status of the shards that this node is mirroring.
-    pub(super) fn mirror_status(&self) -> Vec<pb::MirroredShard> {
-        let following = self.following.lock();
-        let state = |(shard, followed): (&ShardId, &Arc<MirrorTask>)| {
-            let progress = followed.progress.lock().clone();
-            let at = self.broker.led_here(*shard).map(|(_, shared)| shared.positions());
+    pub(super) fn status(&self) -> Vec<pb::MirroredShard> {
+        let running = self.running.lock();
+        let state = |(shard, task): (&ShardId, &Arc<MirrorTask>)| {
+            let progress = task.progress.lock().clone();
+            let at = self
+                .local
+                .broker
+                .replicas()
+                .local_leader(*shard)
+                .map(|(_, shared)| shared.positions());
             let own_time = at.and_then(|at| at.last_time).map_or(0, |time| time.get());
-            let heard_ago = progress
-                .heard
-                .map(|heard| u64::try_from(heard.elapsed().as_micros()).unwrap_or(u64::MAX));
+            let heard_ago = progress.last_frame.map(|heard| micros(heard.elapsed()));
             // The lag is unknown after an error or a timeout.
-            let is_current =
-                progress.problem.is_empty() && progress.heard.is_some_and(|heard| heard.elapsed() < SILENCE_TIMEOUT);
+            let is_current = progress.problem.is_empty()
+                && progress
+                    .last_frame
+                    .is_some_and(|heard| heard.elapsed() < SILENCE_TIMEOUT);
             let is_behind = at.is_some_and(|at| progress.origin_tail.is_some_and(|tail| at.tail.get() < tail));
             let behind_us = match is_behind {
                 true => progress.origin_time.saturating_sub(own_time),
                 false => 0,
             };
             let tail = at.map_or(0, |at| at.tail.get());
-            let missing = progress
-                .origin_tail
-                .filter(|_| is_current)
-                .map(|there| there.saturating_sub(tail));
+            let origin_tail = if is_current { progress.origin_tail } else { None };
+            let missing = origin_tail.map(|there| there.saturating_sub(tail));
             pb::MirroredShard {
-                stream_id: followed.origin.stream.to_string(),
+                stream_id: task.origin.stream.to_string(),
                 shard: Some(v1::MirrorShard {
-                    index: followed.origin.index,
+                    index: task.origin.index,
                     tail,
                     origin_tail: progress.origin_tail,
                     behind_us: missing.map(|_| behind_us),
                     behind_bytes: missing.map(|messages| messages.saturating_mul(progress.message_bytes)),
                     problem: progress.problem,
-                    heard_us: heard_ago.map(|ago| self.clock.now_us().saturating_sub(ago)),
+                    heard_us: heard_ago.map(|ago| self.local.clock.now_us().saturating_sub(ago)),
                 }),
             }
         };
-        following.iter().map(state).collect()
-    }
-}
-
-/// Builds a request for a feed that continues a copy with this tail and these epochs.
-fn follow_request(stream: StreamId, shard: u32, (tail, epochs): (Sequence, &Epochs)) -> pb::FollowRequest {
-    pb::FollowRequest {
-        stream_id: stream.to_string(),
-        shard,
-        from: tail.get(),
-        epochs: epochs.stored().to_vec(),
-        gathers: false,
+        running.iter().map(state).collect()
     }
 }

@@ -4,16 +4,13 @@
 //! from its tail, so after any failure the same frames can safely be stored again one at a time.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
-use tokio::sync::SemaphorePermit;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::Origin;
-use super::store::next_entry;
+use super::error::MirrorError;
+use super::store::{ShardWriter, next_entry};
 use crate::broker::mirror::PendingMirror;
-use crate::gateway::Gateway;
 use crate::machine::MirrorOutcome;
-use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
 /// Maximum number of entries in flight per shard.
@@ -23,18 +20,16 @@ pub const NODE_IN_FLIGHT_MAX: usize = 64;
 
 /// The entries of one shard that are proposed and not yet applied.
 pub(super) struct Pipeline<'a> {
-    gateway: &'a Gateway,
-    shard: (&'a Group, &'a Arc<ShardHandle>),
-    origin: &'a Origin,
+    writer: ShardWriter<'a>,
+    permits: &'a Semaphore,
     in_flight: VecDeque<(PendingMirror, pb::FollowFrame, Option<SemaphorePermit<'a>>)>,
 }
 
 impl<'a> Pipeline<'a> {
-    pub fn new(gateway: &'a Gateway, shard: (&'a Group, &'a Arc<ShardHandle>), origin: &'a Origin) -> Self {
+    pub fn new(writer: ShardWriter<'a>, permits: &'a Semaphore) -> Self {
         Self {
-            gateway,
-            shard,
-            origin,
+            writer,
+            permits,
             in_flight: VecDeque::new(),
         }
     }
@@ -44,8 +39,8 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Stores a frame after all earlier ones. If it only appends messages, it may still be in flight when this returns.
-    pub async fn store(&mut self, mut frame: pb::FollowFrame) -> Result<(), String> {
-        let (group, shared) = self.shard;
+    pub async fn store(&mut self, mut frame: pb::FollowFrame) -> Result<(), MirrorError> {
+        let (group, shared) = (self.writer.group, self.writer.shard);
         let only_adds = !frame.batches.is_empty()
             && frame.deleted.is_empty()
             && frame.gathered.is_empty()
@@ -56,9 +51,9 @@ impl<'a> Pipeline<'a> {
             while !self.is_empty() {
                 self.finish_oldest().await?;
             }
-            return self.gateway.store(self.shard, self.origin, frame).await;
+            return self.writer.store(frame).await;
         }
-        let stream = self.gateway.broker.view().stream_by_id(self.origin.stream);
+        let stream = self.writer.local.broker.view().stream_by_id(self.writer.origin.stream);
         let mut batches = std::mem::take(&mut frame.batches).into_iter().peekable();
         while batches.peek().is_some() {
             let part = pb::FollowFrame {
@@ -68,7 +63,7 @@ impl<'a> Pipeline<'a> {
             let permit = self.reserve().await?;
             let mirror = pb::Mirror {
                 shard_id: shared.shard.get(),
-                revision: self.gateway.wait_for_settings(shared, self.origin).await?.get(),
+                revision: self.writer.wait_for_settings().await?.get(),
                 epochs: part.epochs.clone(),
                 clock_us: part.last_time_us,
                 floor: part.floor,
@@ -76,18 +71,17 @@ impl<'a> Pipeline<'a> {
                 batches: part.batches.clone(),
                 ..pb::Mirror::default()
             };
-            let proposed = self.gateway.broker.propose_copy(group, mirror).await;
-            self.in_flight
-                .push_back((proposed.map_err(|error| error.to_string())?, part, permit));
+            let proposed = self.writer.local.broker.mirroring().propose_mirror(group, mirror).await;
+            self.in_flight.push_back((proposed?, part, permit));
         }
         Ok(())
     }
 
     /// Waits until another entry may be proposed.
-    async fn reserve(&mut self) -> Result<Option<SemaphorePermit<'a>>, String> {
-        let gateway = self.gateway;
+    async fn reserve(&mut self) -> Result<Option<SemaphorePermit<'a>>, MirrorError> {
+        let permits = self.permits;
         while !self.is_empty() {
-            match gateway.mirror_permits.try_acquire() {
+            match permits.try_acquire() {
                 Ok(room) if self.in_flight.len() < IN_FLIGHT_MAX => return Ok(Some(room)),
                 Ok(_) | Err(_) => {}
             }
@@ -98,12 +92,12 @@ impl<'a> Pipeline<'a> {
 
     /// Waits for the oldest in-flight entry. If it was rejected, for example after a settings change, all later entries
     /// are rejected too. They are then stored again before anything new is proposed.
-    pub async fn finish_oldest(&mut self) -> Result<(), String> {
+    pub async fn finish_oldest(&mut self) -> Result<(), MirrorError> {
         let mut was_refused = false;
         while let Some((proposed, part, _room)) = self.in_flight.pop_front() {
-            if let MirrorOutcome::Rejected(_) = proposed.outcome().await.map_err(|error| error.to_string())? {
+            if let MirrorOutcome::Rejected(_) = proposed.outcome().await? {
                 was_refused = true;
-                self.gateway.store(self.shard, self.origin, part).await?;
+                self.writer.store(part).await?;
             }
             if !was_refused {
                 break;

@@ -1,12 +1,12 @@
 //! Writes the frames of a feed to the local shard.
 
 use std::iter::Peekable;
-use std::sync::Arc;
 
+use super::error::MirrorError;
 use super::{ENTRY_BYTES, Origin};
 use crate::broker::publish::instructions::for_accepted_batch;
 use crate::control::view::StreamView;
-use crate::gateway::Gateway;
+use crate::gateway::local::LocalCluster;
 use crate::machine::{MirrorOutcome, MirrorRejection};
 use crate::model::Revision;
 use crate::raft::{Group, ShardHandle};
@@ -27,16 +27,20 @@ pub(super) fn next_entry(
     entry
 }
 
-impl Gateway {
+/// Writes to a mirrored shard that this node leads.
+#[derive(Clone, Copy)]
+pub(super) struct ShardWriter<'a> {
+    pub local: &'a LocalCluster,
+    pub group: &'a Group,
+    pub shard: &'a ShardHandle,
+    pub origin: &'a Origin,
+}
+
+impl ShardWriter<'_> {
     /// Stores a frame in one or more log entries of bounded size.
-    pub(super) async fn store(
-        &self,
-        (group, shared): (&Group, &Arc<ShardHandle>),
-        origin: &Origin,
-        frame: pb::FollowFrame,
-    ) -> Result<(), String> {
-        let stream = self.broker.view().stream_by_id(origin.stream);
-        let tail = shared.positions().tail.get();
+    pub(super) async fn store(&self, frame: pb::FollowFrame) -> Result<(), MirrorError> {
+        let stream = self.local.broker.view().stream_by_id(self.origin.stream);
+        let tail = self.shard.positions().tail.get();
         let is_empty = frame.floor == frame.tail;
         let is_new = |batch: &pb::MirroredBatch| batch.base + u64::from(batch.record_count) > tail;
         let mut batches = frame.batches.into_iter().filter(is_new).peekable();
@@ -44,7 +48,7 @@ impl Gateway {
         let mut are_ids_stored = frame.ids.is_none();
         loop {
             let some = next_entry(&mut batches, stream.as_deref(), frame.has_schedules);
-            let at = shared.positions();
+            let at = self.shard.positions();
             // Apply deletions with the last entry, because its messages may supersede the deleted ones. The exception
             // is an origin whose floor is beyond the local tail.
             let (deleted, floor) = match batches.peek() {
@@ -53,7 +57,7 @@ impl Gateway {
             };
             let has_trimmed = frame.floor > at.floor.get() && at.floor < at.tail;
             let jumps = is_empty && frame.floor > at.tail.get();
-            let known = shared.gathered();
+            let known = self.shard.source_positions();
             let is_news = |stamp: &pb::SourceStamp| {
                 let ours = known.iter().find(|known| known.source == stamp.source);
                 ours.is_none_or(|ours| ours.upto < stamp.upto)
@@ -64,7 +68,7 @@ impl Gateway {
             }
             are_ids_stored = true;
             let mirror = pb::Mirror {
-                shard_id: shared.shard.get(),
+                shard_id: self.shard.shard.get(),
                 revision: 0,
                 epochs: frame.epochs.clone(),
                 clock_us: frame.last_time_us,
@@ -77,48 +81,44 @@ impl Gateway {
                 ids: frame.ids.clone(),
                 expired_marker: frame.expired_marker,
             };
-            match self.store_one((group, shared), origin, mirror).await? {
+            match self.store_one(mirror).await? {
                 MirrorOutcome::Stored { more: false, .. } if batches.peek().is_none() => return Ok(()),
                 MirrorOutcome::Stored { .. } => {}
-                MirrorOutcome::Rejected(refusal) => return Err(format!("the data from the origin {refusal}")),
+                MirrorOutcome::Rejected(rejection) => return Err(MirrorError::Rejected(rejection)),
             }
         }
     }
 
     /// Stores one entry under the shard's current settings. Retries if the settings change concurrently and the origin
     /// stays the same.
-    async fn store_one(
-        &self,
-        (group, shared): (&Group, &Arc<ShardHandle>),
-        origin: &Origin,
-        mirror: pb::Mirror,
-    ) -> Result<MirrorOutcome, String> {
+    async fn store_one(&self, mirror: pb::Mirror) -> Result<MirrorOutcome, MirrorError> {
         loop {
-            let revision = self.wait_for_settings(shared, origin).await?;
+            let revision = self.wait_for_settings().await?;
             let mirror = pb::Mirror {
                 revision: revision.get(),
                 ..mirror.clone()
             };
-            let stored = async { self.broker.propose_copy(group, mirror).await?.outcome().await }.await;
-            match stored.map_err(|error| error.to_string())? {
-                MirrorOutcome::Rejected(MirrorRejection::OtherSettings) if shared.positions().revision != revision => {}
+            let pending = self.local.broker.mirroring().propose_mirror(self.group, mirror).await?;
+            match pending.outcome().await? {
+                MirrorOutcome::Rejected(MirrorRejection::OtherSettings)
+                    if self.shard.positions().revision != revision => {}
                 outcome @ (MirrorOutcome::Stored { .. } | MirrorOutcome::Rejected(_)) => return Ok(outcome),
             }
         }
     }
 
     /// Waits until the shard has applied the stream's current settings, and returns their revision. Fails if the stream
-    /// no longer follows `origin`.
-    pub(super) async fn wait_for_settings(&self, shared: &ShardHandle, origin: &Origin) -> Result<Revision, String> {
-        let view = self.control.view();
-        let (mut changes, mut positions) = (view.watch(), shared.watch());
+    /// no longer follows the same origin.
+    pub(super) async fn wait_for_settings(&self) -> Result<Revision, MirrorError> {
+        let view = self.local.control.view();
+        let (mut changes, mut positions) = (view.watch(), self.shard.watch());
         loop {
             changes.borrow_and_update();
-            let stream = view.stream_by_id(origin.stream);
-            let stream = stream.filter(|stream| Origin::of(stream, origin.index).as_ref() == Some(origin));
-            let stream = stream.ok_or_else(|| format!("the stream no longer mirrors cluster {:?}", origin.cluster))?;
+            let stream = view.stream_by_id(self.origin.stream);
+            let stream = stream.filter(|stream| Origin::of(stream, self.origin.index).as_ref() == Some(self.origin));
+            let stream = stream.ok_or_else(|| MirrorError::OriginChanged(self.origin.cluster.clone()))?;
             if let Some(why) = stream.unconfirmed_mirror() {
-                return Err(why);
+                return Err(MirrorError::Unconfirmed(why));
             }
             if positions.borrow_and_update().revision == stream.revision {
                 return Ok(stream.revision);
@@ -127,7 +127,7 @@ impl Gateway {
                 changed = changes.changed() => changed,
                 changed = positions.changed() => changed,
             };
-            changed.map_err(|_| "the node is stopping".to_owned())?;
+            changed.map_err(|_| MirrorError::Stopping)?;
         }
     }
 }

@@ -4,10 +4,13 @@ use bytes::Bytes;
 
 use crate::broker::message_bytes_max;
 use crate::control::view::StreamView;
+use crate::machine::PublishRejection;
 use crate::model::batch::{BuildError, RecordFields, RecordView};
+use crate::model::partition::PartitionError;
 use crate::model::schedule::waits;
+use crate::model::subject::SubjectError;
 use crate::model::transform::Transform;
-use crate::model::{BatchBuilder, BatchView, Codec};
+use crate::model::{BatchBuilder, BatchError, BatchView, Codec};
 use crate::wire::internal::MirroredBatch;
 
 /// Header that lists the ids of the streams a message has passed through. It prevents loops between sources.
@@ -31,10 +34,24 @@ pub(crate) struct SourceBatch {
 }
 
 /// A source message that the destination stream cannot store.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct Skipped {
     pub sequence: u64,
-    pub why: String,
+    pub why: SkipReason,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SkipReason {
+    #[error("the message has {size} bytes, and the limit is {max}")]
+    TooLarge { size: u64, max: u64 },
+    #[error(transparent)]
+    Subject(#[from] SubjectError),
+    #[error(transparent)]
+    Partition(#[from] PartitionError),
+    #[error(transparent)]
+    Build(#[from] BuildError),
+    #[error(transparent)]
+    Rejected(PublishRejection),
 }
 
 /// Distributes the messages of one source shard across the destination stream's shards.
@@ -70,12 +87,12 @@ impl<'a> Distributor<'a> {
 
     /// Routes the messages of a source batch, skipping those below the source's `floor`. Fails if the batch cannot be
     /// decoded.
-    pub(crate) fn add(&mut self, batch: &MirroredBatch, floor: u64) -> Result<(), String> {
-        let view = BatchView::trusted(batch.batch.clone()).map_err(|error| error.to_string())?;
+    pub(crate) fn add(&mut self, batch: &MirroredBatch, floor: u64) -> Result<(), BatchError> {
+        let view = BatchView::trusted(batch.batch.clone())?;
         let mut rejected = batch.rejected.iter().copied().peekable();
         let mut next = batch.base;
         for record in view.records() {
-            let record = record.map_err(|error| error.to_string())?;
+            let record = record?;
             if rejected.next_if_eq(&record.position).is_some() {
                 continue;
             }
@@ -92,14 +109,13 @@ impl<'a> Distributor<'a> {
         Ok(())
     }
 
-    fn route(&mut self, sequence: u64, record: &RecordView<'_>) -> Result<(), String> {
+    fn route(&mut self, sequence: u64, record: &RecordView<'_>) -> Result<(), SkipReason> {
         if waits(record.headers) {
             // A scheduled message is copied when the source delivers it.
             return Ok(());
         }
         let mut subject = String::new();
-        let matches = self.transform.apply(record.subject, &mut subject);
-        if !matches.map_err(|error| error.to_string())? {
+        if !self.transform.apply(record.subject, &mut subject)? {
             return Ok(());
         }
         let own_id = self.stream.id.to_string();
@@ -112,7 +128,7 @@ impl<'a> Distributor<'a> {
             return Ok(());
         }
         let slot = self.stream.partitioning.slot(&subject, record.key);
-        let shard = self.stream.map.shard(slot.map_err(|error| error.to_string())?) as usize;
+        let shard = self.stream.map.shard(slot?) as usize;
         if self.next.get(shard).is_none_or(|next| sequence < *next) {
             return Ok(());
         }
@@ -136,7 +152,7 @@ impl<'a> Distributor<'a> {
         let size = crate::model::batch::content_bytes(&fields) as u64;
         let max = message_bytes_max(self.stream);
         if size > max {
-            return Err(format!("the message has {size} bytes, and the limit is {max}"));
+            return Err(SkipReason::TooLarge { size, max });
         }
         let (builder, from, sequences) = &mut self.batches[shard];
         match builder.push(&fields) {
@@ -144,7 +160,7 @@ impl<'a> Distributor<'a> {
                 sequences.push(sequence);
                 Ok(())
             }
-            Err(BuildError::Record(error)) => Err(error.to_string()),
+            Err(error @ BuildError::Record(_)) => Err(error.into()),
             Err(BuildError::Full { .. }) => {
                 let batch = builder.build(Codec::None).unwrap_or_default();
                 let (first, upto) = (*from, sequence);
@@ -157,7 +173,7 @@ impl<'a> Distributor<'a> {
                     from: first,
                     upto,
                 });
-                again.map(drop).map_err(|error| error.to_string())
+                again.map(drop).map_err(SkipReason::from)
             }
         }
     }

@@ -5,6 +5,7 @@
 //! cannot create duplicates.
 
 pub(super) mod distributor;
+mod error;
 mod store;
 
 use std::collections::BTreeMap;
@@ -17,14 +18,16 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::Xxh3;
 
+use self::error::SourceError;
 use self::store::{positions, store};
-use super::Gateway;
+use super::link::LinkSet;
 use super::liveness::RemoteFeed;
+use super::local::LocalCluster;
+use super::retry::retry_until_cancelled;
 use crate::base::Tasks;
+use crate::broker::Consistency;
 use crate::broker::ShardAccess;
 use crate::broker::mirror::ChunkReader;
-use crate::broker::read::lookup::Consistency;
-use crate::control::operations::Links as _;
 use crate::control::view::StreamView;
 use crate::machine::Epochs;
 use crate::model::transform::Transform;
@@ -42,7 +45,7 @@ const BEYOND_TAIL: u64 = 1 << 62;
 
 /// Identifies a source by its index in one revision of the destination stream's settings.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct SourceKey {
+struct SourceKey {
     stream: StreamId,
     revision: Revision,
     index: usize,
@@ -57,15 +60,12 @@ struct Progress {
 }
 
 /// A running task that reads one source.
-pub(super) struct SourceTask {
+struct SourceTask {
     stream: Arc<StreamView>,
     source: v1::StreamSource,
     progress: Mutex<Progress>,
     ended: CancellationToken,
 }
-
-/// The sources that this node is reading.
-pub(super) type SourceTasks = Mutex<BTreeMap<SourceKey, Arc<SourceTask>>>;
 
 /// A writer epoch of a source shard that has not been read to its end.
 struct Epoch {
@@ -92,19 +92,14 @@ enum Feed {
 }
 
 impl Feed {
-    async fn next(&mut self) -> Result<Part, String> {
+    async fn next(&mut self) -> Result<Part, SourceError> {
         match self {
             Feed::Local(parts, removal) => {
                 let next = removal.run_until_cancelled(parts.next()).await;
-                let part = next
-                    .ok_or("the source stream was removed")?
-                    .map_err(|error| error.to_string())?;
+                let part = next.ok_or(SourceError::Removed)??;
                 if part.batches.is_empty() {
                     let changed = tokio::time::timeout(SCAN_INTERVAL, parts.changed());
-                    let _ = removal
-                        .run_until_cancelled(changed)
-                        .await
-                        .ok_or("the source stream was removed")?;
+                    let _ = removal.run_until_cancelled(changed).await.ok_or(SourceError::Removed)?;
                 }
                 Ok(Part {
                     batches: part.batches,
@@ -114,7 +109,7 @@ impl Feed {
                 })
             }
             Feed::Remote(feed) => {
-                let frame = feed.next().await.map_err(|error| error.to_string())?;
+                let frame = feed.next().await?;
                 Ok(Part {
                     batches: frame.batches,
                     epochs: Epochs::of(frame.epochs),
@@ -163,14 +158,29 @@ impl SourceTask {
     }
 }
 
-impl Gateway {
+/// The sources that this node is reading.
+pub(super) struct Sources {
+    local: Arc<LocalCluster>,
+    links: Arc<LinkSet>,
+    running: Mutex<BTreeMap<SourceKey, Arc<SourceTask>>>,
+}
+
+impl Sources {
+    pub(super) fn new(local: Arc<LocalCluster>, links: Arc<LinkSet>) -> Self {
+        Self {
+            local,
+            links,
+            running: Mutex::default(),
+        }
+    }
+
     /// Reads the sources of every stream whose first shard this node leads, until cancelled.
-    pub async fn run_sources(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
-        let mut changes = self.control.view().watch();
-        let mut events = self.broker.groups().events();
+    pub(super) async fn run(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
+        let mut changes = self.local.control.view().watch();
+        let mut events = self.local.broker.groups().events();
         loop {
             changes.borrow_and_update();
-            self.gather_those(self.to_gather(), &tasks, &token);
+            self.sync_source_tasks(self.wanted_sources(), &tasks, &token);
             tokio::select! {
                 () = token.cancelled() => break,
                 _ = changes.changed() => {}
@@ -182,10 +192,15 @@ impl Gateway {
 
     fn wanted_sources(&self) -> BTreeMap<SourceKey, (Arc<StreamView>, v1::StreamSource)> {
         let mut wanted = BTreeMap::new();
-        for stream in self.control.view().gathering() {
+        for stream in self.local.control.view().streams_with_sources() {
             let is_written_here = stream.state == v1::StreamState::Active && stream.written_elsewhere().is_none();
-            let first = stream.shards.first().filter(|_| is_written_here);
-            if first.is_none_or(|first| self.broker.led_here(first.shard).is_none()) {
+            let replicas = self.local.broker.replicas();
+            if !is_written_here
+                || stream
+                    .shards
+                    .first()
+                    .is_none_or(|first| replicas.local_leader(first.shard).is_none())
+            {
                 continue;
             }
             for (place, source) in stream.spec.sources.iter().enumerate() {
@@ -206,74 +221,70 @@ impl Gateway {
         tasks: &Tasks,
         token: &CancellationToken,
     ) {
-        let mut gathering = self.gathering.lock();
-        gathering.retain(|key, reading| {
+        let mut running = self.running.lock();
+        running.retain(|key, task| {
             let stays = wanted.contains_key(key);
             if !stays {
-                reading.ended.cancel();
+                task.ended.cancel();
             }
             stays
         });
         for (key, (stream, source)) in wanted {
-            gathering.entry(key).or_insert_with(|| {
-                let reading = Arc::new(SourceTask {
+            running.entry(key).or_insert_with(|| {
+                let task = Arc::new(SourceTask {
                     stream,
                     source,
                     progress: Mutex::default(),
                     ended: token.child_token(),
                 });
-                let name = format!("source {} of {}", reading.source.stream, reading.stream.spec.name);
-                tasks.spawn(name, self.clone().read_source(reading.clone()));
-                reading
+                let name = format!("source {} of {}", task.source.stream, task.stream.spec.name);
+                tasks.spawn(name, self.clone().read_source(task.clone()));
+                task
             });
         }
     }
 
-    async fn read_source(self: Arc<Self>, reading: Arc<SourceTask>) {
+    async fn read_source(self: Arc<Self>, task: Arc<SourceTask>) {
         let failed = |problem| {
             tracing::debug!(
-                stream = reading.stream.spec.name,
-                source = reading.source.stream,
+                stream = task.stream.spec.name,
+                source = task.source.stream,
                 problem,
                 "reading a source was interrupted; retrying"
             );
-            reading.progress.lock().problem = problem;
+            task.progress.lock().problem = problem;
         };
-        self.keep_trying(&reading.ended, || self.read_all(&reading), failed)
-            .await;
+        retry_until_cancelled(&self.links, &task.ended, || self.read_all(&task), failed).await;
     }
 
     /// Reads all shards of a source until one fails.
-    async fn read_all(&self, reading: &SourceTask) -> Result<(), String> {
-        let (id, shards) = self.find_source(reading).await?;
-        if id == reading.stream.id.to_string() {
-            return Err("a stream cannot be its own source".into());
+    async fn read_all(&self, task: &SourceTask) -> Result<(), SourceError> {
+        let (id, shards) = self.find_source(task).await?;
+        if id == task.stream.id.to_string() {
+            return Err(SourceError::OwnSource);
         }
-        try_join_all((0..shards).map(|shard| self.read_shard(reading, &id, shard)))
+        try_join_all((0..shards).map(|shard| self.read_shard(task, &id, shard)))
             .await
             .map(drop)
     }
 
     fn is_remote(&self, source: &v1::StreamSource) -> bool {
-        !source.cluster.is_empty() && source.cluster != self.cluster_name
+        !source.cluster.is_empty() && source.cluster != self.local.cluster_name
     }
 
     /// Returns a source's stream id and shard count.
-    async fn find_source(&self, reading: &SourceTask) -> Result<(String, u32), String> {
-        let (source, namespace) = (&reading.source, &reading.stream.spec.namespace);
+    async fn find_source(&self, task: &SourceTask) -> Result<(String, u32), SourceError> {
+        let (source, namespace) = (&task.source, &task.stream.spec.namespace);
         if self.is_remote(source) {
-            let found = self.describe(&source.cluster, namespace, &source.stream).await?;
+            let found = self.links.describe(&source.cluster, namespace, &source.stream).await?;
             return Ok((found.stream_id, found.spec.unwrap_or_default().shards));
         }
-        let found = self
-            .broker
-            .stream(namespace, &source.stream)
-            .map_err(|error| error.to_string())?;
+        let found = self.local.broker.stream(namespace, &source.stream)?;
         Ok((found.id.to_string(), found.spec.shards))
     }
 
-    async fn open_source(&self, reading: &SourceTask, id: &str, shard: u32, from: u64) -> Result<Feed, String> {
-        let source = &reading.source;
+    async fn open_source(&self, task: &SourceTask, id: &str, shard: u32, from: u64) -> Result<Feed, SourceError> {
+        let source = &task.source;
         if self.is_remote(source) {
             let request = pb::FollowRequest {
                 stream_id: id.to_owned(),
@@ -282,29 +293,39 @@ impl Gateway {
                 gathers: true,
                 ..pb::FollowRequest::default()
             };
-            return self.open_feed(&source.cluster, request).await.map(Feed::Remote);
+            return Ok(Feed::Remote(self.links.open_feed(&source.cluster, request).await?));
         }
         // Look up by id, because the name may now refer to another stream.
-        let stream = self.active_stream(id).await.map_err(|refusal| refusal.message)?;
-        let access = self.broker.shard(&stream, shard);
-        let access = access.map_err(|error| error.to_string())?;
-        let ready = self.broker.ready(&access, Consistency::Linearizable).await;
-        let ready = ready.map_err(|error| error.to_string())?;
-        let parts = self.broker.parts(&ready, Sequence::new(from.max(1)));
+        let stream = self
+            .local
+            .active_stream(id)
+            .await
+            .map_err(|error| SourceError::Lookup(error.message))?;
+        let access = self.local.broker.shard(&stream, shard)?;
+        let ready = self
+            .local
+            .broker
+            .replicas()
+            .ready(&access, Consistency::Linearizable)
+            .await?;
+        let parts = self
+            .local
+            .broker
+            .mirroring()
+            .chunk_reader(&ready, Sequence::new(from.max(1)));
         Ok(Feed::Local(parts, stream.removal.clone()))
     }
 
     /// Reads one source shard, one writer epoch at a time. After a forced failover, the same sequence can refer to
     /// different messages in different epochs.
-    async fn read_shard(&self, reading: &SourceTask, id: &str, shard: u32) -> Result<(), String> {
-        let accesses = self.broker.shards_of(&reading.stream, &[]);
-        let accesses = accesses.map_err(|error| error.to_string())?;
-        let mut epochs = self.source_epochs(reading, id, shard).await?;
+    async fn read_shard(&self, task: &SourceTask, id: &str, shard: u32) -> Result<(), SourceError> {
+        let accesses = self.local.broker.shards_of(&task.stream, &[])?;
+        let mut epochs = self.source_epochs(task, id, shard).await?;
         loop {
             let mut unread = None;
             for epoch in epochs.starts() {
-                let mark = position_key(id, shard, &reading.source, epoch.mark);
-                let next = positions(&self.broker, &reading.stream, &accesses, mark).await?;
+                let mark = position_key(id, shard, &task.source, epoch.mark);
+                let next = positions(&self.local.broker, &task.stream, &accesses, mark).await?;
                 let end = epochs.end(epoch.mark);
                 if end.is_none_or(|end| next.iter().any(|next| *next < end)) {
                     unread = Some(Epoch {
@@ -316,33 +337,33 @@ impl Gateway {
                 }
             }
             // The newest epoch has no end, so there is always an unread one.
-            let epoch = unread.ok_or("cannot distinguish the source's writer epochs")?;
-            epochs = self.read_epoch(reading, (id, shard), &accesses, epoch).await?;
+            let epoch = unread.ok_or(SourceError::AmbiguousEpochs)?;
+            epochs = self.read_epoch(task, (id, shard), &accesses, epoch).await?;
         }
     }
 
-    async fn source_epochs(&self, reading: &SourceTask, id: &str, shard: u32) -> Result<Epochs, String> {
-        let mut feed = self.open_source(reading, id, shard, BEYOND_TAIL).await?;
+    async fn source_epochs(&self, task: &SourceTask, id: &str, shard: u32) -> Result<Epochs, SourceError> {
+        let mut feed = self.open_source(task, id, shard, BEYOND_TAIL).await?;
         Ok(feed.next().await?.epochs)
     }
 
     /// Reads an epoch to its end, and returns the source's epochs at that time.
     async fn read_epoch(
         &self,
-        reading: &SourceTask,
+        task: &SourceTask,
         (id, shard): (&str, u32),
         accesses: &[ShardAccess],
         epoch: Epoch,
-    ) -> Result<Epochs, String> {
-        let (stream, source) = (&*reading.stream, &reading.source);
-        let transform = Transform::new(&source.filter, &source.subject).map_err(|error| error.to_string())?;
+    ) -> Result<Epochs, SourceError> {
+        let (stream, source) = (&*task.stream, &task.source);
+        let transform = Transform::new(&source.filter, &source.subject)?;
         let Epoch {
             epoch,
             position_key: mark,
             mut next,
         } = epoch;
         let mut at = next.iter().copied().min().unwrap_or_default().max(epoch.start);
-        let mut feed = self.open_source(reading, id, shard, at).await?;
+        let mut feed = self.open_source(task, id, shard, at).await?;
         loop {
             let part = feed.next().await?;
             if !part.epochs.starts().iter().any(|other| other.mark == epoch.mark) {
@@ -354,7 +375,7 @@ impl Gateway {
             let floor = part.floor.min(end.unwrap_or(u64::MAX));
             let has_gap = floor > at;
             if has_gap {
-                reading.log_gap(shard, &next, at..floor);
+                task.log_gap(shard, &next, at..floor);
                 at = floor;
             }
             let mut distributor = Distributor::new(stream, id.to_owned(), &transform, &next);
@@ -364,14 +385,14 @@ impl Gateway {
             }
             // The epoch's last messages may have been deleted, so a batch beyond its end also ends it.
             let is_over = end.is_some_and(|end| at >= end || part.batches.iter().any(|batch| batch.base >= end));
-            let (upto, idle_max) = match end.filter(|_| is_over) {
-                Some(end) => (end, 0),
-                None if has_gap => (at, 0),
-                None => (at, MAX_IDLE_LAG),
+            let (upto, idle_max) = match end {
+                Some(end) if is_over => (end, 0),
+                Some(_) | None if has_gap => (at, 0),
+                Some(_) | None => (at, MAX_IDLE_LAG),
             };
             let (gathered, mut skipped) = distributor.finish(upto, idle_max);
-            skipped.extend(store(&self.broker, stream, accesses, mark, gathered, &mut next).await?);
-            reading.record_progress(shard, part.tail.saturating_sub(upto), &skipped);
+            skipped.extend(store(&self.local.broker, stream, accesses, mark, gathered, &mut next).await?);
+            task.record_progress(shard, part.tail.saturating_sub(upto), &skipped);
             if is_over {
                 return Ok(part.epochs);
             }
@@ -379,14 +400,14 @@ impl Gateway {
     }
 
     /// Returns the status of the sources that this node is reading.
-    pub(super) fn source_status(&self) -> Vec<v1::GatheredSource> {
-        let gathering = self.sources.lock();
-        let state = |reading: &Arc<SourceTask>| {
-            let progress = reading.progress.lock();
+    pub(super) fn status(&self) -> Vec<v1::GatheredSource> {
+        let running = self.running.lock();
+        let state = |task: &Arc<SourceTask>| {
+            let progress = task.progress.lock();
             v1::GatheredSource {
-                namespace: reading.stream.spec.namespace.clone(),
-                name: reading.stream.spec.name.clone(),
-                source: Some(reading.source.clone()),
+                namespace: task.stream.spec.namespace.clone(),
+                name: task.stream.spec.name.clone(),
+                source: Some(task.source.clone()),
                 // The backlog is unknown after an error.
                 missing: (!progress.missing.is_empty() && progress.problem.is_empty())
                     .then(|| progress.missing.values().sum()),
@@ -394,7 +415,7 @@ impl Gateway {
                 skipped: progress.skipped,
             }
         };
-        gathering.values().map(state).collect()
+        running.values().map(state).collect()
     }
 }
 

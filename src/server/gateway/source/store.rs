@@ -5,12 +5,13 @@ use std::time::Instant;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use super::distributor::{SkipReason, Skipped, SourceBatch};
+use super::error::SourceError;
 use crate::base::RetryClass;
 use crate::broker::publish::ingest::{BatchOptions, Item, ReplyTo};
 use crate::broker::publish::instructions::for_accepted_batch;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
-use crate::gateway::source::distributor::{Skipped, SourceBatch};
 use crate::machine::{ItemOutcome, PublishRejection};
 use crate::model::BatchView;
 use crate::wire::internal::SourceStamp;
@@ -24,14 +25,14 @@ async fn submit(
     stream: &StreamView,
     accesses: &[ShardAccess],
     items: Vec<(usize, Bytes, SourceStamp)>,
-) -> Result<Vec<Result<ItemOutcome, String>>, String> {
+) -> Result<Vec<Result<ItemOutcome, SourceError>>, SourceError> {
     let (channel, mut answers) = mpsc::channel(items.len().max(1));
     let count = items.len();
     for (tag, (shard, batch, stamp)) in items.into_iter().enumerate() {
         let permit = broker.publish_memory().try_acquire(batch.len());
         // The source's pending scheduled messages are never copied.
         let instructions = for_accepted_batch(stream, &batch, false);
-        let access = accesses.get(shard).ok_or("the stream has changed")?;
+        let access = accesses.get(shard).ok_or(SourceError::StreamChanged)?;
         let item = Item {
             batch,
             digest: None,
@@ -43,7 +44,7 @@ async fn submit(
                 instructions,
                 ..BatchOptions::default()
             },
-            permit: permit.ok_or("this node's publish buffer is full")?,
+            permit: permit.ok_or(SourceError::BufferFull)?,
             relayed: false,
             deadline: None,
             reply: ReplyTo {
@@ -52,13 +53,13 @@ async fn submit(
                 channel: channel.clone(),
             },
         };
-        broker.submit(access, item);
+        broker.publishes().submit(access, item);
     }
     drop(channel);
-    let mut outcomes: Vec<_> = (0..count).map(|_| Err("the node is stopping".to_owned())).collect();
+    let mut outcomes: Vec<_> = (0..count).map(|_| Err(SourceError::Stopping)).collect();
     while let Some((tag, outcome)) = answers.recv().await {
         if let Some(place) = usize::try_from(tag).ok().and_then(|tag| outcomes.get_mut(tag)) {
-            *place = outcome.map_err(|error| error.to_string());
+            *place = outcome.map_err(SourceError::from);
         }
     }
     Ok(outcomes)
@@ -70,7 +71,7 @@ pub(super) async fn positions(
     stream: &StreamView,
     accesses: &[ShardAccess],
     source: u64,
-) -> Result<Vec<u64>, String> {
+) -> Result<Vec<u64>, SourceError> {
     let stamp = SourceStamp {
         source,
         from: PROBE_POSITION,
@@ -80,10 +81,8 @@ pub(super) async fn positions(
     let answers = submit(broker, stream, accesses, asked).await?;
     let next = answers.into_iter().map(|answer| match answer? {
         ItemOutcome::Rejected(PublishRejection::SourceAt { next }) => Ok(next),
-        ItemOutcome::Rejected(refusal) => Err(refusal.to_string()),
-        ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => {
-            Err("the shard returned an unexpected response".to_owned())
-        }
+        ItemOutcome::Rejected(rejection) => Err(rejection.into()),
+        ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => Err(SourceError::UnexpectedResponse),
     });
     next.collect()
 }
@@ -96,7 +95,7 @@ pub(super) async fn store(
     source: u64,
     gathered: Vec<SourceBatch>,
     next: &mut [u64],
-) -> Result<Vec<Skipped>, String> {
+) -> Result<Vec<Skipped>, SourceError> {
     let item = |part: &SourceBatch| {
         let stamp = SourceStamp {
             source,
@@ -112,12 +111,12 @@ pub(super) async fn store(
         // positions.
         match outcome? {
             ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => next[part.shard] = part.upto,
-            ItemOutcome::Rejected(refusal) if refusal.retry() == RetryClass::CannotWork => {
+            ItemOutcome::Rejected(rejection) if rejection.retry() == RetryClass::CannotWork => {
                 let (shard, upto) = (part.shard, part.upto);
                 skipped.extend(store_individually(broker, stream, accesses, source, part).await?);
                 next[shard] = upto;
             }
-            ItemOutcome::Rejected(refusal) => return Err(refusal.to_string()),
+            ItemOutcome::Rejected(rejection) => return Err(rejection.into()),
         }
     }
     Ok(skipped)
@@ -130,9 +129,9 @@ async fn store_individually(
     accesses: &[ShardAccess],
     source: u64,
     part: SourceBatch,
-) -> Result<Vec<Skipped>, String> {
-    let view = BatchView::trusted(part.batch).map_err(|error| error.to_string())?;
-    let singles = view.divide(1..view.len()).map_err(|error| error.to_string())?;
+) -> Result<Vec<Skipped>, SourceError> {
+    let view = BatchView::trusted(part.batch)?;
+    let singles = view.divide(1..view.len())?;
     let mut skipped = Vec::new();
     let mut from = part.from;
     for (single, sequence) in singles.into_iter().zip(&part.sequences) {
@@ -145,15 +144,15 @@ async fn store_individually(
         for batch in [single, Bytes::new()] {
             let is_message = !batch.is_empty();
             let stored = submit(broker, stream, accesses, vec![(part.shard, batch, stamp)]).await?;
-            match stored.into_iter().next().ok_or("the shard did not respond")?? {
+            match stored.into_iter().next().ok_or(SourceError::NoResponse)?? {
                 ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => break,
-                ItemOutcome::Rejected(refusal) if is_message && refusal.retry() == RetryClass::CannotWork => {
+                ItemOutcome::Rejected(rejection) if is_message && rejection.retry() == RetryClass::CannotWork => {
                     skipped.push(Skipped {
                         sequence: *sequence,
-                        why: refusal.to_string(),
+                        why: SkipReason::Rejected(rejection),
                     });
                 }
-                ItemOutcome::Rejected(refusal) => return Err(refusal.to_string()),
+                ItemOutcome::Rejected(rejection) => return Err(rejection.into()),
             }
         }
         from = upto;

@@ -1,7 +1,11 @@
 //! A node's link to another cluster: a set of connections to one of that cluster's nodes, with health checks and
 //! reconnection.
 
+mod identity;
+mod set;
+
 use std::error::Error;
+use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,10 +20,14 @@ use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::identity::check_identity;
+pub(super) use self::set::{LinkSet, follow_request};
+use super::error::{CallError, LinkDown};
 use super::liveness::{LastReceived, Liveness, RemoteFeed};
-use super::{Gateway, version};
-use crate::base::error_chain;
+use super::version;
+use crate::base::{Backoff, error_chain};
 use crate::machine::meta::addresses_to_keep;
+use crate::model::micros;
 use crate::wire::internal::gateway_client::GatewayClient;
 use crate::wire::v1::LinkState;
 use crate::wire::{internal as pb, v1};
@@ -70,6 +78,12 @@ enum ConnectError {
     Rejected(String),
 }
 
+impl ConnectError {
+    fn rejected(reason: impl Display) -> Self {
+        Self::Rejected(reason.to_string())
+    }
+}
+
 /// The remote node's response to `Hello`.
 struct Welcome {
     round_trip: Duration,
@@ -108,7 +122,8 @@ struct State {
     learned: Vec<String>,
 }
 
-pub struct Link {
+/// A link to one other cluster.
+pub(super) struct Link {
     remote: v1::Remote,
     state: Mutex<State>,
     pub(super) ended: CancellationToken,
@@ -125,7 +140,7 @@ pub struct Link {
 }
 
 impl Link {
-    pub(super) fn new(remote: v1::Remote) -> Arc<Self> {
+    fn new(remote: v1::Remote) -> Arc<Self> {
         Arc::new(Self {
             remote,
             state: Mutex::new(State {
@@ -149,7 +164,7 @@ impl Link {
 
     /// Returns true if the link's configuration matches `remote`. Pinning the cluster id on first contact is not a
     /// change.
-    pub(super) fn matches(&self, remote: &v1::Remote) -> bool {
+    fn matches(&self, remote: &v1::Remote) -> bool {
         let known = &self.remote;
         let is_pinned = known.cluster_id.is_empty() || known.cluster_id == remote.cluster_id;
         is_pinned
@@ -168,12 +183,12 @@ impl Link {
         self.broken.notify_one();
     }
 
-    pub(super) fn end(&self) {
+    fn end(&self) {
         self.ended.cancel();
         self.state.lock().up = None;
     }
 
-    pub(super) fn status(&self) -> v1::GatewayLink {
+    fn status(&self) -> v1::GatewayLink {
         let state = self.state.lock();
         v1::GatewayLink {
             node: String::new(),
@@ -184,7 +199,7 @@ impl Link {
                 .as_ref()
                 .map(|(address, _)| address.clone())
                 .unwrap_or_default(),
-            round_trip_us: u64::try_from(state.round_trip.as_micros()).unwrap_or(u64::MAX),
+            round_trip_us: micros(state.round_trip),
             since_us: state.since_us,
             connects: state.connects,
             calls: self.calls.load(Ordering::Relaxed),
@@ -194,13 +209,13 @@ impl Link {
     }
 
     /// Returns the connection for calls, or the reason why the link is down.
-    pub(super) fn channel(&self) -> Result<Channel, String> {
+    fn channel(&self) -> Result<Channel, LinkDown> {
         Ok(self.channel_for(false)?.0)
     }
 
     /// Like [`channel`](Self::channel), but gives a bulk call a large window if one is free. Hold the permit until the
     /// call ends.
-    pub(super) fn channel_for(&self, is_bulk: bool) -> Result<(Channel, Option<OwnedSemaphorePermit>), String> {
+    pub(super) fn channel_for(&self, is_bulk: bool) -> Result<(Channel, Option<OwnedSemaphorePermit>), LinkDown> {
         let channels = self.channels()?;
         self.calls.fetch_add(1, Ordering::Relaxed);
         if is_bulk && let Ok(permit) = self.wide_sessions.clone().try_acquire_owned() {
@@ -210,19 +225,19 @@ impl Link {
     }
 
     /// Returns a client on the mirror connection, or the reason why the link is down.
-    pub(super) fn mirrors(&self) -> Result<GatewayClient<Channel>, String> {
+    fn mirrors(&self) -> Result<GatewayClient<Channel>, LinkDown> {
         let client = GatewayClient::new(self.channels()?.mirrors);
         Ok(client.max_decoding_message_size(MIRROR_MESSAGE_MAX))
     }
 
-    fn channels(&self) -> Result<Channels, String> {
+    fn channels(&self) -> Result<Channels, LinkDown> {
         let state = self.state.lock();
-        let (_, channels) = state.up.as_ref().ok_or_else(|| state.reason.clone())?;
+        let (_, channels) = state.up.as_ref().ok_or_else(|| LinkDown(state.reason.clone()))?;
         Ok(channels.clone())
     }
 
     /// Opens the feed of a remote shard.
-    pub(super) async fn follow(&self, request: tonic::Request<pb::FollowRequest>) -> Result<RemoteFeed, String> {
+    async fn follow(&self, request: tonic::Request<pb::FollowRequest>) -> Result<RemoteFeed, CallError> {
         let cluster = self.remote.name.clone();
         let liveness = Liveness::new(self.last_bulk.clone());
         let observer = liveness.clone();
@@ -230,19 +245,19 @@ impl Link {
         let client = GatewayClient::new(self.channels()?.mirrors.map_response(observe));
         let mut client = client.max_decoding_message_size(MIRROR_MESSAGE_MAX);
         let response = liveness.unless_silent(client.follow(request)).await;
-        let response = response.ok_or_else(|| format!("cluster {cluster:?} is not responding"))?;
+        let response = response.ok_or_else(|| CallError::NotResponding(cluster.clone()))?;
         Ok(RemoteFeed {
-            frames: response.map_err(|status| status.message().to_owned())?.into_inner(),
+            frames: response?.into_inner(),
             cluster,
             liveness,
             link_ended: self.ended.clone(),
         })
     }
 
-    fn set_state(&self, gateway: &Gateway, state: LinkState, reason: String) {
+    fn set_state(&self, links: &LinkSet, state: LinkState, reason: String) {
         let mut now = self.state.lock();
         if now.state != state || now.since_us == 0 {
-            now.since_us = gateway.clock.now_us();
+            now.since_us = links.local.clock.now_us();
             match state {
                 LinkState::Up => tracing::info!(cluster = self.remote.name, "link is up"),
                 LinkState::Down | LinkState::Refused => {
@@ -254,19 +269,19 @@ impl Link {
         now.state = state;
         now.reason = reason;
         if state == LinkState::Up {
-            gateway.link_up.send_replace(());
+            links.link_up.send_replace(());
         } else {
             now.up = None;
         }
     }
 
     /// Keeps the link connected until it is ended.
-    pub(super) async fn run(self: Arc<Self>, gateway: Arc<Gateway>) {
+    async fn run(self: Arc<Self>, links: Arc<LinkSet>) {
         let ended = self.ended.clone();
-        ended.run_until_cancelled(self.keep(&gateway)).await;
+        ended.run_until_cancelled(self.maintain(&links)).await;
     }
 
-    async fn maintain(&self, gateway: &Arc<Gateway>) {
+    async fn maintain(&self, links: &LinkSet) {
         let idle = match (self.remote.paused, self.remote.addresses.is_empty()) {
             (true, _) => Some((
                 LinkState::Paused,
@@ -279,36 +294,34 @@ impl Link {
             (false, false) => None,
         };
         if let Some((state, reason)) = idle {
-            self.set_state(gateway, state, reason.to_owned());
+            self.set_state(links, state, reason.to_owned());
             return std::future::pending().await;
         }
-        let (mut pause, mut refused_pause) = (MIN_RECONNECT_DELAY, MIN_REJECTED_DELAY);
+        let mut reconnect = Backoff::new(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
+        let mut rejected = Backoff::new(MIN_REJECTED_DELAY, MAX_REJECTED_DELAY);
         loop {
             let mut failure = None;
-            for address in self.addresses(gateway) {
-                match self.connect(gateway, &address).await {
+            for address in self.addresses(links) {
+                match self.connect(links, &address).await {
                     Ok(up) => {
-                        (pause, refused_pause) = (MIN_RECONNECT_DELAY, MIN_REJECTED_DELAY);
-                        failure = Some(self.monitor(gateway, up).await);
+                        reconnect.reset();
+                        rejected.reset();
+                        failure = Some(self.monitor(links, up).await);
                         break;
                     }
                     // Keep a rejection, which is more informative than a later connection failure.
-                    Err(ConnectError::Down(_)) if matches!(trouble, Some(Trouble::Refused(_))) => {}
+                    Err(ConnectError::Down(_)) if matches!(failure, Some(ConnectError::Rejected(_))) => {}
                     Err(why) => failure = Some(why),
                 }
             }
             let wait = match failure {
                 Some(ConnectError::Rejected(reason)) => {
-                    self.set_state(gateway, LinkState::Refused, reason);
-                    let wait = refused_pause;
-                    refused_pause = (refused_pause * 2).min(MAX_REJECTED_DELAY);
-                    wait
+                    self.set_state(links, LinkState::Refused, reason);
+                    rejected.next_delay()
                 }
                 Some(ConnectError::Down(reason)) => {
-                    self.set_state(gateway, LinkState::Down, reason);
-                    let wait = pause;
-                    pause = (pause * 2).min(MAX_RECONNECT_DELAY);
-                    wait
+                    self.set_state(links, LinkState::Down, reason);
+                    reconnect.next_delay()
                 }
                 None => MAX_RECONNECT_DELAY,
             };
@@ -320,11 +333,11 @@ impl Link {
 
     /// Returns the configured and the learned addresses in order of preference. Each node uses a different order, which
     /// spreads a cluster's links across the remote nodes.
-    fn addresses(&self, gateway: &Gateway) -> Vec<String> {
-        let node = &gateway.node_name;
+    fn addresses(&self, links: &LinkSet) -> Vec<String> {
+        let node = &links.local.node_name;
         let mut all = self.state.lock().learned.clone();
         if all.is_empty() {
-            all = self.recorded(&gateway.cluster()).to_vec();
+            all = self.recorded(&links.local.record()).to_vec();
         }
         all.extend(self.remote.addresses.iter().cloned());
         all.sort_by_key(|address| xxh3_64(format!("{node} {address}").as_bytes()));
@@ -342,15 +355,15 @@ impl Link {
     }
 
     /// Health-checks a connection until it fails. Switches to the preferred address when that becomes available again.
-    async fn monitor(&self, gateway: &Arc<Gateway>, mut up: Connection) -> ConnectError {
+    async fn monitor(&self, links: &LinkSet, mut up: Connection) -> ConnectError {
         let began = Instant::now();
-        let mut times_cut_off = 0;
+        let mut partitioned_checks = 0;
         {
             let mut state = self.state.lock();
             state.up = Some((up.address.clone(), up.channels.clone()));
             state.connects += 1;
         }
-        self.set_state(gateway, LinkState::Up, String::new());
+        self.set_state(links, LinkState::Up, String::new());
         loop {
             {
                 let mut state = self.state.lock();
@@ -365,22 +378,27 @@ impl Link {
             {
                 return ConnectError::Down(format!("{}: cannot open another connection", up.address));
             }
-            let first = self.addresses(gateway).into_iter().next();
-            if let Some(first) =
-                first.filter(|first| *first != up.address && began.elapsed() >= PREFERRED_ADDRESS_DELAY)
-                && let Ok(better) = self.connect(gateway, &first).await
-                && !better.welcome.cut_off
+            let first = self.addresses(links).into_iter().next();
+            if let Some(first) = first
+                && first != up.address
+                && began.elapsed() >= PREFERRED_ADDRESS_DELAY
+                && let Ok(better) = self.connect(links, &first).await
+                && !better.welcome.partitioned
             {
                 up = self.switch_to(better);
                 continue;
             }
-            up.welcome = match self.hello(gateway, &mut up.hello, false).await {
+            up.welcome = match self.hello(links, &mut up.hello, false).await {
                 Ok(welcome) => welcome,
-                Err(trouble) => return trouble,
+                Err(error) => return error,
             };
-            times_cut_off = if up.welcome.partitioned { times_cut_off + 1 } else { 0 };
-            if times_cut_off % PARTITIONED_RETRY_CHECKS == PARTITIONED_CHECKS
-                && let Some(better) = self.connect_to_alternative(gateway, &up.address).await
+            partitioned_checks = if up.welcome.partitioned {
+                partitioned_checks + 1
+            } else {
+                0
+            };
+            if partitioned_checks % PARTITIONED_RETRY_CHECKS == PARTITIONED_CHECKS
+                && let Some(better) = self.connect_to_alternative(links, &up.address).await
             {
                 up = self.switch_to(better);
             }
@@ -394,11 +412,11 @@ impl Link {
     }
 
     /// Connects to another remote node that is not partitioned from its cluster.
-    async fn connect_to_alternative(&self, gateway: &Arc<Gateway>, address: &str) -> Option<Connection> {
-        for other in self.addresses(gateway) {
+    async fn connect_to_alternative(&self, links: &LinkSet, address: &str) -> Option<Connection> {
+        for other in self.addresses(links) {
             if other != address
-                && let Ok(up) = self.connect(gateway, &other).await
-                && !up.welcome.cut_off
+                && let Ok(up) = self.connect(links, &other).await
+                && !up.welcome.partitioned
             {
                 return Some(up);
             }
@@ -406,10 +424,10 @@ impl Link {
         None
     }
 
-    async fn connect(&self, gateway: &Arc<Gateway>, address: &str) -> Result<Connection, ConnectError> {
+    async fn connect(&self, links: &LinkSet, address: &str) -> Result<Connection, ConnectError> {
         let down = |what: String| ConnectError::Down(format!("{address}: {what}"));
-        let endpoint = endpoint(address).map_err(&down)?;
-        let dial = gateway.dial.clone().map(|dial| {
+        let endpoint = endpoint(address).map_err(|error| down(error.to_string()))?;
+        let dial = links.dial.clone().map(|dial| {
             let (address, cluster) = (address.to_owned(), self.remote.name.clone());
             tower::service_fn(move |_| dial.dial(address.clone(), cluster.clone()).map_ok(TokioIo::new))
         });
@@ -422,7 +440,7 @@ impl Link {
             };
             tokio::time::timeout(RESPONSE_TIMEOUT, connecting)
                 .await
-                .map_err(|_| down(format!("no connection within {ANSWER:?}")))?
+                .map_err(|_| down(format!("no connection within {RESPONSE_TIMEOUT:?}")))?
                 .map_err(|error| match is_tls_failure(&error) {
                     true => ConnectError::Rejected(format!("{address}: {}", with_advice(error_chain(&error)))),
                     false => down(error_chain(&error)),
@@ -438,7 +456,7 @@ impl Link {
             }
         };
         let mut hello = GatewayClient::new(connect().await?);
-        let welcome = self.hello(gateway, &mut hello, true).await?;
+        let welcome = self.hello(links, &mut hello, true).await?;
         Ok(Connection {
             address: address.to_owned(),
             hello,
@@ -455,26 +473,26 @@ impl Link {
     /// Sends `Hello`, verifies the identity of the remote cluster, and records its id and addresses.
     async fn hello(
         &self,
-        gateway: &Arc<Gateway>,
+        links: &LinkSet,
         client: &mut GatewayClient<Channel>,
         begins: bool,
     ) -> Result<Welcome, ConnectError> {
-        let own = gateway.cluster();
+        let own = links.local.record();
         let known = own.remotes.iter().find(|remote| remote.name == self.remote.name);
         let pinned = known.map(|remote| remote.cluster_id.clone()).unwrap_or_default();
         let hello = pb::GatewayHello {
             cluster_id: own.cluster_id.clone(),
-            cluster_name: gateway.cluster_name.clone(),
+            cluster_name: links.local.cluster_name.clone(),
             version: version::NEWEST,
             oldest_version: version::OLDEST,
-            node_name: gateway.node_name.clone(),
+            node_name: links.local.node_name.clone(),
             begins,
             callee_name: self.remote.name.clone(),
             callee_id: pinned.clone(),
         };
         let asked = Instant::now();
         let answer = tokio::time::timeout(RESPONSE_TIMEOUT, client.hello(hello)).await;
-        let answer = answer.map_err(|_| ConnectError::Down(format!("no response within {ANSWER:?}")))?;
+        let answer = answer.map_err(|_| ConnectError::Down(format!("no response within {RESPONSE_TIMEOUT:?}")))?;
         let answer = answer
             .map_err(|status| ConnectError::Down(status.message().to_owned()))?
             .into_inner();
@@ -482,9 +500,9 @@ impl Link {
         if !answer.refused.is_empty() {
             return Err(ConnectError::Rejected(answer.refused));
         }
-        check_identity(&self.remote.name, &own, &answer).map_err(ConnectError::Rejected)?;
-        let clusters = (gateway.cluster_name.as_str(), self.remote.name.as_str());
-        version::check(clusters, (answer.oldest_version, answer.version)).map_err(ConnectError::Rejected)?;
+        check_identity(&self.remote.name, &own, &answer).map_err(ConnectError::rejected)?;
+        let clusters = (links.local.cluster_name.as_str(), self.remote.name.as_str());
+        version::check(clusters, (answer.oldest_version, answer.version)).map_err(ConnectError::rejected)?;
         let pin = pb::PinRemote {
             name: self.remote.name.clone(),
             cluster_id: answer.cluster_id.clone(),
@@ -492,45 +510,17 @@ impl Link {
         };
         if pinned.is_empty() {
             // If the catalog is unavailable, the next `Hello` records the id.
-            let _ = gateway.control.pin_remote(pin).await;
+            let _ = links.local.control.remotes().pin(pin).await;
             // Another node may have pinned a different cluster id first.
-            check_identity(&self.remote.name, &gateway.cluster(), &answer).map_err(ConnectError::Rejected)?;
+            check_identity(&self.remote.name, &links.local.record(), &answer).map_err(ConnectError::rejected)?;
         } else if !pin.addresses.is_empty() && pin.addresses != self.recorded(&own) {
-            let _ = tokio::time::timeout(RECORD_ADDRESSES_TIMEOUT, gateway.control.pin_remote(pin)).await;
+            let _ = tokio::time::timeout(RECORD_ADDRESSES_TIMEOUT, links.local.control.remotes().pin(pin)).await;
         }
         Ok(Welcome {
             round_trip,
             addresses: answer.addresses,
             partitioned: answer.cut_off,
         })
-    }
-}
-
-/// Checks that the responding cluster is the one that is linked as `name`.
-fn check_identity(name: &str, own: &pb::ClusterRecord, welcome: &pb::GatewayWelcome) -> Result<(), String> {
-    if welcome.cluster_id == own.cluster_id {
-        return Err("that address belongs to this cluster itself".into());
-    }
-    if welcome.cluster_name != name {
-        return Err(format!(
-            "the cluster at that address is called {:?}, not {name:?}: link it under its own name",
-            answer.cluster_name
-        ));
-    }
-    let twin = own
-        .remotes
-        .iter()
-        .find(|other| other.name != name && other.cluster_id == welcome.cluster_id);
-    if let Some(twin) = twin {
-        return Err(format!("that cluster is already linked as {:?}", twin.name));
-    }
-    let known = own.remotes.iter().find(|other| other.name == name);
-    match known.map(|known| known.cluster_id.as_str()) {
-        Some(id) if !id.is_empty() && id != welcome.cluster_id => Err(format!(
-            "that is not the {name:?} that was originally linked, but another cluster with the same name; if it was \
-             rebuilt, run `mainstem gateway add {name} --renew`"
-        )),
-        Some(_) | None => Ok(()),
     }
 }
 
@@ -553,8 +543,8 @@ fn with_advice(reason: String) -> String {
     }
 }
 
-fn endpoint(address: &str) -> Result<Endpoint, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
+fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     Ok(endpoint
         .connect_timeout(RESPONSE_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW)
@@ -563,42 +553,4 @@ fn endpoint(address: &str) -> Result<Endpoint, String> {
         .keep_alive_timeout(RESPONSE_TIMEOUT)
         .keep_alive_while_idle(true)
         .tcp_nodelay(true))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_intended_cluster_is_accepted() {
-        let remote = |name: &str, id: &str| v1::Remote {
-            name: name.into(),
-            cluster_id: id.into(),
-            ..v1::Remote::default()
-        };
-        let own = pb::ClusterRecord {
-            cluster_id: "own".into(),
-            remotes: vec![remote("ap", "3"), remote("us", ""), remote("za", "4")],
-            ..pb::ClusterRecord::default()
-        };
-        let answers = |name: &str, called: &str, id: &str| {
-            let answer = pb::GatewayWelcome {
-                cluster_name: called.into(),
-                cluster_id: id.into(),
-                ..pb::GatewayWelcome::default()
-            };
-            check_identity(name, &own, &answer)
-        };
-        assert_eq!(answers("us", "us", "2"), Ok(()));
-        assert_eq!(answers("ap", "ap", "3"), Ok(()));
-        for (name, called, id, why) in [
-            ("us", "us", "own", "this cluster itself"),
-            ("us", "eu", "2", "is called \"eu\""),
-            ("us", "us", "3", "already linked as \"ap\""),
-            ("ap", "ap", "2", "--renew"),
-        ] {
-            let refused = answers(name, called, id).expect_err("the cluster must be rejected");
-            assert!(refused.contains(why), "{refused}");
-        }
-    }
 }

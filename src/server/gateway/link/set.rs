@@ -1,0 +1,178 @@
+//! The links of a node, and the calls that it makes over them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use tokio::sync::watch;
+use tonic::transport::Channel;
+
+use super::Link;
+use crate::base::Tasks;
+use crate::gateway::Dial;
+use crate::gateway::error::CallError;
+use crate::gateway::liveness::RemoteFeed;
+use crate::gateway::local::LocalCluster;
+use crate::machine::Epochs;
+use crate::model::{Sequence, StreamId};
+use crate::wire::internal::gateway_client::GatewayClient;
+use crate::wire::v1::stream_service_client::StreamServiceClient;
+use crate::wire::{internal as pb, v1};
+
+/// One link for each remote cluster in the catalog.
+pub(in crate::gateway) struct LinkSet {
+    pub(super) local: Arc<LocalCluster>,
+    /// `None` if links use plain TCP.
+    pub(super) dial: Option<Arc<dyn Dial>>,
+    by_name: RwLock<BTreeMap<String, Arc<Link>>>,
+    /// Notified whenever a link comes up.
+    pub(super) link_up: watch::Sender<()>,
+}
+
+impl LinkSet {
+    pub fn new(local: Arc<LocalCluster>, dial: Option<Arc<dyn Dial>>) -> Self {
+        Self {
+            local,
+            dial,
+            by_name: RwLock::default(),
+            link_up: watch::Sender::default(),
+        }
+    }
+
+    /// Stops links that were removed or changed, and starts new ones.
+    pub fn sync(self: &Arc<Self>, remotes: &[v1::Remote], tasks: &Tasks) {
+        let mut links = self.by_name.write();
+        links.retain(|name, link| {
+            let stays = remotes
+                .iter()
+                .any(|remote| remote.name == *name && link.matches(remote));
+            if stays {
+                // The catalog change may have resolved an earlier rejection.
+                link.try_again();
+            } else {
+                link.end();
+            }
+            stays
+        });
+        for remote in remotes {
+            if !links.contains_key(&remote.name) {
+                let link = Link::new(remote.clone());
+                links.insert(remote.name.clone(), link.clone());
+                tasks.spawn(format!("link {}", remote.name), link.run(self.clone()));
+            }
+        }
+    }
+
+    pub fn end_all(&self) {
+        self.by_name.read().values().for_each(|link| link.end());
+    }
+
+    /// Makes all links that are down reconnect immediately.
+    pub fn reconnect_now(&self) {
+        self.by_name.read().values().for_each(|link| link.try_again());
+    }
+
+    /// Returns a receiver that is notified whenever a link comes up.
+    pub fn watch_up(&self) -> watch::Receiver<()> {
+        self.link_up.subscribe()
+    }
+
+    /// Returns the names of the linked clusters.
+    pub fn names(&self) -> Vec<String> {
+        self.by_name.read().keys().cloned().collect()
+    }
+
+    /// Returns the status of each link, by cluster name.
+    pub fn status(&self) -> Vec<(String, v1::GatewayLink)> {
+        let links = self.by_name.read();
+        let status = links.iter().map(|(name, link)| {
+            let node = self.local.node_name.clone();
+            (name.clone(), v1::GatewayLink { node, ..link.status() })
+        });
+        status.collect()
+    }
+
+    pub fn get(&self, cluster: &str) -> Option<Arc<Link>> {
+        self.by_name.read().get(cluster).cloned()
+    }
+
+    fn require(&self, cluster: &str) -> Result<Arc<Link>, CallError> {
+        self.get(cluster).ok_or_else(|| CallError::NoLink {
+            own: self.local.cluster_name.clone(),
+            cluster: cluster.to_owned(),
+        })
+    }
+
+    /// Returns a connection to another cluster's public API.
+    pub fn channel(&self, cluster: &str) -> Result<Channel, CallError> {
+        Ok(self.require(cluster)?.channel()?)
+    }
+
+    /// Returns a client for another cluster's internal gateway service.
+    pub fn client(&self, cluster: &str) -> Result<GatewayClient<Channel>, CallError> {
+        Ok(self.require(cluster)?.mirrors()?)
+    }
+
+    /// Fetches a stream's description from another cluster.
+    pub async fn describe(&self, cluster: &str, namespace: &str, name: &str) -> Result<v1::Stream, CallError> {
+        let mut client = StreamServiceClient::new(self.channel(cluster)?);
+        let request = self.local.as_cluster(v1::GetStreamRequest {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        });
+        let response = client.get_stream(request).await?;
+        response.into_inner().stream.ok_or(CallError::MissingStream)
+    }
+
+    /// Opens a feed from another cluster.
+    pub async fn open_feed(&self, cluster: &str, request: pb::FollowRequest) -> Result<RemoteFeed, CallError> {
+        self.require(cluster)?.follow(self.local.as_cluster(request)).await
+    }
+
+    /// Opens a feed, returns its first frame, and closes it.
+    pub async fn first_frame(&self, cluster: &str, request: pb::FollowRequest) -> Result<pb::FollowFrame, CallError> {
+        let mut feed = self.open_feed(cluster, request).await?;
+        Ok(feed.next().await?)
+    }
+
+    /// Returns the sequence up to which a local shard equals its copy in `cluster`, or `None` if they have nothing in
+    /// common.
+    pub async fn common_prefix(
+        &self,
+        cluster: &str,
+        stream: StreamId,
+        shard: u32,
+        copy: (Sequence, &Epochs),
+    ) -> Result<Option<Sequence>, CallError> {
+        let first = self.first_frame(cluster, follow_request(stream, shard, copy)).await?;
+        Ok(match first.diverged {
+            Some(diverged) => diverged.common.map(Sequence::new),
+            None => Some(copy.0),
+        })
+    }
+
+    /// Checks that another cluster allows this cluster to mirror a stream.
+    pub async fn may_follow(&self, cluster: &str, stream_id: &str) -> Result<(), CallError> {
+        let request = pb::FollowRequest {
+            stream_id: stream_id.to_owned(),
+            from: 1,
+            ..pb::FollowRequest::default()
+        };
+        self.open_feed(cluster, request).await.map(drop)
+    }
+}
+
+/// Builds a request for a feed that continues a copy with this tail and these epochs.
+pub(in crate::gateway) fn follow_request(
+    stream: StreamId,
+    shard: u32,
+    (tail, epochs): (Sequence, &Epochs),
+) -> pb::FollowRequest {
+    pb::FollowRequest {
+        stream_id: stream.to_string(),
+        shard,
+        from: tail.get(),
+        epochs: epochs.stored().to_vec(),
+        gathers: false,
+    }
+}

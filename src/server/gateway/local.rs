@@ -1,0 +1,68 @@
+//! The gateway's view of its own cluster.
+
+use std::sync::Arc;
+
+use tonic::Request;
+
+use crate::base::clock::Clock;
+use crate::base::reason;
+use crate::broker::error::ReadError;
+use crate::broker::{Broker, Consistency, ShardAccess};
+use crate::control::Control;
+use crate::control::view::StreamView;
+use crate::machine::Epochs;
+use crate::model::StreamId;
+use crate::raft::Positions;
+use crate::service::ServiceError;
+use crate::wire::{PASSED_ON_HEADER, internal as pb, v1};
+
+/// This node's identity, and its access to the local catalog and shards.
+pub(super) struct LocalCluster {
+    pub control: Arc<Control>,
+    pub broker: Arc<Broker>,
+    pub clock: Clock,
+    pub cluster_name: String,
+    pub node_name: String,
+}
+
+impl LocalCluster {
+    /// Returns the catalog's cluster record, which is empty until the catalog has been loaded.
+    pub(super) fn record(&self) -> pb::ClusterRecord {
+        self.control.view().cluster().unwrap_or_default()
+    }
+
+    /// Returns an active local stream by id. A miss is confirmed with a read barrier.
+    pub(super) async fn active_stream(&self, id: &str) -> Result<Arc<StreamView>, ServiceError> {
+        let view = self.control.view();
+        let find = || view.stream_by_id(StreamId::parse(id)?);
+        let found = match find() {
+            Some(stream) => Some(stream),
+            None => {
+                self.control.catch_up().await?;
+                find()
+            }
+        };
+        let is_active = |stream: &Arc<StreamView>| stream.state == v1::StreamState::Active;
+        found.filter(is_active).ok_or_else(|| {
+            let message = format!("cluster {:?} has no active stream with id {id}", self.cluster_name);
+            ServiceError::new(reason::STREAM_NOT_FOUND, message)
+        })
+    }
+
+    /// Returns a shard's committed epochs and positions.
+    pub(super) async fn committed_state(&self, access: &ShardAccess) -> Result<(Epochs, Positions), ReadError> {
+        let ready = self.broker.replicas().ready(access, Consistency::Linearizable).await?;
+        let tail = ready.positions().tail;
+        let chunk = self.broker.mirroring().chunk_reader(&ready, tail).next().await?;
+        Ok((chunk.epochs.below(chunk.at.tail), chunk.at))
+    }
+
+    /// Wraps a message in a request that identifies this cluster as the caller.
+    pub(super) fn as_cluster<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Ok(name) = self.cluster_name.parse() {
+            request.metadata_mut().insert(PASSED_ON_HEADER, name);
+        }
+        request
+    }
+}

@@ -1,0 +1,38 @@
+//! Why mirroring a shard was interrupted. The messages appear in the mirror's status.
+
+use crate::broker::error::{ReadError, StreamError};
+use crate::gateway::error::CallError;
+use crate::gateway::liveness::FeedError;
+use crate::machine::MirrorRejection;
+use crate::raft::{BarrierError, ProposeError};
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MirrorError {
+    #[error("this node no longer leads the shard")]
+    NotLeader,
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("the stream no longer mirrors cluster {0:?}")]
+    OriginChanged(String),
+    /// The stream's settings must be confirmed after a rescue.
+    #[error("{0}")]
+    Unconfirmed(String),
+    #[error("this copy has diverged: from sequence {from} it has messages that the copy in {origin:?} does not have")]
+    Diverged { from: u64, origin: String },
+    #[error("this copy has no messages in common with the copy in {0:?}")]
+    Unrelated(String),
+    #[error("the data from the origin {0}")]
+    Rejected(MirrorRejection),
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Feed(#[from] FeedError),
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Barrier(#[from] BarrierError),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}

@@ -1,0 +1,47 @@
+//! Why reading a source was interrupted. The messages appear in the source's status.
+
+use crate::broker::error::{PublishError, ReadError, StreamError};
+use crate::gateway::error::CallError;
+use crate::gateway::liveness::FeedError;
+use crate::machine::PublishRejection;
+use crate::model::BatchError;
+use crate::model::transform::TransformError;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SourceError {
+    #[error("a stream cannot be its own source")]
+    OwnSource,
+    /// The message of a failed lookup of a local source stream.
+    #[error("{0}")]
+    Lookup(String),
+    #[error("the source stream was removed")]
+    Removed,
+    #[error("cannot distinguish the source's writer epochs")]
+    AmbiguousEpochs,
+    #[error("the stream has changed")]
+    StreamChanged,
+    #[error("this node's publish buffer is full")]
+    BufferFull,
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("the shard did not respond")]
+    NoResponse,
+    #[error("the shard returned an unexpected response")]
+    UnexpectedResponse,
+    #[error(transparent)]
+    Rejected(#[from] PublishRejection),
+    #[error(transparent)]
+    Publish(#[from] PublishError),
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Feed(#[from] FeedError),
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Batch(#[from] BatchError),
+    #[error(transparent)]
+    Transform(#[from] TransformError),
+}
