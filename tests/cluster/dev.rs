@@ -149,7 +149,7 @@ impl Dev {
     fn tours(&self, place: &Path) {
         for line in &self.tour {
             let line = format!("mainstem {line}");
-            println!("$ {line}\n{}", self.types(&line, place));
+            println!("$ {line}\n{}", self.run_in_shell(&line, place));
         }
     }
 

@@ -28,16 +28,16 @@ async fn reset_returns_to_the_original_start_position() {
     publish(&client, 0..10).await;
     node.cli_output("consumer create jobs billing --from new");
     publish(&client, 10..15).await;
-    assert_eq!(left(&client).await, 5);
+    assert_eq!(unacknowledged(&client).await, 5);
     let said = node.cli_output("consume jobs billing --ack");
     assert!(said.contains("5 messages, acknowledged"), "{said}");
     node.cli_output("consumer reset jobs billing --yes");
-    assert_eq!(left(&client).await, 5);
+    assert_eq!(unacknowledged(&client).await, 5);
     node.cli_output("consumer reset jobs billing --from beginning --yes");
-    assert_eq!(left(&client).await, 15);
+    assert_eq!(unacknowledged(&client).await, 15);
     node.cli_output("consumer reset jobs billing --yes");
     assert_eq!(
-        left(&client).await,
+        unacknowledged(&client).await,
         5,
         "the reset uses the start position from creation"
     );
@@ -63,7 +63,7 @@ async fn retried_reset_skips_no_messages() {
     calls.reset_consumer(request.clone()).await.unwrap();
     publish(&client, 0..3).await;
     calls.reset_consumer(request.clone()).await.unwrap();
-    assert_eq!(left(&client).await, 3);
+    assert_eq!(unacknowledged(&client).await, 3);
     node.cli_output("consumer edit jobs billing --ack-wait 5s");
     let late = ResetConsumerRequest {
         revision: Some(revision + 1),
@@ -234,7 +234,7 @@ async fn restored_stream_keeps_its_consumers() {
         client.get_consumer("jobs", "billing").await.is_ok()
     })
     .await;
-    assert_eq!(left(&client).await, 3);
+    assert_eq!(unacknowledged(&client).await, 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -269,7 +269,7 @@ async fn ack_after_reset_is_not_confirmed() {
     let again = consumer.next().await.unwrap().unwrap();
     node.cli_output("consumer edit jobs billing --ack-wait 20s");
     again.ack_confirmed().await.unwrap();
-    assert_eq!(left(&client).await, 0);
+    assert_eq!(unacknowledged(&client).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -286,7 +286,9 @@ async fn large_dead_letters_are_listed_in_pages() {
     }
     consumer.close().await.unwrap();
     assert_eq!(
-        node.says("consumer dlq ls jobs billing").matches("jobs.large").count(),
+        node.cli_output("consumer dlq ls jobs billing")
+            .matches("jobs.large")
+            .count(),
         20
     );
 }

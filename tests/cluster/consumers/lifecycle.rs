@@ -200,5 +200,8 @@ async fn unavailable_shard_blocks_only_its_own_acks() {
     cluster.nodes[victim].restart().await;
     cluster.wait().healthy().await;
     by_shard[offline].pop().unwrap().ack_confirmed().await.unwrap();
-    assert_eq!(admin.get_consumer("jobs", "c").await.unwrap().shards[away].pending, 0);
+    assert_eq!(
+        admin.get_consumer("jobs", "c").await.unwrap().shards[offline].pending,
+        0
+    );
 }

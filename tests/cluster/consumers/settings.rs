@@ -55,7 +55,7 @@ async fn consumer_starts_at_the_requested_position() {
         ["new", "time", "last"].iter().all(|name| listed.contains(name)),
         "{listed}"
     );
-    assert_eq!(node.says("consumer report jobs"), listed);
+    assert_eq!(node.cli_output("consumer report jobs"), listed);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -120,8 +120,14 @@ async fn get_by_subject_and_in_batches() {
     assert_eq!(sequences(&node, "stream get jobs 4 2"), [4, 2]);
     let lasts = "stream get jobs --last-by-subject jobs.1 --last-by-subject jobs.5";
     assert_eq!(sequences(&node, lasts), [9, 6]);
-    assert!(node.says("stream get jobs 3 --next-by-subject jobs.1").starts_with('8'));
-    assert!(node.says("stream get jobs --next-by-subject jobs.1").starts_with('1'));
+    assert!(
+        node.cli_output("stream get jobs 3 --next-by-subject jobs.1")
+            .starts_with('8')
+    );
+    assert!(
+        node.cli_output("stream get jobs --next-by-subject jobs.1")
+            .starts_with('1')
+    );
     let partly = cli(&node.client_addr(), node.place(), "stream get jobs 1 99 2")
         .output()
         .unwrap();

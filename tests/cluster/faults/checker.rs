@@ -410,7 +410,7 @@ fn two_sources() -> ([Source; 2], Vec<Read>) {
 #[test]
 fn detects_missing_or_duplicated_source_message() {
     let (sources, stored) = two_sources();
-    assert_eq!(gathered_once(&sources, &stored), Ok(4));
+    assert_eq!(check_sourced_once(&sources, &stored), Ok(4));
     let missing = "source one shard 0 sequence 3 was not gathered";
     assert_reports(check_sourced_once(&sources, &stored[..3]), missing);
     let twice = [&stored[..], &stored[..1]].concat();

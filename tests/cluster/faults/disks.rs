@@ -80,7 +80,7 @@ async fn assert_rejected_then_replace(seed: u64, prepare: impl AsyncFnOnce(&mut 
         let node = &mut busy.cluster[VICTIM];
         node.launch();
         until("the log explains the rejection", async || node.has_logged(words)).await;
-        println!("{}", node.last_words());
+        println!("{}", node.last_error());
         if node.ended().await.is_none() {
             node.kill9().await;
         }

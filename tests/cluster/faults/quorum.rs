@@ -29,7 +29,10 @@ fn assert_in_time(what: &str, mut times: Vec<Duration>) {
         "{} {what} failed within {median:?} (median), {worst:?} (worst)",
         times.len()
     );
-    assert!(median <= PROMISED && worst < WORST, "{what}: {median:?}, {worst:?}");
+    assert!(
+        median <= MEDIAN_RESPONSE_LIMIT && worst < MAX_RESPONSE_LIMIT,
+        "{what}: {median:?}, {worst:?}"
+    );
 }
 
 fn message(text: &str) -> v1::Message {
@@ -90,7 +93,11 @@ async fn publish_without_quorum_fails_promptly() {
             // The entry was appended before the leader could detect the lost quorum.
             "may_have_happened" => {
                 assert_eq!(failure.reason, "OUTCOME_UNKNOWN", "{failure:?}");
-                assert!(begun - killed < PROMISED, "{:?}: {failure:?}", begun - killed);
+                assert!(
+                    begun - killed < MEDIAN_RESPONSE_LIMIT,
+                    "{:?}: {failure:?}",
+                    begun - killed
+                );
             }
             _ => panic!("{failure:?}"),
         }
@@ -362,7 +369,7 @@ async fn assert_old_leader_is_not_stale(fault: LeaderFault) {
             old.publisher().publish(request).await.map_err(Failure::from)
         }
     });
-    if matches!(absence, Absence::Paused) {
+    if matches!(fault, LeaderFault::Paused) {
         // Give the requests time to reach the kernel before resuming the node.
         tokio::time::sleep(Duration::from_millis(50)).await;
         cluster.resume(leader);
@@ -371,18 +378,18 @@ async fn assert_old_leader_is_not_stale(fault: LeaderFault) {
         Ok(message) => assert_eq!(message.sequence, second.sequence),
         Err(failure) => {
             println!("get: {} {}", failure.reason, failure.message);
-            assert_eq!(failure.retry, "did_not_happen", "{absence:?}: stale: {failure:?}");
+            assert_eq!(failure.retry, "did_not_happen", "{fault:?}: stale: {failure:?}");
         }
     }
     match last.await.unwrap() {
-        Ok(sequence) => assert!(sequence >= second.sequence, "{absence:?}: stale: {sequence}"),
+        Ok(sequence) => assert!(sequence >= second.sequence, "{fault:?}: stale: {sequence}"),
         Err(failure) => {
             println!("last: {} {}", failure.reason, failure.message);
-            assert_eq!(failure.retry, "did_not_happen", "{absence:?}: stale: {failure:?}");
+            assert_eq!(failure.retry, "did_not_happen", "{fault:?}: stale: {failure:?}");
         }
     }
     match expecting.await.unwrap() {
-        Ok(answer) => panic!("{absence:?}: acknowledged by the old leader: {answer:?}"),
+        Ok(answer) => panic!("{fault:?}: acknowledged by the old leader: {answer:?}"),
         Err(failure) => println!("publish: {} {}", failure.reason, failure.message),
     }
     cluster.reconnect();

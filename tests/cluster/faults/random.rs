@@ -105,7 +105,7 @@ async fn execute(
     // A node with a corrupt disk may already have exited.
     if let Step::Kill(i) | Step::Pause(i) | Step::SlowDisk(i, _) | Step::ClockJump(i, _) = step {
         cluster[*i].ended().await;
-        if !cluster[*i].runs() {
+        if !cluster[*i].is_running() {
             return "the node has already exited".into();
         }
     }
@@ -115,7 +115,7 @@ async fn execute(
             let mut hit = Vec::new();
             for &i in which {
                 cluster[i].ended().await;
-                if cluster[i].runs() {
+                if cluster[i].is_running() {
                     hit.push(i);
                 }
             }
@@ -165,7 +165,7 @@ async fn execute(
 /// Kills a node if it is running, and returns its data directory.
 async fn stopped(cluster: &mut Cluster, i: usize) -> std::path::PathBuf {
     cluster[i].ended().await;
-    if cluster[i].runs() {
+    if cluster[i].is_running() {
         cluster.kill(i).await;
     }
     cluster[i].data().to_path_buf()
@@ -177,7 +177,7 @@ async fn heal_faults(cluster: &mut Cluster, victims: &Victims, seed: u64) -> Vec
     for i in 0..cluster.nodes.len() {
         let node = &mut cluster[i];
         node.ended().await;
-        if !node.runs() {
+        if !node.is_running() {
             node.launch();
         } else if node.is_paused() {
             node.resume();
@@ -196,7 +196,7 @@ async fn heal_faults(cluster: &mut Cluster, victims: &Victims, seed: u64) -> Vec
                 node.faults("clock-offset-us 0");
             }
             Err(status) if victims.may_end(i, status) => {
-                println!("node {i} does not start, {status}: {}", node.last_words());
+                println!("node {i} does not start, {status}: {}", node.last_error());
                 match victims.needs_replacement(i) {
                     true => lost.push(i),
                     // Restart it as a supervisor would. The caller waits for recovery.
@@ -244,7 +244,7 @@ pub async fn run(seed: u64) {
                 "SEED={seed}: node {i} exited unexpectedly, {status}\n{}",
                 node.log()
             );
-            println!("node {i} exited, {status}: {}", node.last_words());
+            println!("node {i} exited, {status}: {}", node.last_error());
         }
     }
     let acked = history.acked_batches();

@@ -118,7 +118,7 @@ pub async fn wait_for_recovery(cluster: &mut Cluster, victims: &Victims) -> Resu
         for &i in &victims.all {
             let ended = cluster[i].ended().await;
             if let Some(status) = ended {
-                println!("node {i} exited, {status}: {}", cluster[i].last_words());
+                println!("node {i} exited, {status}: {}", cluster[i].last_error());
                 if !victims.may_end(i, status) {
                     return Err(format!(
                         "node {i} did not recover automatically, {status}\n{}",

@@ -71,7 +71,7 @@ type Copy = BTreeMap<u64, BTreeMap<u64, u128>>;
 pub fn on_disk(cluster: &mut Cluster) -> Result<u64, Vec<String>> {
     let mut copies: Vec<Copy> = Vec::new();
     for (i, node) in cluster.nodes.iter_mut().enumerate() {
-        assert!(!node.runs(), "node {i} runs");
+        assert!(!node.is_running(), "node {i} runs");
         // Skip replaced nodes, whose disks are corrupt.
         copies.push(if node.is_retired() {
             Copy::new()

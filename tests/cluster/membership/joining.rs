@@ -207,7 +207,7 @@ async fn misconfigured_nodes_are_rejected_with_a_reason() {
         "mainstem node remove node-1 --force",
     ];
     until("the log explains the next step", async || same.has_logged(&words)).await;
-    assert!(same.runs(), "{}", same.log());
+    assert!(same.is_running(), "{}", same.log());
     same.kill9().await;
     let mut lost = Node::new("lost", Options::plain());
     lost.set_peer_listen("127.0.0.1:0");

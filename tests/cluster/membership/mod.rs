@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! Changes to the set of nodes: joining, maintenance, removal, and the operator commands and TLS keys that they need.
 
 pub(super) mod joining;
 pub(super) mod maintenance;

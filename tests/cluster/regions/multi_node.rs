@@ -114,8 +114,8 @@ async fn mirror_resumes_after_rescue_once_confirmed() {
         let line = format!("gateway add {name} --url {address} --allow {ALL}");
         wait_for_output(&here[0], &line, "rights here").await;
     }
-    eu[0].says("stream create orders");
-    eu[0].says("pub orders first");
+    eu[0].cli_output("stream create orders");
+    eu[0].cli_output("pub orders first");
     create_mirror(&us[0], ORDERS, "eu").await;
     wait_until_equal(&us[0], &eu[0], ORDERS).await;
     us.wait().settled().await;
@@ -143,10 +143,10 @@ async fn mirror_resumes_after_rescue_once_confirmed() {
     us[left].launch();
     us[left].ready().await;
 
-    eu[0].says("pub orders second");
+    eu[0].cli_output("pub orders second");
     wait_for_output(&us[left], "mirror status orders", "stream edit orders --replicas 1").await;
     assert_eq!(describe(&us[left], ORDERS).await.shards[0].messages, 1);
-    us[left].says("stream edit orders --replicas 1");
+    us[left].cli_output("stream edit orders --replicas 1");
     wait_until_equal(&us[left], &eu[0], ORDERS).await;
     assert_eq!(describe(&us[left], ORDERS).await.shards[0].messages, 2);
 }

@@ -79,7 +79,7 @@ async fn concurrent_forced_promotions_keep_separate_histories() {
     )
     .await;
     assert_eq!(rejoin(&eu.node, ORDERS).await.aside, "");
-    assert_eq!(ends_equal(&eu.node, winner, ORDERS).await.len(), 47);
+    assert_eq!(wait_until_equal(&eu.node, winner, ORDERS).await.len(), 47);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -92,7 +92,7 @@ async fn resumed_mirror_adopts_the_origins_floor() {
     for _ in 0..38 {
         publish(&history, eu, ORDERS, 89).await.unwrap();
     }
-    assert_eq!(ends_equal(&us.node, eu, ORDERS).await.len(), 3_382);
+    assert_eq!(wait_until_equal(&us.node, eu, ORDERS).await.len(), 3_382);
 
     us.node.kill9().await;
     // Move the floor into the middle of a batch.
@@ -105,7 +105,7 @@ async fn resumed_mirror_adopts_the_origins_floor() {
     wait_for("the mirror resumes", async || describe(us, ORDERS).await, has_heard).await;
     // Later frames must not move the floor either.
     publish(&history, eu, ORDERS, 1).await.unwrap();
-    assert_eq!(ends_equal(us, eu, ORDERS).await.len(), 2_402);
+    assert_eq!(wait_until_equal(us, eu, ORDERS).await.len(), 2_402);
     assert_eq!(describe(us, ORDERS).await.shards[0].floor, 1_000);
 }
 

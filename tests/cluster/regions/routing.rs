@@ -94,10 +94,10 @@ async fn request_is_forwarded_only_once() {
     let unknown = serving_cluster(&at_eu, &[(CLUSTER, "ap")]).await.unwrap_err();
     assert_eq!(unknown.reason, "CLUSTER_NOT_FOUND", "{unknown:?}");
     let route = [(CLUSTER, "us"), (CLUSTER, "ap")];
-    assert_eq!(who_answers(&at_eu, &route).await.unwrap(), "us");
+    assert_eq!(serving_cluster(&at_eu, &route).await.unwrap(), "us");
     // Simulate a node of eu that did not strip the routing header.
     let forwarded = [("mainstem-passed-on", "eu"), (CLUSTER, "ap")];
-    assert_eq!(who_answers(&us.gateway, &forwarded).await.unwrap(), "us");
+    assert_eq!(serving_cluster(&us.gateway, &forwarded).await.unwrap(), "us");
     // us returns a redirect to the writer instead of forwarding again.
     let publish = v1::PublishRequest {
         stream: ORDERS.into(),

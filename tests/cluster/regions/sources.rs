@@ -109,7 +109,7 @@ async fn each_source_message_is_copied_once() {
         orders_of(&eu, |subject| (subject == "orders.even").then(|| "eu.even".to_owned())).await,
     ];
     let stored = eu.node.api().await.read_all("all").await.unwrap();
-    assert_eq!(gathered_once(&sources, &stored), Ok(1_150));
+    assert_eq!(check_sourced_once(&sources, &stored), Ok(1_150));
     let said = eu.says("mirror status all");
     assert!(said.contains("us:orders >=us.>") && said.contains("nothing"), "{said}");
 }
@@ -163,7 +163,7 @@ async fn sourcing_continues_after_a_failover() {
         assert_eq!(gathered.len() as u64, messages, "each message once");
         let sources = [orders_of(&eu, |subject| Some(format!("all.{subject}"))).await];
         let stored = here.node.api().await.read_all("all").await.unwrap();
-        assert_eq!(gathered_once(&sources, &stored), Ok(gathered.len()));
+        assert_eq!(check_sourced_once(&sources, &stored), Ok(gathered.len()));
         assert_eq!(wait_for(there, "all", messages as usize).await, gathered);
     }
 }

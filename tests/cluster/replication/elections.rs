@@ -61,7 +61,7 @@ async fn killed_leader_is_replaced_before_its_lease_expires() {
         .await;
     }
     println!("from kill -9 of a leader to the next acknowledged publish: {taken:?}");
-    assert!(taken.iter().any(|taken| *taken < BY_TIME), "{taken:?}");
+    assert!(taken.iter().any(|taken| *taken < TIMEOUT_ELECTION_MIN), "{taken:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

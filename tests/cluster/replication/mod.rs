@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! Replication under failures: elections, catching up, clock faults, and what clients and readers observe meanwhile.
 
 pub(super) mod catching_up;
 pub(super) mod clients;

@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! Stream features on a cluster, such as atomic batches, counters, key-value buckets, schedules and TTLs.
 
 pub(super) mod atomic;
 pub(super) mod counters;

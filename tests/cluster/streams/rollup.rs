@@ -48,7 +48,7 @@ async fn check(client: &Client) {
         let n: u64 = std::str::from_utf8(&message.payload).unwrap().parse().unwrap();
         let before = last.insert(message.subject.clone(), n).unwrap_or(0);
         assert!(
-            n.is_multiple_of(EVERY) || n == before + 1,
+            n.is_multiple_of(ROLLUP_EVERY) || n == before + 1,
             "{}: {n} after {before}",
             message.subject
         );

@@ -103,7 +103,7 @@ async fn consumers_receive_scheduled_messages_when_due() {
         );
     }
     let node = &cluster.nodes[0];
-    node.says("stream edit jobs --allow-schedules");
+    node.cli_output("stream edit jobs --allow-schedules");
     let (delay, begun) = (Duration::from_secs(3), Instant::now());
     let mut all: Vec<Message> = (0..30)
         .map(|n| Message::new("jobs", format!("later {n}")).with_delay(delay))
