@@ -142,38 +142,40 @@ impl LocalNode {
 
     async fn request_clock(&self, peers: &Peers, node: NodeId, by_report: bool) -> ClockResponse {
         let asked_us = self.clock.monotonic_us();
-        let (method, call) = match by_report {
-            true => (
+        let (method, call) = if by_report {
+            (
                 PeerMethod::NodeReport,
                 pb::NodeReportCall {
                     no_groups: true,
                     ..Default::default()
                 }
                 .encode_to_vec(),
-            ),
-            false => (
+            )
+        } else {
+            (
                 PeerMethod::NodePing,
                 pb::NodePing {
                     clock: true,
                     ..Default::default()
                 }
                 .encode_to_vec(),
-            ),
+            )
         };
         let Ok(answer) = peers.call(node, method, call.into(), REQUEST_TIMEOUT).await else {
             return ClockResponse::Unavailable;
         };
         let answered_us = self.clock.monotonic_us();
-        let clock = match by_report {
-            true => pb::NodeReport::decode(answer).map(|report| {
+        let clock = if by_report {
+            pb::NodeReport::decode(answer).map(|report| {
                 Some(pb::NodeClock {
                     time_us: report.time_us,
                     confirmed: false,
                     doubtful: report.alarms.iter().any(|alarm| alarm == AlarmKind::ClockJump.as_str()),
                     early: Vec::new(),
                 })
-            }),
-            false => pb::NodePong::decode(answer).map(|pong| pong.clock),
+            })
+        } else {
+            pb::NodePong::decode(answer).map(|pong| pong.clock)
         };
         match clock {
             Ok(Some(clock)) => {

@@ -83,12 +83,13 @@ pub fn on_remote_state(
             epoch: theirs.epoch,
             ..own.clone()
         };
-        match own.hand_over != 0 && cluster != own.cluster {
-            true => cancel_promotion(
+        if own.hand_over != 0 && cluster != own.cluster {
+            cancel_promotion(
                 &next,
                 format!("cluster {cluster:?} is now the writer: promote the stream again"),
-            ),
-            false => next,
+            )
+        } else {
+            next
         }
     };
     match own.role() {
@@ -119,11 +120,12 @@ pub fn on_remote_state(
 
 /// Fails if this mirror has a pending promotion. Changing its state could leave a granted stream without a writer.
 fn check_no_pending_promotion(own: &StreamCopy) -> Result<(), FailoverError> {
-    match own.role() == CopyRole::Mirror && own.hand_over != 0 {
-        true => Err(FailoverError::PromotionPending {
+    if own.role() == CopyRole::Mirror && own.hand_over != 0 {
+        Err(FailoverError::PromotionPending {
             cluster: own.cluster.clone(),
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 
@@ -236,13 +238,14 @@ pub fn on_promotion_request(
     epoch: Option<WriterEpoch>,
 ) -> PromotionDecision {
     if let Some(granted) = own.granted.filter(|granted| granted.mark == mark) {
-        return match is_later(own.epoch, Some(granted)) {
-            true => PromotionDecision::Rejected(
+        return if is_later(own.epoch, Some(granted)) {
+            PromotionDecision::Rejected(
                 "the promotion was granted but not completed in time, and another cluster has \
                     become the writer since"
                     .into(),
-            ),
-            false => PromotionDecision::Granted(granted),
+            )
+        } else {
+            PromotionDecision::Granted(granted)
         };
     }
     if own.given_up.contains(&mark) {
@@ -344,9 +347,10 @@ pub fn copy_state(stream_id: &str, copy: Option<&StreamCopy>) -> CopyState {
     CopyState {
         stream_id: stream_id.to_owned(),
         exists: !copy.detached && copy.role() != CopyRole::Aside,
-        role: match accepts_publishes(Some(&copy)) {
-            true => CopyRole::Writer.into(),
-            false => copy.role,
+        role: if accepts_publishes(Some(&copy)) {
+            CopyRole::Writer.into()
+        } else {
+            copy.role
         },
         epoch: copy.epoch,
         cluster: copy.cluster,

@@ -37,6 +37,15 @@ pub(super) struct LocalNode {
 }
 
 impl LocalNode {
+    /// Returns the peer transport for a call to `node`, or `None` if the call must be handled locally.
+    pub fn peers_for(&self, node: NodeId) -> Option<&Arc<Peers>> {
+        if node == self.facts.node {
+            None
+        } else {
+            self.peers.as_ref()
+        }
+    }
+
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
@@ -132,7 +141,10 @@ impl LocalNode {
     /// Returns true if the local replica of the group is unrecoverable. Its shards are left on disk when their stream
     /// is deleted.
     pub fn is_unrecoverable_here(&self, group: GroupId) -> bool {
-        let record = self.view.group_record(group).filter(|_| self.view.feature_level() >= 2);
+        if self.view.feature_level() < 2 {
+            return false;
+        }
+        let record = self.view.group_record(group);
         let own = |replica: &&pb::ReplicaRecord| replica.node_id == self.facts.node.get();
         let own = record.as_ref().and_then(|record| record.replicas.iter().find(own));
         own.is_some_and(|own| self.groups.is_unrecoverable(group, ReplicaId::new(own.replica_id)))

@@ -18,7 +18,7 @@ use crate::base::tasks::Tasks;
 use crate::machine::meta::FIRST_META_REPLICA;
 use crate::machine::placement::voters_of;
 use crate::machine::{CLUSTER_VERSION, MetaOutcome};
-use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, micros};
 use crate::raft::transport::Peers;
 use crate::raft::{Group, Groups, ProposeError, StartMode};
 use crate::wire::internal as pb;
@@ -175,17 +175,18 @@ impl Control {
         let is_first =
             replica.get() == FIRST_META_REPLICA && !self.local.groups.needs_replacement(GroupId::META, replica);
         let founds = start.founder && is_first;
-        let origin = match founds {
-            true => StartMode::Bootstrap([replica].into()),
+        let origin = if founds {
+            StartMode::Bootstrap([replica].into())
+        } else {
             // Joining has no effect if the log already has entries.
-            false => StartMode::Join,
+            StartMode::Join
         };
         let damage = self.local.groups.damage_found();
         let started = self.local.groups.start_as(GroupId::META, replica, origin).await;
         if founds && self.local.view.cluster().is_none() {
             started?.wait_ready(START_TIMEOUT).await?;
             let settings = pb::ClusterSettings {
-                replace_after_us: u64::try_from(self.local.facts.replace_after.as_micros()).unwrap_or(u64::MAX),
+                replace_after_us: micros(self.local.facts.replace_after),
                 ..pb::ClusterSettings::default()
             };
             self.found_cluster(start.cluster_id, Some(settings)).await?;
@@ -351,9 +352,10 @@ impl Control {
         };
         let voters = voters_of(&record).map(|replica| ReplicaId::new(replica.replica_id));
         let voters: std::collections::BTreeSet<_> = voters.collect();
-        match !record.formed && record.change.is_none() && voters.contains(&replica) {
-            true => StartMode::Bootstrap(voters),
-            false => StartMode::Join,
+        if !record.formed && record.change.is_none() && voters.contains(&replica) {
+            StartMode::Bootstrap(voters)
+        } else {
+            StartMode::Join
         }
     }
 }

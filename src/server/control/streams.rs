@@ -263,12 +263,13 @@ impl StreamAdmin {
         behind.extend(self.local.view.shards_still_open(stream.id));
         behind.sort_unstable();
         behind.dedup();
-        match behind.is_empty() {
-            true => Ok(stream),
-            false => Err(shard_apply_timeout(
+        if behind.is_empty() {
+            Ok(stream)
+        } else {
+            Err(shard_apply_timeout(
                 &behind,
                 "until they do, they use the previous settings",
-            )),
+            ))
         }
     }
 
@@ -405,13 +406,14 @@ impl StreamAdmin {
         }
         self.wait_for_shards(stream.id).await;
         let open = self.local.view.shards_still_open(stream.id);
-        match open.is_empty() {
-            true => Ok(Arc::new(stream)),
-            false => Err(shard_apply_timeout(
+        if open.is_empty() {
+            Ok(Arc::new(stream))
+        } else {
+            Err(shard_apply_timeout(
                 &open,
                 "if their nodes are only partitioned, they may still accept messages, which will be deleted with the \
                  stream; if the nodes are down, no action is needed",
-            )),
+            ))
         }
     }
 

@@ -78,9 +78,10 @@ mod tests {
     fn oldest_node_limits_the_version() {
         let node = |version, removed| pb::NodeRecord {
             cluster_version_max: version,
-            state: match removed {
-                true => pb::NodeState::Removed,
-                false => pb::NodeState::Active,
+            state: if removed {
+                pb::NodeState::Removed
+            } else {
+                pb::NodeState::Active
             }
             .into(),
             ..pb::NodeRecord::default()

@@ -45,9 +45,10 @@ const COPIES_MAX: usize = 1_000;
 impl Gateway {
     /// Returns the active streams that have a copy state, or none if this node does not lead the catalog.
     fn own_copies(&self) -> Vec<Arc<StreamView>> {
-        let copies = match self.local.control.leads_meta() {
-            true => self.local.control.view().copies(),
-            false => Vec::new(),
+        let copies = if self.local.control.leads_meta() {
+            self.local.control.view().copies()
+        } else {
+            Vec::new()
         };
         let is_active = |stream: &Arc<StreamView>| stream.state == v1::StreamState::Active;
         copies.into_iter().filter(is_active).collect()

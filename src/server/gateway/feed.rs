@@ -263,15 +263,16 @@ impl Feed {
                 check_not_fenced(&stream)?;
             }
             tokio::select! {
-                () = self.parts.changed() => {}
-                () = self.removal.cancelled() => {}
-                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => return match self.broker.replicas().may_be_stale(&self.access) {
-                    // The replica may be stale, so it must not claim that there are no new messages.
-                    true => Err(ServiceError::new(reason::NOT_READY, "the origin node has lost contact with the shard's leader")),
-                    false => Ok(Some(frame)),
-                },
-                () = drained(&mut self.draining) => return Err(ServiceError::stopping()),
-            }
+                            () = self.parts.changed() => {}
+                            () = self.removal.cancelled() => {}
+                            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => return if self.broker.replicas().may_be_stale(&self.access) {
+            // The replica may be stale, so it must not claim that there are no new messages.
+            Err(ServiceError::new(reason::NOT_READY, "the origin node has lost contact with the shard's leader"))
+            } else {
+            Ok(Some(frame))
+            },
+                            () = drained(&mut self.draining) => return Err(ServiceError::stopping()),
+                        }
         }
     }
 }

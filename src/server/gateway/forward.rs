@@ -35,9 +35,10 @@ pub async fn forward(State(gateway): State<Arc<Gateway>>, request: Request, next
 async fn forward_to(gateway: &Gateway, cluster: &str, mut request: Request) -> Result<Response, ServiceError> {
     let Some(link) = gateway.links.get(cluster) else {
         let known = gateway.links.names();
-        let known = match known.is_empty() {
-            true => "no clusters are linked; run `mainstem gateway add`".to_owned(),
-            false => format!("linked clusters: {}", known.join(", ")),
+        let known = if known.is_empty() {
+            "no clusters are linked; run `mainstem gateway add`".to_owned()
+        } else {
+            format!("linked clusters: {}", known.join(", "))
         };
         let message = format!(
             "this cluster, {}, has no link to {cluster:?}; {known}",
@@ -73,12 +74,11 @@ async fn forward_to(gateway: &Gateway, cluster: &str, mut request: Request) -> R
     let ends_request = over.clone().drop_guard();
     let response = channel.call(request.map(|body| RequestBody::until(over, body))).await;
     // A connect error proves that the request was not sent.
-    let response = response.map_err(|error| match cause::<tonic::ConnectError>(&error).is_some() {
-        true => {
+    let response = response.map_err(|error| {
+        if cause::<tonic::ConnectError>(&error).is_some() {
             link.report_broken();
             unreachable(error_chain(&error))
-        }
-        false => {
+        } else {
             let message = format!("the connection to cluster {cluster:?} was lost before it responded: {error}");
             ServiceError::new(reason::OUTCOME_UNKNOWN, message)
         }
@@ -94,12 +94,13 @@ async fn forward_to(gateway: &Gateway, cluster: &str, mut request: Request) -> R
         };
         // A session client tracks its own unacknowledged requests. A unary call whose response has started was
         // already executed.
-        match is_session {
-            true => refusal,
-            false => ServiceError::new(
+        if is_session {
+            refusal
+        } else {
+            ServiceError::new(
                 reason::OUTCOME_UNKNOWN,
                 format!("the response was interrupted: {}", refusal.message),
-            ),
+            )
         }
     };
     Ok(response.map(|body| ResponseBody::until(end, (permit, wide_window, ends_request), body)))

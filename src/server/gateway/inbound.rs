@@ -49,9 +49,10 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
         // A paused link is temporary, so report it as unreachable, which clients retry.
         move |error: AccessError| {
             let is_paused = |remote: &v1::Remote| remote.paused && Some(&remote.name) == caller.as_ref();
-            match gateway.local.record().remotes.iter().any(is_paused) {
-                true => ServiceError::new(reason::CLUSTER_UNREACHABLE, error.to_string()),
-                false => ServiceError::new(reason::REMOTE_DENIED, error.to_string()),
+            if gateway.local.record().remotes.iter().any(is_paused) {
+                ServiceError::new(reason::CLUSTER_UNREACHABLE, error.to_string())
+            } else {
+                ServiceError::new(reason::REMOTE_DENIED, error.to_string())
             }
         }
     };

@@ -110,9 +110,10 @@ impl StreamNames {
         pb::ListNamesResponse {
             version,
             is_new,
-            names: match is_new {
-                true => names.into_iter().map(name_of).collect(),
-                false => Vec::new(),
+            names: if is_new {
+                names.into_iter().map(name_of).collect()
+            } else {
+                Vec::new()
             },
         }
     }

@@ -240,12 +240,11 @@ async fn all_dead_letters_are_listed_and_replayed() {
     let mut consumer = client.consumer("jobs", "workers").open().await.unwrap();
     for _ in 0..2_600 {
         let message = consumer.next().await.unwrap().unwrap();
-        match number(&message.payload).is_multiple_of(2) {
-            true => {
-                let reason = format!("{} {}", message.sequence, "ü".repeat(200));
-                message.term_with(&reason);
-            }
-            false => message.ack(),
+        if number(&message.payload).is_multiple_of(2) {
+            let reason = format!("{} {}", message.sequence, "ü".repeat(200));
+            message.term_with(&reason);
+        } else {
+            message.ack()
         }
     }
     consumer.close().await.unwrap();
@@ -377,9 +376,10 @@ async fn work_by_key(client: Client, handled: Arc<Mutex<Handled>>, token: Cancel
                 handled.last.insert(key, n);
             }
         }
-        match fails {
-            true => message.nak(Duration::from_millis(20)),
-            false => message.ack(),
+        if fails {
+            message.nak(Duration::from_millis(20))
+        } else {
+            message.ack()
         }
     }
     consumer.close().await.unwrap();

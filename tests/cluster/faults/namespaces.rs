@@ -15,9 +15,10 @@ fn ip(line: &str) -> Result<(), String> {
         .args(line.split(' '))
         .output()
         .map_err(|e| format!("ip: {e}"))?;
-    match out.status.success() {
-        true => Ok(()),
-        false => Err(format!("ip {line}: {}", String::from_utf8_lossy(&out.stderr).trim())),
+    if out.status.success() {
+        Ok(())
+    } else {
+        Err(format!("ip {line}: {}", String::from_utf8_lossy(&out.stderr).trim()))
     }
 }
 

@@ -197,10 +197,11 @@ async fn heal_faults(cluster: &mut Cluster, victims: &Victims, seed: u64) -> Vec
             }
             Err(status) if victims.may_end(i, status) => {
                 println!("node {i} does not start, {status}: {}", node.last_error());
-                match victims.needs_replacement(i) {
-                    true => lost.push(i),
+                if victims.needs_replacement(i) {
+                    lost.push(i)
+                } else {
                     // Restart it as a supervisor would. The caller waits for recovery.
-                    false => node.launch(),
+                    node.launch()
                 }
             }
             Err(status) => panic!("SEED={seed}: node {i} does not start, {status}\n{}", node.log()),

@@ -140,12 +140,14 @@ async fn cluster_is_upgraded_node_by_node() {
     );
     administer(&cluster, "mixed").await;
     // A server or an entry of level 1 would treat the deletion of one message as a purge of everything.
-    for server in cluster.addresses().into_iter().filter(|_| released_version == 1) {
-        let mut config = ClientConfig::new([server.clone()]);
-        (config.learn_nodes, config.retry_for) = (false, Duration::ZERO);
-        let removed = Client::new(config).unwrap().delete_message("mixed", 0, 6).await;
-        assert!(removed.is_err(), "{removed:?}");
-        assert_eq!(ok(&server, "sub mixed --raw -q").split_whitespace().count(), 2);
+    if released_version == 1 {
+        for server in cluster.addresses() {
+            let mut config = ClientConfig::new([server.clone()]);
+            (config.learn_nodes, config.retry_for) = (false, Duration::ZERO);
+            let removed = Client::new(config).unwrap().delete_message("mixed", 0, 6).await;
+            assert!(removed.is_err(), "{removed:?}");
+            assert_eq!(ok(&server, "sub mixed --raw -q").split_whitespace().count(), 2);
+        }
     }
 
     restart_with(&mut cluster, 2, None).await;
@@ -175,9 +177,10 @@ fn old_client(region: &Region, line: &str) -> Result<String, String> {
         .env("XDG_CONFIG_HOME", region.node.place())
         .output()
         .unwrap();
-    match out.status.success() {
-        true => Ok(String::from_utf8(out.stdout).unwrap()),
-        false => Err(String::from_utf8(out.stderr).unwrap()),
+    if out.status.success() {
+        Ok(String::from_utf8(out.stdout).unwrap())
+    } else {
+        Err(String::from_utf8(out.stderr).unwrap())
     }
 }
 

@@ -195,9 +195,10 @@ async fn wait_until_equal(mirror: &Node, origin: &Node, stream: &str) -> Vec<Rea
     eventually("the mirror has caught up", async || {
         let (copied, stored) = (read(mirror, stream).await, read(origin, stream).await);
         is_prefix(&copied, &stored).unwrap();
-        match copied.len() == stored.len() {
-            true => Ok(stored),
-            false => Err(format!("{} of {} messages", copied.len(), stored.len())),
+        if copied.len() == stored.len() {
+            Ok(stored)
+        } else {
+            Err(format!("{} of {} messages", copied.len(), stored.len()))
         }
     })
     .await

@@ -105,9 +105,10 @@ impl Catalog {
                 RetryClass::DidNotHappen => LEADER_TIMEOUT,
             };
             if begun.elapsed() >= timeout {
-                return Err(match may_have_happened {
-                    true => AdminError::Propose(ProposeError::Unknown { group: GroupId::META }),
-                    false => self.no_quorum_error(error),
+                return Err(if may_have_happened {
+                    AdminError::Propose(ProposeError::Unknown { group: GroupId::META })
+                } else {
+                    self.no_quorum_error(error)
                 });
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -361,11 +362,12 @@ impl Catalog {
                 LogIndex::new(done.index)
             }
         };
-        match self.local.meta()?.wait_applied(index, CATCH_UP_TIMEOUT).await {
-            true => Ok(()),
-            false => Err(AdminError::NotReady(
+        if self.local.meta()?.wait_applied(index, CATCH_UP_TIMEOUT).await {
+            Ok(())
+        } else {
+            Err(AdminError::NotReady(
                 "its copy of the catalog is behind the leader's".into(),
-            )),
+            ))
         }
     }
 

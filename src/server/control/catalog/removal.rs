@@ -91,9 +91,10 @@ impl<'a> RemovalCheck<'a> {
         // A newly elected leader may not have applied all committed entries yet.
         self.catalog.barrier_as_leader().await?;
         let mut responses = self.ping_for_removal(node).await;
-        let probe = match matches!(op, Op::RemoveNode(_)) && level >= LOG_VOTERS_FEATURE_LEVEL {
-            true => self.append_probe(meta, level).await?,
-            false => None,
+        let probe = if matches!(op, Op::RemoveNode(_)) && level >= LOG_VOTERS_FEATURE_LEVEL {
+            self.append_probe(meta, level).await?
+        } else {
+            None
         };
         loop {
             let left = timeout.saturating_sub(begun.elapsed());

@@ -333,12 +333,10 @@ impl ConsistencyChecker {
         group: &Group,
         shard: ShardId,
     ) -> Result<Result<(), MoveBlocker>, ProposeError> {
-        let Some(record) = self
-            .local
-            .view
-            .group_record(group.id)
-            .filter(|_| self.local.view.feature_level() >= MIN_FEATURE_LEVEL)
-        else {
+        if self.local.view.feature_level() < MIN_FEATURE_LEVEL {
+            return Ok(Ok(()));
+        }
+        let Some(record) = self.local.view.group_record(group.id) else {
             return Ok(Ok(()));
         };
         let (_, answers) = self.collect_digests(group, &record, &[shard]).await?;
@@ -401,7 +399,7 @@ impl ConsistencyChecker {
             step: step.into(),
         };
         let node = NodeId::new(replica.node_id);
-        let Some(peers) = self.local.peers.as_ref().filter(|_| node != self.local.facts.node) else {
+        let Some(peers) = self.local.peers_for(node) else {
             return tokio::time::timeout(timeout, self.handle_compare_step(&call))
                 .await
                 .ok()

@@ -109,9 +109,10 @@ fn is_aborted(
     voters: &BTreeSet<ReplicaId>,
     members: &Members,
 ) -> bool {
-    let left = match change.add.is_empty() {
-        true => members.index.get() > record.membership_index,
-        false => !ids(&change.add).iter().all(|id| members.contains(*id)),
+    let left = if change.add.is_empty() {
+        members.index.get() > record.membership_index
+    } else {
+        !ids(&change.add).iter().all(|id| members.contains(*id))
     };
     left && members.voters == *voters
 }

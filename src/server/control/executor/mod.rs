@@ -27,7 +27,7 @@ use super::local::LocalNode;
 use super::placement::{Action, GroupReport, MetaReport, NodeReport, Reports, Step, plan};
 use super::view::ShardPlace;
 use crate::machine::placement::is_lost;
-use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId, TimeUs};
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId, TimeUs, micros};
 use crate::raft::Group;
 use crate::raft::transport::PeerMethod;
 use crate::wire::{internal as pb, v1};
@@ -65,7 +65,7 @@ impl Observations {
 
     /// Returns the monotonic time since this node became leader. The result is at least 1, because 0 means "never".
     fn now(&self) -> TimeUs {
-        TimeUs::new(1 + u64::try_from(self.begun.elapsed().as_micros()).unwrap_or(u64::MAX))
+        TimeUs::new(1 + micros(self.begun.elapsed()))
     }
 }
 
@@ -210,11 +210,12 @@ impl Executor {
         let members = meta.members();
         observed.reports.meta = MetaReport {
             leader: Some(meta.replica),
-            voters: match members.committed && !members.joint {
-                true => members.voters,
+            voters: if members.committed && !members.joint {
+                members.voters
+            } else {
                 // A membership change is in progress. Report no voters, which matches no membership that the catalog
                 // can request.
-                false => Default::default(),
+                Default::default()
             },
             current: meta.in_sync_replicas(),
         };

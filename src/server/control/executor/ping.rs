@@ -107,14 +107,16 @@ impl PingHandler {
                 group_id: group.id.get(),
                 replica_id: group.replica.get(),
                 purged: report.purged.map(|index| index.get()),
-                current: match leads {
-                    true => group.in_sync_replicas().into_iter().map(ReplicaId::get).collect(),
-                    false => Vec::new(),
+                current: if leads {
+                    group.in_sync_replicas().into_iter().map(ReplicaId::get).collect()
+                } else {
+                    Vec::new()
                 },
                 leads,
-                voters: match leads {
-                    true => group.members().voters.into_iter().map(ReplicaId::get).collect(),
-                    false => Vec::new(),
+                voters: if leads {
+                    group.members().voters.into_iter().map(ReplicaId::get).collect()
+                } else {
+                    Vec::new()
                 },
             });
         }
@@ -161,11 +163,10 @@ impl PingHandler {
         let stream = self.local.view.stream_of(shard);
         // Once the stream is doomed, it cannot be restored and this node no longer creates its shards.
         let is_removed = stream.is_some_and(|stream| stream.state == v1::StreamState::Removed && stream.doomed);
-        let group = self
-            .local
-            .groups
-            .get(GroupId::new(place.group_id))
-            .filter(|_| is_removed)?;
+        if !is_removed {
+            return None;
+        }
+        let group = self.local.groups.get(GroupId::new(place.group_id))?;
         let term = group.status().term;
         if self.absent_shards.lock().get(&shard) == Some(&term) {
             return Some(place.shard_id);

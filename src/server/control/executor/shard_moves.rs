@@ -241,14 +241,15 @@ impl ShardMover {
             move_id: on.moving.move_id,
             why,
         };
-        match self
+        if self
             .catalog
             .try_propose("aborting a shard move", Op::GiveUpShardMove(up))
             .await
         {
-            true => self.blocked.clear((group.id, on.moving.move_id)),
+            self.blocked.clear((group.id, on.moving.move_id))
+        } else {
             // The catalog has no leader or rejected the command.
-            false => tokio::time::sleep(POLL_INTERVAL).await,
+            tokio::time::sleep(POLL_INTERVAL).await
         }
     }
 
@@ -306,9 +307,10 @@ impl ShardMover {
                     only_applied: *ask == SyncLevel::Applied,
                 };
                 let node = NodeId::new(replica.node_id);
-                match self.request_flush(node, order).await {
-                    true => Ok(()),
-                    false => Err(MoveBlocker::Unconfirmed { node, group: group.id }),
+                if self.request_flush(node, order).await {
+                    Ok(())
+                } else {
+                    Err(MoveBlocker::Unconfirmed { node, group: group.id })
                 }
             });
             join_all(answers).await.into_iter().collect::<Result<(), _>>()?;
@@ -317,7 +319,7 @@ impl ShardMover {
     }
 
     async fn request_flush(&self, node: NodeId, order: pb::FlushOrder) -> bool {
-        let Some(peers) = self.local.peers.as_ref().filter(|_| node != self.local.facts.node) else {
+        let Some(peers) = self.local.peers_for(node) else {
             return self.flush(&order).await;
         };
         let ping = pb::NodePing {

@@ -42,9 +42,12 @@ impl GroupTasks {
             return Ok(());
         }
         let responded = group.probe_majority(voters, VOTER_RESPONSE_TIMEOUT).await;
-        let Some(record) = self.local.view.group_record(group.id).filter(|_| wanted()) else {
+        let Some(record) = self.local.view.group_record(group.id) else {
             return Ok(());
         };
+        if !wanted() {
+            return Ok(());
+        }
         let key = (group.id, record.epoch);
         let (members, current) = (group.members(), group.in_sync_replicas());
         let has_all = |id| members.joint || current.contains(id);
@@ -66,7 +69,7 @@ impl GroupTasks {
                 .await
                 .map(drop);
         }
-        let change = record.change.as_ref().filter(|_| !members.joint);
+        let change = if members.joint { None } else { record.change.as_ref() };
         let timeout = match change {
             Some(change) if change.add.is_empty() => REMOVAL_ABORT_TIMEOUT,
             Some(_) | None => ABORT_TIMEOUT,

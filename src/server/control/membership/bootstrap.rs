@@ -81,9 +81,10 @@ fn decide(number: u64, announced: bool, answers: &[ProbeResult]) -> Verdict {
             ProbeResult::Unjoined(_) => rivals = true,
         }
     }
-    match announced && !rivals {
-        true => Verdict::Found,
-        false => Verdict::Announce,
+    if announced && !rivals {
+        Verdict::Found
+    } else {
+        Verdict::Announce
     }
 }
 

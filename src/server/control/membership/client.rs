@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::proof::{self, Role, Transcript};
 use super::server::hex;
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
-use crate::base::error_chain;
+use crate::base::{Backoff, error_chain};
 use crate::model::{NodeId, ReplicaId};
 use crate::raft::transport::Dial;
 use crate::wire::internal as pb;
@@ -156,7 +156,7 @@ pub(super) struct Rounds<'a> {
     stop: &'a CancellationToken,
     /// True if this node may found the cluster. Finding other unjoined nodes is then expected and is not logged.
     may_found: bool,
-    pause: Duration,
+    backoff: Backoff,
     /// The last error logged for each address, used to suppress repeats.
     logged: HashMap<String, String>,
     last: String,
@@ -168,7 +168,7 @@ impl<'a> Rounds<'a> {
             joining,
             stop,
             may_found,
-            pause: MIN_RETRY_DELAY,
+            backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
             logged: HashMap::new(),
             last: String::new(),
         }
@@ -225,7 +225,7 @@ impl<'a> Rounds<'a> {
         let others = answers
             .iter()
             .any(|(_, answer)| matches!(answer, ProbeResult::Unjoined(_)));
-        let pause = self.pause.min(if others {
+        let pause = self.backoff.next_delay().min(if others {
             MAX_BOOTSTRAP_RETRY_DELAY
         } else {
             MAX_RETRY_DELAY
@@ -233,7 +233,6 @@ impl<'a> Rounds<'a> {
         if self.stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
             return Err(self.stopped());
         }
-        self.pause = (self.pause * 2).min(MAX_RETRY_DELAY);
         Ok(())
     }
 }
@@ -339,9 +338,12 @@ impl Joining {
         let answered = tokio::time::timeout(STEP_TIMEOUT, client.join(outbound)).await;
         let answered = answered.map_err(|_| transient("the request timed out"))?;
         let mut inbound = answered
-            .map_err(|status| match status.code() == Code::Unimplemented {
-                true => transient(CLIENT_PORT_HINT),
-                false => transient(self.with_hint(with_sources(&status))),
+            .map_err(|status| {
+                if status.code() == Code::Unimplemented {
+                    transient(CLIENT_PORT_HINT)
+                } else {
+                    transient(self.with_hint(with_sources(&status)))
+                }
             })?
             .into_inner();
         let challenge = match receive(&mut inbound).await? {

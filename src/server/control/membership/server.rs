@@ -160,9 +160,10 @@ impl Exchange {
             );
         }
         let (cluster_id, standing) = inner.side.status();
-        let standing = match hello.standing {
-            true => standing.encode_to_vec(),
-            false => Vec::new(),
+        let standing = if hello.standing {
+            standing.encode_to_vec()
+        } else {
+            Vec::new()
         };
         let mut challenge = pb::JoinChallenge {
             cluster_id,

@@ -13,7 +13,7 @@ use crate::control::placement::{Settings, Step, plan};
 use crate::control::reports::service::{MAX_TRANSFER_TIMEOUT, transfer_leadership};
 use crate::control::reports::{ClusterState, NodeReports};
 use crate::machine::MetaOutcome;
-use crate::model::{GroupId, NodeId, ReplicaId, TimeUs};
+use crate::model::{GroupId, NodeId, ReplicaId, TimeUs, micros};
 use crate::raft::transport::PeerMethod;
 use crate::wire::{internal as pb, v1};
 use pb::meta_command::Op;
@@ -92,7 +92,7 @@ impl Operations {
             };
             match self.try_transfer(&record, to_replica).await {
                 Ok(mut response) => {
-                    response.took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
+                    response.took_us = micros(begun.elapsed());
                     return Ok(response);
                 }
                 // The leader has changed, or none is elected yet.
@@ -113,9 +113,14 @@ impl Operations {
         let leader = self.find_leader(record).await?;
         let transfer = pb::TransferLeader {
             to_replica,
-            timeout_us: TRANSFER_TIMEOUT.as_micros() as u64,
+            timeout_us: micros(TRANSFER_TIMEOUT),
         };
-        let answer = match self.groups().peers().filter(|_| leader != self.node()) {
+        let peers = if leader == self.node() {
+            None
+        } else {
+            self.groups().peers()
+        };
+        let answer = match peers {
             None => transfer_leadership(self.groups(), group, &transfer).await?,
             Some(peers) => {
                 let call = pb::GroupAdminCall {

@@ -59,9 +59,10 @@ struct Page<'a> {
 
 impl<'a> Page<'a> {
     fn of(listed: &'a [ListedShard<'a>], query: &ReportQuery) -> Self {
-        let begin = match query.after.is_empty() {
-            true => 0,
-            false => listed.partition_point(|l| l.key() <= query.after),
+        let begin = if query.after.is_empty() {
+            0
+        } else {
+            listed.partition_point(|l| l.key() <= query.after)
         };
         let end = listed.len().min(begin + query.page_size.max(1));
         Self {

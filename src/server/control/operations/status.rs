@@ -205,9 +205,10 @@ impl Operations {
         names: &NodeNames,
     ) -> Vec<v1::Problem> {
         let wrong: HashSet<u64> = groups.iter().filter(|g| is_unhealthy(g)).map(|g| g.group_id).collect();
-        let shards = match wrong.is_empty() {
-            true => BTreeMap::new(),
-            false => shard_names(&self.view().all_streams(), &wrong),
+        let shards = if wrong.is_empty() {
+            BTreeMap::new()
+        } else {
+            shard_names(&self.view().all_streams(), &wrong)
         };
         let maintained = self.nodes_in(v1::NodeState::Maintenance);
         problems(gathered, groups, &shards, &maintained, &|n| names.get(n))

@@ -36,13 +36,14 @@ impl Planner<'_> {
             let complete = |id: &ReplicaId| self.reports.meta.current.contains(id);
             let live = others.filter(|(node, id)| self.is_live(**node) && complete(id)).count();
             let step = Step::ReplaceMetaReplica { node, replica };
-            match meta.voters.contains(&replica) && live < left / 2 + 1 {
-                true => self.blocked(
+            if meta.voters.contains(&replica) && live < left / 2 + 1 {
+                self.blocked(
                     step,
                     why,
                     format!("only {live} of the {left} other voters are caught up"),
-                ),
-                false => self.act(step, why),
+                )
+            } else {
+                self.act(step, why)
             }
             return;
         }
@@ -64,12 +65,13 @@ impl Planner<'_> {
         // The leader never executes a change that would leave too few live voters. In that case, revert the request to
         // the committed voters.
         let is_hopeless = live(&meta.voters) * 2 <= meta.voters.len() && live(committed) * 2 > committed.len();
-        let (wanted, why) = match is_hopeless && committed != &meta.voters {
-            true => (
+        let (wanted, why) = if is_hopeless && committed != &meta.voters {
+            (
                 committed.iter().filter(|id| node_of(id).is_some()).copied().collect(),
                 "too few of the new voters are responding".to_string(),
-            ),
-            false => self.meta_voters(&replicas),
+            )
+        } else {
+            self.meta_voters(&replicas)
         };
         if wanted == meta.voters {
             return;

@@ -65,8 +65,9 @@ impl Planner<'_> {
                 let damaged = self.reports.is_damaged(replica.node, replica.id);
                 live += usize::from(self.is_live(replica.node) && !damaged);
                 let lost = damaged || self.is_lost(replica.node);
-                let status = match self.nodes.get(&replica.node).filter(|_| !lost) {
+                let status = match self.nodes.get(&replica.node) {
                     None => VoterStatus::Lost,
+                    Some(_) if lost => VoterStatus::Lost,
                     Some(node) if node.state == NodeState::Draining && !node.leaders_only => VoterStatus::Drained,
                     Some(_) if self.is_out_of_space(group, replica) => VoterStatus::OutOfSpace,
                     Some(node) if node.allowed_by(group.placement.as_ref()).is_err() => VoterStatus::Misplaced,
@@ -111,9 +112,10 @@ impl Planner<'_> {
                 let before = self.actions.len();
                 if pass(self, &health) {
                     let ready = self.actions[before..].iter().any(|action| action.blocked.is_none());
-                    match ready {
-                        true => self.busy.insert(group.id),
-                        false => self.held.insert(group.id),
+                    if ready {
+                        self.busy.insert(group.id)
+                    } else {
+                        self.held.insert(group.id)
                     };
                 }
             }
@@ -407,9 +409,10 @@ impl Planner<'_> {
         if let Some(leader) = health.leader.filter(|leader| remove.contains(leader)) {
             // Do not transfer leadership for replica balancing, because leader balancing would revert it. Add the new
             // replica now, and remove the surplus one later.
-            let successor = match reason == ChangeReason::Balance {
-                true => None,
-                false => self.any_successor(health.group, leader, &remove),
+            let successor = if reason == ChangeReason::Balance {
+                None
+            } else {
+                self.any_successor(health.group, leader, &remove)
             };
             match successor {
                 Some(to) => {

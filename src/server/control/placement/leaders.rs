@@ -197,8 +197,10 @@ impl Planner<'_> {
                     best = Some(best.map_or(found, |best| best.min(found)));
                 }
                 for (next, ways) in edges.get(&node).into_iter().flatten() {
-                    let way = ways.iter().find(|(group, _, _)| !moved.contains(group));
-                    let Some(way) = way.filter(|_| *next != start && !came.contains_key(next)) else {
+                    if *next == start || came.contains_key(next) {
+                        continue;
+                    }
+                    let Some(way) = ways.iter().find(|(group, _, _)| !moved.contains(group)) else {
                         continue;
                     };
                     came.insert(*next, (node, *way));

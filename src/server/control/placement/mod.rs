@@ -96,8 +96,10 @@ impl<'a> Planner<'a> {
             if let Some(change) = &group.change {
                 busy.insert(group.id);
                 // A change in a leaderless group makes no progress, so it does not occupy a move slot.
-                let goes_on = reports.groups.contains_key(&group.id);
-                for id in change.add.iter().chain(&change.remove).filter(|_| goes_on) {
+                if !reports.groups.contains_key(&group.id) {
+                    continue;
+                }
+                for id in change.add.iter().chain(&change.remove) {
                     if let Some(replica) = group.replica(*id) {
                         *moving.entry(replica.node).or_default() += 1;
                     }

@@ -13,9 +13,10 @@ impl Planner<'_> {
     pub(super) fn plan_moves(&mut self) {
         let view = self.view;
         for moving in &view.moves {
-            let why = match moving.record.reason() == ChangeReason::Scale {
-                true => "its stream needs a different replica count or placement than its group has".to_string(),
-                false => format!("moving from {} to {}", moving.from, moving.to),
+            let why = if moving.record.reason() == ChangeReason::Scale {
+                "its stream needs a different replica count or placement than its group has".to_string()
+            } else {
+                format!("moving from {} to {}", moving.from, moving.to)
             };
             let (step, blocked) = self.next_step(moving);
             match blocked {

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{FOLLOWER_ACK_TIMEOUT, NodeReports, micros};
-use crate::model::{GroupId, NodeId, ReplicaId};
+use super::{FOLLOWER_ACK_TIMEOUT, NodeReports};
+use crate::model::{GroupId, NodeId, ReplicaId, micros};
 use crate::wire::internal::{self as pb, ReplicaRole};
 use crate::wire::v1;
 
@@ -38,9 +38,10 @@ pub fn meta_record(cluster: &pb::ClusterRecord, nodes: &[pb::NodeRecord]) -> pb:
         .map(|(node, replica)| pb::ReplicaRecord {
             replica_id: replica,
             node_id: node.node_id,
-            role: match !known || meta.voters.contains(&replica) {
-                true => ReplicaRole::Voter,
-                false => ReplicaRole::Learner,
+            role: if !known || meta.voters.contains(&replica) {
+                ReplicaRole::Voter
+            } else {
+                ReplicaRole::Learner
             }
             .into(),
             ..pb::ReplicaRecord::default()
@@ -330,17 +331,19 @@ pub(super) fn is_current(leader: &pb::GroupState, follower: &pb::FollowerState) 
     let answers = follower
         .ack_ago_us
         .is_some_and(|ago| ago <= micros(FOLLOWER_ACK_TIMEOUT));
-    match leader.current.is_empty() {
-        true => answers && follower.lag <= UNREPORTED_LAG_MAX,
-        false => leader.current.contains(&follower.replica_id),
+    if leader.current.is_empty() {
+        answers && follower.lag <= UNREPORTED_LAG_MAX
+    } else {
+        leader.current.contains(&follower.replica_id)
     }
 }
 
 /// Returns the state of a follower that is responding to its leader.
 fn follower_state(leader: Option<(NodeId, &pb::GroupState)>, follower: &pb::FollowerState) -> v1::ReplicaState {
-    match leader.is_some_and(|(_, leader)| is_current(leader, follower)) {
-        true => v1::ReplicaState::Current,
-        false => v1::ReplicaState::Lagging,
+    if leader.is_some_and(|(_, leader)| is_current(leader, follower)) {
+        v1::ReplicaState::Current
+    } else {
+        v1::ReplicaState::Lagging
     }
 }
 

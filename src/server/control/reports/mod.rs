@@ -16,7 +16,7 @@ use super::operations::Links;
 use super::view::View;
 use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
-use crate::model::{GroupId, NodeId, ShardId};
+use crate::model::{GroupId, NodeId, ShardId, micros};
 use crate::raft::{Group, Groups, in_sync_replicas};
 use crate::storage::Store;
 use crate::wire::internal as pb;
@@ -28,10 +28,6 @@ pub use group_bytes::GroupBytes;
 
 /// A follower counts towards the quorum if it has responded to its leader within this time.
 pub const FOLLOWER_ACK_TIMEOUT: Duration = Duration::from_secs(3);
-
-fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
-}
 
 /// Builds this node's report.
 pub struct Reporter {
@@ -62,7 +58,9 @@ impl Reporter {
             revision: self.view.cluster().map_or(0, |cluster| cluster.revision),
             ..pb::NodeReport::default()
         };
-        if let Some(links) = self.links.get().filter(|_| call.links) {
+        if call.links
+            && let Some(links) = self.links.get()
+        {
             let (status, refused) = links.status();
             let status = status.into_iter();
             report.links = status
@@ -84,16 +82,16 @@ impl Reporter {
         // Look up the requested shards directly. Stream creation requests only its own, and a full listing would make
         // it slower as the cluster grows.
         let directory = self.groups.directory();
-        let handles = match call.shard_ids.is_empty() {
-            true => directory.all(),
-            false => {
-                let named = call.shard_ids.iter().map(|id| ShardId::new(*id));
-                named.filter_map(|shard| directory.get(shard)).collect()
-            }
+        let handles = if call.shard_ids.is_empty() {
+            directory.all()
+        } else {
+            let named = call.shard_ids.iter().map(|id| ShardId::new(*id));
+            named.filter_map(|shard| directory.get(shard)).collect()
         };
-        let bytes = match call.group_bytes {
-            true => self.group_bytes.count(directory, call.group_bytes_lately),
-            false => Arc::default(),
+        let bytes = if call.group_bytes {
+            self.group_bytes.count(directory, call.group_bytes_lately)
+        } else {
+            Arc::default()
         };
         for shard in handles {
             let at = shard.positions();
@@ -178,12 +176,13 @@ fn state_of(group: &Group) -> pb::GroupState {
                 matched: replica.matched.map(|i| i.get()),
             })
             .collect(),
-        current: match report.status.is_leader {
-            true => in_sync_replicas(&report.replicas, group.replica)
+        current: if report.status.is_leader {
+            in_sync_replicas(&report.replicas, group.replica)
                 .iter()
                 .map(|r| r.get())
-                .collect(),
-            false => Vec::new(),
+                .collect()
+        } else {
+            Vec::new()
         },
         shards: Vec::new(),
         bytes: None,

@@ -38,15 +38,16 @@ pub(in crate::control) fn problems(
     };
     for (node, reason) in &gathered.unresponsive {
         let name = name(*node);
-        let (text, next) = match in_maintenance.contains(node) {
-            true => (
+        let (text, next) = if in_maintenance.contains(node) {
+            (
                 format!("node {name} is in maintenance and is not responding: {reason}"),
                 "restart the node; its replicas are not rebuilt elsewhere until you run `mainstem node undrain`",
-            ),
-            false => (
+            )
+        } else {
+            (
                 format!("node {name} is not responding: {reason}"),
                 "check its log and restart it; if it is permanently lost, run `mainstem node remove`",
-            ),
+            )
         };
         add(ProblemKind::NodeSilent, Some(*node), None, text, next);
     }
@@ -143,12 +144,11 @@ fn quorum_advice(gathered: &NodeReports, group: &v1::GroupReport) -> &'static st
     let is_known = |node| gathered.reports.contains_key(&node) || gathered.unresponsive.contains_key(&node);
     let voters = group.replicas.iter().filter(|r| r.voter);
     let left = voters.filter(|r| is_known(NodeId::new(r.node_id))).count();
-    match left < group.quorum_need as usize {
-        true => {
-            "most of its replicas were on nodes that have been removed: export the surviving messages with `mainstem \
+    if left < group.quorum_need as usize {
+        "most of its replicas were on nodes that have been removed: export the surviving messages with `mainstem \
              sub STREAM --consistency local`, then recreate the stream; see docs/operate/recovery.md"
-        }
-        false => "restart the nodes that host its other replicas",
+    } else {
+        "restart the nodes that host its other replicas"
     }
 }
 

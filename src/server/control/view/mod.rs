@@ -452,13 +452,15 @@ impl MetaObserver for View {
                                     inner.transitional.insert(stream.id)
                                 }
                             };
-                            match is_updating(record) {
-                                true => inner.updating.insert(stream.id),
-                                false => inner.updating.remove(&stream.id),
+                            if is_updating(record) {
+                                inner.updating.insert(stream.id)
+                            } else {
+                                inner.updating.remove(&stream.id)
                             };
-                            match stream.copy.is_some() || !stream.spec.sources.is_empty() {
-                                true => inner.copies.insert(stream.id),
-                                false => inner.copies.remove(&stream.id),
+                            if stream.copy.is_some() || !stream.spec.sources.is_empty() {
+                                inner.copies.insert(stream.id)
+                            } else {
+                                inner.copies.remove(&stream.id)
                             };
                             self.touched.lock().insert(stream.id);
                             inner.stream_records.insert(stream.id, record.clone());

@@ -441,9 +441,12 @@ impl Link {
             tokio::time::timeout(RESPONSE_TIMEOUT, connecting)
                 .await
                 .map_err(|_| down(format!("no connection within {RESPONSE_TIMEOUT:?}")))?
-                .map_err(|error| match is_tls_failure(&error) {
-                    true => ConnectError::Rejected(format!("{address}: {}", with_advice(error_chain(&error)))),
-                    false => down(error_chain(&error)),
+                .map_err(|error| {
+                    if is_tls_failure(&error) {
+                        ConnectError::Rejected(format!("{address}: {}", with_advice(error_chain(&error))))
+                    } else {
+                        down(error_chain(&error))
+                    }
                 })
         };
         let connect_lazily = |stream_window: u32, connection_window: u32| {
@@ -532,14 +535,13 @@ fn is_tls_failure(error: &(dyn Error + 'static)) -> bool {
 }
 
 fn with_advice(reason: String) -> String {
-    match reason.contains("speaks no TLS") {
-        true => {
-            format!(
-                "{reason}: check that the address is the other cluster's `gateway.listen`, not its client port, \
+    if reason.contains("speaks no TLS") {
+        format!(
+            "{reason}: check that the address is the other cluster's `gateway.listen`, not its client port, \
                 and that `gateway.cert` is set there"
-            )
-        }
-        false => reason,
+        )
+    } else {
+        reason
     }
 }
 

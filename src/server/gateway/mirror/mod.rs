@@ -319,9 +319,10 @@ impl Mirrors {
                     .last_frame
                     .is_some_and(|heard| heard.elapsed() < SILENCE_TIMEOUT);
             let is_behind = at.is_some_and(|at| progress.origin_tail.is_some_and(|tail| at.tail.get() < tail));
-            let behind_us = match is_behind {
-                true => progress.origin_time.saturating_sub(own_time),
-                false => 0,
+            let behind_us = if is_behind {
+                progress.origin_time.saturating_sub(own_time)
+            } else {
+                0
             };
             let tail = at.map_or(0, |at| at.tail.get());
             let origin_tail = if is_current { progress.origin_tail } else { None };
