@@ -261,7 +261,7 @@ fn late_command_does_not_replace_same_named_consumer() {
         shard_index: 1,
         ..pb::ShardConfig::default()
     });
-    let mut is_accepted = |command| matches!(replica.apply(order), GroupOutcome::ConsumerSet(Ok(())));
+    let mut is_accepted = |command| matches!(replica.apply(command), GroupOutcome::ConsumerSet(Ok(())));
     assert!(is_accepted(set(2, 0, 0)));
     assert!(
         !is_accepted(set(1, 0, 0)),
@@ -284,7 +284,10 @@ fn ack_from_before_reset_is_ignored() {
         ..settled(SettledKind::Done, (sequence, 1))
     };
     let settlements = vec![ack(1, 1), ack(3, 2), settled(SettledKind::Unused, (1, 3))];
-    assert_eq!(runs(&replica.consume(consume(said, claim(8, 1, 0)))), [(1, 2, 1)]);
+    assert_eq!(
+        runs(&replica.consume(consume(settlements, claim(8, 1, 0)))),
+        [(1, 2, 1)]
+    );
 }
 
 /// The consumer's time stalls under a leader whose clock is slightly behind, so consecutive claims can have the same
@@ -370,7 +373,7 @@ fn unused_messages_precede_later_lost_ones() {
     };
     let settlements = vec![settled(SettledKind::Unused, (1, 3)), ended];
     assert_eq!(
-        runs(&replica.consume(consume(said, claim(8, 1, 0)))),
+        runs(&replica.consume(consume(settlements, claim(8, 1, 0)))),
         [(1, 3, 1), (4, 3, 2)]
     );
 }

@@ -144,7 +144,7 @@ fn voter_without_snapshot_space_is_replaced_elsewhere() {
             _ => None,
         })
     };
-    reports.nodes.get_mut(&node).unwrap().without_room.insert(id);
+    reports.nodes.get_mut(&node).unwrap().no_space_for.insert(id);
     assert_eq!(planned_change(&reports), None, "the replica has caught up since");
 
     reports.groups.get_mut(&id).unwrap().current.remove(&replica);
@@ -152,7 +152,7 @@ fn voter_without_snapshot_space_is_replaced_elsewhere() {
     let spare = NodeId::new(spare.unwrap());
     assert_eq!(planned_change(&reports), Some((vec![spare], vec![replica])));
 
-    reports.nodes.get_mut(&spare).unwrap().without_room.insert(id);
+    reports.nodes.get_mut(&spare).unwrap().no_space_for.insert(id);
     assert_eq!(
         planned_change(&reports),
         None,

@@ -322,7 +322,7 @@ fn planner_handles_ten_thousand_groups() {
     assert!((cpu_time() - begun).as_secs() < 5);
     // Leaderships that were just transferred on request stay in place.
     for report in reports.nodes.values_mut() {
-        report.handed_over = groups.iter().map(|group| GroupId::new(group.group_id)).collect();
+        report.recently_transferred = groups.iter().map(|group| GroupId::new(group.group_id)).collect();
     }
     let held = plan(&shape, &reports, now);
     assert!(
@@ -511,7 +511,7 @@ fn node_without_free_space_gets_no_replica() {
     assert_eq!(chosen(&reports), [NodeId::new(4)]);
     let small = |reports: &mut Reports, node| {
         let report = reports.nodes.get_mut(&NodeId::new(node)).unwrap();
-        report.without_room.insert(group);
+        report.no_space_for.insert(group);
     };
     small(&mut reports, 4);
     assert_eq!(chosen(&reports), [NodeId::new(5)]);

@@ -109,8 +109,8 @@ fn promotion_request_waits_only_while_grant_is_possible() {
         epoch: forced.epoch,
         ..asking.clone()
     };
-    assert_eq!(accept(&late, granted(2, 7).unwrap()), None);
-    assert!(accept(&asking, granted(2, 7).unwrap()).is_some());
+    assert_eq!(accept_grant(&late, granted(2, 7).unwrap()), None);
+    assert!(accept_grant(&asking, granted(2, 7).unwrap()).is_some());
 }
 
 #[test]
@@ -118,8 +118,11 @@ fn epoch_kept_by_mirror_does_not_fence_writer() {
     let drilled = force_promotion(&mirror("eu", None), 8).unwrap();
     let back = follow(&mirror("us", drilled.epoch), "eu").unwrap().unwrap();
     let writer = StreamCopy::default();
-    assert_eq!(hear(&writer, "ap", &copy_state("s", Some(&back)), |_| true), None);
-    assert!(hear(&writer, "us", &copy_state("s", Some(&drilled)), |_| true).is_some());
+    assert_eq!(
+        on_remote_state(&writer, "ap", &copy_state("s", Some(&back)), |_| true),
+        None
+    );
+    assert!(on_remote_state(&writer, "us", &copy_state("s", Some(&drilled)), |_| true).is_some());
 }
 
 #[test]
@@ -128,7 +131,13 @@ fn unclaimed_grant_ends_when_stream_is_written_again() {
         granted: granted(2, 7),
         ..mirror("us", granted(2, 7))
     };
-    assert_eq!(asked(&given, "us", 7, None), HandOver::Granted(granted(2, 7).unwrap()));
+    assert_eq!(
+        on_promotion_request(&given, "us", 7, None),
+        PromotionDecision::Granted(granted(2, 7).unwrap())
+    );
     let forced = force_promotion(&given, 8).unwrap();
-    assert!(matches!(asked(&forced, "us", 7, None), HandOver::Refused(_)));
+    assert!(matches!(
+        on_promotion_request(&forced, "us", 7, None),
+        PromotionDecision::Rejected(_)
+    ));
 }

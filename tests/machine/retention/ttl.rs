@@ -216,7 +216,7 @@ fn messages_expire_at_their_deadline() {
             story.expire();
             story.check();
         }
-        assert!(story.known.iter().all(|known| known.due.is_none()), "seed {seed}");
+        assert!(story.model.iter().all(|known| known.due.is_none()), "seed {seed}");
         assert!(story.replica.store.0.borrow().due.is_empty(), "seed {seed}");
     }
 }

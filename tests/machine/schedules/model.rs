@@ -226,7 +226,7 @@ fn each_message_is_delivered_once_when_due() {
         story.check();
         let repeats = |known: &ModelMessage| known.message.wait.is_some_and(|wait| wait.repeats);
         assert!(
-            story.known.iter().all(|known| known.due.is_none() || repeats(known)),
+            story.model.iter().all(|known| known.due.is_none() || repeats(known)),
             "seed {seed}"
         );
     }

@@ -31,7 +31,7 @@ impl Keys {
     fn free_of(&self, key: u16) -> Option<FreeKey> {
         let state = self.by_key.get(&key).filter(|of_key| of_key.held == 0)?;
         let (first, from) = state.waiting.first_key_value()?;
-        Some((state.again.is_empty(), *from, *first, key))
+        Some((state.retries.is_empty(), *from, *first, key))
     }
 
     /// Adds a run to the index if `is_present` is true, and removes it otherwise.
@@ -49,12 +49,12 @@ impl Keys {
             RunState::Waiting { from } if is_present => {
                 state.waiting.insert(first, from);
                 state.messages += run.count;
-                state.again.extend((!run.is_new()).then_some(first));
+                state.retries.extend((!run.is_new()).then_some(first));
             }
             RunState::Waiting { .. } | RunState::Dead => {
                 state.waiting.remove(&first);
                 state.messages -= run.count;
-                state.again.remove(&first);
+                state.retries.remove(&first);
             }
         }
         if state.held == 0 && state.waiting.is_empty() {
@@ -107,7 +107,7 @@ impl Keys {
 
     /// Returns whether a later message of `key` is waiting for redelivery behind `sequence`.
     pub fn blocks_retry(&self, key: u16, sequence: u64) -> bool {
-        let last = self.by_key.get(&key).and_then(|state| state.again.last());
+        let last = self.by_key.get(&key).and_then(|state| state.retries.last());
         last.is_some_and(|last| *last > sequence)
     }
 

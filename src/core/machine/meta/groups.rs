@@ -60,8 +60,8 @@ impl MetaMachine {
         if found != expected || expected.is_empty() {
             return Err(bad_change(format!(
                 "the group's voters are {}, but should be {}",
-                text(&found),
-                text(&expected)
+                format_replicas(&found),
+                format_replicas(&expected)
             )));
         }
         group.formed = true;
@@ -237,8 +237,8 @@ impl MetaMachine {
         if found != expected {
             return Err(bad_change(format!(
                 "the group's voters are {}, but should be {}",
-                text(&found),
-                text(&expected)
+                format_replicas(&found),
+                format_replicas(&expected)
             )));
         }
         for replica in &mut group.replicas {

@@ -167,7 +167,7 @@ impl MetaMachine {
                 what: format!(
                     "{} is not known to have a majority of up-to-date replicas without {}; wait until its replicas \
                      have caught up",
-                    named(group, &used),
+                    describe_group(group, &used),
                     node.name
                 ),
             });

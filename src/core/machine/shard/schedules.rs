@@ -356,7 +356,7 @@ impl ShardMachine {
                     gone.push(single(sequence));
                     postings.entry((subject, posting)).or_default().push(sequence);
                 }
-                repeating.extend(processed.again);
+                repeating.extend(processed.repeating);
                 left = split(&here, processed.upto).1;
                 left.extend(rest);
                 // Check the budget only after the first batch, so that every entry makes progress.

@@ -11,7 +11,7 @@ use crate::wire::v1::RetentionPolicy;
 
 impl ShardMachine {
     /// Starts a cleanup scan if the stream has interest retention.
-    pub(crate) fn clean_up_if_interest(
+    pub(super) fn clean_up_if_interest(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,

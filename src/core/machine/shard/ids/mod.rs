@@ -38,7 +38,7 @@ struct Fresh {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct IdWindow {
+pub(crate) struct IdWindow {
     index: Index,
     /// Oldest first.
     blocks: VecDeque<Block>,

@@ -27,7 +27,7 @@ impl ShardMachine {
 
     /// Deletes the messages that exceed the limit for each subject of an entry. The entry's postings, which start at
     /// `base`, are not written yet.
-    pub(crate) fn keep_newest(
+    pub(super) fn keep_newest(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
@@ -101,7 +101,7 @@ impl ShardMachine {
     /// Returns the location to store in a posting of this entry, if later messages may replace the posting's last
     /// message. Without it, an entry that replaces messages all over a large shard would have to read one batch per
     /// message.
-    pub(crate) fn location_of_last(&self, base: Sequence, offsets: &[u32], size: u32) -> Option<Location> {
+    pub(super) fn location_of_last(&self, base: Sequence, offsets: &[u32], size: u32) -> Option<Location> {
         let config = &self.config;
         // The stored size of a counter's message is not the size that was sent.
         let is_replaceable = (config.max_per_subject > 0 || config.allow_rollup) && !config.counters;

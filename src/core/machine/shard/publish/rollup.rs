@@ -40,7 +40,7 @@ impl ShardMachine {
 
     /// Finds the messages of earlier entries that an item replaces. Returns the position of the first rollup at which
     /// their number exceeds the limit for one publish.
-    pub(crate) fn find_replaced(
+    pub(super) fn find_replaced(
         &mut self,
         view: &dyn ShardView,
         item: &pb::PublishItem,
@@ -87,7 +87,7 @@ impl ShardMachine {
 
     /// Deletes all messages if the item that is about to be stored contains a whole-shard rollup. Returns the position
     /// of the last such rollup.
-    pub(crate) fn clear_for_rollup(
+    pub(super) fn clear_for_rollup(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
@@ -112,7 +112,7 @@ impl ShardMachine {
     ///
     /// Messages replaced by subject are collected and deleted at the end of the entry, whose postings start at `base`.
     /// `all` is the position of the last whole-shard rollup.
-    pub(crate) fn apply_rollups(
+    pub(super) fn apply_rollups(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
@@ -152,7 +152,7 @@ impl ShardMachine {
     }
 
     /// Deletes the messages that the entry's rollups have replaced.
-    pub(crate) fn remove_replaced(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
+    pub(super) fn remove_replaced(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
         let RollupState { gone, mut located, .. } = std::mem::take(&mut self.written.rollup);
         if gone.is_empty() {
             return Ok(());

@@ -27,14 +27,14 @@ fn is_due(all: u64, before: u64, left: u64) -> bool {
 impl ShardMachine {
     /// Returns whether a batch should be rewritten, size permitting. It was stored with `all` messages. `holes` lists
     /// the deleted ones, of which `new` were just deleted.
-    pub(crate) fn should_erase(&self, base: Sequence, all: u64, holes: &[u32], new: usize) -> bool {
+    pub(super) fn should_erase(&self, base: Sequence, all: u64, holes: &[u32], new: usize) -> bool {
         let left = all.saturating_sub(holes.len() as u64);
         // The batch at the floor will be dropped soon anyway.
         base > self.floor && is_due(all, left + new as u64, left)
     }
 
     /// Rewrites a batch without its deleted messages, unless the batch is too small to be worth it.
-    pub(crate) fn erase(
+    pub(super) fn erase(
         &mut self,
         sink: &mut dyn ShardSink,
         batch: &StoredBatch,

@@ -355,7 +355,7 @@ impl ShardMachine {
     }
 
     /// Returns the batch at `base`, which must have retained messages.
-    pub(crate) fn batch_with(&self, view: &dyn ShardView, base: Sequence) -> Result<StoredBatch, ViewError> {
+    pub(super) fn batch_with(&self, view: &dyn ShardView, base: Sequence) -> Result<StoredBatch, ViewError> {
         if let Some(batch) = self.written.replaced.get(&base) {
             return Ok(batch.clone());
         }

@@ -156,7 +156,7 @@ impl ShardMachine {
     }
 
     /// Returns the next TTL deadline, if TTL expiry is active.
-    pub(crate) fn due_by_ttl(&self) -> Option<TimeUs> {
+    pub(super) fn due_by_ttl(&self) -> Option<TimeUs> {
         if self.config.allow_ttl && !self.config.sealed {
             self.ttls.next_deadline
         } else {
