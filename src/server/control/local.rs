@@ -38,7 +38,7 @@ pub(super) struct LocalNode {
 
 impl LocalNode {
     /// Returns the peer transport for a call to `node`, or `None` if the call must be handled locally.
-    pub fn peers_for(&self, node: NodeId) -> Option<&Arc<Peers>> {
+    pub fn peers_for(&self, node: NodeId) -> Option<&Peers> {
         if node == self.facts.node {
             None
         } else {
@@ -112,20 +112,21 @@ impl LocalNode {
     /// `within`. Returns `None` if the replica is not running or has just started.
     pub fn has_catalog_contact(&self, within: Duration) -> Option<bool> {
         let meta = self.groups.get(GroupId::META)?;
-        if meta.leads() {
-            return Some(meta.leads_quorum(QUORUM_TIMEOUT));
+        if meta.is_leader() {
+            return Some(meta.has_quorum(QUORUM_TIMEOUT));
         }
-        Some(meta.freshness().heard? <= within)
+        Some(meta.freshness().last_contact? <= within)
     }
 
     /// Returns the replicas that the catalog assigns to this node but that can never run here.
     pub fn permanently_failed_replicas(&self) -> Vec<ReplicaId> {
         let own = self.facts.node;
-        let mut found = self.local_replicas_where(|group, replica| self.groups.never_runs(group, replica));
+        let mut found = self.local_replicas_where(|group, replica| self.groups.needs_replacement(group, replica));
         // A replaced catalog replica keeps running until it is notified.
         let meta = self.view.node(own).map(|node| ReplicaId::new(node.meta_replica_id));
-        let is_over =
-            |meta: &ReplicaId| !self.groups.holds(GroupId::META) && self.groups.never_runs(GroupId::META, *meta);
+        let is_over = |meta: &ReplicaId| {
+            !self.groups.is_serving(GroupId::META) && self.groups.needs_replacement(GroupId::META, *meta)
+        };
         found.extend(meta.filter(is_over));
         found
     }

@@ -69,7 +69,7 @@ impl PurgeUpto {
 fn shard_apply_timeout(shards: &[u32], consequence: &str) -> AdminError {
     AdminError::Timeout(format!(
         "the change is committed, but shards {} have not applied it within {} s: {consequence}",
-        some_of(shards.iter().map(u32::to_string), MAX_LISTED_SHARDS),
+        abbreviate_list(shards.iter().map(u32::to_string), MAX_LISTED_SHARDS),
         SHARD_APPLY_TIMEOUT.as_secs()
     ))
 }
@@ -108,7 +108,7 @@ impl StreamAdmin {
     }
 
     fn rejection_error(namespace: &str, name: &str, refusal: MetaRejection) -> AdminError {
-        if matches!(refusal, MetaRefusal::NotFound { .. }) {
+        if matches!(refusal, MetaRejection::NotFound { .. }) {
             return AdminError::NotFound {
                 namespace: namespace.to_owned(),
                 name: name.to_owned(),
@@ -296,7 +296,7 @@ impl StreamAdmin {
         loop {
             let op = pb::meta_command::Op::UpdateStream(update.clone());
             let outcome = self.catalog.propose_meta(request_id.to_owned(), op).await?;
-            let must_wait = matches!(outcome, MetaOutcome::Refused(MetaRefusal::InFlight { .. }));
+            let must_wait = matches!(outcome, MetaOutcome::Rejected(MetaRejection::InFlight { .. }));
             if !must_wait || begun.elapsed() >= SUBJECT_RELEASE_TIMEOUT {
                 return Ok(outcome);
             }

@@ -86,7 +86,7 @@ pub(super) fn outcome_from_pb(result: pb::MetaResult) -> Option<MetaOutcome> {
     })
 }
 
-/// A field of a `MetaRefusal` that can be encoded on the wire.
+/// A field of a `MetaRejection` that can be encoded on the wire.
 trait Field: Sized {
     fn put(&self, out: &mut pb::MetaRefused);
     fn take(from: &mut Fields) -> Option<Self>;
@@ -107,7 +107,7 @@ impl Field for String {
     }
 }
 
-/// All `&'static str` values that can appear in a `MetaRefusal`. They are part of the wire format.
+/// All `&'static str` values that can appear in a `MetaRejection`. They are part of the wire format.
 const STATIC_STRINGS: &[&str] = &[
     "nodes",
     "nodes, removed ones counted,",
@@ -162,10 +162,10 @@ impl Field for Revision {
 
 macro_rules! refusals {
     ($($name:ident { $($field:ident),* })*) => {
-        fn refusal_to_pb(refusal: &MetaRefusal) -> pb::MetaRefused {
+        fn refusal_to_pb(refusal: &MetaRejection) -> pb::MetaRefused {
             let mut out = pb::MetaRefused::default();
             match refusal {
-                $(MetaRefusal::$name { $($field),* } => {
+                $(MetaRejection::$name { $($field),* } => {
                     out.kind = stringify!($name).to_owned();
                     $($field.put(&mut out);)*
                 })*
@@ -173,7 +173,7 @@ macro_rules! refusals {
             out
         }
 
-        fn refusal_from_pb(from: pb::MetaRefused) -> Option<MetaRefusal> {
+        fn refusal_from_pb(from: pb::MetaRefused) -> Option<MetaRejection> {
             let kind = from.kind;
             let mut fields = Fields {
                 texts: from.texts.into_iter(),
@@ -181,7 +181,7 @@ macro_rules! refusals {
             };
             $(if kind == stringify!($name) {
                 $(let $field = Field::take(&mut fields)?;)*
-                return Some(MetaRefusal::$name { $($field),* });
+                return Some(MetaRejection::$name { $($field),* });
             })*
             let _ = &mut fields;
             None

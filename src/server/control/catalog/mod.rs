@@ -213,7 +213,7 @@ impl Catalog {
     /// Returns true if this node leads the catalog with a live quorum. Always true on a standalone node.
     pub fn leads_meta(&self) -> bool {
         let meta = self.local.groups.get(GroupId::META);
-        self.local.peers.is_none() || meta.is_some_and(|meta| meta.leads_quorum(QUORUM_TIMEOUT))
+        self.local.peers.is_none() || meta.is_some_and(|meta| meta.has_quorum(QUORUM_TIMEOUT))
     }
 
     /// Returns true if the local catalog replica knows a leader and has applied its whole log.
@@ -256,7 +256,7 @@ impl Catalog {
         loop {
             let answer = self.enrich_and_propose(command.clone()).await?;
             // The membership changed between validation and commit. Validate again.
-            let is_late = removes && matches!(answer.1, MetaOutcome::Refused(MetaRefusal::StaleEpoch { .. }));
+            let is_late = removes && matches!(answer.1, MetaOutcome::Rejected(MetaRejection::StaleEpoch { .. }));
             if !is_late || again == MAX_REMOVAL_RETRIES {
                 return Ok(answer);
             }

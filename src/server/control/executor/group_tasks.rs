@@ -285,7 +285,7 @@ impl GroupTasks {
                 if busy.contains(&group.id) {
                     continue;
                 }
-                if !group.leads_quorum(QUORUM_TIMEOUT) {
+                if !group.has_quorum(QUORUM_TIMEOUT) {
                     self.consistency.stop_comparing(group.id);
                     continue;
                 }

@@ -108,7 +108,10 @@ impl<'a> Registrar<'a> {
                 return Err(unexpected_response());
             };
             // Retry if another node took the id, or if this node was registered concurrently through another member.
-            if !matches!(refused, MetaRefusal::OtherStore { .. } | MetaRefusal::StoreTaken { .. }) {
+            if !matches!(
+                refused,
+                MetaRejection::OtherStore { .. } | MetaRejection::StoreTaken { .. }
+            ) {
                 return Err(AdminError::Refused(refused));
             }
             refusal = Some(refused);

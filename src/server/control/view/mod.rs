@@ -429,11 +429,11 @@ impl MetaObserver for View {
                             // ones.
                             if let Some(known) = inner.streams.get(&stream.id) {
                                 let shards = |stream: &StreamView| stream.shards.first().map(|place| place.shard);
-                                match shards(known) == shards(&stream) {
-                                    true if !known.removal.is_cancelled() => stream.removal = known.removal.clone(),
-                                    true => {}
+                                if shards(known) != shards(&stream) {
                                     // The previous shards were quarantined.
-                                    false => known.removal.cancel(),
+                                    known.removal.cancel();
+                                } else if !known.removal.is_cancelled() {
+                                    stream.removal = known.removal.clone();
                                 }
                                 if !known.takeover.is_cancelled() {
                                     stream.takeover = known.takeover.clone();
