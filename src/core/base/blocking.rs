@@ -85,7 +85,7 @@ impl<I: Send + 'static, T: Send + 'static> BlockingWorker<I, T> {
     /// Queues an item, waiting for capacity. Returns `false` if the task has stopped reading.
     pub async fn send(&self, item: I) -> bool {
         let Some(queue) = &self.queue else { return false };
-        settled(queue.send(item)).await.is_ok()
+        await_thread(queue.send(item)).await.is_ok()
     }
 
     /// Queues an item without waiting. Returns `false` if the queue is full or the task has stopped reading.
@@ -96,7 +96,7 @@ impl<I: Send + 'static, T: Send + 'static> BlockingWorker<I, T> {
     /// Closes the queue and waits for the result. Returns an error if the task panicked.
     pub async fn finish(mut self) -> Result<T, JoinError> {
         self.queue = None;
-        settled(self.task.take().expect("only `finish` and `drop` take the task")).await
+        await_thread(self.task.take().expect("only `finish` and `drop` take the task")).await
     }
 }
 

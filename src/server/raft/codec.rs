@@ -218,7 +218,7 @@ mod tests {
             installed: Some(id(2, 7, 40)),
         };
         let raw = encode_marker(marker.applied.as_ref(), &marker.membership, marker.installed.as_ref());
-        assert_eq!(Marker::decode(&raw).unwrap(), marker);
+        assert_eq!(AppliedMarker::decode(&raw).unwrap(), marker);
         for vote in [Vote::new(4, 2), Vote::new_committed(5, 2)] {
             assert_eq!(decode_vote(&encode_vote(&vote)).unwrap(), vote);
         }

@@ -60,11 +60,11 @@ impl Group {
     /// vote request may never arrive. Voting for [`NO_REPLICA`] in the next term makes the leader a follower, and a
     /// normal election follows.
     pub(crate) fn abort_stalled_transfer(&self) {
-        let Some((former, at)) = self.transfer.lock().begun else {
+        let Some((former, at)) = self.transfer.lock().started else {
             return;
         };
         if self.metrics().vote != former {
-            self.transfer.lock().begun.take_if(|(vote, _)| *vote == former);
+            self.transfer.lock().started.take_if(|(vote, _)| *vote == former);
         } else if at.elapsed() >= TRANSFER_TIMEOUT {
             let request = VoteRequest {
                 vote: Vote::new(former.leader_id.term + 1, NO_REPLICA),

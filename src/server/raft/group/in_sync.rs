@@ -131,7 +131,7 @@ mod tests {
         };
         assert!(is_current(|_| {}));
         assert!(is_current(|r| r.lag = 50_000), "many small entries");
-        assert!(!is_current(|r| (r.lag, r.lacks.bytes) = (178, 178 * MIB)));
+        assert!(!is_current(|r| (r.lag, r.log_lag.bytes) = (178, 178 * MIB)));
         let under_load = |r: &mut ReplicaReport| {
             r.log_lag = LogLag {
                 bytes: 60 * MIB,
@@ -140,9 +140,12 @@ mod tests {
             }
         };
         assert!(is_current(under_load), "one second behind at full load");
-        assert!(!is_current(|r| r.lacks.time = STUCK * 2), "stalled disk");
-        assert!(!is_current(|r| r.gets_snapshot = true));
-        assert!(!is_current(|r| r.lacks.older = true), "lag of unknown size");
+        assert!(!is_current(|r| r.log_lag.time = STALL_TIMEOUT * 2), "stalled disk");
+        assert!(!is_current(|r| r.is_receiving_snapshot = true));
+        assert!(
+            !is_current(|r| r.log_lag.predates_history = true),
+            "lag of unknown size"
+        );
         assert!(!is_current(|r| r.matched = None));
     }
 }

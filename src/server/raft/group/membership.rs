@@ -14,7 +14,7 @@ use super::in_sync::{ReplicaReport, in_sync_replicas};
 use super::{Group, GroupStatus, leader_hint};
 use crate::base::RetryClass;
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
-use crate::raft::log::purge::{FollowerProgress, PeerProgress};
+use crate::raft::log::purge::{FollowerProgress, LeaderHints, PeerProgress};
 use crate::raft::types::{Mainstem, RaftInstant};
 
 /// Leadership is not transferred to a replica that has been silent for both this many heartbeats and
@@ -201,7 +201,10 @@ impl Group {
                 lag: matched.map_or(last + 1, |m| last.saturating_sub(m)),
                 complete: committed.is_some_and(|id| matched >= Some(id.index)),
                 log_lag: self.log().lag(matched.map(LogIndex::new)),
-                is_receiving_snapshot: !own && self.peers().is_some_and(|peers| peers.sends_snapshot(self.id, replica)),
+                is_receiving_snapshot: !own
+                    && self
+                        .peers()
+                        .is_some_and(|peers| peers.is_sending_snapshot(self.id, replica)),
                 last_ack: if own {
                     Some(Duration::ZERO)
                 } else {
@@ -226,7 +229,7 @@ impl Group {
 
     /// Returns whether this replica is a follower that its leader does not consider in sync.
     pub fn is_behind(&self) -> bool {
-        self.hold.leader_news().is_some_and(|news| news.is_behind) && !self.status().is_leader
+        self.hold.leader_hints().is_some_and(|hints| hints.is_behind) && !self.status().is_leader
     }
 
     /// Returns how up to date this replica's applied state is.
@@ -240,11 +243,11 @@ impl Group {
         let applied = metrics.last_applied.map(|id| id.index);
         let last = metrics.last_log_index;
         // A replica that was offline cannot tell its lag from its own log, so use the leader's hints.
-        let hints = self
-            .hold
-            .leader_news()
-            .filter(|_| !metrics.state.is_leader())
-            .unwrap_or_default();
+        let hints = if metrics.state.is_leader() {
+            LeaderHints::default()
+        } else {
+            self.hold.leader_hints().unwrap_or_default()
+        };
         let is_behind = hints.committed > applied;
         Freshness {
             last_contact,
@@ -253,7 +256,7 @@ impl Group {
                 .max(last)
                 .unwrap_or(0)
                 .saturating_sub(applied.unwrap_or(0)),
-            lag_bytes: self.log().lag(applied.map(LogIndex::new)).bytes + if is_behind { hints.lacks_bytes } else { 0 },
+            lag_bytes: self.log().lag(applied.map(LogIndex::new)).bytes + if is_behind { hints.lag_bytes } else { 0 },
         }
     }
 
@@ -278,8 +281,8 @@ impl Group {
                 let matched = replication.iter().filter(|(id, _)| **id != own);
                 PeerProgress::Behind(matched.map(|(_, m)| m.map_or(0, |m| m.index)).min().unwrap_or(0))
             }
-            Some(_) | None => match self.hold.leader_news() {
-                Some(news) => news.needed_after.map_or(PeerProgress::Unknown, PeerProgress::Behind),
+            Some(_) | None => match self.hold.leader_hints() {
+                Some(hints) => hints.needed_after.map_or(PeerProgress::Unknown, PeerProgress::Behind),
                 // No heartbeat has arrived since startup, so any replica may be behind.
                 None => PeerProgress::Behind(0),
             },
@@ -293,14 +296,14 @@ impl Group {
         let standing = others.map(|other| {
             let standing = FollowerProgress {
                 matched: other.matched.map_or(0, LogIndex::get),
-                lag_bytes: other.lacks.bytes,
+                lag_bytes: other.log_lag.bytes,
                 // A new leader does not know a follower's progress yet, and must not report it as behind.
-                is_behind: !other.keeps_up() && (other.matched.is_some() || other.gets_snapshot),
+                is_behind: !other.keeps_up() && (other.matched.is_some() || other.is_receiving_snapshot),
             };
             (other.replica, standing)
         });
         self.hold
-            .set_standing(report.status.is_leader.then(|| standing.collect()));
+            .set_followers(report.status.is_leader.then(|| standing.collect()));
     }
 
     /// Returns whether this replica is the leader and a quorum has responded within `age`. A single voter is always a
@@ -346,12 +349,15 @@ impl Group {
 
     /// Records that a leadership transfer was requested on this replica.
     pub fn record_transfer_request(&self) {
-        self.transfer.lock().ordered = Some(Instant::now());
+        self.transfer.lock().requested_at = Some(Instant::now());
     }
 
     /// Returns whether a leadership transfer was requested on this replica within the given time.
     pub fn was_transfer_requested(&self, within: Duration) -> bool {
-        self.transfer.lock().ordered.is_some_and(|at| at.elapsed() <= within)
+        self.transfer
+            .lock()
+            .requested_at
+            .is_some_and(|at| at.elapsed() <= within)
     }
 
     pub fn heartbeat_interval(&self) -> Duration {

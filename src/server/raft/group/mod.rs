@@ -4,7 +4,7 @@ pub(super) mod digests;
 pub(super) mod failover;
 pub(super) mod in_sync;
 pub(super) mod membership;
-pub(super) mod rounds;
+mod rounds;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -472,9 +472,10 @@ impl Group {
     /// `free` is the free disk space in bytes, which is shared among the logs of `groups` groups.
     pub async fn purge_durable(&self, durable: LogIndex, free: u64, groups: usize) -> Result<(), ProposeError> {
         // Entries at or below the floor are not retained for other replicas, which get a snapshot instead.
-        let others = match self.is_below_floor() && durable >= self.floor() {
-            true => PeerProgress::None,
-            false => self.peer_progress(),
+        let others = if self.is_below_floor() && durable >= self.floor() {
+            PeerProgress::None
+        } else {
+            self.peer_progress()
         };
         self.hold
             .update(self.log.purge_limit(others, self.keep.within(free, groups)));
@@ -488,7 +489,7 @@ impl Group {
         // that are already purged.
         let last = self.log.last().map_or(0, |last| last.index);
         let upto = self.hold.limit(durable.get()).filter(|upto| *upto <= last);
-        self.hold.note_purge(upto.unwrap_or(0), last);
+        self.hold.record_purge(upto.unwrap_or(0), last);
         match upto {
             Some(upto) => self.raft.trigger().purge_log(upto).await.map_err(stopped),
             None => Ok(()),

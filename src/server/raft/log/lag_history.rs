@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(history.lag(None, t), LogLag::default());
         // Twenty entries of 100 bytes, one every 20 ms, after ten unrecorded entries.
         for i in 0..20u32 {
-            history.note(10 + u64::from(i), 100, t + 20 * i * MS);
+            history.record(10 + u64::from(i), 100, t + 20 * i * MS);
         }
         let now = t + 1_000 * MS;
         assert_eq!(history.lag(Some(29), now), LogLag::default());
@@ -213,15 +213,15 @@ mod tests {
     fn truncated_entries_do_not_count_as_lag() {
         let (mut history, t) = (LagHistory::default(), Instant::now());
         for i in 0..100u32 {
-            history.note(u64::from(i), 10, t + i * MS);
+            history.record(u64::from(i), 10, t + i * MS);
         }
         history.truncate(54);
         assert_eq!(history.lag(Some(54), t + 200 * MS), LogLag::default());
         assert_eq!(history.lag(Some(44), t + 200 * MS).bytes, 100);
-        history.note(55, 10, t + 300 * MS);
+        history.record(55, 10, t + 300 * MS);
         assert_eq!(history.lag(Some(54), t + 300 * MS).bytes, 10);
         history.truncate(0);
-        history.note(1, 10, t + 300 * MS);
+        history.record(1, 10, t + 300 * MS);
         assert_eq!(history.lag(Some(0), t + 300 * MS).bytes, 10);
     }
 
@@ -232,8 +232,8 @@ mod tests {
         let spaced = 15 * MS;
         let count = 200_000u32;
         for i in 0..count {
-            history.note(u64::from(i) + 1, 7, t + i * spaced);
-            assert!(history.marks.len() <= MARKS_MAX);
+            history.record(u64::from(i) + 1, 7, t + i * spaced);
+            assert!(history.samples.len() <= SAMPLES_MAX);
         }
         let now = t + count * spaced;
         let oldest = u32::try_from(history.begins_after).expect("small") + 1;

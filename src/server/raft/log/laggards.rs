@@ -27,15 +27,15 @@ impl Laggards {
     /// Updates the set of replicas that are missing entries due to be purged. Each comes with its total lag in entries.
     pub fn update(&mut self, behind: impl Iterator<Item = (ReplicaId, u64)>, now: Instant) {
         let next = behind.map(|(replica, lag)| {
-            let new_period = |is_given_up| Laggard {
+            let new_period = |is_stalled| Laggard {
                 initial_lag: lag,
                 since: now,
-                is_stalled: is_given_up,
+                is_stalled,
             };
             let laggard = match self.0.get(&replica) {
                 None => new_period(false),
                 Some(known) if now.duration_since(known.since) < PROGRESS_TIMEOUT => *known,
-                Some(known) => new_period(lag >= known.lacked),
+                Some(known) => new_period(lag >= known.initial_lag),
             };
             (replica, laggard)
         });
@@ -45,7 +45,7 @@ impl Laggards {
     /// Returns whether replication to this replica must be aborted, and clears the flag.
     pub fn take_stalled(&mut self, replica: ReplicaId) -> bool {
         let laggard = self.0.get_mut(&replica);
-        laggard.is_some_and(|laggard| std::mem::take(&mut laggard.is_given_up))
+        laggard.is_some_and(|laggard| std::mem::take(&mut laggard.is_stalled))
     }
 }
 
@@ -59,9 +59,9 @@ mod tests {
         let mut laggards = Laggards::default();
         for second in 0..100 {
             let behind = [(gaining, 9_000 - second), (losing, 100 + second)];
-            laggards.note(behind.into_iter(), begun + Duration::from_secs(second));
-            assert!(!laggards.take_given_up(gaining));
-            assert_eq!(laggards.take_given_up(losing), second > 0 && second % 15 == 0);
+            laggards.update(behind.into_iter(), begun + Duration::from_secs(second));
+            assert!(!laggards.take_stalled(gaining));
+            assert_eq!(laggards.take_stalled(losing), second > 0 && second % 15 == 0);
         }
     }
 }

@@ -5,7 +5,7 @@
 //! the tail is always a contiguous range that ends at the last entry.
 
 pub(super) mod lag_history;
-pub(super) mod laggards;
+mod laggards;
 pub(super) mod purge;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,7 +29,6 @@ use super::types::{Entry, LeaderId, LogId, Mainstem, Membership, StoredMembershi
 use crate::model::{GroupId, LogIndex, ReplicaId};
 use crate::storage::{LogDb, StorageError};
 use lag_history::{LagHistory, LogLag};
-use purge;
 use purge::{LogRetention, PeerProgress};
 
 /// Per-group budget for caching entries that are both synced and applied.
@@ -154,8 +153,8 @@ impl GroupLog {
     /// Sets the log's owner and the known members of its group.
     pub fn set_owner(&self, replica: ReplicaId, members: &StoredMembership) {
         let mut tail = self.tail.lock();
-        tail.own = Some(replica.get());
-        tail.others = members.nodes().any(|(id, _)| *id != replica.get());
+        tail.owner = Some(replica.get());
+        tail.has_other_members = members.nodes().any(|(id, _)| *id != replica.get());
     }
 
     /// Returns the id of the last entry, or of the last purged entry if the log is empty.
@@ -188,9 +187,10 @@ impl GroupLog {
     pub fn unsynced_for(&self) -> Duration {
         let tail = self.tail.lock();
         let synced = tail.synced.max(tail.purged.map(|id| id.index));
-        match tail.last.map(|id| id.index) > synced {
-            true => tail.history.lag(synced, Instant::now()).time,
-            false => Duration::ZERO,
+        if tail.last.map(|id| id.index) > synced {
+            tail.history.lag(synced, Instant::now()).time
+        } else {
+            Duration::ZERO
         }
     }
 
@@ -406,9 +406,10 @@ impl RaftLogReader<Mainstem> for GroupLog {
         let truncations = self.tail.lock().truncations;
         let read = self.read_range(start, end, READ_BYTES_MAX);
         let tail = self.tail.lock();
-        match tail.purged.is_some_and(|purged| purged.index >= start) || tail.truncations != truncations {
-            true => Ok(Vec::new()),
-            false => read,
+        if tail.purged.is_some_and(|purged| purged.index >= start) || tail.truncations != truncations {
+            Ok(Vec::new())
+        } else {
+            read
         }
     }
 }
@@ -484,15 +485,15 @@ impl RaftLogStorage<Mainstem> for GroupLog {
                 tail.begins.get_or_insert(index);
                 tail.last = Some(entry.log_id);
                 tail.bytes += weight(&entry);
-                tail.history.note(index, weight(&entry) as u64, now);
+                tail.history.record(index, weight(&entry) as u64, now);
                 if let EntryPayload::Membership(members) = &entry.payload {
-                    tail.others = members.nodes().any(|(id, _)| Some(*id) != tail.own);
+                    tail.has_other_members = members.nodes().any(|(id, _)| Some(*id) != tail.owner);
                 }
                 tail.entries.push_back(entry);
             }
             tail.trim();
-            let leads = tail.last.map(|last| last.leader_id.node_id) == tail.own;
-            has_followers = leads && tail.others;
+            let leads = tail.last.map(|last| last.leader_id.node_id) == tail.owner;
+            has_followers = leads && tail.has_other_members;
         }
         let Some(upto) = records.last().map(|(index, _)| index.get()) else {
             callback.io_completed(Ok(()));
@@ -511,9 +512,10 @@ impl RaftLogStorage<Mainstem> for GroupLog {
         });
         // A leader sends the entries to its followers next. Write in the background so that the local write and the
         // followers' writes overlap.
-        match has_followers {
-            true => self.db.append_queued(self.group, records, done),
-            false => self.db.append(self.group, records, done),
+        if has_followers {
+            self.db.append_queued(self.group, records, done);
+        } else {
+            self.db.append(self.group, records, done);
         }
         Ok(())
     }

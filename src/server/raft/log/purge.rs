@@ -160,7 +160,7 @@ impl PurgeHold {
         let progress = others.and_then(|others| others.get(&follower));
         LeaderHints {
             needed_after: Some(needed_after),
-            lag_bytes: progress.map_or(0, |own| own.lacks_bytes),
+            lag_bytes: progress.map_or(0, |own| own.lag_bytes),
             committed: None,
             is_behind: progress.is_some_and(|own| own.is_behind),
         }
@@ -240,7 +240,7 @@ mod tests {
         let (mut history, mut now) = (LagHistory::default(), Instant::now());
         for index in 1..=entries {
             now += apart;
-            history.note(index, MIB, now);
+            history.record(index, MIB, now);
         }
         (history, now)
     }
@@ -251,13 +251,13 @@ mod tests {
         let slow = Duration::from_secs(1);
         let (history, now) = log(200, slow);
         let upto = |others| limit(others, keep, &history, now);
-        assert_eq!(upto(Others::None), None);
+        assert_eq!(upto(PeerProgress::None), None);
         assert_eq!(
-            upto(Others::Behind(200)),
+            upto(PeerProgress::Behind(200)),
             Some(200),
             "nothing is retained when all replicas are up to date"
         );
-        assert_eq!(upto(Others::Behind(40)), Some(40));
+        assert_eq!(upto(PeerProgress::Behind(40)), Some(40));
         let unreported = upto(PeerProgress::Unknown).expect("there are others");
         assert!(
             (190..=196).contains(&unreported),
@@ -273,7 +273,7 @@ mod tests {
     fn burst_limit_covers_short_outage_under_load() {
         let keep = LogRetention::default();
         let (history, now) = log(1_000, Duration::from_millis(12));
-        assert_eq!(limit(Others::Behind(40), keep, &history, now), Some(40));
+        assert_eq!(limit(PeerProgress::Behind(40), keep, &history, now), Some(40));
         let (history, now) = log(10_000, Duration::from_millis(1));
         let kept = 10_000 - limit(PeerProgress::Behind(40), keep, &history, now).expect("there are others");
         assert!((2_048..=2_400).contains(&kept), "{kept} MiB are kept");
@@ -288,7 +288,7 @@ mod tests {
         let full = keep.within(0, 10);
         let (history, now) = log(100, Duration::from_secs(1));
         assert!(
-            limit(Others::Behind(40), full, &history, now) >= Some(100),
+            limit(PeerProgress::Behind(40), full, &history, now) >= Some(100),
             "nothing is retained on a full disk"
         );
     }
@@ -297,9 +297,9 @@ mod tests {
     fn hints_report_the_slowest_follower() {
         let hold = PurgeHold::default();
         let id = ReplicaId::new;
-        let news = |id| {
-            let news = hold.news_for(id);
-            (news.needed_after, news.lacks_bytes, news.is_behind)
+        let hints = |id| {
+            let hints = hold.hints_for(id);
+            (hints.needed_after, hints.lag_bytes, hints.is_behind)
         };
         let standing = |matched, lacks_bytes| FollowerProgress {
             matched,
@@ -308,16 +308,16 @@ mod tests {
         };
         let unknown = (Some(0), 0, false);
         assert_eq!(
-            news(id(2)),
+            hints(id(2)),
             unknown,
             "a new leader does not know which replicas are behind"
         );
         let others = [(id(2), standing(90, 0)), (id(3), standing(40, 7 * MIB))];
-        hold.set_standing(Some(others.into()));
-        assert_eq!(news(id(2)), (Some(40), 0, false));
-        assert_eq!(news(id(3)), (Some(40), 7 * MIB, true));
-        hold.set_standing(None);
-        assert_eq!(news(id(2)), unknown);
+        hold.set_followers(Some(others.into()));
+        assert_eq!(hints(id(2)), (Some(40), 0, false));
+        assert_eq!(hints(id(3)), (Some(40), 7 * MIB, true));
+        hold.set_followers(None);
+        assert_eq!(hints(id(2)), unknown);
     }
 
     #[test]

@@ -53,14 +53,14 @@ pub async fn watch_disk_stall(groups: Arc<Groups>, token: CancellationToken) {
             || led.iter().any(|group| group.log().unsynced_for() >= STALL_TIMEOUT);
         // Require two consecutive checks, because a process that was paused has not synced anything either.
         stalled_checks = if is_stalled { stalled_checks + 1 } else { 0 };
-        groups.is_stuck.store(stalled_checks >= 2, Ordering::Relaxed);
+        groups.is_disk_stalled.store(stalled_checks >= 2, Ordering::Relaxed);
         if stalled_checks < 2 {
             continue;
         }
         if stalled_checks >= STALLED_CHECKS_MAX && groups.peers().is_some() {
             return tracing::error!("the disk has not completed an fsync for an hour; shutting down the node");
         }
-        led.retain(|group| group.leads() && group.members().voters.len() > 1);
+        led.retain(|group| group.is_leader() && group.members().voters.len() > 1);
         let transfers = led.iter().map(|group| async move {
             match group.step_down(TRANSFER_TIMEOUT).await {
                 Ok(()) => tracing::warn!(group = %group.id, "the disk has not completed an fsync for {STALL_TIMEOUT:?}; transferred leadership to another node"),

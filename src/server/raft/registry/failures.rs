@@ -67,14 +67,16 @@ impl Failures {
         let mut records = self.0.lock();
         let before = records
             .get(&group)
-            .filter(|before| before.end.replica == failure.replica && failure.uptime < FAILURE_RESET_INTERVAL);
-        let times = before.map_or(0, |before| before.times) + 1;
+            .filter(|before| before.failure.replica == failure.replica && failure.uptime < FAILURE_RESET_INTERVAL);
+        let times = before.map_or(0, |before| before.count) + 1;
         let at = Instant::now();
         let mut ran_until = at;
         // A replica that failed to start keeps the last run time and voter status of its previous failure.
-        if let Some(before) = before.filter(|_| failure.uptime.is_zero()) {
+        if let Some(before) = before
+            && failure.uptime.is_zero()
+        {
             ran_until = before.ran_until;
-            failure.only_voter |= before.end.alone;
+            failure.only_voter |= before.failure.only_voter;
         }
         records.insert(
             group,
@@ -101,19 +103,19 @@ impl Failures {
 
     fn check(&self, group: GroupId, replica: ReplicaId, predicate: impl FnOnce(&FailureRecord) -> bool) -> bool {
         let known = self.0.lock();
-        let known = known.get(&group).filter(|known| known.end.replica == replica);
+        let known = known.get(&group).filter(|known| known.failure.replica == replica);
         known.is_some_and(predicate)
     }
 
     /// Returns whether the replica is damaged and must not be restarted.
     pub fn is_damaged(&self, group: GroupId, replica: ReplicaId) -> bool {
-        self.check(group, replica, |known| known.end.damaged)
+        self.check(group, replica, |known| known.failure.damaged)
     }
 
     /// Returns whether the replica needs replacing and has been down for at least [`REPORT_DELAY`].
     pub fn should_replace(&self, group: GroupId, replica: ReplicaId) -> bool {
         self.check(group, replica, |known| {
-            known.is_bad() && known.ran_until.elapsed() >= REPORT_DELAY
+            known.needs_replacement() && known.ran_until.elapsed() >= REPORT_DELAY
         })
     }
 }
@@ -137,55 +139,62 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn failing_replica_restarts_with_backoff_until_replaced() {
         let failures = Failures::default();
-        assert!(ends.may_start(GROUP));
+        assert!(failures.may_start(GROUP));
         for pause in RESTART_DELAYS {
-            failures.note(GROUP, failure(Duration::from_secs(1)));
+            failures.record(GROUP, failure(Duration::from_secs(1)));
             tokio::time::advance(pause - Duration::from_millis(1)).await;
-            assert!(!ends.may_start(GROUP), "restarted before the delay of {pause:?}");
+            assert!(!failures.may_start(GROUP), "restarted before the delay of {pause:?}");
             tokio::time::advance(Duration::from_millis(1)).await;
-            assert!(ends.may_start(GROUP) && !ends.is_over(GROUP, REPLICA));
+            assert!(failures.may_start(GROUP) && !failures.should_replace(GROUP, REPLICA));
         }
-        failures.note(GROUP, failure(Duration::from_secs(1)));
-        assert!(!ends.is_over(GROUP, REPLICA), "reported before the report delay");
+        failures.record(GROUP, failure(Duration::from_secs(1)));
+        assert!(
+            !failures.should_replace(GROUP, REPLICA),
+            "reported before the report delay"
+        );
         tokio::time::advance(REPORT_DELAY).await;
-        assert!(ends.is_over(GROUP, REPLICA) && !ends.may_start(GROUP));
+        assert!(failures.should_replace(GROUP, REPLICA) && !failures.may_start(GROUP));
         for _ in 0..9 {
             tokio::time::advance(FINAL_RESTART_DELAY).await;
-            assert!(ends.may_start(GROUP) && !ends.is_damaged(GROUP, REPLICA));
-            failures.note(GROUP, failure(Duration::ZERO));
+            assert!(failures.may_start(GROUP) && !failures.is_damaged(GROUP, REPLICA));
+            failures.record(GROUP, failure(Duration::ZERO));
             assert!(
-                ends.is_over(GROUP, REPLICA),
+                failures.should_replace(GROUP, REPLICA),
                 "a failed start must not reset the report delay"
             );
         }
         // A replacement replica starts with no failures.
-        assert!(!ends.is_over(GROUP, ReplicaId::new(72)));
+        assert!(!failures.should_replace(GROUP, ReplicaId::new(72)));
         failures.forget(GROUP);
-        assert!(ends.may_start(GROUP) && !ends.is_over(GROUP, REPLICA));
+        assert!(failures.may_start(GROUP) && !failures.should_replace(GROUP, REPLICA));
     }
 
     #[tokio::test(start_paused = true)]
     async fn long_uptime_resets_count_and_only_voter_is_kept() {
         let failures = Failures::default();
         for _ in 0..9 {
-            failures.note(GROUP, failure(FAILURE_RESET_INTERVAL));
+            failures.record(GROUP, failure(FAILURE_RESET_INTERVAL));
         }
         tokio::time::advance(RESTART_DELAYS[0]).await;
-        assert!(ends.may_start(GROUP));
+        assert!(failures.may_start(GROUP));
         let alone = Failure {
             only_voter: true,
             ..failure(Duration::from_secs(1))
         };
-        failures.note(GROUP, alone);
+        failures.record(GROUP, alone);
         for _ in 0..9 {
             // A replica that fails to start cannot tell whether it is the only voter.
-            failures.note(GROUP, failure(Duration::ZERO));
+            failures.record(GROUP, failure(Duration::ZERO));
         }
         tokio::time::advance(FINAL_RESTART_DELAY).await;
-        assert!(!ends.is_over(GROUP, REPLICA) && ends.may_start(GROUP));
+        assert!(!failures.should_replace(GROUP, REPLICA) && failures.may_start(GROUP));
         // A damaged replica is never restarted, even if it is the only voter.
-        failures.note(GROUP, Failure { damaged: true, ..alone });
+        failures.record(GROUP, Failure { damaged: true, ..alone });
         tokio::time::advance(FAILURE_RESET_INTERVAL).await;
-        assert!(ends.is_over(GROUP, REPLICA) && ends.is_damaged(GROUP, REPLICA) && !ends.may_start(GROUP));
+        assert!(
+            failures.should_replace(GROUP, REPLICA)
+                && failures.is_damaged(GROUP, REPLICA)
+                && !failures.may_start(GROUP)
+        );
     }
 }

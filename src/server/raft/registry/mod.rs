@@ -1,9 +1,9 @@
 //! [`Groups`], the registry that starts, stops and maintains the replicas on this node.
 
-pub(super) mod bootstrap;
+mod bootstrap;
 pub(super) mod disk_stall;
-pub(super) mod failures;
-pub(super) mod gauges;
+mod failures;
+mod gauges;
 pub(super) mod watcher;
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use super::log::purge::{LeaderHints, LogRetention};
 use super::shard::{RecentBudget, ShardDirectory};
 use super::state_machine::catalog::{CatalogPublisher, MetaObserver};
 use super::state_machine::{GroupContext, GroupMap, GroupStateMachine};
-use super::transport::{Peers, RaftHandle, Replicas, SnapshotProgress};
+use super::transport::{Peers, RaftHandle, ReplicaError, Replicas, SnapshotProgress};
 use crate::base::Tasks;
 use crate::base::blocking::run_blocking;
 use crate::machine::ShardMachine;
@@ -31,7 +31,6 @@ use crate::storage::{Done, LogDb, LogMeta, StateDb, StorageError, Store};
 use bootstrap::bootstrap_after_timeout;
 use failures::{Failure, Failures};
 use gauges::GroupMetrics;
-use watcher;
 use watcher::GroupEvent;
 
 /// How often idle shards release the memory of their recent batches.
@@ -242,13 +241,31 @@ impl Groups {
         }
     }
 
+    /// Stops a replica whose state differs from the majority of its group. The replica is not restarted while the node
+    /// runs; the planner replaces it.
+    pub fn stop_diverged(&self, group: &Group) {
+        let end = Failure {
+            replica: group.replica,
+            // Resets the count of earlier failures.
+            uptime: Duration::MAX,
+            damaged: true,
+            only_voter: false,
+        };
+        self.failures.record(group.id, end);
+        group.mark_diverged();
+        self.wake_readers(group.id);
+        let group = group.clone();
+        self.tasks
+            .spawn(format!("give-up-{}", group.id), async move { group.shutdown().await });
+    }
+
     /// Stops a replica that was removed from its group and deletes its data, so that the node can host a new replica of
     /// the group. If the node crashes midway, the remaining data stays quarantined and the next call deletes it.
     pub async fn delete_replica(&self, id: GroupId) -> Result<(), StorageError> {
         let _changing = self.changing.lock().await;
         self.unregister(id).await?;
         for shard in self.directory().all() {
-            self.directory().abandon(shard.shard, id);
+            self.directory().detach(shard.shard, id);
         }
         // Quarantine the log first. A purged log without the matching state would be reported as damaged.
         if !self.log.meta(id)?.quarantined {
@@ -263,7 +280,7 @@ impl Groups {
                 !ShardMachine::target_in(record).is_some_and(|candidate| local_groups.contains(&candidate))
             };
             for (shard, ..) in state.shards()?.iter().filter(|(_, owner, _)| *owner == id) {
-                let _applying = directory.applying(*shard);
+                let _applying = directory.lock(*shard);
                 state.drop_shard_of(id, *shard, should_drop)?;
             }
             state.drop_group(id)
@@ -280,10 +297,10 @@ impl Groups {
     pub async fn drop_sealed(&self, id: GroupId, shard: ShardId) -> Result<(), StorageError> {
         let _changing = self.changing.lock().await;
         self.unregister(id).await?;
-        self.directory().abandon(shard, id);
+        self.directory().detach(shard, id);
         let (state, directory) = (self.context.state.clone(), self.directory().clone());
         let dropped = run_blocking(move || {
-            let applying = directory.applying(shard);
+            let applying = directory.lock(shard);
             state.drop_shard_of(id, shard, |record| ShardMachine::target_in(record).is_some())?;
             drop(applying);
             state.flush()
@@ -372,14 +389,15 @@ impl Groups {
         let Some(group) = group else { return Ok(false) };
         let has_stopped_writing = self.shut_down(&group).await;
         if !has_stopped_writing {
-            group.set_stuck_at_end();
+            group.mark_shutdown_stalled();
             self.groups.write().insert(id, group);
         }
         // Wake the readers of its shards so that they move to another replica.
         self.wake_readers(id);
-        match has_stopped_writing {
-            true => Ok(true),
-            false => Err(StorageError::Busy(id)),
+        if has_stopped_writing {
+            Ok(true)
+        } else {
+            Err(StorageError::Busy(id))
         }
     }
 
@@ -444,7 +462,7 @@ impl Groups {
         let all = self.directory().all();
         all.iter()
             .filter(|shard| shard.group() == id)
-            .for_each(|shard| shard.nudge());
+            .for_each(|shard| shard.wake_readers());
     }
 
     pub fn all(&self) -> Vec<Group> {
@@ -555,26 +573,27 @@ impl Groups {
 }
 
 impl Replicas for Groups {
-    fn on_heartbeat(&self, group: GroupId, news: LeaderHints) {
+    fn on_heartbeat(&self, group: GroupId, hints: LeaderHints) {
         if let Some(group) = self.groups.read().get(&group) {
-            *group.heard.lock() = Some(Instant::now());
-            group.hold.set_leader_news(news);
+            *group.last_heartbeat.lock() = Some(Instant::now());
+            group.hold.set_leader_hints(hints);
         }
     }
 
-    fn find(&self, group: GroupId, replica: ReplicaId) -> Result<RaftHandle, String> {
+    fn find(&self, group: GroupId, replica: ReplicaId) -> Result<RaftHandle, ReplicaError> {
         match self.get(group) {
             Some(found) if found.replica == replica => Ok(found.raft().clone()),
-            Some(found) => Err(format!(
-                "this node hosts replica {} of {group}, not {replica}",
-                found.replica
-            )),
-            None => Err(format!("this node hosts no replica of {group}")),
+            Some(found) => Err(ReplicaError::WrongReplica {
+                group,
+                hosted: found.replica,
+                requested: replica,
+            }),
+            None => Err(ReplicaError::NotHosted(group)),
         }
     }
 
     fn rejects_append(&self, group: GroupId, from: u64) -> bool {
-        self.get(group).is_some_and(|found| found.refuses(from))
+        self.get(group).is_some_and(|found| found.rejects_append(from))
     }
 }
 

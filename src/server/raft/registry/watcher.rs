@@ -65,7 +65,7 @@ pub(crate) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
             if let (Some(leader), Some(groups)) = (leader, groups.upgrade())
                 && let Some(peers) = groups.peers()
             {
-                peers.keep_up_with(leader);
+                peers.keep_connected(leader);
             }
             if leader.is_some() && had_leader {
                 changes.increment(1);
@@ -101,8 +101,8 @@ pub(crate) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
             if let Some(groups) = groups.upgrade() {
                 let (uptime, now) = (begun.elapsed(), Instant::now());
                 let since = now.checked_sub(uptime.min(DAMAGE_WINDOW)).unwrap_or(now);
-                groups.has_ended(&group, uptime, since);
-                groups.nudge(id);
+                groups.on_stopped(&group, uptime, since);
+                groups.wake_readers(id);
             }
             notify(GroupEvent::Stopped { group: id, replica });
             return;

@@ -24,7 +24,7 @@ pub struct InFlightGuard(Arc<InFlightPublishes>);
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.0.send_if_modified(|counted| {
-            counted.ended += 1;
+            counted.finished += 1;
             false
         });
     }
@@ -33,25 +33,25 @@ impl Drop for InFlightGuard {
 impl InFlightPublishes {
     /// Registers a publish that has just been proposed.
     pub fn begin(self: &Arc<Self>) -> InFlightGuard {
-        self.0.send_modify(|counted| counted.begun += 1);
+        self.0.send_modify(|counted| counted.started += 1);
         InFlightGuard(self.clone())
     }
 
     /// Returns the total number of publishes proposed so far.
     pub fn started(&self) -> u64 {
-        self.0.borrow().begun
+        self.0.borrow().started
     }
 
     /// Returns whether any publish after the first `known` is still in flight. Publishes finish in order.
     pub fn has_after(&self, known: u64) -> bool {
         let counted = *self.0.borrow();
-        counted.begun > known.max(counted.ended)
+        counted.started > known.max(counted.finished)
     }
 
     /// Waits until more than `known` publishes have been proposed.
     pub async fn wait_after(&self, known: u64) {
         // Cannot fail, because `self` owns the sender.
-        let _ = self.0.subscribe().wait_for(|counted| counted.begun > known).await;
+        let _ = self.0.subscribe().wait_for(|counted| counted.started > known).await;
     }
 }
 
@@ -64,14 +64,14 @@ mod tests {
     #[tokio::test]
     async fn publish_is_in_flight_until_guard_drops() {
         let in_flight = Arc::new(InFlightPublishes::default());
-        assert!(!coming.has_after(0) && coming.after(0).now_or_never().is_none());
+        assert!(!in_flight.has_after(0) && in_flight.wait_after(0).now_or_never().is_none());
         let (first, second) = (in_flight.begin(), in_flight.begin());
-        assert!(coming.has_after(0) && coming.has_after(1) && !coming.has_after(2));
-        in_flight.after(1).await;
+        assert!(in_flight.has_after(0) && in_flight.has_after(1) && !in_flight.has_after(2));
+        in_flight.wait_after(1).await;
         drop(first);
-        assert!(coming.has_after(1));
+        assert!(in_flight.has_after(1));
         drop(second);
-        assert!(!coming.has_after(0));
-        assert_eq!(coming.begun(), 2);
+        assert!(!in_flight.has_after(0));
+        assert_eq!(in_flight.started(), 2);
     }
 }

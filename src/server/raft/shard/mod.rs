@@ -2,7 +2,7 @@
 //!
 //! Only the state machine writes to this view.
 
-pub(super) mod consumer_statuses;
+mod consumer_statuses;
 pub(super) mod in_flight;
 pub(super) mod subscriptions;
 
@@ -467,11 +467,11 @@ impl ShardDirectory {
         positions: Positions,
     ) -> Arc<ShardHandle> {
         if let Some(handle) = self.get(shard) {
-            handle.hand_over(group, target);
+            handle.set_owner(group, target);
             return handle;
         }
         let handle = ShardHandle::new(shard, group, budget.clone());
-        handle.hand_over(group, target);
+        handle.set_owner(group, target);
         handle.publish(positions);
         self.shards.write().insert(shard, handle.clone());
         handle
@@ -509,7 +509,7 @@ impl ShardDirectory {
     fn detach_if(&self, shard: ShardId, is_owner: impl FnOnce(GroupId) -> bool) {
         if let Some(handle) = self.get(shard).filter(|handle| is_owner(handle.group())) {
             self.remove(shard);
-            handle.abandon();
+            handle.detach();
         }
     }
 }
@@ -575,16 +575,16 @@ mod tests {
         assert_eq!((first.group(), first.came_from(a)), (b, true));
         first.push_recent(batch(1, 10, 100));
         // Only the owning group can detach the shard.
-        directory.abandon(shard, a);
+        directory.detach(shard, a);
         assert!(directory.get(shard).is_some());
-        directory.abandon(shard, b);
+        directory.detach(shard, b);
         assert!(directory.get(shard).is_none());
         let second = show(b);
-        second.leave_to(a);
-        assert_eq!((second.target(), second.went_on_from(b)), (Some(a), Some(a)));
+        second.mark_sealed(a);
+        assert_eq!((second.target(), second.moved_to(b)), (Some(a), Some(a)));
         assert!(Arc::ptr_eq(&second, &show(a)));
         assert_eq!(
-            (second.group(), second.went_on_from(a), second.went_on_from(b)),
+            (second.group(), second.moved_to(a), second.moved_to(b)),
             (a, None, Some(a))
         );
         assert!(Arc::ptr_eq(
@@ -595,11 +595,11 @@ mod tests {
         assert!(first.group() != a && first.group() != b && !first.came_from(b));
         assert_eq!(budget.used(), 0);
         // A shard that is being installed from a snapshot is hidden, but its owner is known.
-        directory.begin_arrival(shard, b);
+        directory.begin_install(shard, b);
         assert!(directory.get(shard).is_none());
-        assert_eq!((directory.owner(shard), second.group()), (Some(b), NOWHERE));
+        assert_eq!((directory.owner(shard), second.group()), (Some(b), NO_GROUP));
         show(b);
-        directory.end_arrivals(b);
+        directory.end_install(b);
         assert_eq!(directory.owner(shard), Some(b));
     }
 }

@@ -72,11 +72,12 @@ impl CatalogPublisher {
             return;
         }
         published.index = at;
-        match std::mem::take(&mut published.behind) {
+        if std::mem::take(&mut published.behind) {
             // This is the first entry that the observer has not seen. The replica may have skipped changes to get here,
             // so send the whole catalog.
-            true => self.observer.changed(&whole_catalog(meta)),
-            false => self.observer.changed(changes),
+            self.observer.changed(&whole_catalog(meta));
+        } else {
+            self.observer.changed(changes);
         }
     }
 }
@@ -142,9 +143,15 @@ pub(crate) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChan
     }
     // Creating a copy may have quarantined an existing stream, which keeps the old shards. Publish it in the same batch
     // so that those shards never appear orphaned.
-    let aside = stream.copy.as_ref().and_then(|copy| StreamId::parse(&copy.aside_id));
-    let aside = aside.filter(|_| matches!(outcome, MetaOutcome::StreamCreated(_)));
-    out.extend(aside.and_then(|id| meta.stream(id)).cloned().map(MetaChange::Stream));
+    if matches!(outcome, MetaOutcome::StreamCreated(_)) {
+        let quarantined = stream.copy.as_ref().and_then(|copy| StreamId::parse(&copy.aside_id));
+        out.extend(
+            quarantined
+                .and_then(|id| meta.stream(id))
+                .cloned()
+                .map(MetaChange::Stream),
+        );
+    }
     // A cached outcome of a retried request holds an old version of the stream, so look up the current one.
     if let Some(id) = StreamId::parse(&stream.stream_id) {
         out.push(match meta.stream(id) {

@@ -7,7 +7,7 @@
 mod builder;
 pub(super) mod catalog;
 pub(super) mod load;
-pub(super) mod recording;
+mod recording;
 pub(super) mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,6 @@ use crate::model::{GroupId, LogIndex, ShardId, Term};
 use crate::storage::{StateBatch, StateDb, StorageError};
 use crate::wire::internal as pb;
 use catalog::{CatalogPublisher, changes};
-use load;
 use recording::{EntryChanges, RecordingSink, shard_of};
 use snapshot::{Content, GroupSnapshot, PinnedView};
 
@@ -133,7 +132,7 @@ impl GroupStateMachine {
         let machine = load::machine(group, state, &context.directory)?;
         let (stop, ended) = (context.token.child_token(), CancellationToken::new());
         if let Some(meta) = machine.meta() {
-            context.catalog.show(meta, applied.map_or(0, |id| id.index));
+            context.catalog.publish_all(meta, applied.map_or(0, |id| id.index));
         }
         // openraft requires a snapshot if the log has been purged. At startup, everything in `state/` is durable.
         let reported = reported(applied, marker.installed, &log);
@@ -160,7 +159,7 @@ impl GroupStateMachine {
         };
         opened.publish_all()?;
         // Clean up after a snapshot installation that was interrupted before it changed anything.
-        opened.context.directory.end_arrivals(group);
+        opened.context.directory.end_install(group);
         Ok(opened)
     }
 
@@ -212,14 +211,16 @@ impl GroupStateMachine {
         let before = std::mem::replace(&mut self.machine, loaded);
         for shard in before.shards().map(ShardMachine::shard) {
             if self.machine.shard(shard).is_none() {
-                let _applying = self.context.directory.applying(shard);
+                let _applying = self.context.directory.lock(shard);
                 self.retire(shard);
             }
         }
         self.publish_all()?;
-        self.context.directory.end_arrivals(self.group);
+        self.context.directory.end_install(self.group);
         if let Some(meta) = self.machine.meta() {
-            self.context.catalog.show(meta, self.applied.map_or(0, |id| id.index));
+            self.context
+                .catalog
+                .publish_all(meta, self.applied.map_or(0, |id| id.index));
         }
         Ok(())
     }
@@ -229,7 +230,7 @@ impl GroupStateMachine {
         let term = self.applied.map_or(Term::new(0), |a| Term::new(a.leader_id.term));
         for machine in self.machine.shards() {
             let shard = machine.shard();
-            let _applying = self.context.directory.applying(shard);
+            let _applying = self.context.directory.lock(shard);
             // Another group's replica may have adopted it since it was loaded.
             if self.context.state.owner_of(shard).map_err(io_error)? != Some(self.group) {
                 continue;
@@ -240,7 +241,7 @@ impl GroupStateMachine {
             handle.publish_epochs(machine.epochs());
             handle.publish_all_consumers(machine);
             handle.publish(at);
-            handle.publish_gathered(machine);
+            handle.publish_source_positions(machine);
         }
         Ok(())
     }
@@ -299,7 +300,7 @@ impl GroupStateMachine {
     fn apply_command(&mut self, id: &LogId, command: &pb::GroupCommand, mut batch: StateBatch) -> io::Result<Applied> {
         let shard = command.op.as_ref().and_then(shard_of);
         let directory = self.context.directory.clone();
-        let _applying = shard.map(|shard| directory.applying(shard));
+        let _applying = shard.map(|shard| directory.lock(shard));
         if let Some(shard) = shard {
             self.check_ownership(id, shard)?;
         }
@@ -309,7 +310,7 @@ impl GroupStateMachine {
         if matches!(applied, Applied::Command(GroupOutcome::Sealed { .. })) {
             self.context.seals.notify_waiters();
         }
-        self.digests.note(id.index, &applied);
+        self.digests.record(id.index, &applied);
         Ok(applied)
     }
 
@@ -361,7 +362,7 @@ impl GroupStateMachine {
                         // A sealed shard no longer changes in this group, and another group may already own its handle.
                         let handle = self.context.directory.get(shard);
                         if let Some(handle) = handle.filter(|handle| handle.group() == self.group) {
-                            handle.leave_to(GroupId::new(seal.to_group));
+                            handle.mark_sealed(GroupId::new(seal.to_group));
                         }
                         return;
                     }
@@ -375,18 +376,21 @@ impl GroupStateMachine {
                         handle.push_recent(batch);
                     }
                     handle.publish_epochs(machine.epochs());
-                    match entry_changes.is_adopted {
-                        true => handle.publish_all_consumers(machine),
-                        false => handle.publish_consumers(machine, &entry_changes.consumers),
+                    if entry_changes.is_adopted {
+                        handle.publish_all_consumers(machine);
+                    } else {
+                        handle.publish_consumers(machine, &entry_changes.consumers);
                     }
                     handle.publish(at);
-                    handle.publish_gathered(machine);
+                    handle.publish_source_positions(machine);
                 }
             }
         }
-        if let Some(meta) = self.machine.meta().filter(|_| !entry_changes.meta.is_empty()) {
+        if let Some(meta) = self.machine.meta()
+            && !entry_changes.meta.is_empty()
+        {
             let at = self.applied.map_or(0, |id| id.index);
-            self.context.catalog.changed(meta, at, &entry_changes.meta);
+            self.context.catalog.publish_changes(meta, at, &entry_changes.meta);
         }
     }
 
@@ -558,8 +562,8 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
         let sealed: BTreeSet<ShardId> = sealed.map(ShardMachine::shard).collect();
         // From here on, no other local replica changes these shards.
         for shard in staged.shard_ids() {
-            let _applying = self.context.directory.applying(shard);
-            self.context.directory.begin_arrival(shard, self.group);
+            let _applying = self.context.directory.lock(shard);
+            self.context.directory.begin_install(shard, self.group);
         }
         let (state, marker) = (self.context.state.clone(), self.marker());
         let switch = run_blocking(move || state.install_group(staged, &sealed, index, &marker));

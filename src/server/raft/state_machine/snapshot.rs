@@ -14,7 +14,9 @@ use crate::machine::ShardMachine;
 use crate::model::{GroupId, ShardId};
 use crate::raft::codec::AppliedMarker;
 use crate::raft::shard::ShardDirectory;
-use crate::storage::{ExportRange, Exported, ExportedShards, GroupView, Piece, StagedGroup, StateDb, StorageError};
+use crate::storage::{
+    ExportRange, Exported, ExportedShards, GroupView, Piece, StageError, StagedGroup, StateDb, StorageError,
+};
 
 /// Capacity of the queue between the chunk reader and the sender or writer.
 const CHUNK_QUEUE_LEN: usize = 4;
@@ -102,7 +104,7 @@ impl PinnedView {
     pub async fn new(state: &StateDb, directory: &ShardDirectory, group: GroupId) -> io::Result<Option<Self>> {
         let (taken_tx, taken_rx) = oneshot::channel();
         let db = state.clone();
-        let worker = BlockingWorker::spawn(1, move |mut requests: mpsc::Receiver<Order>| {
+        let worker = BlockingWorker::spawn(1, move |mut requests: mpsc::Receiver<ViewRequest>| {
             db.view_group(group, |view| {
                 let sealed = view.find_shards(ShardMachine::move_in)?;
                 // If the caller has been cancelled, the request channel is closed and the loop ends.
@@ -116,7 +118,8 @@ impl PinnedView {
                 Ok(())
             })
         });
-        let may_leave = |(shard, move_id): &(ShardId, u64)| !directory.get(*shard).is_some_and(|at| at.stays(*move_id));
+        let may_leave =
+            |(shard, move_id): &(ShardId, u64)| !directory.get(*shard).is_some_and(|at| at.is_move_aborted(*move_id));
         match await_thread(taken_rx).await {
             Ok(Some((raw, shards, sealed))) => Ok(Some(Self {
                 group,
@@ -129,17 +132,6 @@ impl PinnedView {
             Ok(None) => Ok(None),
             Err(_) => Err(failure(worker.finish().await)),
         }
-    }
-
-    /// Returns the reason why the view must not be sent yet, if it contains a sealed shard.
-    ///
-    /// The receiving node may already have adopted and changed that shard in its new group. The shard never needs to be
-    /// sent, because every node already has the data that the adoption needs.
-    pub fn blocked_reason(&self) -> Option<String> {
-        let shard = self.sealed?;
-        Some(format!(
-            "{shard} is moving to another group; the snapshot will be retried after the move"
-        ))
     }
 
     /// Completes when this node is about to run out of disk space. Neither log purges nor trims free space during a
@@ -162,9 +154,9 @@ impl PinnedView {
 
     /// Streams the given key ranges, which must be sorted and disjoint. If the channel closes before
     /// [`ExportItem::End`], the view has [failed](Self::failure).
-    pub fn export(&self, stretches: Vec<ExportRange>) -> mpsc::Receiver<ExportItem> {
+    pub fn export(&self, ranges: Vec<ExportRange>) -> mpsc::Receiver<ExportItem> {
         let (tx, rx) = mpsc::channel(CHUNK_QUEUE_LEN);
-        self.worker.try_send(ViewRequest::Export(stretches, tx));
+        self.worker.try_send(ViewRequest::Export(ranges, tx));
         rx
     }
 
@@ -176,12 +168,12 @@ impl PinnedView {
     /// Copies the view into another store in the same process.
     pub async fn copy_to(self, to: &StateDb) -> io::Result<StagedGroup> {
         let (to, group, shards) = (to.clone(), self.group, self.shards.clone());
-        let mut chunks = self.export(vec![Stretch::everything()]);
+        let mut chunks = self.export(vec![ExportRange::everything()]);
         let writing = tokio::task::spawn_blocking(move || {
             to.stage_group(group, shards, || match chunks.blocking_recv() {
                 Some(ExportItem::Chunk(data)) => Ok(Some(data)),
                 Some(ExportItem::End(_)) => Ok(None),
-                None => Err("the copy of the state is incomplete".into()),
+                None => Err(StageError::Interrupted),
             })
         });
         await_thread(writing)
@@ -207,8 +199,8 @@ fn serve_request(view: &GroupView<'_>, request: ViewRequest) -> Result<(), Stora
                 let _ = to.blocking_send(None);
             }
         }
-        ViewRequest::Export(stretches, to) => {
-            if let Some(done) = view.export(&stretches, |data| to.blocking_send(ExportItem::Chunk(data)).is_ok())? {
+        ViewRequest::Export(ranges, to) => {
+            if let Some(done) = view.export(&ranges, |data| to.blocking_send(ExportItem::Chunk(data)).is_ok())? {
                 let _ = to.blocking_send(ExportItem::End(done));
             }
         }

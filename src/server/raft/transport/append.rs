@@ -15,6 +15,7 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit};
 use tokio::time::Instant;
 
 use super::convert;
+use super::error::SessionError;
 use super::session::AppendStream;
 use crate::base::clock::since_boot_us;
 use crate::raft::types::{LogId, Mainstem};
@@ -179,7 +180,7 @@ where
                     self.in_flight_bytes -= done.bytes;
                     let result = convert::appended_from_pb(result);
                     if let Ok(Ok(last)) = &result
-                        && done.is_no_answer_to_the_next(last, self.is_reconnected)
+                        && done.must_suppress_response(last, self.is_reconnected)
                     {
                         if self.idle()
                             && let Some(held) = self.held.as_mut().filter(|held| held.request.leader_commit < *last)
@@ -192,12 +193,12 @@ where
                     return Some(match result {
                         Ok(Ok(last)) => (Ok(Ok(last)), Some(self)),
                         Ok(Err(stop)) => (Ok(Err(stop)), None),
-                        Err(text) => (Err(unreachable(text)), None),
+                        Err(error) => (Err(unreachable(error)), None),
                     });
                 }
-                place = acquire_permit(&mut self.queued), if self.queued.is_some() => {
-                    if let (Some(waiting), Ok(place)) = (self.queued.take(), place)
-                        && let Err(reason) = self.send(waiting.append, waiting.bytes, place)
+                permit = acquire_permit(&mut self.queued), if self.queued.is_some() => {
+                    if let (Some(waiting), Ok(permit)) = (self.queued.take(), permit)
+                        && let Err(reason) = self.send(waiting.append, waiting.bytes, permit)
                     {
                         return Some((Err(unreachable(reason)), None));
                     }
@@ -232,7 +233,7 @@ where
                     let text = format!(
                         "node {} has not responded to {} append requests for {:?}",
                         self.stream.session.node,
-                        self.flight.len(),
+                        self.in_flight.len(),
                         self.timeout(),
                     );
                     return Some((Err(unreachable(text)), None));
@@ -246,7 +247,7 @@ where
             let before = self.in_flight.iter_mut().rev();
             before
                 .take_while(|flight| flight.last == request.prev_log_id)
-                .for_each(|flight| flight.followed = Some(request.leader_commit));
+                .for_each(|flight| flight.later_commit = Some(request.leader_commit));
         }
     }
 
@@ -260,7 +261,7 @@ where
     }
 
     /// Sends a request, or queues it if the peer's budget is exhausted.
-    fn submit(&mut self, request: &AppendEntriesRequest<Mainstem>) -> Result<(), String> {
+    fn submit(&mut self, request: &AppendEntriesRequest<Mainstem>) -> Result<(), SessionError> {
         if self.idle() {
             self.quiet_since = Instant::now();
         }
@@ -269,20 +270,16 @@ where
         let session = &self.stream.session;
         let permits = u32::try_from(bytes.min(session.budget_bytes)).unwrap_or(u32::MAX);
         match session.budget.clone().try_acquire_many_owned(permits) {
-            Ok(place) => self.send(append, bytes, place),
+            Ok(permit) => self.send(append, bytes, permit),
             Err(_) => {
-                let place = Box::pin(session.budget.clone().acquire_many_owned(permits));
-                self.queued = Some(QueuedRequest {
-                    append,
-                    bytes,
-                    permit: place,
-                });
+                let permit = Box::pin(session.budget.clone().acquire_many_owned(permits));
+                self.queued = Some(QueuedRequest { append, bytes, permit });
                 Ok(())
             }
         }
     }
 
-    fn send(&mut self, append: pb::Append, bytes: usize, permit: OwnedSemaphorePermit) -> Result<(), String> {
+    fn send(&mut self, append: pb::Append, bytes: usize, permit: OwnedSemaphorePermit) -> Result<(), SessionError> {
         self.stream.send(append, bytes)?;
         self.in_flight_bytes += bytes;
         self.in_flight.push_back(InFlight {
@@ -305,11 +302,11 @@ async fn due(held: Option<&HeldRequest>) {
     }
 }
 
-/// Waits for the queued request's permit. The future is polled in place so that it keeps its position in the
+/// Waits for the queued request's permit. The future is polled in permit so that it keeps its position in the
 /// semaphore's queue.
 async fn acquire_permit(waiting: &mut Option<QueuedRequest>) -> SendPermit {
     match waiting {
-        Some(waiting) => waiting.place.as_mut().await,
+        Some(waiting) => waiting.permit.as_mut().await,
         None => std::future::pending().await,
     }
 }

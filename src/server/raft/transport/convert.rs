@@ -4,6 +4,7 @@ use std::io;
 
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse};
 
+use super::error::SessionError;
 use crate::raft::codec::{entry_from_pb, entry_to_pb, log_id_from_pb, log_id_to_pb, vote_from_pb, vote_to_pb};
 use crate::raft::types::{Mainstem, Vote};
 use crate::wire::internal as pb;
@@ -71,13 +72,13 @@ pub fn appended_to_pb(result: &StreamAppendResult<Mainstem>) -> pb::appended::Re
 }
 
 /// Converts a response, or returns the peer's error message.
-pub fn appended_from_pb(result: Option<pb::appended::Result>) -> Result<StreamAppendResult<Mainstem>, String> {
+pub fn appended_from_pb(result: Option<pb::appended::Result>) -> Result<StreamAppendResult<Mainstem>, SessionError> {
     match result {
         Some(pb::appended::Result::Matched(m)) => Ok(Ok(m.last.as_ref().map(log_id_from_pb))),
         Some(pb::appended::Result::Conflict(at)) => Ok(Err(StreamAppendError::Conflict(log_id_from_pb(&at)))),
         Some(pb::appended::Result::HigherVote(vote)) => Ok(Err(StreamAppendError::HigherVote(vote_from_pb(&vote)))),
-        Some(pb::appended::Result::Error(text)) => Err(text),
-        None => Err("unknown response type, probably from a newer version".into()),
+        Some(pb::appended::Result::Error(text)) => Err(SessionError::Remote(text)),
+        None => Err(SessionError::UnknownResponse),
     }
 }
 
@@ -89,19 +90,19 @@ pub fn vote_request_from_pb(call: &pb::VoteCall) -> io::Result<VoteRequest<Mains
     })
 }
 
-pub fn vote_response_to_pb(answer: &VoteResponse<Mainstem>) -> pb::VoteAnswer {
+pub fn vote_response_to_pb(response: &VoteResponse<Mainstem>) -> pb::VoteAnswer {
     pb::VoteAnswer {
-        vote: Some(vote_to_pb(&answer.vote)),
-        granted: answer.vote_granted,
-        last: answer.last_log_id.as_ref().map(log_id_to_pb),
+        vote: Some(vote_to_pb(&response.vote)),
+        granted: response.vote_granted,
+        last: response.last_log_id.as_ref().map(log_id_to_pb),
     }
 }
 
-pub fn vote_response_from_pb(answer: &pb::VoteAnswer) -> io::Result<VoteResponse<Mainstem>> {
+pub fn vote_response_from_pb(response: &pb::VoteAnswer) -> io::Result<VoteResponse<Mainstem>> {
     Ok(VoteResponse::new(
-        vote(answer.vote.as_ref())?,
-        answer.last.as_ref().map(log_id_from_pb),
-        answer.granted,
+        vote(response.vote.as_ref())?,
+        response.last.as_ref().map(log_id_from_pb),
+        response.granted,
     ))
 }
 

@@ -22,6 +22,7 @@ use tokio::sync::Semaphore;
 
 use super::append::REQUESTS_MAX;
 use super::convert;
+use super::error::{ProtocolError, ReplicaError};
 use super::outbox::{Lane, Outbox};
 use super::service::Services;
 use super::session::SERVICE_CALLS_MAX;
@@ -47,10 +48,10 @@ pub(in crate::raft) type RaftHandle = Raft<Mainstem, GroupStateMachine>;
 /// Gives the transport access to the local replicas.
 pub(in crate::raft) trait Replicas: Send + Sync + 'static {
     /// Returns the replica if it runs on this node. The error is sent to the caller, which logs it.
-    fn find(&self, group: GroupId, replica: ReplicaId) -> Result<RaftHandle, String>;
+    fn find(&self, group: GroupId, replica: ReplicaId) -> Result<RaftHandle, ReplicaError>;
 
     /// Called when the group's local replica has accepted a heartbeat with these hints.
-    fn on_heartbeat(&self, group: GroupId, news: LeaderHints);
+    fn on_heartbeat(&self, group: GroupId, hints: LeaderHints);
 
     /// Returns whether the local replica must reject a log that starts at `from`, because it needs a snapshot.
     fn rejects_append(&self, group: GroupId, from: u64) -> bool;
@@ -158,10 +159,10 @@ impl Dispatch {
                         return;
                     }
                 }
-                Some(answer) = self.calls.next(), if !self.calls.is_empty() => {
-                    let bytes = response_bytes(&answer);
+                Some(response) = self.calls.next(), if !self.calls.is_empty() => {
+                    let bytes = response_bytes(&response);
                     let lane = if bytes > URGENT_BYTES_MAX { Lane::Bulk } else { Lane::Urgent };
-                    if self.outbox.push(lane, pb::peer_message::Kind::Answer(answer), bytes).is_err() {
+                    if self.outbox.push(lane, pb::peer_message::Kind::Answer(response), bytes).is_err() {
                         return;
                     }
                 }
@@ -179,6 +180,14 @@ impl Dispatch {
         self.outbox.push(Lane::Bulk, kind, 64).is_ok()
     }
 
+    fn reject_append(&self, stream: u64, error: &ReplicaError) -> Result<(), ProtocolError> {
+        if self.send_append_response(stream, pb::appended::Result::Error(error.to_string())) {
+            Ok(())
+        } else {
+            Err(ProtocolError::NotReading)
+        }
+    }
+
     fn close(&mut self, stream: u64) {
         if let Some((_, queue)) = self.streams.remove(&stream) {
             queue.close();
@@ -186,9 +195,9 @@ impl Dispatch {
     }
 
     /// Handles a frame of requests. Fails if the caller violates the protocol or has stopped reading.
-    pub fn handle_frame(&mut self, frame: pb::PeerFrame) -> Result<(), &'static str> {
+    pub fn handle_frame(&mut self, frame: pb::PeerFrame) -> Result<(), ProtocolError> {
         if frame.handshake.is_some() {
-            return Err("unexpected handshake in an established session");
+            return Err(ProtocolError::UnexpectedHandshake);
         }
         self.received.increment(frame.encoded_len() as u64);
         for message in frame.messages {
@@ -199,17 +208,17 @@ impl Dispatch {
                     let replica = self.find(call.group_id, call.to_replica);
                     let replicas = self.replicas.clone();
                     let work = async move {
-                        let answer = heartbeat(replica?, &call).await?;
-                        if matches!(answer.result, Some(pb::heartbeat_answer::Result::Success(_))) {
+                        let response = heartbeat(replica?, &call).await?;
+                        if matches!(response.result, Some(pb::heartbeat_answer::Result::Success(_))) {
                             let hints = LeaderHints {
                                 needed_after: call.needed_after,
                                 lag_bytes: call.lacks_bytes,
                                 is_behind: call.is_behind,
                                 committed: call.commit.as_ref().map(|id| id.index),
                             };
-                            replicas.heard_leader(GroupId::new(call.group_id), hints);
+                            replicas.on_heartbeat(GroupId::new(call.group_id), hints);
                         }
-                        Ok(pb::call_answer::Result::Heartbeat(answer))
+                        Ok(pb::call_answer::Result::Heartbeat(response))
                     };
                     self.call(call.call, work.boxed())?;
                 }
@@ -223,95 +232,85 @@ impl Dispatch {
                 }
                 Some(pb::peer_message::Kind::Service(call)) => {
                     let work = match self.service_calls.clone().try_acquire_owned() {
-                        Ok(place) => {
+                        Ok(permit) => {
                             let work = self
                                 .services
                                 .serve(self.from, call.method, call.payload, call.timeout_ms);
                             async move {
-                                let _place = place;
+                                let _permit = permit;
                                 work.await
                             }
                             .boxed()
                         }
                         Err(_) => std::future::ready(Services::overloaded()).boxed(),
                     };
-                    let work = work.map(|answer| Ok(pb::call_answer::Result::Service(answer)));
+                    let work = work.map(|response| Ok(pb::call_answer::Result::Service(response)));
                     self.call(call.call, work.boxed())?;
                 }
                 Some(pb::peer_message::Kind::Appended(_) | pb::peer_message::Kind::Answer(_)) => {
-                    return Err("received a response instead of a request");
+                    return Err(ProtocolError::UnexpectedResponse);
                 }
-                None => return Err("unknown request type, probably from a newer version"),
+                None => return Err(ProtocolError::UnknownRequest),
             }
         }
         Ok(())
     }
 
-    fn find(&self, group: u64, replica: u64) -> Result<RaftHandle, String> {
+    fn find(&self, group: u64, replica: u64) -> Result<RaftHandle, ReplicaError> {
         self.replicas.find(GroupId::new(group), ReplicaId::new(replica))
     }
 
     fn call(
         &mut self,
         call: u64,
-        work: BoxFuture<'static, Result<pb::call_answer::Result, String>>,
-    ) -> Result<(), &'static str> {
+        work: BoxFuture<'static, Result<pb::call_answer::Result, ReplicaError>>,
+    ) -> Result<(), ProtocolError> {
         if self.calls.len() >= CALLS_MAX {
-            return Err("too many calls in flight");
+            return Err(ProtocolError::TooManyCalls);
         }
-        let answer = work.map(move |result| pb::CallAnswer {
+        let response = work.map(move |result| pb::CallAnswer {
             call,
-            result: Some(result.unwrap_or_else(pb::call_answer::Result::Error)),
+            result: Some(result.unwrap_or_else(|e| pb::call_answer::Result::Error(e.to_string()))),
         });
-        self.calls.push(answer.boxed());
+        self.calls.push(response.boxed());
         Ok(())
     }
 
-    fn append(&mut self, mut append: pb::Append) -> Result<(), &'static str> {
+    fn append(&mut self, mut append: pb::Append) -> Result<(), ProtocolError> {
         let id = append.stream;
         if let Some(open) = append.open.take() {
             if self.streams.len() >= STREAMS_MAX || self.streams.contains_key(&id) {
-                return Err("too many append streams, or a duplicate stream id");
+                return Err(ProtocolError::InvalidStream);
             }
             match self.find(open.group_id, open.to_replica) {
                 Ok(raft) => {
                     let queue = RequestQueue::default();
                     self.streams.insert(id, (GroupId::new(open.group_id), queue.clone()));
-                    let answers = raft.stream_append(queue).map(move |result| match result {
+                    let responses = raft.stream_append(queue).map(move |result| match result {
                         Ok(result) => (id, convert::appended_to_pb(&result)),
                         Err(fatal) => (id, pb::appended::Result::Error(fatal.to_string())),
                     });
-                    self.responses.push(answers.boxed());
+                    self.responses.push(responses.boxed());
                 }
-                Err(text) => {
-                    return self
-                        .send_append_response(id, pb::appended::Result::Error(text))
-                        .then_some(())
-                        .ok_or("the peer is not reading responses");
-                }
+                Err(error) => return self.reject_append(id, &error),
             }
         }
         // The stream was closed on this side. The caller has been notified or will be shortly.
         let Some((group, queue)) = self.streams.get(&id) else {
             return Ok(());
         };
-        let request = convert::append_from_pb(append).map_err(|e| e.to_string());
+        let request = convert::append_from_pb(append).map_err(ReplicaError::from);
         let request = request.and_then(|request| match begins_a_log(&request) {
-            Some(from) if self.replicas.refuses(*group, from) => Err(format!(
-                "{group}: the replica is empty and needs a snapshot; it cannot start from entry {from}"
-            )),
+            Some(from) if self.replicas.rejects_append(*group, from) => {
+                Err(ReplicaError::NeedsSnapshot { group: *group, from })
+            }
             Some(_) | None => Ok(request),
         });
         match request {
-            Ok(request) => queue
-                .push(request)
-                .then_some(())
-                .ok_or("more requests than the window allows"),
-            Err(text) => {
+            Ok(request) => queue.push(request).then_some(()).ok_or(ProtocolError::WindowExceeded),
+            Err(error) => {
                 self.close(id);
-                self.send_append_response(id, pb::appended::Result::Error(text))
-                    .then_some(())
-                    .ok_or("the peer is not reading responses")
+                self.reject_append(id, &error)
             }
         }
     }
@@ -324,8 +323,8 @@ fn begins_a_log(request: &AppendEntriesRequest<Mainstem>) -> Option<u64> {
 }
 
 /// Returns the approximate encoded size of a response.
-fn response_bytes(answer: &pb::CallAnswer) -> usize {
-    match &answer.result {
+fn response_bytes(response: &pb::CallAnswer) -> usize {
+    match &response.result {
         Some(pb::call_answer::Result::Service(pb::ServiceAnswer {
             result: Some(pb::service_answer::Result::Payload(payload)),
         })) => 128 + payload.len(),
@@ -346,10 +345,10 @@ impl Drop for Dispatch {
 /// openraft responds to a heartbeat only after all previously accepted entries are fsynced. If that took longer than
 /// the heartbeat interval, the leader could neither keep its quorum nor serve reads. After a short wait, the response
 /// therefore only confirms that this replica follows the leader. Append responses report what has been fsynced.
-async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::HeartbeatAnswer, String> {
-    let request = convert::heartbeat_from_pb(call).map_err(|e| e.to_string())?;
+async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::HeartbeatAnswer, ReplicaError> {
+    let request = convert::heartbeat_from_pb(call)?;
     let (vote, prev) = (request.vote, request.prev_log_id.map(|id| id.index));
-    let answered = raft.append_entries(request);
+    let appended = raft.append_entries(request);
     let follows = async {
         tokio::time::sleep(HEARTBEAT_SYNC_TIMEOUT).await;
         // Check the current vote, because the replica may have voted for another candidate since the request arrived.
@@ -360,12 +359,12 @@ async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::Heartbe
             std::future::pending::<()>().await;
         }
     };
-    let answer = tokio::select! {
+    let response = tokio::select! {
         biased;
-        answer = answered => answer.map_err(|e| e.to_string())?,
+        response = appended => response.map_err(ReplicaError::raft)?,
         () = follows => AppendEntriesResponse::Success,
     };
-    let result = match answer {
+    let result = match response {
         AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => {
             pb::heartbeat_answer::Result::Success(pb::Blank {})
         }
@@ -375,27 +374,27 @@ async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::Heartbe
     Ok(pb::HeartbeatAnswer { result: Some(result) })
 }
 
-async fn vote(raft: RaftHandle, call: &pb::VoteCall) -> Result<pb::call_answer::Result, String> {
-    let request = convert::vote_request_from_pb(call).map_err(|e| e.to_string())?;
-    let answer = if call.pre_vote {
+async fn vote(raft: RaftHandle, call: &pb::VoteCall) -> Result<pb::call_answer::Result, ReplicaError> {
+    let request = convert::vote_request_from_pb(call)?;
+    let response = if call.pre_vote {
         raft.pre_vote(request).await
     } else {
         raft.vote(request).await
     };
-    let answer = answer.map_err(|e| e.to_string())?;
-    Ok(pb::call_answer::Result::Vote(convert::vote_response_to_pb(&answer)))
+    let response = response.map_err(ReplicaError::raft)?;
+    Ok(pb::call_answer::Result::Vote(convert::vote_response_to_pb(&response)))
 }
 
-async fn transfer(raft: RaftHandle, call: &pb::TransferCall) -> Result<pb::call_answer::Result, String> {
+async fn transfer(raft: RaftHandle, call: &pb::TransferCall) -> Result<pb::call_answer::Result, ReplicaError> {
     let from = call
         .from_leader
         .as_ref()
         .map(vote_from_pb)
-        .ok_or("the transfer request is missing a vote")?;
+        .ok_or(ReplicaError::MissingVote)?;
     let last = call.last.as_ref().map(log_id_from_pb);
     let request = TransferLeaderRequest::new(from, call.to_leader, last);
-    let answer = raft.handle_transfer_leader(request).await.map_err(|e| e.to_string())?;
+    let response = raft.handle_transfer_leader(request).await.map_err(ReplicaError::raft)?;
     Ok(pb::call_answer::Result::Transfer(pb::TransferAnswer {
-        rejected: answer.err().map(|e| e.to_string()),
+        rejected: response.err().map(|e| e.to_string()),
     }))
 }

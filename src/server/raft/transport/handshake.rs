@@ -98,7 +98,7 @@ impl HandshakeError {
 
     /// Returns whether the peer reports that this node has been removed from the cluster.
     pub(super) fn is_removal(&self) -> bool {
-        matches!(self, HandshakeRefusal::ByPeer { reason, .. } if *reason == pb::PeerRefusal::Removed)
+        matches!(self, HandshakeError::ByPeer { reason, .. } if *reason == pb::PeerRefusal::Removed)
     }
 
     pub(super) fn from_pb(refused: &pb::PeerRefused) -> Self {
@@ -204,8 +204,8 @@ fn step(step: pb::handshake::Step) -> pb::Handshake {
 }
 
 /// Builds the handshake message that reports a rejection.
-pub(super) fn rejection(refusal: &HandshakeError) -> pb::Handshake {
-    step(pb::handshake::Step::Refused(refusal.to_pb()))
+pub(super) fn rejection(error: &HandshakeError) -> pb::Handshake {
+    step(pb::handshake::Step::Refused(error.to_pb()))
 }
 
 /// The client side of a handshake.
@@ -360,23 +360,23 @@ mod tests {
         let (first, hello) = ClientHandshake::begin(caller.0, NodeId::new(to));
         let (second, welcome) = match ServerHandshake::hello(called.0, Some(hello)) {
             Ok(both) => both,
-            Err(refusal) => {
-                let result = first.welcome(caller.0, caller.1, Some(rejection(&refusal)));
-                return (result.map(|(peer, _)| peer), Err(refusal));
+            Err(error) => {
+                let result = first.welcome(caller.0, caller.1, Some(rejection(&error)));
+                return (result.map(|(peer, _)| peer), Err(error));
             }
         };
         let (peer, proof) = match first.welcome(caller.0, caller.1, Some(welcome)) {
             Ok(both) => both,
-            Err(refusal) => {
-                let result = second.proof(called.0, called.1, Some(rejection(&refusal)));
-                return (Err(refusal), result.map(|(peer, _)| peer));
+            Err(error) => {
+                let result = second.proof(called.0, called.1, Some(rejection(&error)));
+                return (Err(error), result.map(|(peer, _)| peer));
             }
         };
         match second.proof(called.0, called.1, Some(proof)) {
             Ok((other, accepted)) => (ClientHandshake::accepted(Some(accepted)).map(|()| peer), Ok(other)),
-            Err(refusal) => (
-                ClientHandshake::accepted(Some(rejection(&refusal))).map(|()| peer),
-                Err(refusal),
+            Err(error) => (
+                ClientHandshake::accepted(Some(rejection(&error))).map(|()| peer),
+                Err(error),
             ),
         }
     }
@@ -422,27 +422,24 @@ mod tests {
         two.identity.incarnation = 12;
         run_handshake((&two, &known()), (&one, &seen), 1).1.unwrap();
         two.identity.incarnation = 11;
-        let refusal = run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap_err();
+        let error = run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap_err();
         assert!(
             matches!(
-                refusal,
-                HandshakeRefusal::OlderIncarnation {
+                error,
+                HandshakeError::OlderIncarnation {
                     known: 12,
                     given: 11,
                     ..
                 }
             ),
-            "{refusal}"
+            "{error}"
         );
-        let refusal = run_handshake((&two, &known()), (&one, &seen), 1).1.unwrap_err();
-        assert!(
-            matches!(refusal, HandshakeRefusal::OlderIncarnation { .. }),
-            "{refusal}"
-        );
+        let error = run_handshake((&two, &known()), (&one, &seen), 1).1.unwrap_err();
+        assert!(matches!(error, HandshakeError::OlderIncarnation { .. }), "{error}");
         two.identity.incarnation = 13;
         two.identity.store_id = 7;
-        let refusal = run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap_err();
-        assert!(matches!(refusal, HandshakeRefusal::OtherStore { .. }), "{refusal}");
+        let error = run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap_err();
+        assert!(matches!(error, HandshakeError::OtherStore { .. }), "{error}");
         two.identity.store_id = 2 << 64;
         run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap();
         assert_eq!(seen.all().iter().map(|p| p.incarnation).collect::<Vec<_>>(), [13]);
@@ -463,13 +460,13 @@ mod tests {
         for start in 0..5 {
             copy.identity.incarnation += 1;
             copy.identity.starts.push(80 + start);
-            let refusal = run_handshake((&one, &seen), (&copy, &known()), 2).0.unwrap_err();
+            let error = run_handshake((&one, &seen), (&copy, &known()), 2).0.unwrap_err();
             assert!(
-                matches!(refusal, HandshakeRefusal::OtherPast { known: 11, .. }),
-                "{refusal}"
+                matches!(error, HandshakeError::DivergedHistory { known: 11, .. }),
+                "{error}"
             );
-            let refusal = run_handshake((&copy, &known()), (&one, &seen), 1).1.unwrap_err();
-            assert_eq!(refusal.to_pb().reason(), pb::PeerRefusal::OlderIncarnation, "{refusal}");
+            let error = run_handshake((&copy, &known()), (&one, &seen), 1).1.unwrap_err();
+            assert_eq!(error.to_pb().reason(), pb::PeerRefusal::OlderIncarnation, "{error}");
         }
         // The original disk is still accepted, even after starts that this node has not seen.
         (two.identity.incarnation, two.identity.starts) = (14, vec![72, 73, 74, 75, 76]);
@@ -487,10 +484,10 @@ mod tests {
             panic!("not a hello");
         };
         (hello.protocol_min, hello.protocol_max) = (PROTOCOL_MAX + 1, PROTOCOL_MAX + 4);
-        let refusal = ServerHandshake::hello(&two, Some(step(pb::handshake::Step::Hello(hello))))
+        let error = ServerHandshake::hello(&two, Some(step(pb::handshake::Step::Hello(hello))))
             .err()
             .unwrap();
-        assert!(matches!(refusal, HandshakeRefusal::Protocol { .. }), "{refusal}");
+        assert!(matches!(error, HandshakeError::Protocol { .. }), "{error}");
     }
 
     /// Reflecting the server's proof, or replaying one from another handshake, does not authenticate a client.
@@ -504,7 +501,7 @@ mod tests {
             panic!("not a welcome");
         };
         let reflected = step(pb::handshake::Step::Proof(pb::PeerProof { proof: inner.proof }));
-        assert!(second.proof(&two, &known(), Some(turned)).is_err());
+        assert!(second.proof(&two, &known(), Some(reflected)).is_err());
         let (_, hello) = ClientHandshake::begin(&one, NodeId::new(2));
         let (third, _) = ServerHandshake::hello(&two, Some(hello)).unwrap();
         assert!(third.proof(&two, &known(), Some(proof.clone())).is_err());
@@ -544,17 +541,17 @@ mod tests {
         assert_eq!(kept.0.lock().len(), 1, "an unchanged peer is not stored again");
         two.identity.incarnation = 9;
         let second = KnownPeers::new(kept);
-        assert!(shake((&one, &second), (&two, &known()), 2).0.is_err());
+        assert!(run_handshake((&one, &second), (&two, &known()), 2).0.is_err());
     }
 
     #[test]
     fn repeated_error_is_logged_once() {
         let known = known();
-        assert!(known.is_new(NodeId::new(1), "calls", "text"));
-        assert!(!known.is_new(NodeId::new(1), "calls", "text"));
-        assert!(known.is_new(NodeId::new(1), "calls", "another"));
-        assert!(known.is_new(NodeId::new(1), "called", "another"));
+        assert!(known.should_log(NodeId::new(1), "calls", "text"));
+        assert!(!known.should_log(NodeId::new(1), "calls", "text"));
+        assert!(known.should_log(NodeId::new(1), "calls", "another"));
+        assert!(known.should_log(NodeId::new(1), "called", "another"));
         known.clear_error(NodeId::new(1), "calls");
-        assert!(known.is_new(NodeId::new(1), "calls", "another"));
+        assert!(known.should_log(NodeId::new(1), "calls", "another"));
     }
 }

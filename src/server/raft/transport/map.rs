@@ -144,9 +144,9 @@ mod tests {
         // The catalog does not have the new address yet.
         map.replace([(node, "old:1".to_owned())], []);
         assert_eq!(address().as_deref(), Some("found:1"));
-        map.not_at(node, "old:1");
+        map.clear_moved(node, "old:1");
         assert_eq!(address().as_deref(), Some("found:1"));
-        map.not_at(node, "found:1");
+        map.clear_moved(node, "found:1");
         assert_eq!(address().as_deref(), Some("old:1"));
         map.set_moved(node, "found:1");
         map.replace([(node, "new:1".to_owned())], []);

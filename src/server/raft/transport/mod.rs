@@ -12,6 +12,7 @@ mod append;
 mod config;
 mod convert;
 mod dispatch;
+mod error;
 mod handshake;
 mod inbound;
 mod known_peers;
@@ -23,7 +24,7 @@ mod server;
 mod service;
 mod session;
 mod session_metrics;
-pub(super) mod snapshot;
+mod snapshot;
 
 pub use config::{Dial, PeerConfig, PeerConfigError, PeerIdentity, PeerStream};
 pub use handshake::HandshakeError;
@@ -36,4 +37,5 @@ pub use snapshot::progress::{SnapshotDirection, SnapshotPhase, SnapshotProgress}
 
 pub(super) use append::VOTE_DELAY;
 pub(super) use dispatch::{RaftHandle, Replicas};
+pub(super) use error::ReplicaError;
 pub(super) use network::PeerNetwork;

@@ -8,7 +8,7 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::EmptyNode;
 use openraft::network::{
-    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
+    NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
 };
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
@@ -19,8 +19,10 @@ use rand::Rng as _;
 
 use super::append::{append, unreachable};
 use super::convert;
+use super::error::SessionError;
 use super::peers::Peers;
 use super::session::Session;
+use crate::base::Backoff;
 use crate::model::{GroupId, ReplicaId};
 use crate::raft::codec::{log_id_to_pb, vote_from_pb, vote_to_pb};
 use crate::raft::log::purge::PurgeHold;
@@ -93,10 +95,8 @@ pub(in crate::raft) struct PeerConnection {
 }
 
 impl PeerConnection {
-    pub(super) fn peers(&self) -> Result<&Peers, String> {
-        self.peers
-            .as_ref()
-            .ok_or_else(|| format!("replica {} is on another node, and this node has no peers", self.to))
+    pub(super) fn peers(&self) -> Result<&Peers, SessionError> {
+        self.peers.as_ref().ok_or(SessionError::NoPeers(self.to))
     }
 
     async fn session(&self, option: &RPCOption) -> Result<Arc<Session>, RpcError> {
@@ -124,17 +124,16 @@ impl PeerConnection {
         make: impl Fn(u64) -> pb::peer_message::Kind,
     ) -> Result<CallResult, RpcError> {
         let work = async {
-            let mut pause = VOTE_RETRY_DELAY;
+            let mut backoff = Backoff::new(VOTE_RETRY_DELAY, Duration::MAX);
             loop {
                 let session = self.session(option).await?;
                 match session.call(&make).await.map_err(unreachable)? {
-                    CallResult::Error(_) => tokio::time::sleep(pause).await,
-                    answer @ (CallResult::Vote(_)
+                    CallResult::Error(_) => tokio::time::sleep(backoff.next_delay()).await,
+                    response @ (CallResult::Vote(_)
                     | CallResult::Heartbeat(_)
                     | CallResult::Transfer(_)
-                    | CallResult::Service(_)) => return Ok(answer),
+                    | CallResult::Service(_)) => return Ok(response),
                 }
-                pause *= 2;
             }
         };
         self.with_timeout(option, work).await
@@ -162,7 +161,7 @@ impl PeerConnection {
         option: &RPCOption,
         pre_vote: bool,
     ) -> Result<VoteResponse<Mainstem>, RpcError> {
-        let answer = self
+        let response = self
             .call_with_retry(option, |call| {
                 pb::peer_message::Kind::Vote(pb::VoteCall {
                     call,
@@ -175,8 +174,8 @@ impl PeerConnection {
                 })
             })
             .await?;
-        match answer {
-            CallResult::Vote(answer) => convert::vote_response_from_pb(&answer).map_err(unreachable),
+        match response {
+            CallResult::Vote(response) => convert::vote_response_from_pb(&response).map_err(unreachable),
             CallResult::Heartbeat(_) | CallResult::Transfer(_) | CallResult::Service(_) | CallResult::Error(_) => {
                 Err(unexpected_response())
             }
@@ -188,8 +187,8 @@ impl PeerConnection {
         rpc: AppendEntriesRequest<Mainstem>,
         option: &RPCOption,
     ) -> Result<StreamAppendResult<Mainstem>, RpcError> {
-        let hints = self.hold.news_for(self.to);
-        let answer = self
+        let hints = self.hold.hints_for(self.to);
+        let response = self
             .call(option, |call| {
                 pb::peer_message::Kind::Heartbeat(pb::Heartbeat {
                     call,
@@ -199,15 +198,15 @@ impl PeerConnection {
                     prev: rpc.prev_log_id.as_ref().map(log_id_to_pb),
                     commit: rpc.leader_commit.as_ref().map(log_id_to_pb),
                     needed_after: hints.needed_after,
-                    lacks_bytes: hints.lacks_bytes,
+                    lacks_bytes: hints.lag_bytes,
                     is_behind: hints.is_behind,
                 })
             })
             .await?;
-        let CallResult::Heartbeat(answer) = answer else {
+        let CallResult::Heartbeat(response) = response else {
             return Err(unexpected_response());
         };
-        match (answer.result, rpc.prev_log_id) {
+        match (response.result, rpc.prev_log_id) {
             (Some(pb::heartbeat_answer::Result::Success(_)), prev) => Ok(Ok(prev)),
             (Some(pb::heartbeat_answer::Result::HigherVote(vote)), _) => {
                 Ok(Err(StreamAppendError::HigherVote(vote_from_pb(&vote))))
@@ -224,14 +223,10 @@ fn unexpected_response() -> RpcError {
 }
 
 impl NetBackoff<Mainstem> for PeerConnection {
-    fn backoff(&self) -> Option<Backoff> {
-        let mut pause = RETRY_DELAY_MIN;
-        Some(Backoff::new(std::iter::from_fn(move || {
-            let jitter = rand::rng().random_range(0.75..1.25);
-            let this = pause.mul_f64(jitter);
-            pause = (pause * 2).min(RETRY_DELAY_MAX);
-            Some(this)
-        })))
+    fn backoff(&self) -> Option<openraft::network::Backoff> {
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let delays = std::iter::repeat_with(move || backoff.next_delay().mul_f64(rand::rng().random_range(0.75..1.25)));
+        Some(openraft::network::Backoff::new(delays))
     }
 }
 
@@ -268,11 +263,11 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
                     Err(e) => Err(e),
                 };
                 let (hold, to) = (self.hold.clone(), self.to);
-                let abort_if_stalled = move |answer| match answer {
-                    Ok(Ok(_)) if hold.take_given_up(to) => {
+                let abort_if_stalled = move |response| match response {
+                    Ok(Ok(_)) if hold.take_stalled(to) => {
                         Err(unreachable("the replica is too far behind to catch up from the log"))
                     }
-                    answer => answer,
+                    response => response,
                 };
                 Some(match opened {
                     Ok(stream) => append(stream, self.is_reconnected, first, input)
@@ -281,12 +276,12 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
                     Err(e) => futures_util::stream::iter([Err(e)]).right_stream(),
                 })
             };
-            let answers: BoxStream<'s, _> = Box::pin(
+            let responses: BoxStream<'s, _> = Box::pin(
                 futures_util::stream::once(begin)
                     .filter_map(std::future::ready)
                     .flatten(),
             );
-            Ok(answers)
+            Ok(responses)
         })
     }
 }
@@ -315,7 +310,7 @@ impl NetTransferLeader<Mainstem> for PeerConnection {
         req: TransferLeaderRequest<Mainstem>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Mainstem>, RpcError> {
-        let answer = self
+        let response = self
             .call(&option, |call| {
                 pb::peer_message::Kind::Transfer(pb::TransferCall {
                     call,
@@ -327,7 +322,7 @@ impl NetTransferLeader<Mainstem> for PeerConnection {
                 })
             })
             .await?;
-        match answer {
+        match response {
             CallResult::Transfer(pb::TransferAnswer { rejected: None }) => Ok(Ok(())),
             CallResult::Transfer(pb::TransferAnswer { rejected: Some(text) }) => Err(unreachable(text)),
             CallResult::Vote(_) | CallResult::Heartbeat(_) | CallResult::Service(_) | CallResult::Error(_) => {
@@ -350,7 +345,8 @@ impl NetSnapshot<Mainstem> for PeerConnection {
         tokio::select! {
             sent = self.send_snapshot(vote, snapshot) => match sent {
                 Ok(vote) => Ok(SnapshotResponse::new(vote)),
-                Err(text) => {
+                Err(error) => {
+                    let text = error.to_string();
                     tracing::warn!(group = %self.group, replica = %self.to, error = text, "failed to send a snapshot");
                     Err(StreamingError::Unreachable(Unreachable::from_string(text)))
                 }

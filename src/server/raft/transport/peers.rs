@@ -14,6 +14,7 @@ use tokio::sync::{broadcast, watch};
 use tonic::transport::{Channel, Endpoint};
 
 use super::config::{PeerConfig, PeerConfigError};
+use super::error::{ConnectError, GrpcError, SessionError};
 use super::handshake::{ClientHandshake, HandshakeError, rejection};
 use super::inbound::InboundSessions;
 use super::known_peers::{KnownPeer, KnownPeers, NoMemory, PeerMemory};
@@ -23,7 +24,7 @@ use super::service::Services;
 use super::session::Session;
 use super::session_metrics::SessionGauge;
 use super::snapshot::progress::{SnapshotDirection, SnapshotProgress, Transfers};
-use crate::base::{Tasks, error_chain};
+use crate::base::{Backoff, Tasks};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::wire::internal as pb;
@@ -148,7 +149,7 @@ impl Peers {
     /// Subscribes to peers whose process appears to have exited: the sessions in both directions have closed, and the
     /// peer refuses connections.
     pub(in crate::raft) fn subscribe_exits(&self) -> broadcast::Receiver<NodeId> {
-        self.0.ended.subscribe()
+        self.0.exits.subscribe()
     }
 
     /// Returns a receiver that becomes `true` when a peer reports that this node was removed from the cluster.
@@ -201,13 +202,13 @@ impl Peers {
     /// Returns the snapshots that this node is sending.
     pub fn transfers(&self) -> Vec<SnapshotProgress> {
         let mut all = self.snapshots();
-        all.retain(|snapshot| snapshot.way == SnapshotDirection::Sent);
+        all.retain(|snapshot| snapshot.direction == SnapshotDirection::Sent);
         all
     }
 
     /// Returns whether this node is sending a snapshot to the replica.
     pub(in crate::raft) fn is_sending_snapshot(&self, group: GroupId, to: ReplicaId) -> bool {
-        self.0.transfers.sends(group, to)
+        self.0.transfers.is_sending(group, to)
     }
 
     /// Returns the snapshots that this node is sending or receiving.
@@ -217,7 +218,7 @@ impl Peers {
 
     /// Returns the groups whose snapshot was rejected because of low disk space and still does not fit.
     pub fn groups_without_space(&self, free_space: impl FnOnce() -> u64) -> Vec<GroupId> {
-        self.0.transfers.without_room(free_space)
+        self.0.transfers.groups_without_space(free_space)
     }
 
     /// Closes every session and stops the transport's tasks.
@@ -235,35 +236,38 @@ impl Peers {
 
     /// Returns the session to the replica's node. Waits up to `timeout` while the session is being opened, but fails
     /// immediately if the peer is down.
-    pub(super) async fn session(&self, replica: ReplicaId, timeout: Duration) -> Result<Arc<Session>, String> {
+    pub(super) async fn session(&self, replica: ReplicaId, timeout: Duration) -> Result<Arc<Session>, SessionError> {
         let Some(node) = self.0.map.node_of(replica) else {
-            return Err(format!("the node that hosts {replica} is unknown"));
+            return Err(SessionError::UnknownReplica(replica));
         };
         self.session_with(node, timeout).await
     }
 
     /// Like [`session`](Self::session), but takes a node id.
-    pub(super) async fn session_with(&self, node: NodeId, timeout: Duration) -> Result<Arc<Session>, String> {
+    pub(super) async fn session_with(&self, node: NodeId, timeout: Duration) -> Result<Arc<Session>, SessionError> {
         let mut state = self.link(node)?;
         let settled = state.wait_for(|s| !matches!(s, LinkState::Connecting));
         match tokio::time::timeout(timeout, settled).await {
             Ok(Ok(state)) => match &*state {
                 LinkState::Up(session) => Ok(session.clone()),
-                LinkState::Down(reason) => Err(format!("node {node} is down: {reason}")),
-                LinkState::Connecting => Err(format!("node {node} is not connected yet")),
+                LinkState::Down(reason) => Err(SessionError::Down {
+                    node,
+                    reason: reason.clone(),
+                }),
+                LinkState::Connecting => Err(SessionError::NotConnected(node)),
             },
-            Ok(Err(_)) => Err(format!("node {node} has left the cluster")),
-            Err(_) => Err(format!("node {node} is not connected yet")),
+            Ok(Err(_)) => Err(SessionError::NodeLeft(node)),
+            Err(_) => Err(SessionError::NotConnected(node)),
         }
     }
 
-    fn link(&self, node: NodeId) -> Result<watch::Receiver<LinkState>, String> {
+    fn link(&self, node: NodeId) -> Result<watch::Receiver<LinkState>, SessionError> {
         let mut links = self.0.links.lock();
         if let Some(state) = links.get(&node) {
             return Ok(state.subscribe());
         }
         if self.0.tasks.is_cancelled() {
-            return Err("this node is stopping".into());
+            return Err(SessionError::Stopping);
         }
         let state = watch::Sender::new(LinkState::Connecting);
         let receiver = state.subscribe();
@@ -271,7 +275,7 @@ impl Peers {
         let inner = self.0.clone();
         self.0.tasks.spawn(format!("link-{node}"), async move {
             let token = inner.tasks.token();
-            let end = token.run_until_cancelled(inner.keep(node, &state)).await;
+            let end = token.run_until_cancelled(inner.maintain_session(node, &state)).await;
             state.send_replace(LinkState::Down("this node is stopping".into()));
             if end.is_some() {
                 inner.links.lock().remove(&node);
@@ -285,21 +289,22 @@ impl PeersInner {
     /// Rejects a node that has been removed from the cluster. It may still act as the leader of some groups, whose
     /// other replicas must elect a new one.
     pub fn check_not_removed(&self, node: NodeId) -> Result<(), HandshakeError> {
-        match self.map.is_removed(node) {
-            true => Err(HandshakeError::Removed { node }),
-            false => Ok(()),
+        if self.map.is_removed(node) {
+            Err(HandshakeError::Removed { node })
+        } else {
+            Ok(())
         }
     }
 
     /// Maintains a session to the node until it is removed from the map.
     async fn maintain_session(&self, node: NodeId, state: &watch::Sender<LinkState>) {
-        let mut pause = self.config.reconnect_min;
+        let mut backoff = Backoff::new(self.config.reconnect_min, self.config.reconnect_max);
         loop {
             let Some(address) = self.map.address(node) else {
                 state.send_replace(LinkState::Down("its address is unknown".into()));
                 return;
             };
-            let refused = match self.connect(node, &address).await {
+            let is_rejected = match self.connect(node, &address).await {
                 Ok((session, serving)) => {
                     tracing::info!(%node, address, "connected to a peer");
                     self.known_peers.clear_error(node, "calls");
@@ -322,40 +327,41 @@ impl PeersInner {
                         let _ = self.exits.send(node);
                     }
                     if begun.elapsed() >= BACKOFF_RESET_INTERVAL {
-                        pause = self.config.reconnect_min;
+                        backoff.reset();
                         state.send_replace(LinkState::Connecting);
                         continue;
                     }
                     state.send_replace(LinkState::Down(reason.into()));
                     false
                 }
-                Err(ConnectError::Rejected(refusal)) => {
-                    if refusal.is_removal() {
+                Err(ConnectError::Rejected(error)) => {
+                    if error.is_removal() {
                         self.removed.send_replace(true);
                     }
-                    let text = refusal.to_string();
+                    let text = error.to_string();
                     if self.known_peers.should_log(node, "calls", &text) {
                         tracing::error!(%node, address, error = text, "the handshake with a peer was rejected");
                     }
                     state.send_replace(LinkState::Down(text.into()));
-                    self.map.not_at(node, &address);
+                    self.map.clear_moved(node, &address);
                     true
                 }
-                Err(ConnectError::Failed(text)) => {
+                Err(error) => {
+                    let text = error.to_string();
                     if self.known_peers.should_log(node, "calls", &text) {
                         tracing::warn!(%node, address, error = text, "a peer cannot be reached");
                     }
                     state.send_replace(LinkState::Down(text.into()));
-                    self.map.not_at(node, &address);
+                    self.map.clear_moved(node, &address);
                     false
                 }
             };
-            let wait = if refused {
+            let delay = backoff.next_delay();
+            let wait = if is_rejected {
                 self.config.rejected_retry_delay
             } else {
-                pause
+                delay
             };
-            pause = (pause * 2).min(self.config.reconnect_max);
             let jitter = rand::rng().random_range(0.0..0.5);
             let mut changes = self.map.watch();
             tokio::select! {
@@ -385,7 +391,7 @@ impl PeersInner {
                         }
                     }
                     Ok(None) => return "the peer closed the session".into(),
-                    Err(status) => return describe(&status),
+                    Err(status) => return GrpcError::from(status).to_string(),
                 },
                 () = &mut moved => return "its address changed".into(),
                 () = session.ended().cancelled() => return session.reason(),
@@ -416,9 +422,12 @@ impl PeersInner {
     }
 
     /// Opens an HTTP/2 connection to `address`.
-    pub async fn channel(&self, address: &str) -> Result<Channel, String> {
+    pub async fn channel(&self, address: &str) -> Result<Channel, ConnectError> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|e| format!("invalid address {address:?}: {e}"))?
+            .map_err(|error| ConnectError::InvalidAddress {
+                address: address.to_owned(),
+                error,
+            })?
             .connect_timeout(self.config.connect_timeout)
             .tcp_nodelay(true)
             .initial_stream_window_size(STREAM_WINDOW)
@@ -434,7 +443,7 @@ impl PeersInner {
                 endpoint.connect_with_connector(connector).await
             }
         };
-        connected.map_err(|e| error_chain(&e))
+        connected.map_err(ConnectError::Transport)
     }
 
     async fn connect(
@@ -445,9 +454,7 @@ impl PeersInner {
         let timeout = self.config.connect_timeout + self.config.handshake_timeout;
         match tokio::time::timeout(timeout, self.handshake(node, address)).await {
             Ok(result) => result,
-            Err(_) => Err(ConnectError::Failed(format!(
-                "the handshake did not complete within {timeout:?}"
-            ))),
+            Err(_) => Err(ConnectError::TimedOut(timeout)),
         }
     }
 
@@ -456,36 +463,38 @@ impl PeersInner {
         node: NodeId,
         address: &str,
     ) -> Result<(Arc<Session>, tonic::Streaming<pb::PeerFrame>), ConnectError> {
-        let failed = |status: tonic::Status| ConnectError::Failed(describe(&status));
-        let channel = self.channel(address).await.map_err(ConnectError::Failed)?;
+        let channel = self.channel(address).await?;
         let mut client = PeerClient::new(channel)
             .max_decoding_message_size(FRAME_BYTES_LIMIT)
             .max_encoding_message_size(FRAME_BYTES_LIMIT);
         let (outbox, frames) = Outbox::new(self.config.frame_bytes_max);
-        let gone = || ConnectError::Failed("the connection closed during the handshake".into());
+
         let (caller, first) = ClientHandshake::begin(&self.config, node);
-        outbox.handshake(first).map_err(|_| gone())?;
-        let mut inbound = client.session(frames).await.map_err(failed)?.into_inner();
-        let welcome = inbound.message().await.map_err(failed)?.and_then(|f| f.handshake);
+        outbox.handshake(first).map_err(|_| ConnectError::Closed)?;
+        let mut inbound = client.session(frames).await.map_err(GrpcError::from)?.into_inner();
+        let welcome = inbound
+            .message()
+            .await
+            .map_err(GrpcError::from)?
+            .and_then(|f| f.handshake);
         let proof = match caller.welcome(&self.config, &self.known_peers, welcome) {
             Ok((_, proof)) => proof,
-            Err(refusal) => {
+            Err(error) => {
                 // Report the reason to the peer, which may already have closed the connection.
-                let _ = outbox.handshake(rejection(&refusal));
+                let _ = outbox.handshake(rejection(&error));
                 outbox.close();
-                return Err(ConnectError::Rejected(refusal));
+                return Err(ConnectError::Rejected(error));
             }
         };
-        outbox.handshake(proof).map_err(|_| gone())?;
-        let last = inbound.message().await.map_err(failed)?.and_then(|f| f.handshake);
-        ClientHandshake::accepted(last).map_err(ConnectError::Rejected)?;
+        outbox.handshake(proof).map_err(|_| ConnectError::Closed)?;
+        let last = inbound
+            .message()
+            .await
+            .map_err(GrpcError::from)?
+            .and_then(|f| f.handshake);
+        ClientHandshake::accepted(last)?;
         Ok((Session::new(node, &self.config, outbox), inbound))
     }
-}
-
-pub(super) enum ConnectError {
-    Rejected(HandshakeError),
-    Failed(String),
 }
 
 /// Completes when the node's address has changed.
@@ -494,21 +503,5 @@ async fn address_changes(map: &PeerMap, changes: &mut watch::Receiver<u64>, node
         if changes.changed().await.is_err() {
             return std::future::pending().await;
         }
-    }
-}
-
-/// Formats a gRPC status as an error message.
-pub(super) fn describe(status: &tonic::Status) -> String {
-    use std::error::Error as _;
-    match status.source() {
-        Some(source) => {
-            let (text, chain) = (status.message(), error_chain(source));
-            if chain.starts_with(text) {
-                chain
-            } else {
-                format!("{text}: {chain}")
-            }
-        }
-        None => format!("{:?}: {}", status.code(), status.message()),
     }
 }

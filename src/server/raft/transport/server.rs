@@ -10,10 +10,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::dispatch::{Dispatch, Replicas};
+use super::error::GrpcError;
 use super::handshake::{HandshakeError, ServerHandshake, rejection};
 use super::known_peers::KnownPeer;
 use super::outbox::Outbox;
-use super::peers::{FRAME_BYTES_LIMIT, Peers, PeersInner, describe};
+use super::peers::{FRAME_BYTES_LIMIT, Peers, PeersInner};
 use crate::model::{GroupId, NodeId};
 use crate::raft::Groups;
 use crate::wire::internal as pb;
@@ -111,13 +112,13 @@ impl pb::peer_server::Peer for PeerServer {
 impl ServerInner {
     async fn serve(&self, mut inbound: Streaming<pb::PeerFrame>, outbox: &Outbox) {
         let config = &self.peers.config;
-        let hands = self.handshake(&mut inbound, outbox);
-        let peer = match tokio::time::timeout(config.handshake_timeout, hands).await {
+        let handshake = self.handshake(&mut inbound, outbox);
+        let peer = match tokio::time::timeout(config.handshake_timeout, handshake).await {
             Ok(Some(peer)) => peer,
             Ok(None) | Err(_) => return,
         };
         tracing::debug!(node = %peer.node, incarnation = peer.incarnation, "a peer opened a session");
-        let _calling = self.peers.callers.enter(peer.node);
+        let _calling = self.peers.inbound.enter(peer.node);
         let reason = self.dispatch(peer, &mut inbound, outbox).await;
         tracing::debug!(node = %peer.node, reason, "the session of a peer ended");
     }
@@ -135,13 +136,14 @@ impl ServerInner {
                         if self.peers.map.is_removed(peer.node) {
                             return "the peer was removed from the cluster".into();
                         }
-                        if let Err(what) = dispatch.handle_frame(frame) {
+                        if let Err(error) = dispatch.handle_frame(frame) {
+                            let what = error.to_string();
                             tracing::warn!(node = %peer.node, what, "a peer violated the protocol");
-                            return what.into();
+                            return what;
                         }
                     }
                     Ok(None) => return "the peer closed the session".into(),
-                    Err(status) => return describe(&status),
+                    Err(status) => return GrpcError::from(status).to_string(),
                 },
                 () = dispatch.send_responses() => return "the peer is not reading responses".into(),
             }
@@ -159,31 +161,31 @@ impl ServerInner {
             outbox.handshake(welcome).map_err(gone)?;
             let answer = inbound.message().await.ok().flatten().and_then(|f| f.handshake);
             let (peer, accepted) = called.proof(config, &self.peers.known_peers, answer)?;
-            self.peers.belongs(peer.node)?;
+            self.peers.check_not_removed(peer.node)?;
             outbox.handshake(accepted).map_err(gone)?;
             Ok(peer)
         };
         match result.await {
             Ok(peer) => {
-                self.peers.known_peers.no_refusal(peer.node, "called");
+                self.peers.known_peers.clear_error(peer.node, "called");
                 Some(peer)
             }
-            Err(refusal) => {
-                self.log_rejection(node, &refusal);
+            Err(error) => {
+                self.log_rejection(node, &error);
                 // The peer may already have closed the connection.
-                let _ = outbox.handshake(rejection(&refusal));
+                let _ = outbox.handshake(rejection(&error));
                 None
             }
         }
     }
 
     /// Logs a rejected handshake, unless the same error was just logged for this peer.
-    pub fn log_rejection(&self, node: Option<NodeId>, refusal: &HandshakeError) {
-        let text = refusal.to_string();
+    pub fn log_rejection(&self, node: Option<NodeId>, error: &HandshakeError) {
+        let text = error.to_string();
         if self
             .peers
             .known_peers
-            .is_new(node.unwrap_or(NodeId::new(0)), "called", &text)
+            .should_log(node.unwrap_or(NodeId::new(0)), "called", &text)
         {
             tracing::error!(error = text, "rejected a peer");
         }

@@ -15,6 +15,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
+use super::error::SessionError;
 use super::outbox::Lane;
 use super::peers::Peers;
 use super::session::{CallPermits, SentCall, Session};
@@ -97,7 +98,7 @@ impl Peers {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
-        self.begin_call(node, method, payload, timeout).await?.answer().await
+        self.begin_call(node, method, payload, timeout).await?.response().await
     }
 
     /// Like [`call`](Self::call), but returns once the call is queued. Within a session, calls of the same method are
@@ -122,21 +123,24 @@ impl Peers {
         }
         if node == self.0.config.identity.node {
             let work = self.0.services.serve(node, method.into(), payload, millis(timeout));
-            let answer = work.map(move |answer| decode_response(node, Some(answer)));
+            let response = work.map(move |response| decode_response(node, Some(response)));
             return Ok(PendingCall {
-                response: answer.boxed(),
+                response: response.boxed(),
             });
         }
-        let session = self.session_with(node, timeout).await.map_err(CallError::not_sent)?;
+        let session = self
+            .session_with(node, timeout)
+            .await
+            .map_err(|e| CallError::not_sent(e.to_string()))?;
         let permits = tokio::time::timeout_at(deadline, session.permits(payload.len()))
             .await
             .map_err(|_| CallError::not_sent(format!("too many calls to node {node} are in flight; try again")))?
             .ok_or_else(|| CallError::not_sent(format!("node {node} is down: {}", session.reason())))?;
         let sent = send(&session, permits, method, payload, deadline)
             .map_err(|reason| CallError::not_sent(format!("node {node} is down: {reason}")))?;
-        let answer = async move {
-            match tokio::time::timeout_at(deadline, sent.answer()).await {
-                Ok(Ok(pb::call_answer::Result::Service(answer))) => decode_response(node, Some(answer)),
+        let response = async move {
+            match tokio::time::timeout_at(deadline, sent.response()).await {
+                Ok(Ok(pb::call_answer::Result::Service(response))) => decode_response(node, Some(response)),
                 Ok(Ok(
                     pb::call_answer::Result::Heartbeat(_)
                     | pb::call_answer::Result::Vote(_)
@@ -150,7 +154,7 @@ impl Peers {
             }
         };
         Ok(PendingCall {
-            response: answer.boxed(),
+            response: response.boxed(),
         })
     }
 
@@ -170,7 +174,7 @@ fn send(
     method: PeerMethod,
     payload: Bytes,
     deadline: Instant,
-) -> Result<SentCall, String> {
+) -> Result<SentCall, SessionError> {
     // The lane depends on the method and not on the size, so that calls of one method stay in order.
     let lane = if matches!(method, PeerMethod::Publish | PeerMethod::MetaPropose) {
         Lane::Bulk
@@ -194,8 +198,8 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Converts a response into the caller's result.
-fn decode_response(node: NodeId, answer: Option<pb::ServiceAnswer>) -> Result<Bytes, CallError> {
-    match answer.and_then(|a| a.result) {
+fn decode_response(node: NodeId, response: Option<pb::ServiceAnswer>) -> Result<Bytes, CallError> {
+    match response.and_then(|a| a.result) {
         Some(pb::service_answer::Result::Payload(payload)) => Ok(payload),
         Some(pb::service_answer::Result::Refusal(refusal)) => Err(CallError {
             retry: match refusal.retry() {

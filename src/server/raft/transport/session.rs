@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::append::REQUESTS_MAX;
 use super::config::PeerConfig;
+use super::error::{ProtocolError, SessionError};
 use super::outbox::{Lane, Outbox};
 use super::session_metrics::CallMetrics;
 use crate::model::{GroupId, NodeId, ReplicaId};
@@ -101,6 +102,10 @@ impl Session {
         self.reason.get().cloned().unwrap_or_else(|| "the session ended".into())
     }
 
+    fn error(&self) -> SessionError {
+        SessionError::Ended(self.reason())
+    }
+
     /// Returns the number of request bytes that are awaiting a response.
     pub fn unanswered_bytes(&self) -> usize {
         self.budget_bytes.saturating_sub(self.budget.available_permits())
@@ -117,9 +122,9 @@ impl Session {
     }
 
     /// Handles a frame of responses. Fails if the peer violates the protocol.
-    pub fn handle_frame(&self, frame: pb::PeerFrame) -> Result<(), &'static str> {
+    pub fn handle_frame(&self, frame: pb::PeerFrame) -> Result<(), ProtocolError> {
         if frame.handshake.is_some() {
-            return Err("unexpected handshake in an established session");
+            return Err(ProtocolError::UnexpectedHandshake);
         }
         self.counts.received(frame.encoded_len());
         for message in frame.messages {
@@ -130,15 +135,15 @@ impl Session {
                     if let Some(stream) = streams.get(&appended.stream) {
                         stream.try_send(appended.result).or_else(|e| match e {
                             mpsc::error::TrySendError::Closed(_) => Ok(()),
-                            mpsc::error::TrySendError::Full(_) => Err("more responses than requests"),
+                            mpsc::error::TrySendError::Full(_) => Err(ProtocolError::TooManyResponses),
                         })?;
                     }
                 }
-                Some(pb::peer_message::Kind::Answer(answer)) => {
-                    let call = self.calls.lock().remove(&answer.call);
-                    if let (Some(call), Some(result)) = (call, answer.result) {
+                Some(pb::peer_message::Kind::Answer(response)) => {
+                    let call = self.calls.lock().remove(&response.call);
+                    if let (Some(call), Some(result)) = (call, response.result) {
                         // The caller may have stopped waiting.
-                        let _ = call.answer.send(result);
+                        let _ = call.response.send(result);
                     }
                 }
                 Some(
@@ -148,7 +153,7 @@ impl Session {
                     | pb::peer_message::Kind::Vote(_)
                     | pb::peer_message::Kind::Transfer(_)
                     | pb::peer_message::Kind::Service(_),
-                ) => return Err("received a request instead of a response"),
+                ) => return Err(ProtocolError::UnexpectedRequest),
                 // Ignore message types from newer versions.
                 None => {}
             }
@@ -160,11 +165,11 @@ impl Session {
     pub async fn call(
         self: &Arc<Self>,
         make: impl FnOnce(u64) -> pb::peer_message::Kind,
-    ) -> Result<CallResult, String> {
+    ) -> Result<CallResult, SessionError> {
         let begun = Instant::now();
-        let answer = self.begin(Lane::Urgent, 128, None, make)?.answer().await?;
+        let response = self.begin(Lane::Urgent, 128, None, make)?.response().await?;
         self.counts.round_trip(begun.elapsed());
-        Ok(answer)
+        Ok(response)
     }
 
     /// Queues a call of approximately `bytes`. If this fails, the call is never sent.
@@ -174,9 +179,9 @@ impl Session {
         bytes: usize,
         permits: Option<CallPermits>,
         make: impl FnOnce(u64) -> pb::peer_message::Kind,
-    ) -> Result<SentCall, String> {
+    ) -> Result<SentCall, SessionError> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let (tx, answer) = oneshot::channel();
+        let (tx, response) = oneshot::channel();
         let waiting = CallSlot {
             response: tx,
             _permits: permits,
@@ -185,18 +190,18 @@ impl Session {
         {
             let mut calls = self.calls.lock();
             if calls.len() >= CALLS_MAX {
-                return Err(format!("{CALLS_MAX} calls to this peer are already in flight"));
+                return Err(SessionError::TooManyCalls(CALLS_MAX));
             }
             calls.insert(id, waiting);
         }
         let mut sent = SentCall {
             session: self.clone(),
             id,
-            response: answer,
+            response,
             outcome: None,
             is_large: false,
         };
-        self.outbox.push(lane, make(id), bytes).map_err(|_| self.reason())?;
+        self.outbox.push(lane, make(id), bytes).map_err(|_| self.error())?;
         sent.is_large = bytes >= LARGE_BYTES;
         // Check after inserting the call, in case the session ended and cleared the map just before.
         if self.ended.is_cancelled() {
@@ -223,9 +228,9 @@ impl Session {
     }
 
     /// Opens an append stream to a replica.
-    pub fn open(self: &Arc<Self>, group: GroupId, to: ReplicaId) -> Result<AppendStream, String> {
+    pub fn open(self: &Arc<Self>, group: GroupId, to: ReplicaId) -> Result<AppendStream, SessionError> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let (tx, answers) = mpsc::channel(REQUESTS_MAX + 1);
+        let (tx, responses) = mpsc::channel(REQUESTS_MAX + 1);
         self.streams.lock().insert(id, tx);
         let stream = AppendStream {
             session: self.clone(),
@@ -239,11 +244,11 @@ impl Session {
                 group_id: group.get(),
                 to_replica: to.get(),
             }),
-            responses: answers,
+            responses,
         };
         // Check after inserting the stream, in case the session ended and cleared the map just before.
         if self.ended.is_cancelled() {
-            return Err(self.reason());
+            return Err(self.error());
         }
         Ok(stream)
     }
@@ -261,20 +266,21 @@ pub(super) struct SentCall {
 
 impl SentCall {
     /// Waits for the response. Fails if the session ends, in which case the call may or may not have been executed.
-    pub async fn response(mut self) -> Result<CallResult, String> {
-        let answer = (&mut self.response).await;
-        self.outcome = Some(answer.is_ok());
-        answer.map_err(|_| self.session.reason())
+    pub async fn response(mut self) -> Result<CallResult, SessionError> {
+        let response = (&mut self.response).await;
+        self.outcome = Some(response.is_ok());
+        response.map_err(|_| self.session.error())
     }
 }
 
 impl Drop for SentCall {
     fn drop(&mut self) {
-        self.session.counts.ended(self.outcome);
+        self.session.counts.record_outcome(self.outcome);
         let mut calls = self.session.calls.lock();
-        match calls.get_mut(&self.id).filter(|_| self.is_large) {
-            Some(waiting) => waiting.abandoned = Some(Instant::now()),
-            None => drop(calls.remove(&self.id)),
+        if !self.is_large {
+            calls.remove(&self.id);
+        } else if let Some(slot) = calls.get_mut(&self.id) {
+            slot.abandoned = Some(Instant::now());
         }
     }
 }
@@ -292,11 +298,11 @@ pub(super) struct AppendStream {
 
 impl AppendStream {
     /// Queues a request whose bytes are already counted in the budget.
-    pub fn send(&self, append: pb::Append, bytes: usize) -> Result<(), String> {
+    pub fn send(&self, append: pb::Append, bytes: usize) -> Result<(), SessionError> {
         self.session
             .outbox
             .push(Lane::Bulk, pb::peer_message::Kind::Append(append), bytes)
-            .map_err(|_| self.session.reason())
+            .map_err(|_| self.session.error())
     }
 }
 
@@ -304,7 +310,7 @@ impl Drop for AppendStream {
     fn drop(&mut self) {
         self.session.streams.lock().remove(&self.id);
         if self.open.is_none() {
-            self.session.outbox.take_back(self.id);
+            self.session.outbox.remove_stream(self.id);
             let end = pb::peer_message::Kind::AppendEnd(pb::AppendEnd { stream: self.id });
             // Fails if the session has ended, which also ends the stream.
             let _ = self.session.outbox.push(Lane::Bulk, end, 16);

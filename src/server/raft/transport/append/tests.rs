@@ -109,7 +109,7 @@ impl Sender {
             handshake: None,
             messages: vec![message],
         };
-        self.session.answers(frame).unwrap();
+        self.session.handle_frame(frame).unwrap();
     }
 
     /// Ends the stream and returns the responses that were passed on to openraft.

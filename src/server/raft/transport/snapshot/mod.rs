@@ -1,5 +1,6 @@
-//! DESCRIBE THIS MODULE.
+//! Snapshot transfers, which bring a replica up to date when the log no longer has the entries that it needs.
 
-pub(crate) mod progress;
-pub(crate) mod receive;
-pub(crate) mod send;
+mod error;
+pub(super) mod progress;
+mod receive;
+mod send;

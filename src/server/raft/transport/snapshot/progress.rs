@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 
+use super::error::NoSpace;
 use crate::base::metric_names as names;
 use crate::model::{GroupId, ReplicaId};
 
@@ -227,7 +228,7 @@ impl Transfers {
     /// Returns whether this node is sending a snapshot to the replica.
     pub fn is_sending(&self, group: GroupId, to: ReplicaId) -> bool {
         let running = self.running.lock();
-        let is_it = |r: &Arc<Transfer>| r.way == SnapshotDirection::Sent && (r.group, r.to) == (group, to);
+        let is_it = |r: &Arc<Transfer>| r.direction == SnapshotDirection::Sent && (r.group, r.to) == (group, to);
         running.values().any(is_it)
     }
 
@@ -237,15 +238,15 @@ impl Transfers {
         let others = running
             .values()
             .filter(|r| r.is_admitted.load(Ordering::Relaxed) && Some(r.group) != except);
-        others.map(|r| r.progress().left_bytes()).sum()
+        others.map(|r| r.progress().remaining_bytes()).sum()
     }
 
     /// Reserves `bytes` of disk space for a group's inbound snapshot. Fails if the unreserved part of `free_space` is
     /// too small.
-    pub fn admit(&self, group: GroupId, bytes: u64, free_space: u64) -> Result<(), String> {
+    pub fn admit(&self, group: GroupId, bytes: u64, free_space: u64) -> Result<(), NoSpace> {
         let mut rejected = self.rejected.lock();
         let available = free_space.saturating_sub(self.reserved_bytes(Some(group)));
-        let is_it = |r: &&Arc<Transfer>| r.way == SnapshotDirection::Received && r.group == group;
+        let is_it = |r: &&Arc<Transfer>| r.direction == SnapshotDirection::Received && r.group == group;
         if bytes <= available {
             for received in self.running.lock().values().filter(is_it) {
                 received.is_admitted.store(true, Ordering::Relaxed);
@@ -261,19 +262,20 @@ impl Transfers {
                 Instant::now() + took.unwrap_or_default() * COMPARISON_BACKOFF_FACTOR,
             ),
         );
-        Err(format!(
-            "not enough disk space: the snapshot needs {bytes} bytes, but only {room} are available"
-        ))
+        Err(NoSpace::Insufficient {
+            needed: bytes,
+            available,
+        })
     }
 
     /// Rejects a group that was short of space while the backoff of any such rejection is active. The node cannot free
     /// trimmed data during a comparison, so comparisons must not run back to back.
-    pub fn may_compare(&self, group: GroupId) -> Result<(), String> {
+    pub fn may_compare(&self, group: GroupId) -> Result<(), NoSpace> {
         let (rejected, now) = (self.rejected.lock(), Instant::now());
         let is_paused = rejected.values().any(|(_, again)| *again > now);
-        match rejected.get(&group).filter(|_| is_paused) {
-            Some((bytes, _)) => Err(format!("not enough disk space: the snapshot needs {bytes} bytes")),
-            None => Ok(()),
+        match rejected.get(&group) {
+            Some(&(needed, _)) if is_paused => Err(NoSpace::RecentlyRejected { needed }),
+            Some(_) | None => Ok(()),
         }
     }
 
@@ -317,7 +319,7 @@ impl Transfers {
             counter: metrics::counter!(bytes),
         });
         self.running.lock().insert(id, running.clone());
-        metrics::gauge!(names::RAFT_SNAPSHOT_RUNNING_TRANSFERS, "way" => way.as_str()).increment(1.0);
+        metrics::gauge!(names::RAFT_SNAPSHOT_RUNNING_TRANSFERS, "way" => direction.as_str()).increment(1.0);
         TransferGuard {
             transfers: self,
             id,
@@ -336,7 +338,7 @@ pub(crate) struct TransferGuard<'a> {
 impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         self.transfers.running.lock().remove(&self.id);
-        let way = self.running.way.as_str();
+        let way = self.running.direction.as_str();
         metrics::gauge!(names::RAFT_SNAPSHOT_RUNNING_TRANSFERS, "way" => way).decrement(1.0);
     }
 }
@@ -350,22 +352,26 @@ mod tests {
         let begun = Instant::now();
         let after = |ms: u64| begun + Duration::from_millis(ms);
         let pacer = RateLimiter::new(1_000);
-        assert_eq!(pacer.turn(2_000, begun), begun, "the first reservation is immediate");
-        assert_eq!(pacer.turn(1_000, begun), after(2_000));
-        assert_eq!(pacer.turn(500, begun), after(3_000), "reservations queue up");
+        assert_eq!(pacer.reserve(2_000, begun), begun, "the first reservation is immediate");
+        assert_eq!(pacer.reserve(1_000, begun), after(2_000));
+        assert_eq!(pacer.reserve(500, begun), after(3_000), "reservations queue up");
         assert_eq!(
-            pacer.turn(100, after(3_600)),
+            pacer.reserve(100, after(3_600)),
             after(3_500),
             "a late reservation is immediate"
         );
-        assert_eq!(pacer.turn(100, after(3_600)), after(3_600), "the delay is made up for");
+        assert_eq!(
+            pacer.reserve(100, after(3_600)),
+            after(3_600),
+            "the delay is made up for"
+        );
         let saved = after(60_000) - BURST_LIMIT;
         assert_eq!(
-            pacer.turn(1_000, after(60_000)),
+            pacer.reserve(1_000, after(60_000)),
             saved,
             "an idle period allows only a small burst"
         );
-        assert_eq!(pacer.turn(1, after(60_000)), saved + Duration::from_secs(1));
+        assert_eq!(pacer.reserve(1, after(60_000)), saved + Duration::from_secs(1));
     }
 
     #[test]
@@ -373,28 +379,28 @@ mod tests {
         let begun = Instant::now();
         let free = RateLimiter::new(0);
         for _ in 0..10 {
-            assert_eq!(free.turn(u64::MAX, begun), begun);
+            assert_eq!(free.reserve(u64::MAX, begun), begun);
         }
         let slow = RateLimiter::new(1);
-        assert_eq!(slow.turn(10, begun), begun);
-        assert_eq!(slow.turn(10, begun), begun + Duration::from_secs(10));
+        assert_eq!(slow.reserve(10, begun), begun);
+        assert_eq!(slow.reserve(10, begun), begun + Duration::from_secs(10));
         let fast = RateLimiter::new(u64::MAX);
-        assert_eq!(fast.turn(1 << 40, begun), begun);
-        assert!(fast.turn(1, begun) < begun + Duration::from_millis(1));
+        assert_eq!(fast.reserve(1 << 40, begun), begun);
+        assert!(fast.reserve(1, begun) < begun + Duration::from_millis(1));
     }
 
     #[test]
     fn progress_is_reported_during_the_transfer() {
         let transfers = Transfers::new(0);
         let listed = transfers.begin(SnapshotDirection::Sent, GroupId::new(7), ReplicaId::new(71), 500);
-        listed.running.phase(SnapshotPhase::Transferring);
-        listed.running.expect(1_000, 4_000);
+        listed.running.set_phase(SnapshotPhase::Transferring);
+        listed.running.set_totals(1_000, 4_000);
         listed.running.add(300);
         let all = transfers.all();
         let [one] = &all[..] else {
             panic!("expected one transfer: {all:?}");
         };
-        assert_eq!((one.bytes, one.left_bytes(), one.reused_bytes), (300, 700, 4_000));
+        assert_eq!((one.bytes, one.remaining_bytes(), one.reused_bytes), (300, 700, 4_000));
         assert!(one.bytes_per_second > 0 && one.phase == SnapshotPhase::Transferring);
         drop(listed);
         assert_eq!(transfers.all(), []);
@@ -403,14 +409,17 @@ mod tests {
     #[test]
     fn rejected_group_is_listed_until_it_fits() {
         let (transfers, group) = (Transfers::new(0), GroupId::new(7));
-        assert_eq!(transfers.without_room(|| panic!("free space must not be queried")), []);
+        assert_eq!(
+            transfers.groups_without_space(|| panic!("free space must not be queried")),
+            []
+        );
         assert_eq!(transfers.admit(group, 100, 100), Ok(()));
         assert!(transfers.admit(group, 101, 100).is_err());
-        assert_eq!(transfers.without_room(|| 100), [group]);
-        assert_eq!(transfers.without_room(|| 101), []);
+        assert_eq!(transfers.groups_without_space(|| 100), [group]);
+        assert_eq!(transfers.groups_without_space(|| 101), []);
         assert!(transfers.admit(group, 101, 100).is_err());
         assert_eq!(transfers.admit(group, 100, 100), Ok(()));
-        assert_eq!(transfers.without_room(|| 0), []);
+        assert_eq!(transfers.groups_without_space(|| 0), []);
     }
 
     #[test]

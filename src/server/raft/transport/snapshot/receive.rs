@@ -14,6 +14,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::error::{NoSpace, ReceiveError};
 use super::progress::{SnapshotDirection, SnapshotPhase, Transfer};
 use super::send::{KEEPALIVE_INTERVAL, ROUNDS_MAX};
 use crate::base::blocking::{BlockingWorker, run_blocking};
@@ -23,8 +24,8 @@ use crate::raft::Groups;
 use crate::raft::codec::{log_id_from_pb, stored_membership_from_pb, vote_from_pb, vote_to_pb};
 use crate::raft::state_machine::snapshot::GroupSnapshot;
 use crate::raft::transport::dispatch::{RaftHandle, Replicas as _};
+use crate::raft::transport::error::{GrpcError, ReplicaError};
 use crate::raft::transport::handshake::{HandshakeError, ServerHandshake, rejection};
-use crate::raft::transport::peers::describe;
 use crate::raft::transport::server::{PeerServer, ServerInner};
 use crate::storage::{
     Comparison, Digest, ExportPosition, ExportRange, Finish, Floors, Piece, StageError, StagedGroup, Staging,
@@ -57,36 +58,37 @@ struct Responder {
 impl Responder {
     /// Fails if the group has moved to a later term. A deposed leader with a stalled disk keeps sending keep-alives,
     /// which would block its successor's offers.
-    fn check_sender(&self) -> Result<(), String> {
+    fn check_sender(&self) -> Result<(), ReceiveError> {
         let is_deposed = |(group, term): &(GroupId, u64)| {
             let here = self.groups.get(*group);
             here.is_some_and(|here| here.status().term.get() > *term)
         };
-        match self.offered.get().is_some_and(is_deposed) {
-            true => Err("the sender is no longer the leader".into()),
-            false => Ok(()),
+        if self.offered.get().is_some_and(is_deposed) {
+            Err(ReceiveError::SenderDeposed)
+        } else {
+            Ok(())
         }
     }
 }
 
 impl PeerServer {
     /// Spawns a task that receives a snapshot, and returns the stream of responses.
-    pub(crate) fn receive_snapshot(
+    pub(in crate::raft) fn receive_snapshot(
         &self,
         inbound: Frames,
         permit: OwnedSemaphorePermit,
     ) -> impl Stream<Item = Result<pb::SnapshotFrame, Status>> + Send + 'static {
-        let (answers, frames) = mpsc::channel(RESPONSE_QUEUE_LEN);
+        let (responses, frames) = mpsc::channel(RESPONSE_QUEUE_LEN);
         let inner = self.0.clone();
-        let answers = Responder {
-            frames: answers,
+        let responder = Responder {
+            frames: responses,
             groups: inner.groups.clone(),
             offered: OnceLock::new(),
         };
         self.0.peers.tasks.spawn("receive-snapshot", async move {
             let _permit = permit;
             let token = inner.peers.tasks.token();
-            token.run_until_cancelled(inner.receive(inbound, answers)).await;
+            token.run_until_cancelled(inner.receive(inbound, responder)).await;
         });
         ReceiverStream::new(frames)
     }
@@ -108,7 +110,8 @@ impl ServerInner {
     async fn receive(self: &Arc<Self>, mut inbound: Frames, responder: Responder) {
         let last = match self.transfer(&mut inbound, &responder).await {
             Ok(done) => Kind::Done(done),
-            Err(text) => {
+            Err(error) => {
+                let text = error.to_string();
                 metrics::counter!(names::RAFT_SNAPSHOT_FAILURES_TOTAL).increment(1);
                 tracing::warn!(error = text, "failed to receive a snapshot");
                 Kind::Error(text)
@@ -122,30 +125,30 @@ impl ServerInner {
         self: &Arc<Self>,
         inbound: &mut Frames,
         responder: &Responder,
-    ) -> Result<pb::SnapshotDone, String> {
+    ) -> Result<pb::SnapshotDone, ReceiveError> {
         let config = &self.peers.config;
         let stall = config.snapshot_stall_timeout;
-        tokio::time::timeout(config.handshake_timeout, self.greet(inbound, responder))
+        tokio::time::timeout(config.handshake_timeout, self.snapshot_handshake(inbound, responder))
             .await
-            .map_err(|_| "the handshake timed out".to_string())??;
+            .map_err(|_| ReceiveError::HandshakeTimeout)??;
         let Some(Kind::Offer(offer)) = next(stall, inbound).await? else {
-            return Err("expected an offer".into());
+            return Err(ReceiveError::Protocol("expected an offer"));
         };
         let (group, to) = (GroupId::new(offer.group_id), ReplicaId::new(offer.to_replica));
         let raft = self.groups.find(group, to)?;
         let _slot = self
             .transfers
             .try_acquire()
-            .map_err(|_| "too many snapshots are being received; try again later".to_string())?;
+            .map_err(|_| ReceiveError::TooManyTransfers)?;
         if !self.receiving.lock().insert(group) {
-            return Err(format!("a snapshot of {group} is already being received"));
+            return Err(ReceiveError::AlreadyReceiving(group));
         }
         let _receiving = Receiving { server: self, group };
         let vote = offer
             .vote
             .as_ref()
             .map(vote_from_pb)
-            .ok_or("the offer is missing a vote")?;
+            .ok_or(ReceiveError::Protocol("the offer is missing a vote"))?;
         responder.offered.get_or_init(|| (group, vote.leader_id.term));
         let meta = SnapshotMeta {
             last_log_id: Some(
@@ -153,10 +156,10 @@ impl ServerInner {
                     .last
                     .as_ref()
                     .map(log_id_from_pb)
-                    .ok_or("the offer is missing a log id")?,
+                    .ok_or(ReceiveError::Protocol("the offer is missing a log id"))?,
             ),
             last_membership: stored_membership_from_pb(offer.membership.unwrap_or_default())
-                .map_err(|e| e.to_string())?,
+                .map_err(ReplicaError::Malformed)?,
         };
         let shards = offer.shards.iter().map(|shard| {
             let floors = Floors {
@@ -167,29 +170,30 @@ impl ServerInner {
         });
         let (shards, state) = (shards.collect(), self.groups.state().clone());
         self.peers.transfers.may_compare(group)?;
-        let listed = self
+        let guard = self
             .peers
             .transfers
             .begin(SnapshotDirection::Received, group, to, offer.bytes);
         let opening = blocking(move || Staging::open(&state, group, shards));
         let staging = with_keepalive(responder, opening).await?;
-        let has_something = staging.has_something();
+        let has_local_data = staging.has_local_data();
         let admit = |bytes: u64| {
             let state = self.groups.state();
-            let free_space = match has_something {
-                true => state.room_to_catch_up(),
-                false => state.room(),
+            let free_space = if has_local_data {
+                state.catch_up_bytes()
+            } else {
+                state.available_bytes()
             };
             // If the free space is unknown, accept the snapshot. A full disk then causes a write error.
             self.peers.transfers.admit(group, bytes, free_space.unwrap_or(u64::MAX))
         };
-        if !has_something {
+        if !has_local_data {
             admit(offer.bytes)?;
         }
         let staged = self
-            .stage(staging, admit, stall, inbound, responder, &listed.running)
+            .stage(staging, admit, stall, inbound, responder, &guard.running)
             .await?;
-        listed.running.phase(SnapshotPhase::Installing);
+        guard.running.set_phase(SnapshotPhase::Installing);
         tracing::info!(%group, replica = %to, records = staged.records, bytes = staged.bytes, "received a snapshot");
         let snapshot = Snapshot {
             meta,
@@ -220,21 +224,21 @@ impl ServerInner {
     async fn stage(
         &self,
         mut staging: Staging,
-        admit: impl Fn(u64) -> Result<(), String>,
+        admit: impl Fn(u64) -> Result<(), NoSpace>,
         stall: Duration,
         inbound: &mut Frames,
         responder: &Responder,
         running: &Transfer,
-    ) -> Result<StagedGroup, String> {
+    ) -> Result<StagedGroup, ReceiveError> {
         let compare = staging.has_local_data();
         respond(responder, Kind::Ready(pb::SnapshotReady { compare })).await?;
-        let mut wanted = vec![Stretch::everything()];
+        let mut wanted = vec![ExportRange::everything()];
         if compare {
             let (back, compared) = compare_pieces(staging, stall, inbound, responder).await?;
             staging = back;
-            if let Err(why) = admit(compared.wanted_bytes) {
+            if let Err(error) = admit(compared.wanted_bytes) {
                 staging.discard();
-                return Err(why);
+                return Err(error.into());
             }
             running.set_totals(compared.wanted_bytes, compared.reused_bytes);
             metrics::counter!(names::RAFT_SNAPSHOT_REUSED_BYTES_TOTAL).increment(compared.reused_bytes);
@@ -268,7 +272,7 @@ impl ServerInner {
             request_ranges(responder, &again, 0, 0).await?;
             wanted = again;
         }
-        Err(format!("received damaged data in {ROUNDS_MAX} consecutive rounds"))
+        Err(ReceiveError::Damaged)
     }
 
     /// Stages the chunks of one round, and returns the key ranges that must be resent.
@@ -282,15 +286,11 @@ impl ServerInner {
         responder: &Responder,
         running: &Transfer,
         number: &mut u64,
-    ) -> Result<(Staging, Vec<ExportRange>), String> {
+    ) -> Result<(Staging, Vec<ExportRange>), ReceiveError> {
         let writer = BlockingWorker::spawn(
-            CHUNKS_WAITING,
-            move |mut waiting: mpsc::Receiver<Option<(u32, Bytes)>>| {
-                let received = staging.receive(&wanted, || {
-                    waiting
-                        .blocking_recv()
-                        .ok_or_else(|| "the transfer ended early".to_string())
-                });
+            CHUNK_QUEUE_LEN,
+            move |mut queue: mpsc::Receiver<Option<(u32, Bytes)>>| {
+                let received = staging.receive(&wanted, || queue.blocking_recv().ok_or(StageError::Interrupted));
                 (staging, received)
             },
         );
@@ -299,12 +299,12 @@ impl ServerInner {
             match next(stall, inbound).await? {
                 Some(Kind::Chunk(chunk)) => {
                     if chunk.number != *number {
-                        return Err("chunks are missing".into());
+                        return Err(ReceiveError::Protocol("chunks are missing"));
                     }
                     *number += 1;
                     let bytes = chunk.data.len() as u64;
-                    let turn = self.peers.transfers.received.turn(bytes, Instant::now());
-                    tokio::time::sleep_until(turn.into()).await;
+                    let write_at = self.peers.transfers.received.reserve(bytes, Instant::now());
+                    tokio::time::sleep_until(write_at.into()).await;
                     running.add(bytes);
                     // If the writer has failed, its task returns the error.
                     if !writer.send(Some((chunk.crc, chunk.data))).await {
@@ -313,24 +313,24 @@ impl ServerInner {
                 }
                 Some(Kind::Alive(_)) => responder.check_sender()?,
                 Some(Kind::End(end)) if end.chunks == *number - first => break Some(end.records),
-                Some(Kind::End(_)) => return Err("chunks are missing".into()),
-                Some(_) => return Err("expected a chunk".into()),
-                None => return Err("the connection closed".into()),
+                Some(Kind::End(_)) => return Err(ReceiveError::Protocol("chunks are missing")),
+                Some(_) => return Err(ReceiveError::Protocol("expected a chunk")),
+                None => return Err(ReceiveError::Closed),
             }
         };
         if records.is_some() {
             writer.send(None).await;
         }
-        let writing = async { writer.finish().await.map_err(|e| e.to_string()) };
+        let writing = async { writer.finish().await.map_err(ReceiveError::from) };
         let (staging, received) = with_keepalive(responder, writing).await?;
-        let received = received.map_err(|e| e.to_string())?;
-        if received.again.is_empty() && Some(received.records) != records {
-            return Err("records are missing".into());
+        let received = received?;
+        if received.resend.is_empty() && Some(received.records) != records {
+            return Err(ReceiveError::Protocol("records are missing"));
         }
-        Ok((staging, received.again))
+        Ok((staging, received.resend))
     }
 
-    async fn handshake(&self, inbound: &mut Frames, responder: &Responder) -> Result<(), String> {
+    async fn snapshot_handshake(&self, inbound: &mut Frames, responder: &Responder) -> Result<(), ReceiveError> {
         let mut node = None;
         let result = async {
             let config = &self.peers.config;
@@ -339,17 +339,17 @@ impl ServerInner {
             node = Some(called.node());
             respond(responder, Kind::Handshake(welcome)).await.map_err(gone)?;
             let (peer, accepted) = called.proof(config, &self.peers.known_peers, next_handshake(inbound).await)?;
-            self.peers.belongs(peer.node)?;
+            self.peers.check_not_removed(peer.node)?;
             respond(responder, Kind::Handshake(accepted)).await.map_err(gone)?;
             Ok::<_, HandshakeError>(peer)
         };
         match result.await {
             Ok(_) => Ok(()),
-            Err(refusal) => {
-                self.log_rejection(node, &refusal);
+            Err(error) => {
+                self.log_rejection(node, &error);
                 // The peer may already have closed the connection.
-                let _ = respond(responder, Kind::Handshake(rejection(&refusal))).await;
-                Err(refusal.to_string())
+                let _ = respond(responder, Kind::Handshake(rejection(&error))).await;
+                Err(error.into())
             }
         }
     }
@@ -361,13 +361,9 @@ async fn compare_pieces(
     stall: Duration,
     inbound: &mut Frames,
     responder: &Responder,
-) -> Result<(Staging, Comparison), String> {
-    let comparer = BlockingWorker::spawn(PIECES_WAITING, move |mut waiting: mpsc::Receiver<Option<Piece>>| {
-        let compared = staging.compare(|| {
-            waiting
-                .blocking_recv()
-                .ok_or_else(|| "the transfer ended early".to_string())
-        });
+) -> Result<(Staging, Comparison), ReceiveError> {
+    let comparer = BlockingWorker::spawn(PIECE_QUEUE_LEN, move |mut queue: mpsc::Receiver<Option<Piece>>| {
+        let compared = staging.compare(|| queue.blocking_recv().ok_or(StageError::Interrupted));
         (staging, compared)
     });
     let passing = async {
@@ -375,8 +371,8 @@ async fn compare_pieces(
             let message = match next(stall, inbound).await? {
                 Some(Kind::Pieces(message)) => message,
                 Some(Kind::Alive(_)) => pb::SnapshotPieces::default(),
-                Some(_) => return Err("expected pieces".to_string()),
-                None => return Err("the connection closed".into()),
+                Some(_) => return Err(ReceiveError::Protocol("expected pieces")),
+                None => return Err(ReceiveError::Closed),
             };
             if message.pieces.is_empty() {
                 responder.check_sender()?;
@@ -384,7 +380,7 @@ async fn compare_pieces(
             for piece in &message.pieces {
                 let (from, digest) = (ExportPosition::decode(&piece.from), Digest::from_bytes(&piece.digest));
                 let (Some(from), Some(digest)) = (from, digest) else {
-                    return Err("received a piece in an unknown format".into());
+                    return Err(ReceiveError::Protocol("received a piece in an unknown format"));
                 };
                 let piece = Piece {
                     from,
@@ -403,9 +399,9 @@ async fn compare_pieces(
         }
     };
     with_keepalive(responder, passing).await?;
-    let comparing = async { comparer.finish().await.map_err(|e| e.to_string()) };
+    let comparing = async { comparer.finish().await.map_err(ReceiveError::from) };
     let (staging, compared) = with_keepalive(responder, comparing).await?;
-    Ok((staging, compared.map_err(|e| e.to_string())?))
+    Ok((staging, compared?))
 }
 
 /// Requests key ranges from the sender.
@@ -414,14 +410,14 @@ async fn request_ranges(
     stretches: &[ExportRange],
     wanted_bytes: u64,
     reused_bytes: u64,
-) -> Result<(), String> {
+) -> Result<(), ReceiveError> {
     let mut parts = stretches.chunks(RANGES_PER_FRAME).peekable();
     loop {
         let part = parts.next().unwrap_or_default();
         let last = parts.peek().is_none();
-        let stretches = part.iter().map(|stretch| pb::SnapshotStretch {
-            from: stretch.from.encode(),
-            to: stretch.to.as_ref().map(ExportPosition::encode),
+        let stretches = part.iter().map(|range| pb::SnapshotStretch {
+            from: range.from.encode(),
+            to: range.to.as_ref().map(ExportPosition::encode),
         });
         let wanted = pb::SnapshotWanted {
             stretches: stretches.collect(),
@@ -438,19 +434,21 @@ async fn request_ranges(
 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StageError> + Send + 'static,
-) -> Result<T, String> {
-    let done = run_blocking(work).await;
-    done.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+) -> Result<T, ReceiveError> {
+    Ok(run_blocking(work).await??)
 }
 
 /// Runs `work` while sending keep-alives to the sender.
-async fn with_keepalive<T>(responder: &Responder, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+async fn with_keepalive<T>(
+    responder: &Responder,
+    work: impl Future<Output = Result<T, ReceiveError>>,
+) -> Result<T, ReceiveError> {
     tokio::pin!(work);
     loop {
         match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut work).await {
             Ok(done) => return done,
             // Let the sender time out. While it waits, it can neither purge its log nor free trimmed data.
-            Err(_) if responder.groups.is_stuck() => {}
+            Err(_) if responder.groups.is_disk_stalled() => {}
             // If the queue is full, the sender has unread keep-alives already.
             Err(_) => drop(responder.frames.try_send(Ok(pb::SnapshotFrame {
                 kind: Some(Kind::Alive(pb::SnapshotAlive {})),
@@ -463,11 +461,11 @@ async fn install(
     raft: &RaftHandle,
     vote: crate::raft::types::Vote,
     snapshot: Snapshot<crate::raft::types::LeaderId, u64, openraft::impls::EmptyNode, GroupSnapshot>,
-) -> Result<pb::SnapshotDone, String> {
+) -> Result<pb::SnapshotDone, ReceiveError> {
     let installed = raft
         .install_full_snapshot(vote, snapshot)
         .await
-        .map_err(|e| e.to_string())?;
+        .map_err(ReplicaError::raft)?;
     Ok(pb::SnapshotDone {
         vote: Some(vote_to_pb(&installed.vote)),
     })
@@ -482,20 +480,16 @@ async fn next_handshake(inbound: &mut Frames) -> Option<pb::Handshake> {
     }
 }
 
-async fn respond(responder: &Responder, kind: Kind) -> Result<(), String> {
+async fn respond(responder: &Responder, kind: Kind) -> Result<(), ReceiveError> {
     let frame = pb::SnapshotFrame { kind: Some(kind) };
-    responder
-        .frames
-        .send(Ok(frame))
-        .await
-        .map_err(|_| "the connection closed".to_string())
+    responder.frames.send(Ok(frame)).await.map_err(|_| ReceiveError::Closed)
 }
 
-async fn next(stall: Duration, inbound: &mut Frames) -> Result<Option<Kind>, String> {
+async fn next(stall: Duration, inbound: &mut Frames) -> Result<Option<Kind>, ReceiveError> {
     match tokio::time::timeout(stall, inbound.next()).await {
         Ok(Some(Ok(frame))) => Ok(frame.kind),
-        Ok(Some(Err(status))) => Err(describe(&status)),
+        Ok(Some(Err(status))) => Err(GrpcError::from(status).into()),
         Ok(None) => Ok(None),
-        Err(_) => Err(format!("received nothing for {stall:?}")),
+        Err(_) => Err(ReceiveError::Stalled(stall)),
     }
 }

@@ -10,15 +10,17 @@ use openraft::impls::EmptyNode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::error::SendError;
 use super::progress::{RateLimiter, SnapshotDirection, SnapshotPhase, Transfer};
 use crate::base::blocking::await_thread;
 use crate::base::metric_names as names;
 use crate::model::ReplicaId;
 use crate::raft::codec::{log_id_to_pb, stored_membership_to_pb, vote_from_pb, vote_to_pb};
 use crate::raft::state_machine::snapshot::{Content, ExportItem, GroupSnapshot, PinnedView};
+use crate::raft::transport::error::{GrpcError, SessionError};
 use crate::raft::transport::handshake::{ClientHandshake, rejection};
 use crate::raft::transport::network::PeerConnection;
-use crate::raft::transport::peers::{FRAME_BYTES_LIMIT, Peers, describe};
+use crate::raft::transport::peers::{FRAME_BYTES_LIMIT, Peers};
 use crate::raft::types::{LeaderId, LogId, Vote};
 use crate::storage::{ExportPosition, ExportRange};
 use crate::wire::internal as pb;
@@ -34,11 +36,13 @@ const FRAME_QUEUE_LEN: usize = 2;
 /// Maximum number of piece digests in one frame.
 const PIECES_PER_FRAME: usize = 64;
 /// Interval between keep-alives while there is nothing else to send.
-pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Ratio of the cost of sending a byte to the cost of reading and hashing it. Used for rate limiting.
 const DIGEST_COST_DIVISOR: u64 = 4;
 /// Maximum number of rounds per transfer. Persistent damage indicates a faulty network or disk.
-pub(crate) const ROUNDS_MAX: usize = 8;
+pub(super) const ROUNDS_MAX: usize = 8;
+
+const UNEXPECTED_RESPONSE: SendError = SendError::Protocol("unexpected response");
 
 type Frames = tonic::Streaming<pb::SnapshotFrame>;
 
@@ -54,19 +58,19 @@ struct Sender {
 }
 
 impl Sender {
-    async fn push(&self, kind: Kind) -> Result<(), String> {
+    async fn push(&self, kind: Kind) -> Result<(), SendError> {
         match tokio::time::timeout(self.stall, self.frames.send(frame(kind))).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err("the connection closed".into()),
-            Err(_) => Err(format!("the receiver accepted no data for {:?}", self.stall)),
+            Ok(Err(_)) => Err(SendError::Closed),
+            Err(_) => Err(SendError::Stalled(self.stall)),
         }
     }
 
     /// Waits until the rate limit allows `bytes`, sending keep-alives in the meantime.
-    async fn pace(&self, pacer: &RateLimiter, bytes: u64) -> Result<(), String> {
-        let turn = pacer.reserve(bytes, Instant::now());
+    async fn pace(&self, limiter: &RateLimiter, bytes: u64) -> Result<(), SendError> {
+        let send_at = limiter.reserve(bytes, Instant::now());
         loop {
-            let wait = turn.saturating_duration_since(Instant::now());
+            let wait = send_at.saturating_duration_since(Instant::now());
             if wait <= KEEPALIVE_INTERVAL {
                 tokio::time::sleep(wait).await;
                 return Ok(());
@@ -79,23 +83,25 @@ impl Sender {
 
 impl PeerConnection {
     /// Sends a snapshot, waits until it is installed, and returns the receiver's vote. This method is cancel safe.
-    pub(crate) async fn send_snapshot(
+    pub(in crate::raft) async fn send_snapshot(
         &self,
         vote: Vote,
         snapshot: Snapshot<LeaderId, u64, EmptyNode, GroupSnapshot>,
-    ) -> Result<Vote, String> {
+    ) -> Result<Vote, SendError> {
         let bytes = snapshot.snapshot.bytes;
         let Content::Pinned(pin) = snapshot.snapshot.content else {
-            return Err("the snapshot has no view of the state".into());
+            return Err(SendError::NoView);
         };
-        if let Some(why) = pin.blocked_reason() {
-            return Err(why);
+        // The receiver may already have adopted and changed a sealed shard in its new group. The shard never needs to be
+        // sent, because every node already has the data that the adoption needs.
+        if let Some(shard) = pin.sealed {
+            return Err(SendError::ShardMoving(shard));
         }
         // The view prevents trimmed data from being freed, so release it immediately if the receiver is down.
         self.peers()?.session(self.to, SESSION_TIMEOUT).await?;
-        let last = snapshot.meta.last_log_id.ok_or("the snapshot is empty")?;
+        let last = snapshot.meta.last_log_id.ok_or(SendError::Empty)?;
         if pin.marker.applied != Some(last) {
-            return Err(format!("the state is not at {last} yet"));
+            return Err(SendError::StateMismatch(last));
         }
         let held = self.hold.pin(last.index);
         let shards = pin.shards.iter().map(|(shard, floors)| pb::SnapshotShard {
@@ -113,30 +119,30 @@ impl PeerConnection {
             bytes,
         };
         let peers = self.peers()?;
-        let listed = peers
+        let guard = peers
             .0
             .transfers
             .begin(SnapshotDirection::Sent, self.group, self.to, bytes);
         let done = tokio::select! {
             biased;
-            done = self.deliver(peers, &pin, last, offer, &listed.running) => Some(done),
+            done = self.deliver(peers, &pin, last, offer, &guard.running) => Some(done),
             () = pin.disk_nearly_full() => None,
         };
         let Some(done) = done else {
-            drop((pin, held, listed));
+            drop((pin, held, guard));
             tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
-            return Err("the sender ran low on disk space; the snapshot will be retried".into());
+            return Err(SendError::DiskFull);
         };
         let done = match done {
             Ok(done) => done,
-            Err(SendError::Peer(text)) => return Err(text),
-            Err(SendError::View) => return Err(pin.failure().await.to_string()),
+            Err(SendError::ViewClosed) => return Err(SendError::View(pin.failure().await)),
+            Err(error) => return Err(error),
         };
         metrics::counter!(names::RAFT_SNAPSHOT_INSTALLS_TOTAL).increment(1);
         done.vote
             .as_ref()
             .map(vote_from_pb)
-            .ok_or("the response is missing a vote".into())
+            .ok_or(SendError::Protocol("the response is missing a vote"))
     }
 
     async fn deliver(
@@ -152,14 +158,14 @@ impl PeerConnection {
         let (sender, mut inbound) = within(stall, "connecting", open(peers, self.to)).await?;
         sender.push(Kind::Offer(offer)).await?;
         let Kind::Ready(ready) = next_response(stall, &mut inbound).await? else {
-            return Err("unexpected response".to_string().into());
+            return Err(UNEXPECTED_RESPONSE);
         };
         tracing::info!(group = %self.group, to = %self.to, last = %last, compare = ready.compare, "sending a snapshot");
-        let mut wanted = vec![Stretch::everything()];
+        let mut wanted = vec![ExportRange::everything()];
         if ready.compare {
             let describing = self.send_digests(peers, pin, &sender);
             tokio::select! {
-                early = wait_for_abort(&mut inbound) => return Err(early.into()),
+                error = wait_for_abort(&mut inbound) => return Err(error),
                 described = describing => described?,
             }
             wanted = self.receive_wanted_ranges(stall, &mut inbound, running).await?;
@@ -169,7 +175,7 @@ impl PeerConnection {
             running.set_phase(SnapshotPhase::Transferring);
             let streaming = self.send_chunks(peers, pin, wanted, &sender, running, &mut number);
             tokio::select! {
-                early = wait_for_abort(&mut inbound) => return Err(early.into()),
+                error = wait_for_abort(&mut inbound) => return Err(error),
                 sent = streaming => sent?,
             }
             running.set_phase(SnapshotPhase::Installing);
@@ -192,10 +198,10 @@ impl PeerConnection {
                 | Kind::End(_)
                 | Kind::Error(_)
                 | Kind::Pieces(_)
-                | Kind::Alive(_)) => return Err(unexpected(Some(other)).into()),
+                | Kind::Alive(_)) => return Err(unexpected(Some(other))),
             }
         }
-        Err(format!("data was damaged in transit in {ROUNDS_MAX} consecutive rounds").into())
+        Err(SendError::Damaged)
     }
 
     /// Sends the digests of all pieces.
@@ -207,7 +213,7 @@ impl PeerConnection {
             let piece = tokio::time::timeout(KEEPALIVE_INTERVAL, await_thread(pieces.recv())).await;
             match piece {
                 Err(_) => {}
-                Ok(None) => return Err(SendError::View),
+                Ok(None) => return Err(SendError::ViewClosed),
                 Ok(Some(None)) => break,
                 Ok(Some(Some(piece))) => {
                     sender
@@ -226,7 +232,7 @@ impl PeerConnection {
             }
         }
         message.last = true;
-        Ok(sender.push(Kind::Pieces(message)).await?)
+        sender.push(Kind::Pieces(message)).await
     }
 
     async fn receive_wanted_ranges(
@@ -236,7 +242,7 @@ impl PeerConnection {
         running: &Transfer,
     ) -> Result<Vec<ExportRange>, SendError> {
         let Kind::Wanted(first) = next_response(stall, inbound).await? else {
-            return Err("unexpected response".to_string().into());
+            return Err(UNEXPECTED_RESPONSE);
         };
         let (wanted, wanted_bytes, reused_bytes) = receive_ranges(stall, inbound, first).await?;
         running.set_totals(wanted_bytes, reused_bytes);
@@ -259,7 +265,7 @@ impl PeerConnection {
         loop {
             match tokio::time::timeout(KEEPALIVE_INTERVAL, await_thread(parts.recv())).await {
                 Err(_) => sender.push(Kind::Alive(pb::SnapshotAlive {})).await?,
-                Ok(None) => return Err(SendError::View),
+                Ok(None) => return Err(SendError::ViewClosed),
                 Ok(Some(ExportItem::Chunk(data))) => {
                     let bytes = data.len() as u64;
                     sender.pace(&peers.0.transfers.sent, bytes).await?;
@@ -278,23 +284,10 @@ impl PeerConnection {
                         chunks: *number - first,
                         records: exported.records,
                     };
-                    return Ok(sender.push(Kind::End(end)).await?);
+                    return sender.push(Kind::End(end)).await;
                 }
             }
         }
-    }
-}
-
-/// The reason why a snapshot was not delivered.
-enum SendError {
-    Peer(String),
-    /// Reading the view failed. [`PinnedView::failure`] returns the error.
-    View,
-}
-
-impl From<String> for SendError {
-    fn from(text: String) -> Self {
-        SendError::Peer(text)
     }
 }
 
@@ -304,39 +297,33 @@ async fn receive_ranges(
     stall: Duration,
     inbound: &mut Frames,
     first: pb::SnapshotWanted,
-) -> Result<(Vec<ExportRange>, u64, u64), String> {
+) -> Result<(Vec<ExportRange>, u64, u64), SendError> {
     let mut all = Vec::new();
     let mut part = first;
     loop {
-        for stretch in &part.stretches {
-            let to = stretch.to.as_ref().map(ExportPosition::decode);
-            match (ExportPosition::decode(&stretch.from), to) {
+        for range in &part.stretches {
+            let to = range.to.as_ref().map(ExportPosition::decode);
+            match (ExportPosition::decode(&range.from), to) {
                 (Some(from), None) => all.push(ExportRange { from, to: None }),
                 (Some(from), Some(Some(to))) => all.push(ExportRange { from, to: Some(to) }),
-                _ => return Err("the receiver requested an invalid key range".into()),
+                _ => return Err(SendError::Protocol("the receiver requested an invalid key range")),
             }
         }
         if part.last {
             return Ok((crate::storage::merge_ranges(all), part.wanted_bytes, part.reused_bytes));
         }
         let Kind::Wanted(next) = next_response(stall, inbound).await? else {
-            return Err("unexpected response".into());
+            return Err(UNEXPECTED_RESPONSE);
         };
         part = next;
     }
 }
 
 /// Connects to the replica's node and performs the handshake.
-async fn open(peers: &Peers, to: ReplicaId) -> Result<(Sender, Frames), String> {
+async fn open(peers: &Peers, to: ReplicaId) -> Result<(Sender, Frames), SendError> {
     let inner = &peers.0;
-    let node = inner
-        .map
-        .node_of(to)
-        .ok_or_else(|| format!("the node that hosts {to} is unknown"))?;
-    let address = inner
-        .map
-        .address(node)
-        .ok_or_else(|| format!("the address of node {node} is unknown"))?;
+    let node = inner.map.node_of(to).ok_or(SessionError::UnknownReplica(to))?;
+    let address = inner.map.address(node).ok_or(SendError::UnknownAddress(node))?;
     let mut client = PeerClient::new(inner.channel(&address).await?)
         .max_decoding_message_size(FRAME_BYTES_LIMIT)
         .max_encoding_message_size(FRAME_BYTES_LIMIT);
@@ -347,37 +334,37 @@ async fn open(peers: &Peers, to: ReplicaId) -> Result<(Sender, Frames), String> 
     };
     let (caller, hello) = ClientHandshake::begin(&inner.config, node);
     sender.push(Kind::Handshake(hello)).await?;
-    let answer = client.snapshot(ReceiverStream::new(frames)).await;
-    let mut inbound = answer.map_err(|s| describe(&s))?.into_inner();
+    let response = client.snapshot(ReceiverStream::new(frames)).await;
+    let mut inbound = response.map_err(GrpcError::from)?.into_inner();
     let welcome = handshake(next(&mut inbound).await?)?;
     let proof = match caller.welcome(&inner.config, &inner.known_peers, Some(welcome)) {
         Ok((_, proof)) => proof,
-        Err(refusal) => {
+        Err(error) => {
             // The peer may already have closed the connection.
-            let _ = sender.push(Kind::Handshake(rejection(&refusal))).await;
-            return Err(refusal.to_string());
+            let _ = sender.push(Kind::Handshake(rejection(&error))).await;
+            return Err(error.into());
         }
     };
     sender.push(Kind::Handshake(proof)).await?;
-    ClientHandshake::accepted(Some(handshake(next(&mut inbound).await?)?)).map_err(|r| r.to_string())?;
+    ClientHandshake::accepted(Some(handshake(next(&mut inbound).await?)?))?;
     sender.stall = inner.config.snapshot_stall_timeout;
     Ok((sender, inbound))
 }
 
-fn handshake(kind: Option<Kind>) -> Result<pb::Handshake, String> {
+fn handshake(kind: Option<Kind>) -> Result<pb::Handshake, SendError> {
     match kind {
         Some(Kind::Handshake(step)) => Ok(step),
         other => Err(unexpected(other)),
     }
 }
 
-async fn next(inbound: &mut Frames) -> Result<Option<Kind>, String> {
-    let frame = inbound.message().await.map_err(|s| describe(&s))?;
+async fn next(inbound: &mut Frames) -> Result<Option<Kind>, SendError> {
+    let frame = inbound.message().await.map_err(GrpcError::from)?;
     Ok(frame.and_then(|f| f.kind))
 }
 
 /// Returns the receiver's next message, skipping keep-alives.
-async fn next_response(stall: Duration, inbound: &mut Frames) -> Result<Kind, String> {
+async fn next_response(stall: Duration, inbound: &mut Frames) -> Result<Kind, SendError> {
     loop {
         match within(stall, "waiting for a response", next(inbound)).await? {
             Some(Kind::Alive(_)) => {}
@@ -390,27 +377,31 @@ async fn next_response(stall: Duration, inbound: &mut Frames) -> Result<Kind, St
 
 /// Waits for an unsolicited message, which can only mean that the receiver aborts the transfer, and returns it as an
 /// error.
-async fn wait_for_abort(inbound: &mut Frames) -> String {
+async fn wait_for_abort(inbound: &mut Frames) -> SendError {
     loop {
         match next(inbound).await {
             Ok(Some(Kind::Alive(_))) => {}
             Ok(other) => return unexpected(other),
-            Err(text) => return text,
+            Err(error) => return error,
         }
     }
 }
 
-fn unexpected(kind: Option<Kind>) -> String {
+fn unexpected(kind: Option<Kind>) -> SendError {
     match kind {
-        Some(Kind::Error(text)) => format!("the receiver failed: {text}"),
-        Some(_) => "unexpected response".into(),
-        None => "the connection closed".into(),
+        Some(Kind::Error(text)) => SendError::Remote(text),
+        Some(_) => UNEXPECTED_RESPONSE,
+        None => SendError::Closed,
     }
 }
 
-async fn within<T>(time: Duration, what: &str, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    match tokio::time::timeout(time, work).await {
+async fn within<T>(
+    timeout: Duration,
+    step: &'static str,
+    work: impl Future<Output = Result<T, SendError>>,
+) -> Result<T, SendError> {
+    match tokio::time::timeout(timeout, work).await {
         Ok(result) => result,
-        Err(_) => Err(format!("{what} took longer than {time:?}")),
+        Err(_) => Err(SendError::TimedOut { step, timeout }),
     }
 }
