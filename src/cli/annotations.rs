@@ -35,7 +35,8 @@ fn describe(headers: &[(&str, &[u8])], append_time_us: u64) -> Vec<String> {
             continue;
         }
         // The TTL of a scheduled message starts at its delivery.
-        let ttl = span_us(&text).filter(|_| name.eq_ignore_ascii_case(TTL) && schedule.is_none());
+        let is_running_ttl = name.eq_ignore_ascii_case(TTL) && schedule.is_none();
+        let ttl = if is_running_ttl { span_us(&text) } else { None };
         notes.push(match ttl {
             Some(ttl) => format!("expires {}", show_time_s(append_time_us.saturating_add(ttl))),
             None if name.eq_ignore_ascii_case(MARKER_REASON) => format!("delete marker: {}", text.to_lowercase()),

@@ -41,7 +41,7 @@ pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
     let is_unknown = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
     let unknown = context(ContextKind::InvalidArg).or_else(|| context(ContextKind::InvalidSubcommand));
     let suggested = context(ContextKind::SuggestedArg);
-    if let Some(unknown) = unknown.filter(|_| is_unknown) {
+    if is_unknown && let Some(unknown) = unknown {
         let (mut command, mut path) = (tree, Vec::new());
         for word in std::env::args_os().skip(1) {
             if let Some(subcommand) = command.find_subcommand(word) {

@@ -161,7 +161,11 @@ impl Connect {
 
     fn config(&self, env: impl Fn(&str) -> Option<String>) -> Result<ClientConfig, Failure> {
         // An explicitly requested context takes precedence over an address from the environment.
-        let from_env = env("MAINSTEM_SERVER").filter(|_| self.context.is_none());
+        let from_env = if self.context.is_none() {
+            env("MAINSTEM_SERVER")
+        } else {
+            None
+        };
         let is_addressed = !self.server.is_empty() || from_env.is_some();
         let mut context = match self.context.clone().or_else(|| env("MAINSTEM_CONTEXT")) {
             Some(name) => context::load(&name)?,
@@ -183,7 +187,7 @@ impl Connect {
         };
         // A context's certificates are meant for its own servers; they are used for others only if the context was
         // requested together with them.
-        if self.context.is_none() && !addresses.iter().all(|a| context.has(a)) {
+        if self.context.is_none() && !addresses.iter().all(|a| context.has_server(a)) {
             context.tls = None;
         }
         let mut config = ClientConfig::new(addresses.iter().map(|a| a.trim()).filter(|a| !a.is_empty()));

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::connect::env;
 use super::failure::{Exit, Failure};
@@ -315,6 +314,14 @@ fn override_notice(name: &str, context: &Context, env: impl Fn(&str) -> Option<S
     ))
 }
 
+/// A context in the JSON output of `context ls`.
+#[derive(Debug, Serialize)]
+struct ListedContext {
+    name: String,
+    current: bool,
+    context: Context,
+}
+
 fn list(home: &Path, format: Format) -> Result<(), Failure> {
     let current = current_in(home)?;
     let mut table = output::table(&["", "name", "servers", "namespace", "tls", "description"]);
@@ -322,7 +329,11 @@ fn list(home: &Path, format: Format) -> Result<(), Failure> {
     for name in names_in(home)? {
         let context = load_in(home, &name)?;
         let used = current.as_ref() == Some(&name);
-        all.push(json!({ "name": name, "current": used, "context": context }));
+        all.push(ListedContext {
+            name: name.clone(),
+            current: used,
+            context: context.clone(),
+        });
         table.add_row([
             if used { "*" } else { "" }.to_owned(),
             name,
@@ -333,7 +344,7 @@ fn list(home: &Path, format: Format) -> Result<(), Failure> {
         ]);
     }
     match format {
-        Format::Json => output::json(&json!(all)),
+        Format::Json => output::json(&all),
         Format::Table if all.is_empty() => {
             output::status("no contexts; create one with `mainstem context add NAME --server HOST:PORT`");
             Ok(())

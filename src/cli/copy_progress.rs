@@ -72,9 +72,9 @@ mod tests {
             group(Some(1 << 20), None),
             group(None, None),
         ];
-        assert_eq!(left(groups.iter()), "; 4.0 MiB left to copy, 1.0 MiB/s");
-        assert_eq!(left(groups[1..].iter()), "; 1.0 MiB left to copy");
-        assert_eq!(left(groups[2..].iter()), "");
+        assert_eq!(remaining_bytes_text(groups.iter()), "; 4.0 MiB left to copy, 1.0 MiB/s");
+        assert_eq!(remaining_bytes_text(groups[1..].iter()), "; 1.0 MiB left to copy");
+        assert_eq!(remaining_bytes_text(groups[2..].iter()), "");
     }
 
     #[test]

@@ -156,7 +156,9 @@ fn hint(e: &ClientError) -> Option<String> {
             context that has it with --context NAME";
         return Some(advice.to_owned());
     }
-    if let Some(actual) = e.actual.filter(|_| e.is_expectation_failed()) {
+    if e.is_expectation_failed()
+        && let Some(actual) = e.actual
+    {
         return Some(format!(
             "the last sequence is {actual}: review the newer messages, then retry and expect {actual}"
         ));

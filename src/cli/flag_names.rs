@@ -63,7 +63,11 @@ fn pieces(mut text: &str) -> Vec<&str> {
 /// Translates one clause. `in_microseconds` carries over from the previous clause, as in "ttl_us: it is 0; at least 5".
 fn translate_clause(clause: &str, is_first: bool, in_microseconds: &mut bool) -> String {
     // A message starts with the list of invalid fields, and a list of fixed fields may end it.
-    let heading = clause.split_once(": ").map(|(fields, _)| fields).filter(|_| is_first);
+    let heading = if is_first {
+        clause.split_once(": ").map(|(fields, _)| fields)
+    } else {
+        None
+    };
     let listed = heading
         .or(clause.strip_suffix(" cannot be changed"))
         .unwrap_or_default();

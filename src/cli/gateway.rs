@@ -1,16 +1,19 @@
 //! `mainstem gateway`.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg};
+use super::scheduled::now_us;
 use super::units::{show_age_us, show_latency_us};
 use crate::client::Client;
-use crate::client::proto::{GatewayLink, LinkState, ListRemotesResponse, Remote, RemoteRight, RemoteStatus};
+use crate::client::proto::{
+    GatewayLink, LinkState, ListRemotesResponse, RefusedCaller, Remote, RemoteRight, RemoteStatus,
+};
 
 /// Maximum time that `add`, `pause` and `resume` wait for the link to change state.
 const LINK_STATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -145,33 +148,93 @@ fn rights(remote: &Remote) -> String {
     }
 }
 
-fn link_json(link: &GatewayLink) -> Value {
-    json!({
-        "node": link.node, "state": state_name(link.state()), "reason": link.reason, "address": link.address,
-        "round_trip_us": link.round_trip_us, "since_us": link.since_us, "connects": link.connects, "calls": link.calls,
-        "open_calls": link.open_calls, "remote_nodes": link.remote_nodes,
-    })
+#[derive(Debug, Serialize)]
+struct LinkJson {
+    node: String,
+    state: &'static str,
+    reason: String,
+    address: String,
+    round_trip_us: u64,
+    since_us: u64,
+    connects: u64,
+    calls: u64,
+    open_calls: u32,
+    remote_nodes: u32,
 }
 
-fn status_json(status: &RemoteStatus) -> Value {
+fn link_json(link: &GatewayLink) -> LinkJson {
+    LinkJson {
+        node: link.node.clone(),
+        state: state_name(link.state()),
+        reason: link.reason.clone(),
+        address: link.address.clone(),
+        round_trip_us: link.round_trip_us,
+        since_us: link.since_us,
+        connects: link.connects,
+        calls: link.calls,
+        open_calls: link.open_calls,
+        remote_nodes: link.remote_nodes,
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct StatusJson {
+    name: String,
+    cluster_id: String,
+    addresses: Vec<String>,
+    paused: bool,
+    allow: Vec<String>,
+    state: &'static str,
+    links: Vec<LinkJson>,
+}
+
+fn status_json(status: &RemoteStatus) -> StatusJson {
     let remote = remote_of(status);
-    json!({
-        "name": remote.name, "cluster_id": remote.cluster_id, "addresses": remote.addresses, "paused": remote.paused,
-        "allow": remote.rights().map(RemoteRight::word).collect::<Vec<_>>(),
-        "state": representative_link(status).map_or("unknown", |link| state_name(link.state())),
-        "links": status.links.iter().map(link_json).collect::<Vec<_>>(),
-    })
+    StatusJson {
+        name: remote.name.clone(),
+        cluster_id: remote.cluster_id.clone(),
+        addresses: remote.addresses.clone(),
+        paused: remote.paused,
+        allow: remote.rights().map(RemoteRight::word).collect(),
+        state: representative_link(status).map_or("unknown", |link| state_name(link.state())),
+        links: status.links.iter().map(link_json).collect(),
+    }
 }
 
-fn report_json(report: &ListRemotesResponse) -> Value {
-    json!({
-        "cluster": report.cluster, "cluster_id": report.cluster_id,
-        "remotes": report.remotes.iter().map(status_json).collect::<Vec<_>>(),
-        "refused": report.refused.iter().map(|caller| json!({
-            "cluster": caller.cluster, "reason": caller.reason, "time_us": caller.time_us, "node": caller.node,
-        })).collect::<Vec<_>>(),
-        "silent_nodes": report.silent_nodes,
-    })
+#[derive(Debug, Serialize)]
+struct RejectedJson {
+    cluster: String,
+    reason: String,
+    time_us: u64,
+    node: String,
+}
+
+fn rejected_json(caller: &RefusedCaller) -> RejectedJson {
+    RejectedJson {
+        cluster: caller.cluster.clone(),
+        reason: caller.reason.clone(),
+        time_us: caller.time_us,
+        node: caller.node.clone(),
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct ReportJson {
+    cluster: String,
+    cluster_id: String,
+    remotes: Vec<StatusJson>,
+    refused: Vec<RejectedJson>,
+    silent_nodes: Vec<String>,
+}
+
+fn report_json(report: &ListRemotesResponse) -> ReportJson {
+    ReportJson {
+        cluster: report.cluster.clone(),
+        cluster_id: report.cluster_id.clone(),
+        remotes: report.remotes.iter().map(status_json).collect(),
+        refused: report.refused.iter().map(rejected_json).collect(),
+        silent_nodes: report.silent_nodes.clone(),
+    }
 }
 
 fn round_trip(link: &GatewayLink) -> String {
@@ -185,12 +248,7 @@ fn round_trip(link: &GatewayLink) -> String {
 
 /// Formats the time since `time_us`, measured by the local clock.
 fn ago(time_us: u64) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    show_age_us(
-        u64::try_from(now.as_micros())
-            .unwrap_or(u64::MAX)
-            .saturating_sub(time_us),
-    )
+    show_age_us(now_us().saturating_sub(time_us))
 }
 
 fn links_table<'a>(links: impl Iterator<Item = (&'a str, &'a GatewayLink)>) -> output::Table {

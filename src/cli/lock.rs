@@ -98,9 +98,10 @@ impl LockArgs {
             .env("MAINSTEM_LOCK_TOKEN", lock.token().to_string())
             .process_group(0)
             // Only the foreground process group may read from a terminal.
-            .stdin(match std::io::stdin().is_terminal() {
-                true => Stdio::null(),
-                false => Stdio::inherit(),
+            .stdin(if std::io::stdin().is_terminal() {
+                Stdio::null()
+            } else {
+                Stdio::inherit()
             })
             .kill_on_drop(true)
             .spawn();
@@ -108,9 +109,10 @@ impl LockArgs {
             Ok(child) => child,
             Err(error) => {
                 lock.release().await?;
-                let code = match error.kind() == std::io::ErrorKind::NotFound {
-                    true => EXIT_NOT_FOUND,
-                    false => EXIT_NOT_EXECUTABLE,
+                let code = if error.kind() == std::io::ErrorKind::NotFound {
+                    EXIT_NOT_FOUND
+                } else {
+                    EXIT_NOT_EXECUTABLE
                 };
                 let failure = Failure::new(Exit::Failed, format!("cannot start {program}: {error}"));
                 return Err(failure.with_code(code));
@@ -130,9 +132,10 @@ impl LockArgs {
             }
         };
         lock.release().await?;
-        match status.success() {
-            true => Ok(()),
-            false => Err(Failure::new(Exit::Failed, format!("the command failed with {status}")).with_code_of(status)),
+        if status.success() {
+            Ok(())
+        } else {
+            Err(Failure::new(Exit::Failed, format!("the command failed with {status}")).with_code_of(status))
         }
     }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::confirm::confirm;
 use super::connect::{Connect, Globals};
@@ -145,16 +145,59 @@ fn state(mirror: &Mirror, shard: &MirrorShard) -> &'static str {
     }
 }
 
-fn mirror_json(mirror: &Mirror) -> Value {
-    json!({
-        "stream": mirror.name, "namespace": mirror.namespace, "stream_id": mirror.stream_id,
-        "role": role_name(mirror.role()), "cluster": mirror.cluster, "epoch": mirror.epoch, "promoting": mirror.promoting,
-        "shards": mirror.shards.iter().map(|shard| json!({
-            "shard": shard.index, "tail": shard.tail, "origin_tail": shard.origin_tail, "missing": current_lag(shard),
-            "behind_bytes": shard.behind_bytes, "state": state(mirror, shard),
-            "behind_us": shard.behind_us, "problem": shard.problem, "heard_us": shard.heard_us,
-        })).collect::<Vec<_>>(),
-    })
+#[derive(Debug, Serialize)]
+struct ShardJson {
+    shard: u32,
+    tail: u64,
+    origin_tail: Option<u64>,
+    missing: Option<u64>,
+    behind_bytes: Option<u64>,
+    state: &'static str,
+    behind_us: Option<u64>,
+    problem: String,
+    heard_us: Option<u64>,
+}
+
+fn shard_json(mirror: &Mirror, shard: &MirrorShard) -> ShardJson {
+    ShardJson {
+        shard: shard.index,
+        tail: shard.tail,
+        origin_tail: shard.origin_tail,
+        missing: current_lag(shard),
+        behind_bytes: shard.behind_bytes,
+        state: state(mirror, shard),
+        behind_us: shard.behind_us,
+        problem: shard.problem.clone(),
+        heard_us: shard.heard_us,
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct MirrorJson {
+    stream: String,
+    namespace: String,
+    stream_id: String,
+    role: &'static str,
+    cluster: String,
+    epoch: u64,
+    promoting: bool,
+    shards: Vec<ShardJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sources: Option<Vec<SourceJson>>,
+}
+
+fn mirror_json(mirror: &Mirror) -> MirrorJson {
+    MirrorJson {
+        stream: mirror.name.clone(),
+        namespace: mirror.namespace.clone(),
+        stream_id: mirror.stream_id.clone(),
+        role: role_name(mirror.role()),
+        cluster: mirror.cluster.clone(),
+        epoch: mirror.epoch,
+        promoting: mirror.promoting,
+        shards: mirror.shards.iter().map(|shard| shard_json(mirror, shard)).collect(),
+        sources: None,
+    }
 }
 
 /// Describes the mirror's total lag over all shards.
@@ -187,13 +230,32 @@ fn print(mirror: &Mirror, format: FormatArg, text: impl FnOnce() -> String) -> R
     }
 }
 
-fn source_json(source: &GatheredSource) -> Value {
+#[derive(Debug, Serialize)]
+struct SourceJson {
+    stream: String,
+    namespace: String,
+    cluster: String,
+    source: String,
+    filter: String,
+    subject: String,
+    missing: Option<u64>,
+    skipped: u64,
+    problem: String,
+}
+
+fn source_json(source: &GatheredSource) -> SourceJson {
     let from = source.source.clone().unwrap_or_default();
-    json!({
-        "stream": source.name, "namespace": source.namespace, "cluster": from.cluster, "source": from.stream,
-        "filter": from.filter, "subject": from.subject, "missing": source.missing, "skipped": source.skipped,
-        "problem": source.problem,
-    })
+    SourceJson {
+        stream: source.name.clone(),
+        namespace: source.namespace.clone(),
+        cluster: from.cluster.clone(),
+        source: from.stream.clone(),
+        filter: from.filter.clone(),
+        subject: from.subject.clone(),
+        missing: source.missing,
+        skipped: source.skipped,
+        problem: source.problem.clone(),
+    }
 }
 
 fn print_sources(sources: &[GatheredSource]) -> Result<(), Failure> {
@@ -219,13 +281,15 @@ fn print_sources(sources: &[GatheredSource]) -> Result<(), Failure> {
 
 fn list(found: &ListMirrorsResponse, format: FormatArg) -> Result<(), Failure> {
     if format.format == Format::Json {
-        let mirrors = found.mirrors.iter().map(mirror_json);
-        return output::json(
-            &mirrors
-                .chain(found.sources.iter().map(source_json))
-                .collect::<Vec<_>>()
-                .into(),
-        );
+        let mirrors = found
+            .mirrors
+            .iter()
+            .map(|mirror| output::json_value(&mirror_json(mirror)));
+        let sources = found
+            .sources
+            .iter()
+            .map(|source| output::json_value(&source_json(source)));
+        return output::json(&mirrors.chain(sources).collect::<Vec<_>>());
     }
     if !found.silent_nodes.is_empty() {
         output::status(format!("no response from {}", found.silent_nodes.join(", ")));
@@ -267,9 +331,10 @@ fn no_stream(name: &str) -> Failure {
 fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Result<(), Failure> {
     let mirror = found.mirrors.first().ok_or_else(|| no_stream(stream))?;
     if format.format == Format::Json {
-        let mut all = mirror_json(mirror);
-        all["sources"] = found.sources.iter().map(source_json).collect();
-        return output::json(&all);
+        return output::json(&MirrorJson {
+            sources: Some(found.sources.iter().map(source_json).collect()),
+            ..mirror_json(mirror)
+        });
     }
     let written = match mirror.cluster.as_str() {
         "" => "written here".to_owned(),
@@ -380,7 +445,7 @@ async fn wait_until_caught_up(client: &Client, stream: &str) -> Result<Mirror, F
             } else {
                 format!(": {why}")
             };
-            output::status(format!("behind: {}{why}", behind(&mirror)));
+            output::status(format!("behind: {}{why}", describe_lag(&mirror)));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

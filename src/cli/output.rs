@@ -4,7 +4,8 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Map, Value};
 
 use super::failure::Failure;
 pub(super) use super::table::Table;
@@ -50,9 +51,24 @@ pub(super) fn clear_screen() -> Result<(), Failure> {
     }
 }
 
-/// Writes a JSON document to the standard output.
-pub(super) fn json(value: &Value) -> Result<(), Failure> {
-    line(serde_json::to_string_pretty(value).expect("a JSON value always serializes"))
+/// Converts to a JSON value, whose objects have their keys in alphabetical order.
+pub(crate) fn json_value(value: &impl Serialize) -> Value {
+    serde_json::to_value(value).expect("output types serialize to JSON")
+}
+
+/// Formats a value as one line of JSON.
+pub(crate) fn json_text(value: &impl Serialize) -> String {
+    json_value(value).to_string()
+}
+
+/// Writes an indented JSON document to standard output.
+pub(crate) fn json(value: &impl Serialize) -> Result<(), Failure> {
+    line(format_args!("{:#}", json_value(value)))
+}
+
+/// Writes one line of JSON to standard output.
+pub(crate) fn json_line(value: &impl Serialize) -> Result<(), Failure> {
+    line(json_value(value))
 }
 
 /// Prints a message for the user that is not data.
@@ -126,7 +142,7 @@ pub(super) fn message_json(m: &StoredMessage) -> Value {
             put_bytes(&mut header, "value", value);
             Value::Object(header)
         });
-        object.insert("headers".into(), json!(headers.collect::<Vec<_>>()));
+        object.insert("headers".into(), headers.collect());
     }
     Value::Object(object)
 }

@@ -2,10 +2,12 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
-use super::units::{overlap, show_count, show_time_s};
+use super::units::{show_count, show_time_s};
+use crate::client::model::micros;
 use crate::client::model::schedule::{SCHEDULE, TARGET, When};
+use crate::client::model::subject::texts_overlap;
 use crate::client::proto::Stream;
 use crate::client::{Client, ClientError, Start};
 
@@ -17,7 +19,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The local time in microseconds since the Unix epoch.
 pub(super) fn now_us() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
+    micros(now)
 }
 
 /// The schedule specified by a message's headers.
@@ -72,6 +74,13 @@ pub(super) struct Scheduled {
     is_complete: bool,
 }
 
+#[derive(Debug, Serialize)]
+pub(crate) struct ScheduledJson {
+    messages: usize,
+    next_delivery_us: Option<u64>,
+    complete: bool,
+}
+
 impl Scheduled {
     /// Scans a stream for scheduled messages. Returns `None` if the stream does not allow schedules.
     pub(super) async fn find(client: &Client, stream: &Stream) -> Option<Self> {
@@ -115,7 +124,7 @@ impl Scheduled {
     pub(super) fn matching(mut self, filters: &[String]) -> Self {
         self.messages.retain(|(subject, schedule)| {
             let delivered_as = schedule.target.as_deref().unwrap_or(subject);
-            filters.is_empty() || filters.iter().any(|filter| overlap(filter, delivered_as))
+            filters.is_empty() || filters.iter().any(|filter| texts_overlap(filter, delivered_as))
         });
         self
     }
@@ -140,7 +149,11 @@ impl Scheduled {
         (!self.messages.is_empty()).then(|| format!("scheduled messages: {}", self.summary()))
     }
 
-    pub(super) fn json(&self) -> Value {
-        json!({ "messages": self.messages.len(), "next_delivery_us": self.next_us(), "complete": self.is_complete })
+    pub(super) fn json(&self) -> ScheduledJson {
+        ScheduledJson {
+            messages: self.messages.len(),
+            next_delivery_us: self.next_us(),
+            complete: self.is_complete,
+        }
     }
 }

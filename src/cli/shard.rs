@@ -1,9 +1,10 @@
 //! `mainstem shard`.
 
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use serde_json::json;
 
-use super::cluster::{groups_json, shard_page, shards_json};
+use super::cluster::{shard_page, shards_json};
 use super::connect::{Connect, Globals};
 use super::failure::Failure;
 use super::output::{self, Format, FormatArg};
@@ -121,6 +122,16 @@ fn name(nodes: &[Node], id: u64) -> String {
     known.map_or_else(|| format!("#{id}"), |n| n.name.clone())
 }
 
+/// The output of `shard leader step-down`.
+#[derive(Debug, Serialize)]
+struct StepDownJson {
+    group_id: u64,
+    from_node: u64,
+    to_node: u64,
+    term: u64,
+    took_us: u64,
+}
+
 impl ShardArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
@@ -128,9 +139,7 @@ impl ShardArgs {
             ShardCommand::Ls { stream, format } => {
                 let report = client.cluster_report(stream.as_deref(), Vec::new()).await?;
                 match format.format {
-                    Format::Json => output::json(&json!({
-                        "shards": shards_json(&report), "groups": groups_json(&report),
-                    })),
+                    Format::Json => output::json(&shards_json(&report)),
                     Format::Table if report.shards.is_empty() => {
                         output::status("no shards; create a stream with `mainstem stream create NAME`");
                         Ok(())
@@ -168,10 +177,13 @@ impl ShardArgs {
                 };
                 let done = client.step_down(target, &to).await?;
                 if format.format == Format::Json {
-                    return output::json(&json!({
-                        "group_id": done.group_id, "from_node": done.from_node, "to_node": done.to_node,
-                        "term": done.term, "took_us": done.took_us,
-                    }));
+                    return output::json(&StepDownJson {
+                        group_id: done.group_id,
+                        from_node: done.from_node,
+                        to_node: done.to_node,
+                        term: done.term,
+                        took_us: done.took_us,
+                    });
                 }
                 let nodes = client.nodes(true).await?;
                 let to = name(&nodes, done.to_node);

@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use serde::Serialize;
 
 use super::annotations;
 use super::connect::{Connect, Globals};
@@ -148,11 +149,25 @@ pub(super) fn truncation_note(shard: u32, from: u64, to: u64) -> String {
     format!("sequences {from} to {} of shard {shard} are no longer stored", to - 1)
 }
 
-pub(super) fn freshness_json(fresh: &proto::Freshness) -> serde_json::Value {
-    serde_json::json!({
-        "shard": fresh.shard, "node_id": fresh.node_id, "tail": fresh.tail, "heard_ago_us": fresh.heard_ago_us,
-        "unapplied_entries": fresh.unapplied_entries, "missing_bytes": fresh.missing_bytes,
-    })
+#[derive(Debug, Serialize)]
+pub(crate) struct FreshnessJson {
+    shard: u32,
+    node_id: u64,
+    tail: u64,
+    heard_ago_us: Option<u64>,
+    unapplied_entries: u64,
+    missing_bytes: u64,
+}
+
+pub(crate) fn freshness_json(fresh: &proto::Freshness) -> FreshnessJson {
+    FreshnessJson {
+        shard: fresh.shard,
+        node_id: fresh.node_id,
+        tail: fresh.tail,
+        heard_ago_us: fresh.heard_ago_us,
+        unapplied_entries: fresh.unapplied_entries,
+        missing_bytes: fresh.missing_bytes,
+    }
 }
 
 /// Counters of the printed messages.
@@ -230,7 +245,7 @@ impl SubArgs {
                 "{} messages, {} of payload in {:.2} s; next sequence of {}",
                 show_count(done.messages),
                 show_size(done.bytes),
-                begun.elapsed().as_secs_f64(),
+                started.elapsed().as_secs_f64(),
                 done.next(&reader),
             ));
             if done.messages == 0 && !self.follow && self.count != Some(0) {
@@ -264,12 +279,15 @@ impl SubArgs {
             return Ok(());
         }
         let is_nowhere = before.len() == reader.positions().len();
-        let text = format!("sequence {sequence} does not exist yet: {}", ends(&before));
+        let text = format!("sequence {sequence} does not exist yet: {}", describe_tails(&before));
         match (is_nowhere, self.follow) {
             (true, false) => return Err(Failure::new(Exit::NotFound, text)),
             (true, true) => output::status(format!("{text}; showing new messages instead")),
             (false, _) if self.quiet => {}
-            (false, _) => output::status(format!("sequence {sequence} is not in every shard: {}", ends(&before))),
+            (false, _) => output::status(format!(
+                "sequence {sequence} is not in every shard: {}",
+                describe_tails(&before)
+            )),
         }
         Ok(())
     }
@@ -301,8 +319,8 @@ impl SubArgs {
                 ReadEvent::CaughtUp { freshness, tails, .. } => {
                     out.flush()?;
                     done.tails.extend(tails);
-                    for fresh in freshness.iter().filter(|_| !self.quiet && !self.follow) {
-                        output::status(freshness_note(fresh));
+                    if !self.quiet && !self.follow {
+                        freshness.iter().map(freshness_note).for_each(output::status);
                     }
                 }
                 ReadEvent::Heartbeat { .. } => out.flush()?,

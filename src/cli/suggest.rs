@@ -1,31 +1,9 @@
 //! Suggestions for a stream name that does not exist.
 
 use super::failure::Failure;
-use super::units::overlap;
 use crate::client::Client;
+use crate::client::model::subject::texts_overlap;
 use crate::client::proto::{Stream, StreamSpec, StreamState};
-
-/// The number of insertions, deletions, substitutions and swaps of neighbours that turn one word into the other.
-fn edit_distance(one: &[u8], other: &[u8]) -> usize {
-    let mut rows = vec![vec![0; other.len() + 1]; one.len() + 1];
-    for i in 0..=one.len() {
-        for j in 0..=other.len() {
-            rows[i][j] = if i == 0 || j == 0 {
-                i + j
-            } else {
-                let substitute = rows[i - 1][j - 1] + usize::from(one[i - 1] != other[j - 1]);
-                let best = substitute.min(rows[i - 1][j] + 1).min(rows[i][j - 1] + 1);
-                let is_swap = i > 1 && j > 1 && one[i - 1] == other[j - 2] && one[i - 2] == other[j - 1];
-                if is_swap {
-                    best.min(rows[i - 2][j - 2] + 1)
-                } else {
-                    best
-                }
-            };
-        }
-    }
-    rows[one.len()][other.len()]
-}
 
 /// The edit distance, ignoring case, if it is small enough for `typed` to be a typo of `known`.
 pub(super) fn typo_distance(typed: &str, known: &str) -> Option<usize> {
@@ -33,7 +11,7 @@ pub(super) fn typo_distance(typed: &str, known: &str) -> Option<usize> {
     if typed.len().abs_diff(known.len()) > allowed {
         return None;
     }
-    let distance = edit_distance(typed.to_lowercase().as_bytes(), known.to_lowercase().as_bytes());
+    let distance = strsim::osa_distance(&typed.to_lowercase(), &known.to_lowercase());
     (distance <= allowed).then_some(distance)
 }
 
@@ -51,15 +29,17 @@ pub(super) fn similar_stream<'a>(streams: &'a [Stream], name: &str) -> Option<&'
 /// The first stream with subjects that match this subject or filter.
 pub(super) fn stream_for_subject<'a>(streams: &'a [Stream], subject: &str) -> Option<&'a str> {
     let mut specs = active(streams);
-    let spec = specs.find(|spec| spec.subjects.iter().any(|filter| overlap(filter, subject)))?;
+    let spec = specs.find(|spec| spec.subjects.iter().any(|filter| texts_overlap(filter, subject)))?;
     Some(&spec.name)
 }
 
 /// Replaces the generic advice of STREAM_NOT_FOUND if the name is a subject, or resembles the name of a stream.
 pub(super) async fn for_missing_stream(client: &Client, result: Result<(), Failure>) -> Result<(), Failure> {
     let Err(failure) = result else { return Ok(()) };
-    let name = failure.message.split('"').nth(1);
-    let Some(name) = name.filter(|_| failure.message.ends_with("[STREAM_NOT_FOUND]")) else {
+    if !failure.message.ends_with("[STREAM_NOT_FOUND]") {
+        return Err(failure);
+    }
+    let Some(name) = failure.message.split('"').nth(1) else {
         return Err(failure);
     };
     let streams = client.list_streams_with("", true).await.unwrap_or_default();
@@ -71,7 +51,11 @@ pub(super) async fn for_missing_stream(client: &Client, result: Result<(), Failu
     {
         return Err(failure);
     }
-    let by_name = similar_stream(&streams, name).filter(|_| !name.contains(['.', '*', '>']));
+    let by_name = if name.contains(['.', '*', '>']) {
+        None
+    } else {
+        similar_stream(&streams, name)
+    };
     let hint = match (by_name, stream_for_subject(&streams, name)) {
         (Some(stream), _) => format!("did you mean {stream}? `mainstem stream ls` lists the streams"),
         (None, Some(stream)) => format!(

@@ -1,7 +1,5 @@
 //! Verifiable payloads: publisher, message number, timestamp, and filler bytes derived from the first two.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 
@@ -28,13 +26,6 @@ pub(super) struct PayloadHeader {
     pub(super) number: u64,
     /// Microseconds since the Unix epoch.
     pub(super) time_us: u64,
-}
-
-pub(super) fn now_us() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map(|d| d.as_micros() as u64)
-        .unwrap_or(0)
 }
 
 impl Content {

@@ -169,7 +169,7 @@ impl BenchStream {
             Failure::usage(format!(
                 "--subjects {}: stream {name} does not accept that many subjects; its subjects are {}",
                 load.subjects,
-                taken.join(", ")
+                filters.join(", ")
             ))
         })?;
         Ok(BenchStream {
@@ -294,7 +294,7 @@ async fn measure(command: &BenchCommand, load: &Load, stage: &BenchStream) -> Re
             let bar = load.bar(Some(load.count)).with_prefix("both");
             let hidden = ProgressBar::hidden();
             let until = subscribe::Until::Count(load.count);
-            let reading = subscribe::open(load, &stage.client, &stage.name, until).await?;
+            let reading = subscribe::open(&stage.client, &stage.name, until).await?;
             let (published, read) = tokio::try_join!(
                 publish::run(load, &stage.client, &stage.name, &stage.subjects, &content, &hidden),
                 reading.run(load, &content, &bar),

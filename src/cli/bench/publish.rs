@@ -8,11 +8,12 @@ use indicatif::ProgressBar;
 use tokio::sync::mpsc;
 
 use super::Load;
-use super::content::{Content, PayloadHeader, now_us};
+use super::content::{Content, PayloadHeader};
 use super::report::{Latency, Published};
 use crate::client::{Client, ClientError, Message, PendingAck, Publisher, RecordFields};
 use crate::failure::Failure;
 use crate::output;
+use crate::scheduled::now_us;
 
 /// One in this many messages has its latency measured. With `--sync`, all do.
 const SAMPLE_EVERY: u64 = 32;

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::Load;
 use super::publish::per_second;
+use crate::client::model::micros;
 use crate::output;
 use crate::units::{show_count, show_latency_us, show_size};
 
@@ -20,7 +21,7 @@ impl Latency {
     }
 
     pub(super) fn record(&mut self, took: Duration) {
-        self.record_us(took.as_micros() as u64);
+        self.record_us(micros(took));
     }
 
     pub(super) fn record_us(&mut self, us: u64) {
@@ -43,12 +44,16 @@ impl Latency {
         )
     }
 
-    fn json(&self) -> Value {
+    fn json(&self) -> LatencyJson {
         let at = |q: f64| self.0.value_at_quantile(q);
-        json!({
-            "samples": self.0.len(), "p50": at(0.5), "p90": at(0.9), "p99": at(0.99), "p99_9": at(0.999),
-            "max": self.0.max(),
-        })
+        LatencyJson {
+            samples: self.0.len(),
+            p50: at(0.5),
+            p90: at(0.9),
+            p99: at(0.99),
+            p99_9: at(0.999),
+            max: self.0.max(),
+        }
     }
 }
 
@@ -77,6 +82,54 @@ pub(super) struct Report {
     pub(super) published: Option<Published>,
     pub(super) read: Option<Read>,
     pub(super) verified: Option<bool>,
+}
+
+/// The output of `bench --json`.
+#[derive(Debug, Serialize)]
+pub(super) struct ReportJson {
+    kind: String,
+    load: LoadJson,
+    published: Option<ThroughputJson>,
+    read: Option<ThroughputJson>,
+    verified: Option<bool>,
+}
+
+#[derive(Debug, Serialize)]
+struct LoadJson {
+    count: u64,
+    size: u64,
+    subjects: u64,
+    publishers: u32,
+    shards: u32,
+    replicas: Option<u32>,
+    batch_bytes: u64,
+    batch_messages: u64,
+    linger_us: u64,
+    in_flight_bytes: u64,
+    sync: bool,
+    msg_ids: bool,
+    codec: &'static str,
+}
+
+#[derive(Debug, Serialize)]
+struct ThroughputJson {
+    messages: u64,
+    bytes: u64,
+    seconds: f64,
+    messages_per_second: f64,
+    mb_per_second: f64,
+    latency_us: Option<LatencyJson>,
+}
+
+/// Latency percentiles in microseconds.
+#[derive(Debug, Serialize)]
+struct LatencyJson {
+    samples: u64,
+    p50: u64,
+    p90: u64,
+    p99: u64,
+    p99_9: u64,
+    max: u64,
 }
 
 fn rate(messages: u64, bytes: u64, took: Duration) -> String {
@@ -121,29 +174,41 @@ impl Report {
         output::pairs(&pairs)
     }
 
-    pub(super) fn json(&self, kind: &str, load: &Load) -> Value {
-        let half = |messages: u64, bytes: u64, took: Duration, latency: Option<&Latency>| {
-            json!({
-                "messages": messages,
-                "bytes": bytes,
-                "seconds": took.as_secs_f64(),
-                "messages_per_second": per_second(messages, took),
-                "mb_per_second": per_second(bytes, took) / 1e6,
-                "latency_us": latency.map(Latency::json),
-            })
+    pub(super) fn json(&self, kind: &str, load: &Load) -> ReportJson {
+        let throughput = |messages: u64, bytes: u64, took: Duration, latency: Option<&Latency>| ThroughputJson {
+            messages,
+            bytes,
+            seconds: took.as_secs_f64(),
+            messages_per_second: per_second(messages, took),
+            mb_per_second: per_second(bytes, took) / 1e6,
+            latency_us: latency.map(Latency::json),
         };
-        json!({
-            "kind": kind,
-            "load": {
-                "count": load.count, "size": load.size, "subjects": load.subjects, "publishers": load.publishers,
-                "shards": load.shards, "replicas": load.replicas,
-                "batch_bytes": load.batch_bytes, "batch_messages": load.batch_messages,
-                "linger_us": load.linger.as_micros() as u64, "in_flight_bytes": load.in_flight, "sync": load.sync,
-                "msg_ids": load.msg_ids, "codec": load.codec.as_str(),
+        ReportJson {
+            kind: kind.to_owned(),
+            load: LoadJson {
+                count: load.count,
+                size: load.size,
+                subjects: load.subjects,
+                publishers: load.publishers,
+                shards: load.shards,
+                replicas: load.replicas,
+                batch_bytes: load.batch_bytes,
+                batch_messages: load.batch_messages,
+                linger_us: micros(load.linger),
+                in_flight_bytes: load.in_flight,
+                sync: load.sync,
+                msg_ids: load.msg_ids,
+                codec: load.codec.as_str(),
             },
-            "published": self.published.as_ref().map(|p| half(p.messages, p.bytes, p.took, Some(&p.latency))),
-            "read": self.read.as_ref().map(|r| half(r.messages, r.bytes, r.took, r.latency.as_ref())),
-            "verified": self.verified,
-        })
+            published: self
+                .published
+                .as_ref()
+                .map(|p| throughput(p.messages, p.bytes, p.took, Some(&p.latency))),
+            read: self
+                .read
+                .as_ref()
+                .map(|r| throughput(r.messages, r.bytes, r.took, r.latency.as_ref())),
+            verified: self.verified,
+        }
     }
 }

@@ -7,10 +7,11 @@ use std::time::Instant;
 use indicatif::ProgressBar;
 
 use super::Load;
-use super::content::{Content, now_us};
+use super::content::Content;
 use super::report::{Latency, Read};
 use crate::client::{Client, ReadEvent, Reader, Start};
 use crate::failure::{Exit, Failure};
+use crate::scheduled::now_us;
 
 /// The condition that ends a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,8 +28,7 @@ pub(super) struct Reading {
     until: Until,
 }
 
-pub(super) async fn open(load: &Load, client: &Client, stream: &str, until: Until) -> Result<Reading, Failure> {
-    let _ = load;
+pub(super) async fn open(client: &Client, stream: &str, until: Until) -> Result<Reading, Failure> {
     let reader = client.reader(stream);
     let reader = match until {
         Until::Tail => reader.from(Start::Beginning).stop_at_tail(),
@@ -48,7 +48,7 @@ pub(super) async fn run(
     bar: &ProgressBar,
     until: Until,
 ) -> Result<Read, Failure> {
-    open(load, client, stream, until).await?.run(load, content, bar).await
+    open(client, stream, until).await?.run(load, content, bar).await
 }
 
 /// The messages received from one publisher.
@@ -104,7 +104,7 @@ impl Reading {
                     received.numbers.resize(word + 1, 0);
                 }
                 let bit = 1 << (mark.number % 64);
-                received.twice += u64::from(received.numbers[word] & bit != 0);
+                received.duplicates += u64::from(received.numbers[word] & bit != 0);
                 received.numbers[word] |= bit;
                 if matches!(self.until, Until::Count(_)) {
                     latency.record_us(arrived.saturating_sub(mark.time_us));
@@ -116,8 +116,8 @@ impl Reading {
             }
         }
         read.took = started.elapsed();
-        read.repeated = seen.values().map(|s| s.twice).sum();
-        read.distinct = seen.values().map(|s| s.messages - s.twice).sum();
+        read.repeated = seen.values().map(|s| s.duplicates).sum();
+        read.distinct = seen.values().map(|s| s.messages - s.duplicates).sum();
         read.latency = matches!(self.until, Until::Count(_)).then_some(latency);
         Ok(read)
     }

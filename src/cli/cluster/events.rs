@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::{is_transient, json};
+use super::event_json::event_json;
+use super::is_transient;
+use crate::client::model::micros;
 use crate::client::proto::ClusterEvent;
 use crate::client::{Client, ClientError, ClusterEvents};
 use crate::failure::Failure;
@@ -55,7 +57,7 @@ impl EventsArgs {
     }
 
     async fn connect(&self, client: &Client) -> Result<ClusterEvents, ClientError> {
-        let interval = u64::try_from(self.interval.as_micros()).unwrap_or(u64::MAX);
+        let interval = micros(self.interval);
         client.watch_cluster(Some(interval)).await
     }
 
@@ -71,7 +73,7 @@ impl EventsArgs {
                     output::status(format!(
                         "watching again after {}; events in between may be missing, and `mainstem cluster report` \
                          shows the current state",
-                        show_age_us(u64::try_from(cut.elapsed().as_micros()).unwrap_or(u64::MAX))
+                        show_age_us(micros(disconnected.elapsed()))
                     ));
                     return Ok(events);
                 }
@@ -83,7 +85,7 @@ impl EventsArgs {
 
     fn print(&self, event: &ClusterEvent) -> Result<(), Failure> {
         match self.format.format {
-            Format::Json => output::line(json::event_json(event)),
+            Format::Json => output::json_line(&event_json(event)),
             Format::Table => output::line(format!("{}  {}", show_time_ms(event.time_us), event.text)),
         }
     }

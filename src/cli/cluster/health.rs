@@ -89,7 +89,7 @@ impl HealthArgs {
         let enough = self.nodes.is_none_or(|nodes| live >= nodes);
         let healthy = report.problems.is_empty() && enough;
         let text = match self.format.format {
-            Format::Json => format!("{}\n", json::health_json(report, well)),
+            Format::Json => format!("{}\n", output::json_text(&json::health_json(report, healthy))),
             Format::Table => show::health(report, healthy),
         };
         (healthy, text)
@@ -98,7 +98,7 @@ impl HealthArgs {
     /// Formats the status when the request for a report failed.
     fn describe_error(&self, e: &ClientError) -> String {
         match self.format.format {
-            Format::Json => format!("{}\n", json::silence_json(e)),
+            Format::Json => format!("{}\n", output::json_text(&json::health_error_json(e))),
             Format::Table => format!("unhealthy: {}\n", e.message),
         }
     }

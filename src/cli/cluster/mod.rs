@@ -1,5 +1,6 @@
 //! `mainstem cluster`.
 
+mod event_json;
 mod events;
 mod health;
 mod json;
@@ -15,7 +16,7 @@ use super::failure::Failure;
 use super::output::{self, Format, FormatArg};
 use crate::client::{ClientError, RetryClass};
 
-pub(super) use json::{groups_json, node_json, shards_json};
+pub(super) use json::{node_json, shards_json};
 pub(super) use nodes::NodesArgs;
 pub(super) use show::{last_quorum_ack, led_for, quorum, shard_page};
 

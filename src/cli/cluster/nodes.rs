@@ -1,7 +1,6 @@
 //! `mainstem cluster nodes` and its alias `mainstem node ls`.
 
 use clap::Args;
-use serde_json::json as value;
 
 use super::{json, show};
 use crate::client::Client;
@@ -22,7 +21,7 @@ impl NodesArgs {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let nodes = client.nodes(self.removed).await?;
         match self.format.format {
-            Format::Json => output::json(&value!(nodes.iter().map(json::node_json).collect::<Vec<_>>())),
+            Format::Json => output::json(&nodes.iter().map(json::node_json).collect::<Vec<_>>()),
             Format::Table => output::line(show::nodes(&nodes)),
         }
     }

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::json::settings_json;
 use crate::client::Client;
+use crate::client::model::micros;
 use crate::client::proto::{ClusterSettings, UpdateSettingsRequest};
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
@@ -69,7 +70,7 @@ fn request(changes: &[Change]) -> Result<UpdateSettingsRequest, Failure> {
     for change in changes {
         let (key, is_twice) = match *change {
             Change::ReplaceAfter(time) => {
-                let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+                let us = micros(time);
                 (REPLACE_AFTER, request.replace_after_us.replace(us).is_some())
             }
             Change::MovesPerNode(n) => (MOVES_PER_NODE, request.moves_per_node_max.replace(n).is_some()),

@@ -69,7 +69,7 @@ fn notes(group: &GroupReport, now_us: u64) -> String {
         .map(|r| replica_note(r, now_us));
     let mut notes: Vec<_> = behind.collect();
     if let Some(change) = &group.change {
-        notes.push(format!("{}{}", reason(change), signs(group, change)));
+        notes.push(format!("{}{}", reason(change), added_and_removed(group, change)));
     }
     notes.join("; ")
 }
@@ -153,7 +153,12 @@ fn changes_table(report: &GetReportResponse) -> Option<Table> {
             (text, _) => text,
         };
         table.add_row([
-            format!("g{}{holds}: {}{}", group.group_id, reason(change), signs(group, change)),
+            format!(
+                "g{}{holds}: {}{}",
+                group.group_id,
+                reason(change),
+                added_and_removed(group, change)
+            ),
             change.why.clone(),
             ago(change.started_us, report.time_us),
             change.bytes_left.map(show_size).unwrap_or_default(),

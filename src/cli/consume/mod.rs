@@ -117,25 +117,24 @@ impl ConsumeArgs {
         }
         let left = self.count.unwrap_or(u64::MAX);
         let page = if self.exec.is_some() { 1 } else { PAGE };
-        let mut source = match self.follow {
-            true => {
-                let consumer = client.consumer(&self.stream, &self.name);
-                // Prefetch one message at a time if a command runs, because other workers cannot process prefetched
-                // messages. Do the same without acks, where messages beyond `--count` would be lost.
-                let one_by_one = self.exec.is_some() || (spec.ack() == AckPolicy::None && self.count.is_some());
-                let prefetch = if one_by_one {
-                    1
-                } else {
-                    left.clamp(1, u64::from(PAGE) * 10) as u32
-                };
-                let consumer = consumer
-                    .prefetch(prefetch)
-                    .priority(self.priority.unwrap_or_default())
-                    .min_behind(self.min_behind.unwrap_or_default())
-                    .min_ack_pending(self.min_ack_pending.unwrap_or_default());
-                Source::Session(Box::new(consumer.open().await?))
-            }
-            false => Source::calls(&client, (&self.stream, &self.name), page),
+        let mut source = if self.follow {
+            let consumer = client.consumer(&self.stream, &self.name);
+            // Prefetch one message at a time if a command runs, because other workers cannot process prefetched
+            // messages. Do the same without acks, where messages beyond `--count` would be lost.
+            let one_by_one = self.exec.is_some() || (spec.ack() == AckPolicy::None && self.count.is_some());
+            let prefetch = if one_by_one {
+                1
+            } else {
+                left.clamp(1, u64::from(PAGE) * 10) as u32
+            };
+            let consumer = consumer
+                .prefetch(prefetch)
+                .priority(self.priority.unwrap_or_default())
+                .min_behind(self.min_behind.unwrap_or_default())
+                .min_ack_pending(self.min_ack_pending.unwrap_or_default());
+            Source::Session(Box::new(consumer.open().await?))
+        } else {
+            Source::calls(&client, (&self.stream, &self.name), page)
         };
         let mut done = ConsumeStats::default();
         let consumed = self.consume(&mut source, &spec, &mut done).await;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::client::model::micros;
 use crate::client::proto::{Ack, AckKind, Delivery};
 use crate::client::{Client, Consumer, Delivered, StoredMessage};
 use crate::failure::Failure;
@@ -51,7 +52,7 @@ fn ack(message: &StoredMessage, attempt: u32, kind: AckKind, delay: Duration) ->
         count: 1,
         attempt,
         kind: kind.into(),
-        delay_us: u64::try_from(delay.as_micros()).unwrap_or(u64::MAX),
+        delay_us: micros(delay),
         ..Ack::default()
     }
 }
@@ -139,9 +140,10 @@ impl<'a> Source<'a> {
                     ack(&message, delivery.attempt, AckKind::Unused, Duration::ZERO)
                 });
                 acks.extend(rest);
-                match acks.is_empty() {
-                    true => Ok(()),
-                    false => calls.call(acks, 0).await.map(drop),
+                if acks.is_empty() {
+                    Ok(())
+                } else {
+                    calls.call(acks, 0).await.map(drop)
                 }
             }
         }

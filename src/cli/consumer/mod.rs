@@ -1,5 +1,6 @@
 //! `mainstem consumer`.
 
+mod json;
 mod show;
 mod spec;
 
@@ -9,7 +10,7 @@ use clap::{Args, Subcommand};
 
 pub(super) use self::show::{Backlog, skipped_note};
 use self::show::{list, show, until_text};
-use self::spec::{CreateArgs, EditArgs, StartArg, micros};
+use self::spec::{CreateArgs, EditArgs, StartArg};
 use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
@@ -19,6 +20,7 @@ use super::scheduled::Scheduled;
 use super::stream::messages::explain_unmatched_filters;
 use super::suggest;
 use super::units::{self, Begin, Position, show_count};
+use crate::client::model::micros;
 use crate::client::proto::{ConsumerSpec, MessagePosition};
 use crate::client::{Client, StoredMessage};
 
@@ -230,7 +232,7 @@ impl ConsumerArgs {
             ConsumerCommand::Create(args) => {
                 let (spec, _) = args.settings.read(args.which.name);
                 let spec = ConsumerSpec {
-                    last_per_subject: matches!(args.from, From::LastPerSubject),
+                    last_per_subject: matches!(args.from, StartArg::LastPerSubject),
                     start: args.from.start(&client).await?,
                     filters: args.filter.concat(),
                     ack: args.ack.policy(),

@@ -1,6 +1,6 @@
 //! Output of `mainstem consumer`.
 
-use serde_json::{Value, json};
+use super::json::consumer_json;
 
 use crate::client::proto::{AckPolicy, Consumer, ConsumerShard, ConsumerSharing, ConsumerSpec, ReplayPolicy};
 use crate::failure::Failure;
@@ -8,7 +8,7 @@ use crate::output::{self, Format};
 use crate::units::{show_age_us, show_count, show_duration_us, show_size, show_time_us};
 
 /// Sums these counters over all shards: sequences behind the tail, pending, dead letters, delivered, acknowledged.
-fn totals(consumer: &Consumer) -> [u64; 5] {
+pub(super) fn totals(consumer: &Consumer) -> [u64; 5] {
     let shards = &consumer.shards;
     [
         shards.iter().map(|shard| shard.tail.saturating_sub(shard.next)).sum(),
@@ -46,7 +46,7 @@ impl Backlog {
     }
 }
 
-fn skipped(consumer: &Consumer) -> u64 {
+pub(super) fn skipped(consumer: &Consumer) -> u64 {
     consumer.shards.iter().map(|shard| shard.skipped).sum()
 }
 
@@ -58,35 +58,6 @@ pub(crate) fn skipped_note(consumer: &Consumer) -> Option<String> {
             "{} messages were deleted by a limit or a purge before this consumer received them",
             show_count(count)
         )
-    })
-}
-
-fn shard_json(shard: &ConsumerShard) -> Value {
-    json!({
-        "shard": shard.index, "next": shard.next, "ack_floor": shard.ack_floor, "pending": shard.pending,
-        "delivered": shard.delivered, "acknowledged": shard.acknowledged, "dead_letters": shard.dead_letters,
-        "tail": shard.tail, "sessions": shard.sessions, "silent": shard.silent, "holder": shard.holder,
-        "ack_times": shard.ack_times, "backlog": shard.backlog,
-        "backlog_is_upper_bound": shard.backlog_is_upper_bound, "skipped": shard.skipped,
-    })
-}
-
-fn json_of(consumer: &Consumer) -> Value {
-    let spec = consumer.spec.clone().unwrap_or_default();
-    let [behind, pending, dead, delivered, acknowledged] = totals(consumer);
-    json!({
-        "stream": spec.stream, "name": spec.name, "description": spec.description, "id": format!("{:016x}", consumer.id),
-        "revision": consumer.revision, "created_us": consumer.created_us,
-        "ack": spec.ack().as_str_name(), "sharing": spec.sharing().as_str_name(), "filters": spec.filters,
-        "ack_wait_us": spec.ack_wait_us, "backoff_us": spec.backoff_us, "max_deliver": spec.max_deliver,
-        "max_ack_pending": spec.max_ack_pending, "inactive_us": spec.inactive_us, "paused_until_us": spec.paused_until_us,
-        "headers_only": spec.headers_only, "metadata": spec.metadata,
-        "bytes_per_second": spec.bytes_per_second, "replay": spec.replay().as_str_name(),
-        "behind": behind, "pending": pending, "dead_letters": dead, "delivered": delivered, "acknowledged": acknowledged,
-        "backlog": consumer.shards.iter().map(|shard| shard.backlog).sum::<Option<u64>>(),
-        "backlog_is_upper_bound": consumer.shards.iter().any(|shard| shard.backlog_is_upper_bound),
-        "skipped": skipped(consumer),
-        "shards": consumer.shards.iter().map(shard_json).collect::<Vec<_>>(),
     })
 }
 
@@ -120,7 +91,7 @@ fn paused_until(spec: &ConsumerSpec, now_us: u64) -> Option<u64> {
 
 pub(super) fn list(consumers: &[Consumer], format: Format, now_us: u64) -> Result<(), Failure> {
     if format == Format::Json {
-        return output::json(&consumers.iter().map(json_of).collect());
+        return output::json(&consumers.iter().map(consumer_json).collect::<Vec<_>>());
     }
     let mut table = output::table(&[
         "name",
@@ -170,7 +141,7 @@ pub(super) fn until_text(until: u64) -> String {
 
 pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(), Failure> {
     if format == Format::Json {
-        return output::json(&json_of(consumer));
+        return output::json(&consumer_json(consumer));
     }
     let spec = consumer.spec.clone().unwrap_or_default();
     let mut pairs = vec![
@@ -179,9 +150,10 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
         ("created", show_time_us(consumer.created_us)),
         (
             "filters",
-            match spec.filters.is_empty() {
-                true => "all messages".to_owned(),
-                false => spec.filters.join("\n"),
+            if spec.filters.is_empty() {
+                "all messages".to_owned()
+            } else {
+                spec.filters.join("\n")
             },
         ),
         (
@@ -194,15 +166,15 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
         ),
         (
             "redeliver after",
-            match spec.backoff_us.is_empty() {
-                true => show_duration_us(spec.ack_wait_us.unwrap_or(30_000_000)),
-                false => spec
-                    .backoff_us
+            if spec.backoff_us.is_empty() {
+                show_duration_us(spec.ack_wait_us.unwrap_or(30_000_000))
+            } else {
+                spec.backoff_us
                     .iter()
                     .copied()
                     .map(show_duration_us)
                     .collect::<Vec<_>>()
-                    .join(", then "),
+                    .join(", then ")
             },
         ),
         (

@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use super::ConsumerRef;
 use crate::client::Client;
 use crate::client::model::limits::ACK_PENDING_MAX;
+use crate::client::model::micros;
 use crate::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy, StartPosition};
 use crate::failure::Failure;
 use crate::output::FormatArg;
@@ -180,7 +181,7 @@ impl ImmutableSettings {
         named("sharing", self.sharing.is_some());
         named("headers_only", self.headers_only);
         if let Some(from) = self.from {
-            spec.last_per_subject = matches!(from, From::LastPerSubject);
+            spec.last_per_subject = matches!(from, StartArg::LastPerSubject);
             spec.start = from.start(client).await?;
         }
         spec.filters = self.filter.concat();
@@ -229,10 +230,6 @@ fn limit(text: &str, unlimited: u64) -> Result<u32, String> {
         units::count(text)?
     };
     u32::try_from(count).map_err(|_| format!("`{text}` is too large"))
-}
-
-pub(super) fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 impl Settings {

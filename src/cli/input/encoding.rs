@@ -136,15 +136,18 @@ impl Decoder {
         let mut units: Vec<u16> = self
             .pending
             .chunks_exact(2)
-            .map(|pair| match self.is_big {
-                true => u16::from_be_bytes([pair[0], pair[1]]),
-                false => u16::from_le_bytes([pair[0], pair[1]]),
+            .map(|pair| {
+                if self.is_big {
+                    u16::from_be_bytes([pair[0], pair[1]])
+                } else {
+                    u16::from_le_bytes([pair[0], pair[1]])
+                }
             })
             .collect();
         // The second half of a surrogate pair may not have been read yet.
         units.pop_if(|last| !is_end && (0xd800..0xdc00).contains(last));
-        let text = String::from_utf16(&units).ok();
-        let Some(text) = text.filter(|_| !is_end || units.len() * 2 == self.pending.len()) else {
+        let is_truncated = is_end && units.len() * 2 != self.pending.len();
+        let (Ok(text), false) = (String::from_utf16(&units), is_truncated) else {
             let begin = self.position;
             let end = begin + self.pending.len() as u64;
             let message = format!("the input starts as UTF-16, but has invalid UTF-16 between bytes {begin} and {end}");
@@ -200,9 +203,9 @@ mod tests {
         let of = |bytes: Vec<u8>| detect_text(Box::new(Cursor::new(bytes))).unwrap().0;
         for text in ["a,b\r\n1,2\r\n", "price: 5 €\n", "Имя\r\nАнна\r\n"] {
             let (little, big) = (u16::to_le_bytes, u16::to_be_bytes);
-            for (is_big, to_bytes) in [(false, little as fn(u16) -> [u8; 2]), (true, big)] {
+            for (big_endian, to_bytes) in [(false, little as fn(u16) -> [u8; 2]), (true, big)] {
                 let bytes = text.encode_utf16().flat_map(to_bytes).collect();
-                assert_eq!(of(bytes), Encoding::Utf16 { is_big, mark: 0 }, "{text}");
+                assert_eq!(of(bytes), Encoding::Utf16 { big_endian, bom_len: 0 }, "{text}");
             }
             assert_eq!(of(text.into()), Encoding::Utf8(0));
         }

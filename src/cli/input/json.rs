@@ -37,7 +37,7 @@ pub(crate) struct Parsed {
 struct Line<'a> {
     #[serde(borrow)]
     subject: Option<&'a RawValue>,
-    #[serde(borrow, deserialize_with = "as_given")]
+    #[serde(borrow, deserialize_with = "raw_value")]
     payload: Option<&'a RawValue>,
     payload_base64: Option<String>,
     #[serde(borrow)]
@@ -130,9 +130,10 @@ fn bytes(what: &str, text: Option<String>, base64: Option<String>) -> Result<Opt
 
 /// The bytes of a payload: the contents of a string, or any other value exactly as it was written.
 fn payload(given: &RawValue) -> Result<String, serde_json::Error> {
-    match given.get().starts_with('"') {
-        true => serde_json::from_str(given.get()),
-        false => Ok(given.get().to_owned()),
+    if given.get().starts_with('"') {
+        serde_json::from_str(given.get())
+    } else {
+        Ok(given.get().to_owned())
     }
 }
 
@@ -155,10 +156,8 @@ fn event_time_us(value: Option<&RawValue>) -> Result<Option<u64>, String> {
         return Ok(None);
     };
     let (whole, fraction) = text.split_once('.').unwrap_or((text.as_str(), ""));
-    let integer = whole
-        .parse()
-        .ok()
-        .filter(|_| fraction.bytes().all(|digit| digit == b'0'));
+    let is_whole = fraction.bytes().all(|digit| digit == b'0');
+    let integer = if is_whole { whole.parse().ok() } else { None };
     let scientific = text.parse::<f64>().ok().filter(|number| {
         text.contains(['e', 'E']) && number.fract() == 0.0 && (0.0..=FLOAT_EXACT_MAX).contains(number)
     });

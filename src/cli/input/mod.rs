@@ -35,11 +35,10 @@ impl CarriageReturnLines {
     }
 
     pub(super) fn advice(self) -> &'static str {
-        match self.paragraphs {
-            false => "--delimiter '\\r' splits it into lines; --delimiter '' publishes it unchanged as one message",
-            true => {
-                "--delimiter '\\r\\r' splits it at empty lines; --delimiter '' publishes it unchanged as one message"
-            }
+        if self.paragraphs {
+            "--delimiter '\\r\\r' splits it at empty lines; --delimiter '' publishes it unchanged as one message"
+        } else {
+            "--delimiter '\\r' splits it into lines; --delimiter '' publishes it unchanged as one message"
         }
     }
 }
@@ -198,7 +197,7 @@ impl<R: BufRead> Records<R> {
                     [.., b'\n'] => begin - 1,
                     _ => begin,
                 };
-                return Ok(Some(&self.buffer[..end]).filter(|_| begin > 0));
+                return Ok((begin > 0).then(|| &self.buffer[..end]));
             }
         }
     }

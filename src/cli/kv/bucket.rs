@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 
 use super::failure;
 use crate::client::proto::{Stream, StreamSpec};
@@ -204,26 +204,43 @@ pub(super) async fn info(client: &Client, bucket: &str, format: Format) -> Resul
     show(bucket, stream_of(client, bucket).await?, format)
 }
 
+/// The output of `kv info`.
+#[derive(Debug, Serialize)]
+struct BucketJson {
+    bucket: String,
+    stream: String,
+    history: u32,
+    shards: u32,
+    replicas: u32,
+    max_age_us: Option<u64>,
+    marker_ttl_us: Option<u64>,
+    delete_markers_expire: bool,
+    max_value_bytes: Option<u32>,
+    revisions: u64,
+    bytes: u64,
+    created_us: u64,
+}
+
 fn show(bucket: &str, stream: Stream, format: Format) -> Result<(), Failure> {
     let revisions: u64 = stream.shards.iter().map(|shard| shard.messages).sum();
     let bytes: u64 = stream.shards.iter().map(|shard| shard.bytes).sum();
     let spec = stream.spec.unwrap_or_default();
     if format == Format::Json {
         let limits = spec.limits.unwrap_or_default();
-        return output::json(&json!({
-            "bucket": bucket,
-            "stream": spec.name,
-            "history": spec.max_per_subject,
-            "shards": spec.shards,
-            "replicas": spec.replicas,
-            "max_age_us": limits.max_age_us,
-            "marker_ttl_us": spec.delete_marker_ttl_us,
-            "delete_markers_expire": expires_delete_markers(&spec),
-            "max_value_bytes": limits.max_message_bytes,
-            "revisions": revisions,
-            "bytes": bytes,
-            "created_us": stream.created_us,
-        }));
+        return output::json(&BucketJson {
+            bucket: bucket.to_owned(),
+            stream: spec.name.clone(),
+            history: spec.max_per_subject,
+            shards: spec.shards,
+            replicas: spec.replicas,
+            max_age_us: limits.max_age_us,
+            marker_ttl_us: spec.delete_marker_ttl_us,
+            delete_markers_expire: expires_delete_markers(&spec),
+            max_value_bytes: limits.max_message_bytes,
+            revisions,
+            bytes,
+            created_us: stream.created_us,
+        });
     }
     let delete_markers = if expires_delete_markers(&spec) {
         "expire after the marker TTL"

@@ -14,6 +14,7 @@ use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg, printable};
 use super::units::{self, show_time_us};
+use crate::client::model::micros;
 use crate::client::{Client, ClientError, Entry, WatchEvent, WatchFrom, reason};
 
 /// Manage key-value buckets and their keys
@@ -234,7 +235,7 @@ fn failure(bucket: &str, error: ClientError) -> Failure {
 
 fn print_names(names: Vec<String>, format: FormatArg) -> Result<(), Failure> {
     if format.format == Format::Json {
-        return output::json(&names.into());
+        return output::json(&names);
     }
     let lines: String = names.iter().flat_map(|name| [name.as_str(), "\n"]).collect();
     output::data(lines.as_bytes())
@@ -278,7 +279,7 @@ impl GetArgs {
             return Err(failure);
         };
         if is_json {
-            let ttl_us = details.ttl.and_then(|ttl| u64::try_from(ttl.as_micros()).ok());
+            let ttl_us = details.ttl.map(micros);
             let mut object = entry_json(&details.entry);
             object["ttl_us"] = json!(ttl_us);
             object["expires_us"] = json!(ttl_us.map(|ttl| details.entry.time_us.saturating_add(ttl)));
@@ -387,7 +388,7 @@ impl KvArgs {
                 let history = client.bucket(&which.bucket).history(&which.key).await;
                 let history = history.map_err(|error| failure(&which.bucket, error))?;
                 if format.format == Format::Json {
-                    return output::json(&history.iter().map(entry_json).collect());
+                    return output::json(&history.iter().map(entry_json).collect::<Vec<_>>());
                 }
                 if history.is_empty() {
                     return Err(no_value(&which));

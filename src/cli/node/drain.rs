@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::{find_member, print_result};
+use crate::client::model::micros;
 use crate::client::proto::{GetReportResponse, GroupReport, Node, PlanResponse, ReplicaReport, ReplicaState};
 use crate::client::{Client, ClientError};
 use crate::copy_progress;
@@ -49,14 +50,16 @@ impl DrainArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let started = Instant::now();
         let node = find_member(client, &self.node).await?;
-        let node = match self.leaders_only {
-            true => client.drain_leaders(&node.name).await,
-            false => client.drain_node(&node.name).await,
+        let node = if self.leaders_only {
+            client.drain_leaders(&node.name).await
+        } else {
+            client.drain_node(&node.name).await
         };
         let node = node.map_err(drain_rejected)?;
-        let what = match self.leaders_only {
-            true => "is in maintenance and is transferring leadership",
-            false => "is being drained",
+        let what = if self.leaders_only {
+            "is in maintenance and is transferring leadership"
+        } else {
+            "is being drained"
         };
         print_result(&node, self.format, what)?;
         if self.no_wait {
@@ -74,12 +77,12 @@ impl DrainArgs {
             ));
             return Ok(());
         }
-        let took = show_age_us(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
+        let took = show_age_us(micros(started.elapsed()));
         if !last.unavailable_shards.is_empty() {
             output::status(format!(
                 "{} will be unavailable while the node is down, because there are too few other replicas; add \
                  replicas with `mainstem stream edit NAME --replicas 3`",
-                last.stands_still
+                last.unavailable_shards
             ));
         }
         output::status(format!(
@@ -91,9 +94,10 @@ impl DrainArgs {
 
     /// Polls until the drain is done, is stuck, or exceeds `--within`. Prints each change once.
     async fn wait(&self, client: &Client, node: &Node, begun: Instant) -> Result<Progress, Failure> {
-        let pause = match self.leaders_only {
-            true => LEADER_POLL_INTERVAL,
-            false => POLL_INTERVAL,
+        let pause = if self.leaders_only {
+            LEADER_POLL_INTERVAL
+        } else {
+            POLL_INTERVAL
         };
         let mut printer = ProgressPrinter::default();
         let (mut last_answer, mut stuck_since) = (Instant::now(), None);
@@ -157,12 +161,13 @@ impl DrainArgs {
 fn drain_rejected(e: ClientError) -> Failure {
     let other_in_maintenance = e.reason == "WOULD_BREAK_QUORUM";
     let failure = Failure::from(e);
-    match other_in_maintenance {
-        true => failure.hint(
+    if other_in_maintenance {
+        failure.hint(
             "another node is in maintenance (see `mainstem cluster nodes`); run `mainstem node undrain NODE` for it \
              first",
-        ),
-        false => failure,
+        )
+    } else {
+        failure
     }
 }
 
@@ -258,9 +263,10 @@ impl Progress {
             waits: String::new(),
             copying: String::new(),
             is_stuck: !left.is_empty() && !led.iter().any(can_proceed) && needing.iter().all(held_up),
-            unavailable_shards: match alone.is_empty() {
-                true => String::new(),
-                false => names(&alone, report),
+            unavailable_shards: if alone.is_empty() {
+                String::new()
+            } else {
+                names(&alone, report)
             },
         }
     }
@@ -373,10 +379,10 @@ mod tests {
             (led.left.as_str(), led.is_stuck),
             ("the node still leads 1 groups", false)
         );
-        assert!(!Progress::of_hand_over(1, &report(group(3, &[])), &plan("", false)).is_stuck);
-        assert!(Progress::of_hand_over(1, &report(group(3, &[])), &plan("nobody", false)).is_stuck);
+        assert!(!Progress::for_leaders_only(1, &report(group(3, &[])), &plan("", false)).is_stuck);
+        assert!(Progress::for_leaders_only(1, &report(group(3, &[])), &plan("nobody", false)).is_stuck);
         assert_eq!(
-            Progress::of_hand_over(2, &report(group(3, &[])), &none),
+            Progress::for_leaders_only(2, &report(group(3, &[])), &none),
             Progress::default()
         );
     }
@@ -391,8 +397,8 @@ mod tests {
             ("s/0 would have no quorum without the node", false)
         );
         let away = report(group(3, &[(3, ReplicaState::Offline)]));
-        assert!(Progress::of_hand_over(2, &away, &none).is_stuck);
-        assert_eq!(Progress::of_hand_over(3, &away, &none).left, "");
+        assert!(Progress::for_leaders_only(2, &away, &none).is_stuck);
+        assert_eq!(Progress::for_leaders_only(3, &away, &none).left, "");
     }
 
     #[test]
@@ -400,7 +406,7 @@ mod tests {
         for voters in [1, 2] {
             let progress = Progress::for_leaders_only(voters, &report(group(voters, &[])), &PlanResponse::default());
             assert_eq!(
-                (progress.left.as_str(), progress.stands_still.as_str()),
+                (progress.left.as_str(), progress.unavailable_shards.as_str()),
                 ("", "s/0"),
                 "{voters}"
             );
@@ -426,7 +432,7 @@ mod tests {
             ..Node::default()
         };
         assert_eq!(
-            Progress::of_emptying(&empty, &held, &PlanResponse::default()),
+            Progress::for_full_drain(&empty, &held, &PlanResponse::default()),
             Progress::default()
         );
     }

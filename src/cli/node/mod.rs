@@ -58,7 +58,7 @@ fn print_result(node: &Node, format: FormatArg, text: &str) -> Result<(), Failur
     match format.format {
         Format::Json => output::json(&node_json(node)),
         Format::Table => {
-            output::status(format!("node {} {text}", named(node)));
+            output::status(format!("node {} {text}", node_label(node)));
             Ok(())
         }
     }
@@ -73,7 +73,7 @@ fn node_label(node: &Node) -> String {
 async fn find_member(client: &Client, name_or_id: &str) -> Result<Node, Failure> {
     let node = client.node(name_or_id).await?;
     if node.state() == NodeState::Removed {
-        let text = format!("node {} was removed from the cluster", named(&node));
+        let text = format!("node {} was removed from the cluster", node_label(&node));
         return Err(Failure::new(Exit::NotFound, text).hint("`mainstem cluster nodes` lists the current nodes"));
     }
     Ok(node)
@@ -97,7 +97,7 @@ fn removal_prompt(node: &Node) -> String {
     };
     format!(
         "Permanently remove node {}{at}, {how}{holds}? This cannot be undone.",
-        named(node)
+        node_label(node)
     )
 }
 

@@ -28,7 +28,7 @@ pub(super) fn expectation(text: &str) -> Result<(String, u64), String> {
 impl PubArgs {
     pub(super) async fn publish_atomic(self: Arc<Self>, client: &Client, checks: Checks) -> Result<(), Failure> {
         let args = Arc::clone(&self);
-        let read = spawn_blocking(move || args.all(checks)).await;
+        let read = spawn_blocking(move || args.read_messages(checks)).await;
         let messages = read.map_err(|e| Failure::new(Exit::Failed, format!("cannot read the input: {e}")))??;
         if messages.is_empty() {
             return Err(Failure::usage("the input has no messages"));
@@ -98,18 +98,19 @@ impl PubArgs {
             if !self.jsonl {
                 checks.note_schedule(n, defaults.subject, self.target());
             }
-            messages.push(match self.jsonl {
-                true => checks
+            messages.push(if self.jsonl {
+                checks
                     .parse(n, record, &defaults)
-                    .map_err(|e| Failure::usage(format!("record {n}: {e}")))?,
-                false => Message {
+                    .map_err(|e| Failure::usage(format!("record {n}: {e}")))?
+            } else {
+                Message {
                     subject: defaults.subject.to_owned(),
                     payload: record.to_vec().into(),
                     key: defaults.key.map(|key| key.to_owned().into()),
                     message_id: defaults.message_id.map(str::to_owned),
                     headers: self.header.iter().map(|(n, v)| (n.clone(), v.clone().into())).collect(),
                     event_time_us: None,
-                },
+                }
             });
         }
     }

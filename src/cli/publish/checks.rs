@@ -5,14 +5,14 @@ use std::collections::HashSet;
 use super::PubArgs;
 use crate::annotations::headers_of;
 use crate::client::model::schedule::TARGET;
-use crate::client::model::subject::validate_subject;
+use crate::client::model::subject::{texts_overlap, validate_subject};
 use crate::client::proto::StreamSpec;
 use crate::client::proto::partitioning::By;
 use crate::client::{Client, Message};
 use crate::input::{Defaults, parse_json};
 use crate::output;
 use crate::scheduled::{Schedule, Scheduled};
-use crate::units::{overlap, show_time_s};
+use crate::units::show_time_s;
 
 /// The number of schedule names that are remembered to detect replacements.
 const SCHEDULE_NAMES_MAX: usize = 100_000;
@@ -121,8 +121,10 @@ impl Checks {
 
     /// Reports a record that replaces a schedule.
     pub(super) fn note_schedule(&mut self, record: u64, subject: &str, target: Option<&str>) {
-        let is_named = target.is_some_and(|target| target != subject);
-        let Some(names) = self.schedule_names.as_mut().filter(|_| is_named) else {
+        if target.is_none_or(|target| target == subject) {
+            return;
+        }
+        let Some(names) = &mut self.schedule_names else {
             return;
         };
         if !names.contains(subject) {
@@ -141,13 +143,16 @@ impl Checks {
 
     fn accepts(&self, subject: &str) -> bool {
         let mut filters = self.spec.iter().flat_map(|spec| &spec.subjects);
-        filters.any(|filter| overlap(filter, subject))
+        filters.any(|filter| texts_overlap(filter, subject))
     }
 
     /// A new subject for a message that was read from another stream. The subjects of two streams never overlap, so the
     /// server would reject every such message, after `consume --ack` has already removed it from its queue.
     fn subject_for_foreign(&self, subject: &str, default: &str) -> Option<String> {
-        let spec = self.spec.as_ref().filter(|_| !self.accepts(subject))?;
+        let spec = self.spec.as_ref()?;
+        if self.accepts(subject) {
+            return None;
+        }
         if self.has_subject_option {
             return Some(default.to_owned());
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
-use serde_json::json;
+use serde::Serialize;
 
 use super::{PubArgs, create};
 use crate::client::{BatchReport, ClientError, RetryClass, WaitReport};
@@ -20,6 +20,20 @@ use crate::units::{show_count, show_duration_us, show_size};
 
 /// Maximum number of ranges of records that are listed.
 const RANGES_SHOWN: usize = 5;
+
+/// A line of the `--acks` file, which describes one acknowledged batch.
+#[derive(Debug, Serialize)]
+pub(super) struct AckLine<'a> {
+    pub(super) stream_id: &'a str,
+    pub(super) shard: u32,
+    pub(super) first: Option<u64>,
+    pub(super) last: Option<u64>,
+    pub(super) tail: u64,
+    pub(super) messages: u32,
+    /// Inclusive ranges of input records, counted from 0.
+    pub(super) inputs: Vec<(u64, u64)>,
+    pub(super) duplicates: usize,
+}
 
 #[derive(Debug)]
 pub(super) struct Ledger {
@@ -162,9 +176,10 @@ impl Unacknowledged {
         let (at, why) = self.first.as_ref()?;
         let failure = Failure::from(why.clone());
         let (gone, unknown) = (self.ranges(false), self.ranges(true));
-        let mut failure = match at.0 == at.1 {
-            true => failure.context(format!("record {}", numbers.name(*at))),
-            false => failure.context(format!("records {}", numbers.name(*at))),
+        let mut failure = if at.0 == at.1 {
+            failure.context(format!("record {}", numbers.name(*at)))
+        } else {
+            failure.context(format!("records {}", numbers.name(*at)))
         };
         if let ([(first, last)], []) = (&gone[..], &unknown[..])
             && *last + 1 == taken
@@ -199,9 +214,10 @@ impl Unacknowledged {
 
 /// Adds the outcome and a hint to the failure of an import that stopped at `record`, with all earlier records stored.
 fn stopped(mut failure: Failure, record: u64, has_stored: bool) -> Failure {
-    failure.outcome = match has_stored {
-        true => "the earlier records are stored; this record and all later ones are not".into(),
-        false => "nothing was stored".into(),
+    failure.outcome = if has_stored {
+        "the earlier records are stored; this record and all later ones are not".into()
+    } else {
+        "nothing was stored".into()
     };
     let advice = format!("resume with --from-record {record}");
     let hint = match failure.hint.take() {
@@ -301,16 +317,13 @@ impl Ledger {
                 0 => rest.into(),
                 _ => format!("{known}; {rest}").into(),
             };
-            match self.has_message_without_id.load(Ordering::Relaxed) {
-                false => {
-                    format!(
-                        "resume with --from-record {next} and the same message ids, so that nothing is stored twice"
-                    )
-                }
-                true => format!(
+            if self.has_message_without_id.load(Ordering::Relaxed) {
+                format!(
                     "check with `mainstem sub` which of them are stored, and resume after those; they have no \
                      message ids, so --from-record {next} could store them twice"
-                ),
+                )
+            } else {
+                format!("resume with --from-record {next} and the same message ids, so that nothing is stored twice")
             }
         };
         let hint = match failure.hint.take() {
@@ -354,15 +367,15 @@ impl Ledger {
             }
         };
         if let Some((_, file)) = &self.acks {
-            let line = json!({
-                "stream_id": &*receipt.stream_id,
-                "shard": receipt.shard,
-                "first": receipt.first,
-                "last": receipt.last,
-                "tail": receipt.tail,
-                "messages": report.messages,
-                "inputs": self.numbers.lock().records(report.ordinals),
-                "duplicates": receipt.duplicates.len(),
+            let line = output::json_text(&AckLine {
+                stream_id: &receipt.stream_id,
+                shard: receipt.shard,
+                first: receipt.first,
+                last: receipt.last,
+                tail: receipt.tail,
+                messages: report.messages,
+                inputs: self.numbers.lock().records(report.ordinals),
+                duplicates: receipt.duplicates.len(),
             });
             // One unbuffered write for the whole line, so that the file has every ack after a crash.
             if let Err(e) = file.lock().write_all(format!("{line}\n").as_bytes()) {
@@ -389,13 +402,18 @@ impl Ledger {
         if self.quiet {
             return;
         }
-        let bound = self.retry_for.filter(|_| is_full).unwrap_or(report.timeout);
+        let bound = match self.retry_for {
+            Some(retry_for) if is_full => retry_for,
+            Some(_) | None => report.timeout,
+        };
         let timeout = show_duration_us(report.timeout.min(bound).as_millis() as u64 * 1_000);
         self.bar.suspend(|| {
             output::status(format!("waiting up to {timeout}: {}", report.reason.message));
             // Hints about an unknown outcome are given only at the end, if the outcome is still unknown.
             let hint = Failure::from(report.reason.clone()).hint;
-            if let Some(hint) = hint.filter(|_| report.reason.retry == RetryClass::DidNotHappen) {
+            if report.reason.retry == RetryClass::DidNotHappen
+                && let Some(hint) = hint
+            {
                 output::status(format!("  next: {hint}"));
             }
         });
@@ -452,7 +470,7 @@ mod tests {
     #[test]
     fn position_advances_with_the_stored_prefix() {
         let mut stored = StoredPrefix::default();
-        stored.marks.extend([(0, 5), (3, 100), (8, 200)]);
+        stored.checkpoints.extend([(0, 5), (3, 100), (8, 200)]);
         let mut after = |ranges: &[(u64, u64)]| {
             stored.add(ranges);
             (stored.before, stored.position)

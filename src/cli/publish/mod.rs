@@ -16,12 +16,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
-use serde_json::json;
+
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
 use self::checks::{Checks, schedule_replaced_by};
-use self::ledger::Ledger;
+use self::ledger::{AckLine, Ledger};
 use self::stop::StopWatcher;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
@@ -50,14 +50,14 @@ pub struct PubArgs {
     #[arg(allow_negative_numbers = true)]
     message: Option<String>,
 
-    #[arg(help = braces("Subject; `{n}` is replaced by the message number, starting at 1 [default: the stream's name]"), long)]
+    #[arg(help = escape_placeholder("Subject; `{n}` is replaced by the message number, starting at 1 [default: the stream's name]"), long)]
     subject: Option<String>,
 
-    #[arg(help = braces("Partition key; `{n}` as in --subject"), long)]
+    #[arg(help = escape_placeholder("Partition key; `{n}` as in --subject"), long)]
     key: Option<String>,
 
     #[arg(
-        help = braces(
+        help = escape_placeholder(
             "Header as NAME:VALUE (leading spaces are trimmed) or NAME=VALUE (kept as is); repeatable. `{n}` is not \
              replaced"
         ),
@@ -66,7 +66,7 @@ pub struct PubArgs {
     header: Vec<(String, String)>,
 
     #[arg(
-        help = braces(
+        help = escape_placeholder(
             "Message id for deduplication; `{n}` as in --subject. A message is dropped if its id was seen within the \
              stream's duplicate window (default 2m), so include the file or run in the id, as in \
              `orders-2026-05.csv-{n}`"
@@ -125,7 +125,7 @@ pub struct PubArgs {
     delimiter: Option<Bytes>,
 
     #[arg(
-        help = braces(
+        help = escape_placeholder(
             "Start at this input record, to resume an import; `{n}` still counts from the start of the input"
         ),
         long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..)
@@ -179,9 +179,10 @@ fn header(text: &str) -> Result<(String, String), String> {
         .split_once([':', '='])
         .filter(|(name, _)| !name.trim().is_empty())
         .ok_or_else(|| format!("expected NAME:VALUE or NAME=VALUE, got `{text}`"))?;
-    let value = match text[name.len()..].starts_with(':') {
-        true => value.trim_start(),
-        false => value,
+    let value = if text[name.len()..].starts_with(':') {
+        value.trim_start()
+    } else {
+        value
     };
     Ok((name.trim().to_owned(), value.to_owned()))
 }
@@ -231,15 +232,15 @@ impl PubArgs {
         self.check_start_time(client).await?;
         let checks = Checks::new(&self, client).await;
         match &self.message {
-            _ if self.atomic => Arc::new(self).together(client, checks).await,
+            _ if self.atomic => Arc::new(self).publish_atomic(client, checks).await,
             Some(message) if message != "-" => self.publish_one(client, checks, message.clone()).await,
-            Some(_) | None => Arc::new(self).many(client, checks).await,
+            Some(_) | None => Arc::new(self).publish_records(client, checks).await,
         }
     }
 
     /// Accepts a subject in place of the stream, as `nats pub` does. A stream name has no dots, so this is unambiguous.
     async fn resolve_subject(&mut self, client: &Client) -> Result<(), Failure> {
-        let Some((prefix, _)) = self.stream.split_once('.').filter(|_| self.subject.is_none()) else {
+        let (Some((prefix, _)), None) = (self.stream.split_once('.'), &self.subject) else {
             return Ok(());
         };
         let streams = client.list_streams("").await?;
@@ -296,14 +297,22 @@ impl PubArgs {
         let ack = acks
             .first()
             .ok_or_else(|| Failure::new(Exit::Failed, "the server sent no ack"))?;
-        if let Some(replaced) = replaced.filter(|_| !ack.duplicate) {
+        if !ack.duplicate
+            && let Some(replaced) = replaced
+        {
             output::status(replaced);
         }
         if let Some(path) = &self.acks {
             let mut file = create(path)?;
-            let line = json!({
-                "stream_id": &*ack.stream_id, "shard": ack.shard, "first": ack.sequence, "last": ack.sequence,
-                "tail": ack.tail, "messages": 1, "inputs": [[0, 0]], "duplicates": u32::from(ack.duplicate),
+            let line = output::json_text(&AckLine {
+                stream_id: &ack.stream_id,
+                shard: ack.shard,
+                first: ack.sequence,
+                last: ack.sequence,
+                tail: ack.tail,
+                messages: 1,
+                inputs: vec![(0, 0)],
+                duplicates: usize::from(ack.duplicate),
             });
             writeln!(file, "{line}")?;
         }
@@ -359,8 +368,8 @@ impl PubArgs {
             .linger(self.linger)
             .retry_for(self.retry_for.unwrap_or(DEFAULT_RETRY_TIMEOUT))
             .stop_at_failure(true)
-            .on_batch(move |report| on_batch.note(report))
-            .on_wait(move |report| on_wait.waits(report))
+            .on_batch(move |report| on_batch.record_batch(report))
+            .on_wait(move |report| on_wait.report_wait(report))
             .open()
             .await?;
         let publisher = Arc::new(publisher);
@@ -405,7 +414,7 @@ impl PubArgs {
             // All work finished before the stop took effect.
             (Some((Ok(Ok(records)), Ok(()))), _) => (Ok(records), Ok(())),
             (_, Some(cause)) => {
-                let mut failure = ledger.ended(cause.failure(), accepted, self.from_record);
+                let mut failure = ledger.interrupted(cause.failure(), accepted, self.from_record);
                 if is_typed {
                     // Interactive input cannot be replayed, so a hint to resume is useless.
                     failure.hint = None;
@@ -420,7 +429,7 @@ impl PubArgs {
         stored?;
         let acked = ledger.acked.load(Ordering::Relaxed);
         if acked < accepted {
-            return Err(unacknowledged_failure(acked, accepted, &ledger.again()));
+            return Err(unacknowledged_failure(acked, accepted, &ledger.republish_advice()));
         }
         if records < self.from_record && self.from_record > 1 {
             output::status(format!(
@@ -514,8 +523,8 @@ impl<'a> Templates<'a> {
     fn render(&mut self, n: u64) -> Defaults<'_> {
         Defaults {
             subject: self.subject.render(n),
-            key: self.key.as_mut().map(|key| key.with(n)),
-            message_id: self.message_id.as_mut().map(|id| id.with(n)),
+            key: self.key.as_mut().map(|key| key.render(n)),
+            message_id: self.message_id.as_mut().map(|id| id.render(n)),
             headers: self.headers,
         }
     }
@@ -548,10 +557,10 @@ mod tests {
     fn templates_and_headers() {
         let mut t = Template::new("a.{n}.b");
         assert_eq!(
-            (t.with(1).to_owned(), t.with(12).to_owned()),
+            (t.render(1).to_owned(), t.render(12).to_owned()),
             ("a.1.b".to_owned(), "a.12.b".to_owned())
         );
-        assert_eq!(Template::new("plain").with(3), "plain");
+        assert_eq!(Template::new("plain").render(3), "plain");
         assert_eq!(header("a: b:c"), Ok(("a".to_owned(), "b:c".to_owned())));
         assert_eq!(header("a= b"), Ok(("a".to_owned(), " b".to_owned())));
         assert!(header("a").is_err());

@@ -57,12 +57,8 @@ impl PubArgs {
         let sample = &sample[..sample.len().min(SAMPLE_BYTES)];
         let (is_binary, is_document) = (sample.contains(&0), is_multiline_json(sample));
         let (encoding, mut input) = encoding::detect_text(input)?;
-        if let Encoding::Utf16 {
-            big_endian: is_big,
-            bom_len: mark,
-        } = encoding
-        {
-            let name = match (mark, is_big) {
+        if let Encoding::Utf16 { big_endian, bom_len } = encoding {
+            let name = match (bom_len, big_endian) {
                 (0, false) => "UTF-16LE",
                 (0, true) => "UTF-16BE",
                 _ => "UTF-16",
@@ -86,9 +82,9 @@ impl PubArgs {
                  --delimiter '' publishes it as one message, and `jq -c` prints one document per line",
             );
         }
-        if let Encoding::Utf8(mark @ 1..) = encoding {
+        if let Encoding::Utf8(bom_len @ 1..) = encoding {
             // The byte order mark belongs to the file, not to its first message.
-            input.read_exact(&mut [0; 3][..mark])?;
+            input.read_exact(&mut [0; 3][..bom_len])?;
         }
         Ok(match self.record_separator {
             RecordSeparator::Newline => (input, Separator::Line),

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::ledger::Ledger;
+use crate::client::model::micros;
 use crate::client::{ClientError, Publisher};
 use crate::failure::{Exit, Failure};
 use crate::signals::{Signals, StopSignal};
@@ -36,7 +37,7 @@ impl StopCause {
             StopCause::Terminated => Failure::new(Exit::Terminated, "stopped by SIGTERM"),
             StopCause::Stuck(reason, bound) => Failure::from(reason).context(format!(
                 "no progress within --retry-for {}",
-                show_duration_us(u64::try_from(bound.as_micros()).unwrap_or(u64::MAX))
+                show_duration_us(micros(bound))
             )),
         }
     }

@@ -53,7 +53,7 @@ impl Losses {
     fn count(&self) -> String {
         format!(
             "about {} of {} messages",
-            show_count(self.gone),
+            show_count(self.removed),
             show_count(self.messages)
         )
     }

@@ -3,15 +3,17 @@
 use std::io::{self, IsTerminal as _};
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value;
 
 use crate::annotations;
+use crate::client::model::subject::texts_overlap;
 use crate::client::proto::get_request::By;
 use crate::client::proto::{Freshness, GetBySequence, GetFirstAtTime, GetLastBySubject, GetNextBySubject, Truncated};
 use crate::client::{Client, ClientError, Start, StoredMessage};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg, message_json, printable};
-use crate::subscribe::{ConsistencyArg, describe, freshness_json, freshness_note, truncation_note};
+use crate::subscribe::{ConsistencyArg, FreshnessJson, describe, freshness_json, freshness_note, truncation_note};
 use crate::units::{self, Begin, Moment, Position, Subjects, show_count, show_cursor, show_size, show_time_us};
 
 /// Maximum payload bytes held in memory. A page ends early when it reaches this size.
@@ -84,6 +86,15 @@ impl Page {
     }
 }
 
+/// The output of `stream view`.
+#[derive(Debug, Serialize)]
+struct PageJson {
+    messages: Vec<Value>,
+    caught_up: bool,
+    cursor: Option<String>,
+    freshness: Vec<FreshnessJson>,
+}
+
 impl ViewArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let client = client.clone().with_consistency(self.consistency.get());
@@ -113,12 +124,12 @@ impl ViewArgs {
             Some(_) | None => None,
         };
         if self.format.format == Format::Json {
-            return output::json(&json!({
-                "messages": page.messages.iter().map(message_json).collect::<Vec<_>>(),
-                "caught_up": page.next.is_none(),
-                "cursor": next,
-                "freshness": page.freshness.iter().map(freshness_json).collect::<Vec<_>>(),
-            }));
+            return output::json(&PageJson {
+                messages: page.messages.iter().map(message_json).collect(),
+                caught_up: page.next.is_none(),
+                cursor: next,
+                freshness: page.freshness.iter().map(freshness_json).collect(),
+            });
         }
         for fresh in &page.freshness {
             output::status(freshness_note(fresh));
@@ -162,7 +173,7 @@ pub(crate) async fn explain_unmatched_filters(client: &Client, name: &str, filte
         return None;
     }
     let subjects = client.get_stream(name).await.ok()?.spec?.subjects;
-    let can_be = |filter: &String| subjects.iter().any(|subject| units::overlap(filter, subject));
+    let can_be = |filter: &String| subjects.iter().any(|subject| texts_overlap(filter, subject));
     (!filters.iter().any(can_be)).then(|| {
         format!(
             "no subject of stream {name} can match {}; its subjects are {}",
@@ -177,7 +188,7 @@ async fn explain_past_end(client: &Client, name: &str, sequence: u64) -> Option<
     let stream = client.get_stream(name).await.ok()?;
     let tails: Vec<_> = stream.shards.iter().map(|s| (s.index, s.tail)).collect();
     let is_beyond = !tails.is_empty() && tails.iter().all(|(_, tail)| *tail < sequence);
-    is_beyond.then(|| format!("sequence {sequence} does not exist yet: {}", ends(&tails)))
+    is_beyond.then(|| format!("sequence {sequence} does not exist yet: {}", describe_tails(&tails)))
 }
 
 /// Describes where shards end, as in `shard 0 ends with sequence 3`. `tails` holds each shard's next sequence.
@@ -335,7 +346,7 @@ impl GetArgs {
         }
         let shards = client.get_stream(&self.name).await.unwrap_or_default().shards;
         let empty = shards.iter().find(|s| s.index == shard && s.floor == s.tail);
-        if let Some(empty) = empty.filter(|_| is_gone) {
+        if is_gone && let Some(empty) = empty {
             failure.message = format!(
                 "sequence {sequence} is no longer stored: shard {shard} is empty, and its next sequence is {} \
                  [NOT_RETAINED]",

@@ -1,6 +1,7 @@
 //! `mainstem stream`.
 
 mod edit;
+mod json;
 mod losses;
 pub(super) mod messages;
 mod newest;
@@ -19,8 +20,8 @@ mod warnings;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::json;
 
+use self::json::{info_json, listed_json, stream_json};
 use self::losses::Losses;
 use self::roles::Roles;
 use self::spec::{CreateArgs, EditArgs};
@@ -33,6 +34,7 @@ use super::scheduled::Scheduled;
 use super::suggest;
 use super::units::{self, show_duration_us, show_time_us};
 use crate::client::Client;
+use crate::client::model::micros;
 use crate::client::proto::{Stream, StreamState};
 
 /// Create, inspect, edit and remove streams
@@ -146,10 +148,6 @@ async fn mention_removed(client: &Client, name: &str) {
     }
 }
 
-fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
 impl StreamArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
@@ -164,7 +162,7 @@ impl StreamArgs {
                 warnings::about_limits(&spec);
                 warnings::about_sources(&client, &spec.sources).await;
                 if format == Format::Json {
-                    return output::json(&json!({ "existed": existed, "stream": show::json(&stream) }));
+                    return output::json(&serde_json::json!({ "existed": existed, "stream": stream_json(&stream) }));
                 }
                 let name = stream.spec.as_ref().map(|s| s.name.clone()).unwrap_or_default();
                 output::status(if existed {
@@ -185,13 +183,14 @@ impl StreamArgs {
             } => {
                 let streams = client.list_streams_with(&prefix, removed).await?;
                 let roles = Roles::fetch(&client, &streams).await;
-                let json_of = |stream| {
-                    let mut json = show::json(stream);
-                    json["role"] = json!(roles.name(stream));
-                    json
-                };
+
                 match format.format {
-                    Format::Json => output::json(&streams.iter().map(json_of).collect()),
+                    Format::Json => output::json(
+                        &streams
+                            .iter()
+                            .map(|stream| listed_json(stream, &roles))
+                            .collect::<Vec<_>>(),
+                    ),
                     Format::Table if streams.is_empty() => {
                         let namespace = self.connect.namespace(globals)?;
                         output::status(match prefix.as_str() {
@@ -230,12 +229,7 @@ impl StreamArgs {
                 let roles = Roles::fetch(&client, std::slice::from_ref(&stream)).await;
                 let scheduled = Scheduled::find(&client, &stream).await;
                 match format.format {
-                    Format::Json => {
-                        let mut json = show::json_with_quorums(&stream, &report);
-                        json["role"] = json!(roles.name(&stream));
-                        json["scheduled"] = json!(scheduled.map(|scheduled| scheduled.json()));
-                        output::json(&json)
-                    }
+                    Format::Json => output::json(&info_json(&stream, &roles, &report, scheduled.as_ref())),
                     Format::Table => {
                         let mut pairs = show::pairs(&stream, &roles);
                         pairs.extend(scheduled.map(|scheduled| ("scheduled", scheduled.summary())));
@@ -250,15 +244,17 @@ impl StreamArgs {
                     .check(&client, &args.name, &self.connect.flags(globals))
                     .await?;
                 let edit = args.change()?;
-                let losses = match edit.yes {
-                    true => None,
-                    false => Losses::estimate(&client, &edit).await,
+                let losses = if edit.yes {
+                    None
+                } else {
+                    Losses::estimate(&client, &edit).await
                 };
-                if let Some(losses) = losses.as_ref().filter(|_| can_ask()) {
+                let is_interactive = can_ask();
+                if is_interactive && let Some(losses) = &losses {
                     confirm(false, &losses.question())?;
                 }
                 let denial = edit.new_denial(&client).await?;
-                if let Some((_, denial)) = denial.as_ref().filter(|_| can_ask()) {
+                if is_interactive && let Some((_, denial)) = &denial {
                     confirm(false, &format!("{denial}. This cannot be undone. Continue?"))?;
                 }
                 // Another stream may have taken the name while the prompt was open.
@@ -268,23 +264,26 @@ impl StreamArgs {
                     None => client,
                 };
                 let stream = edit.apply(&client).await.map_err(flag_names::failure)?;
-                if let Some((_, denial)) = denial.filter(|_| !can_ask()) {
+                if !is_interactive && let Some((_, denial)) = denial {
                     output::status(format!("{denial}; this cannot be undone"));
                 }
-                if let Some(spec) = stream.spec.as_ref().filter(|_| edit.changes_limits()) {
+                if edit.changes_limits()
+                    && let Some(spec) = &stream.spec
+                {
                     warnings::about_limits(spec);
                 }
                 warnings::about_sources(&client, &edit.spec.sources).await;
-                if let Some(losses) = losses.filter(|_| !can_ask()) {
+                if !is_interactive && let Some(losses) = losses {
                     output::status(losses.note());
                 }
                 match edit.format {
-                    Format::Json => output::json(&show::json(&stream))?,
+                    Format::Json => output::json(&stream_json(&stream))?,
                     Format::Table => output::data(show::describe(&stream).as_bytes())?,
                 }
-                match edit.moves_replicas() && !edit.no_wait {
-                    true => progress::wait(&client, &edit.spec.name, edit.within).await,
-                    false => Ok(()),
+                if edit.moves_replicas() && !edit.no_wait {
+                    progress::wait(&client, &edit.spec.name, edit.within).await
+                } else {
+                    Ok(())
                 }
             }
             StreamCommand::Rm { name, grace, now, yes } => {
@@ -293,12 +292,12 @@ impl StreamArgs {
                 let confirmed = client.get_stream(&name).await?;
                 confirm(yes, &removal_prompt(&name, grace_us))?;
                 let stream = client.meaning(&confirmed).delete_stream(&name, grace_us).await?;
-                output::status(match stream.removed_until_us.filter(|_| grace_us != Some(0)) {
-                    Some(until) => format!(
+                output::status(match stream.removed_until_us {
+                    Some(until) if grace_us != Some(0) => format!(
                         "stream {name} is removed; `mainstem stream undelete {name}` can restore it until {}",
                         show_time_us(until)
                     ),
-                    None => format!("stream {name} is removed"),
+                    Some(_) | None => format!("stream {name} is removed"),
                 });
                 Ok(())
             }

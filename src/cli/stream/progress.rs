@@ -160,7 +160,7 @@ pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) 
                 let group = progress.leaderless.unwrap_or_default();
                 let why = format!("not done: g{group} has no leader, so its replicas cannot be changed: {text}");
                 return Err(Failure::new(Exit::Unhealthy, why).hint(format!(
-                    "`mainstem cluster health` shows the problem; once it is fixed, {goes_on}"
+                    "`mainstem cluster health` shows the problem; once it is fixed, {continues}"
                 )));
             }
             Some(_) | None => {}
@@ -256,6 +256,6 @@ mod tests {
             leader_node: None,
             ..group(3, 2)
         };
-        assert_eq!(Progress::of(&report(leaderless), &none).leaderless, Some(7));
+        assert_eq!(Progress::from_report(&report(leaderless), &none).leaderless, Some(7));
     }
 }

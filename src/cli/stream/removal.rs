@@ -64,7 +64,7 @@ impl DeleteMessageArgs {
         if shard.is_none() && confirmed.shards.len() > 1 {
             let what = format!(
                 "stream {name} has {} shards, each with its own sequences",
-                meant.shards.len()
+                confirmed.shards.len()
             );
             return Err(
                 Failure::usage(what).hint("select one with --shard; `mainstem stream view` shows each message's shard")
@@ -75,12 +75,11 @@ impl DeleteMessageArgs {
             &format!("Remove message {sequence} of stream {name}? This cannot be undone."),
         )?;
         let client = client.meaning(&confirmed);
-        match client.delete_message(&name, shard.unwrap_or(0), sequence).await? {
-            true => output::status(format!("message {sequence} is removed")),
-            false => {
-                let what = format!("stream {name} has no message {sequence}");
-                return Err(Failure::new(Exit::Failed, what));
-            }
+        if client.delete_message(&name, shard.unwrap_or(0), sequence).await? {
+            output::status(format!("message {sequence} is removed"))
+        } else {
+            let what = format!("stream {name} has no message {sequence}");
+            return Err(Failure::new(Exit::Failed, what));
         }
         Ok(())
     }

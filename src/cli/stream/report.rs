@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use clap::Args;
-use serde_json::json;
 
 use crate::client::Client;
 use crate::client::proto::{GetReportResponse, GroupReport, ReplicaState, ShardReport};
-use crate::cluster::{groups_json, quorum, shard_page, shards_json};
+use crate::cluster::{quorum, shard_page, shards_json};
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg, Table};
 use crate::units::{show_count, show_size};
@@ -29,9 +28,7 @@ impl ReportArgs {
             retain_namespace(&mut report, namespace);
         }
         match self.format.format {
-            Format::Json => output::json(&json!({
-                "shards": shards_json(&report), "groups": groups_json(&report),
-            })),
+            Format::Json => output::json(&shards_json(&report)),
             Format::Table if self.name.is_some() => output::data(shard_page(&report).as_bytes()),
             Format::Table if report.shards.is_empty() => {
                 output::status("no streams; create one with `mainstem stream create NAME`");
@@ -148,9 +145,10 @@ mod tests {
             node_id,
             leader: node_id == leader,
             voter: true,
-            state: match Some(node_id) == behind {
-                true => ReplicaState::Offline,
-                false => ReplicaState::Current,
+            state: if Some(node_id) == behind {
+                ReplicaState::Offline
+            } else {
+                ReplicaState::Current
             }
             .into(),
             ..ReplicaReport::default()

@@ -23,8 +23,10 @@ impl Roles {
     }
 
     fn role(&self, stream: &Stream) -> Option<MirrorRole> {
-        let role = self.0.get(&stream.stream_id).copied();
-        role.filter(|_| !stream.written_in.is_empty())
+        if stream.written_in.is_empty() {
+            return None;
+        }
+        self.0.get(&stream.stream_id).copied()
     }
 
     /// The role as `mirror ls` names it; `None` if this cluster writes the stream, or if the role is unknown.

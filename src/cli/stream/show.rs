@@ -1,10 +1,8 @@
-//! Output about streams, as text and JSON.
-
-use serde_json::{Value, json};
+//! Human-readable output of `mainstem stream`.
 
 use super::roles::Roles;
 use super::schedule;
-use crate::client::model::limits::DUPLICATE_IDS_DEFAULT;
+
 use crate::client::proto::{
     DiscardPolicy, GetReportResponse, GroupReport, Partitioning, Placement, Replica, RetentionPolicy, Shard, Stream,
     StreamState, partitioning::By,
@@ -13,7 +11,7 @@ use crate::cluster::{last_quorum_ack, led_for, quorum};
 use crate::output::{self, Table};
 use crate::units::{show_count, show_duration_us, show_lag, show_size, show_time_us};
 
-fn state(stream: &Stream) -> &'static str {
+pub(super) fn state(stream: &Stream) -> &'static str {
     match stream.state() {
         StreamState::Unspecified => "unknown",
         StreamState::Creating => "creating",
@@ -63,7 +61,7 @@ fn placement(placement: Option<&Placement>) -> String {
     parts.join(" ")
 }
 
-fn total(stream: &Stream) -> (u64, u64) {
+pub(super) fn total(stream: &Stream) -> (u64, u64) {
     (
         stream.shards.iter().map(|s| s.messages).sum(),
         stream.shards.iter().map(|s| s.bytes).sum(),
@@ -252,7 +250,7 @@ fn message_ids_in_use(stream: &Stream) -> Option<String> {
 }
 
 /// Finds the report of the group that holds a shard.
-fn group<'a>(report: &'a GetReportResponse, shard: &Shard) -> Option<&'a GroupReport> {
+pub(super) fn group<'a>(report: &'a GetReportResponse, shard: &Shard) -> Option<&'a GroupReport> {
     report.groups.iter().find(|group| group.group_id == shard.group_id)
 }
 
@@ -327,99 +325,4 @@ fn notes(shard: &Shard) -> String {
         notes.push(format!("{} {}{behind}", name(r), r.state));
     }
     notes.join("; ")
-}
-
-/// A stream as JSON, with the state of its shards' groups from a report; null if not known.
-pub(super) fn json_with_quorums(stream: &Stream, report: &GetReportResponse) -> Value {
-    let mut stream_json = json(stream);
-    let shards = stream_json["shards"].as_array_mut().into_iter().flatten();
-    for (json, shard) in shards.zip(&stream.shards) {
-        let group = group(report, shard);
-        json["leader_since_us"] = json!(group.and_then(|g| g.leader_since_us));
-        json["voters"] = json!(group.map(|g| g.voters));
-        json["quorum_have"] = json!(group.map(|g| g.quorum_have));
-        json["quorum_need"] = json!(group.map(|g| g.quorum_need));
-        json["last_quorum_ack_us"] = json!(group.and_then(|g| g.last_quorum_ack_us));
-    }
-    stream_json
-}
-
-pub(super) fn json(stream: &Stream) -> Value {
-    let spec = stream.spec.clone().unwrap_or_default();
-    let limits = spec.limits.unwrap_or_default();
-    let shards: Vec<_> = stream
-        .shards
-        .iter()
-        .map(|s| {
-            let replicas: Vec<_> = s
-                .replicas
-                .iter()
-                .map(|r| {
-                    json!({
-                        "replica_id": r.replica_id, "node_id": r.node_id, "leader": r.leader, "state": r.state,
-                        "node": r.node_name, "node_name": r.node_name, "learner": r.learner, "lag_entries": r.lag_entries,
-                        "lag_bytes": r.lag_bytes, "lag_us": r.lag_us,
-                    })
-                })
-                .collect();
-            json!({
-                "index": s.index, "shard_id": s.shard_id, "group_id": s.group_id, "leader_node": s.leader_node,
-                "term": s.term, "floor": s.floor, "tail": s.tail, "messages": s.messages, "bytes": s.bytes,
-                "first_time_us": s.first_time_us, "last_time_us": s.last_time_us, "replicas": replicas,
-                "message_ids": s.message_ids, "message_ids_max": s.message_ids_max,
-            })
-        })
-        .collect();
-    let (messages, bytes) = total(stream);
-    json!({
-        "name": spec.name,
-        "namespace": spec.namespace,
-        "stream_id": stream.stream_id,
-        "epoch": stream.epoch,
-        "revision": stream.revision,
-        "state": state(stream),
-        "removed_until_us": stream.removed_until_us,
-        "created_us": stream.created_us,
-        "description": spec.description,
-        "subjects": spec.subjects,
-        "partition_by": partitioning(spec.partitioning.as_ref()),
-        "partitioning": partitioning(spec.partitioning.as_ref()),
-        "replicas": spec.replicas,
-        "retention": spec.retention().as_str_name(),
-        "max_per_subject": spec.max_per_subject,
-        "discard_new_per_subject": spec.discard_new_per_subject,
-        "first_sequence": spec.first_sequence.max(1),
-        "counters": spec.counters,
-        "transform": spec.transform.as_ref().map(|t| json!({ "filter": t.filter, "subject": t.subject })),
-        "sealed": spec.sealed,
-        "deny_delete": spec.deny_delete,
-        "deny_purge": spec.deny_purge,
-        "allow_rollup": spec.allow_rollup,
-        "allow_ttl": spec.allow_ttl,
-        "delete_marker_ttl_us": spec.delete_marker_ttl_us,
-        "allow_schedules": spec.allow_schedules,
-        "written_in": stream.written_in,
-        "sources": spec.sources.iter().map(|source| json!({
-            "cluster": source.cluster, "stream": source.stream, "filter": source.filter, "subject": source.subject,
-        })).collect::<Vec<_>>(),
-        "placement": spec.placement.as_ref().map(|p| json!({ "zones": p.zones, "tags": p.tags })),
-        "durability": spec.durability().as_str_name(),
-        "dedicated": spec.dedicated,
-        "limits": {
-            "max_age_us": limits.max_age_us,
-            "max_bytes": limits.max_bytes,
-            "max_messages": limits.max_messages,
-            "max_message_bytes": limits.max_message_bytes,
-            "discard": match limits.discard() {
-                DiscardPolicy::Unspecified | DiscardPolicy::Old => "old",
-                DiscardPolicy::New => "new",
-            },
-        },
-        "duplicate_window_us": spec.duplicate_window_us,
-        "duplicate_ids_max": spec.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT),
-        "metadata": spec.metadata,
-        "messages": messages,
-        "bytes": bytes,
-        "shards": shards,
-    })
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 use clap::Args;
 
 use super::edit::{Edit, Metadata};
-use super::micros;
+
 use super::recreate::ImmutableSettings;
 use super::schedule::ScheduleSettings;
+use crate::client::model::micros;
 use crate::client::proto::{
     self, DiscardPolicy, Limits, Partitioning, Placement, RetentionPolicy, StreamSource, StreamSpec, SubjectTransform,
     partitioning::By,
@@ -120,7 +121,7 @@ enum Constraint {
 fn placement(text: &str) -> Result<PlacementArg, String> {
     let bad = || format!("expected zone=NAME[,NAME]…, tag:KEY=VALUE[,KEY=VALUE]… or any, got `{text}`");
     if text == "any" {
-        return Ok(vec![Where::Any]);
+        return Ok(vec![Constraint::Any]);
     }
     let mut places: PlacementArg = Vec::new();
     // Names and tags contain no commas. A part without a keyword continues the previous constraint.
@@ -129,7 +130,7 @@ fn placement(text: &str) -> Result<PlacementArg, String> {
             (Some(("zone", zone)), _) => places.push(Constraint::Zones(vec![zone.to_owned()])),
             (None, Some(Constraint::Zones(zones))) => zones.push(part.to_owned()),
             (Some((key, value)), before) => {
-                let continues_tags = matches!(before, Some(Where::Tag(..)));
+                let continues_tags = matches!(before, Some(Constraint::Tag(..)));
                 let tag = key.strip_prefix("tag:").or(continues_tags.then_some(key));
                 let tag = tag.filter(|tag| !tag.is_empty()).ok_or_else(bad)?;
                 places.push(Constraint::Tag(tag.to_owned(), value.to_owned()));
@@ -523,7 +524,7 @@ mod tests {
         assert_eq!(placement.tags["disk"], "ssd");
         let tag = |key: &str, value: &str| Constraint::Tag(key.into(), value.into());
         let zones = Constraint::Zones(vec!["a".into(), "b".into()]);
-        assert_eq!(placement_of("any"), Ok(vec![Where::Any]));
+        assert_eq!(placement_of("any"), Ok(vec![Constraint::Any]));
         assert_eq!(
             placement_of("tag:disk=ssd, rack=7,zone=a,b"),
             Ok(vec![tag("disk", "ssd"), tag("rack", "7"), zones])

@@ -1,9 +1,10 @@
 //! `mainstem stream subjects`.
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::client::Client;
+use crate::client::proto::SubjectMessages;
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
 use crate::units::{self, Subjects, show_count};
@@ -19,6 +20,25 @@ pub(super) struct SubjectsArgs {
     format: FormatArg,
 }
 
+#[derive(Debug, Serialize)]
+struct SubjectJson {
+    subject: String,
+    messages: u64,
+    shard: u32,
+    first: u64,
+    last: u64,
+}
+
+fn subject_json(subject: &SubjectMessages) -> SubjectJson {
+    SubjectJson {
+        subject: subject.subject.clone(),
+        messages: subject.messages,
+        shard: subject.shard,
+        first: subject.first,
+        last: subject.last,
+    }
+}
+
 impl SubjectsArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let filters: Vec<String> = self.filter.concat();
@@ -32,13 +52,7 @@ impl SubjectsArgs {
             }
         }
         if self.format.format == Format::Json {
-            let json_of = |subject: &crate::client::proto::SubjectMessages| {
-                json!({
-                    "subject": subject.subject, "messages": subject.messages, "shard": subject.shard,
-                    "first": subject.first, "last": subject.last,
-                })
-            };
-            return output::json(&found.iter().map(json_of).collect());
+            return output::json(&found.iter().map(subject_json).collect::<Vec<_>>());
         }
         let mut table = output::table(&["subject", ">messages", ">shard", ">first", ">last"]);
         for subject in found {

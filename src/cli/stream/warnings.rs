@@ -32,7 +32,10 @@ pub(super) fn about_limits(spec: &StreamSpec) {
 pub(super) async fn about_sources(client: &Client, sources: &[StreamSource]) {
     for source in sources {
         let linked = client.of_cluster(&source.cluster).ok();
-        let client = linked.as_ref().filter(|_| !source.cluster.is_empty()).unwrap_or(client);
+        let client = match &linked {
+            Some(linked) if !source.cluster.is_empty() => linked,
+            Some(_) | None => client,
+        };
         let problem = match client.get_stream(&source.stream).await {
             Ok(_) if source.filter.is_empty() => None,
             Ok(_) => explain_unmatched_filters(client, &source.stream, std::slice::from_ref(&source.filter)).await,

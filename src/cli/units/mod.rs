@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::builder::RangedI64ValueParser;
 
+use crate::client::model::size;
 use crate::client::{REPLICAS_MAX, SHARDS_MAX};
 
 pub(super) use position::{Position, position};
@@ -30,89 +31,14 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text).map_err(|e| format!("{e}; expected a duration such as 250ms, 10m, 1h30m or 7days"))
 }
 
-/// Parses a number with optional thousands separators and an optional suffix from `units`.
-fn scaled(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, String> {
-    let text = text.trim();
-    let digits_end = text
-        .find(|c: char| !(c.is_ascii_digit() || matches!(c, '.' | '_' | ',')))
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits_end);
-    let unit = unit.trim();
-    let (whole, part) = number.split_once('.').unwrap_or((number, ""));
-    let no_number = || format!("`{text}` is not a number; examples: {example}");
-    if whole.is_empty() && part.is_empty() || !part.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(no_number());
-    }
-    let factor = match unit {
-        "" => 1,
-        _ => {
-            let known = units.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
-            let known = known.map(|&(_, factor)| factor);
-            known.ok_or_else(|| format!("`{unit}` is not a known unit; examples: {example}"))?
-        }
-    };
-    let whole = ungrouped(whole).ok_or_else(|| {
-        format!(
-            "`{text}` is ambiguous: use a point for fractions (1.5), and groups of three digits for thousands (1,500 \
-             or 1_500)"
-        )
-    })?;
-    // Reject a point without a unit: in some locales, 1.500 means one thousand five hundred.
-    if factor == 1 && number.contains('.') {
-        return Err(format!("`{text}` is not a whole number; examples: {example}"));
-    }
-    let too_large = || format!("`{text}` is too large");
-    let whole: u64 = if whole.is_empty() {
-        0
-    } else {
-        whole.parse().map_err(|_| too_large())?
-    };
-    let part = match part {
-        "" => 0.0,
-        _ => format!("0.{part}").parse::<f64>().map_err(|_| no_number())? * factor as f64,
-    };
-    let value = whole
-        .checked_mul(factor)
-        .and_then(|whole| whole.checked_add(part.round() as u64));
-    value.ok_or_else(too_large)
-}
-
-/// Removes thousands separators. Returns `None` if they are misplaced.
-fn ungrouped(number: &str) -> Option<String> {
-    let Some(sign) = number.chars().find(|c| !c.is_ascii_digit()) else {
-        return Some(number.to_owned());
-    };
-    let mut groups = number.split(sign);
-    let is_first = |group: &str| (1..=3).contains(&group.len());
-    let is_good = groups.next().is_some_and(is_first) && groups.all(|group| group.len() == 3);
-    let digits = number.replace(sign, "");
-    (is_good && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)
-}
-
 /// Parses a size in bytes, such as `512`, `64KiB`, `1GiB` or `10MB`. `K`, `M`, `G` and `T` alone are powers of 1,024.
 pub(super) fn size(text: &str) -> Result<u64, String> {
-    const UNITS: &[(&str, u64)] = &[
-        ("b", 1),
-        ("kib", 1 << 10),
-        ("mib", 1 << 20),
-        ("gib", 1 << 30),
-        ("tib", 1 << 40),
-        ("k", 1 << 10),
-        ("m", 1 << 20),
-        ("g", 1 << 30),
-        ("t", 1 << 40),
-        ("kb", 1_000),
-        ("mb", 1_000_000),
-        ("gb", 1_000_000_000),
-        ("tb", 1_000_000_000_000),
-    ];
-    scaled(text, UNITS, "512, 64KiB, 10MB or 1GiB")
+    size::parse(text).map_err(|error| error.to_string())
 }
 
 /// Parses a count such as `1000`, `1,000`, `1_000`, `10k` or `1M`.
 pub(super) fn count(text: &str) -> Result<u64, String> {
-    const UNITS: &[(&str, u64)] = &[("k", 1_000), ("m", 1_000_000), ("g", 1_000_000_000)];
-    scaled(text, UNITS, "1000, 1_000, 10k or 1M")
+    size::parse_count(text).map_err(|error| error.to_string())
 }
 
 /// The result of [`subjects`].
@@ -138,18 +64,6 @@ pub(super) fn subjects(text: &str) -> Result<Subjects, String> {
         ));
     }
     Ok(subjects)
-}
-
-/// Returns whether some subject matches both filters. `*` matches one token, and a final `>` one or more.
-pub(super) fn overlap(one: &str, other: &str) -> bool {
-    let (mut one, mut other) = (one.split('.'), other.split('.'));
-    loop {
-        match (one.next(), other.next()) {
-            (None, None) | (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,
-            (Some(a), Some(b)) if a == b || a == "*" || b == "*" => {}
-            _ => return false,
-        }
-    }
 }
 
 /// Parses a separator with the escapes `\n`, `\r`, `\t`, `\0` and `\\`.
@@ -251,16 +165,6 @@ pub(super) fn show_latency_us(us: u64) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-
-    #[test]
-    fn filters_overlap_where_a_subject_matches_both() {
-        for (one, other) in [("a.>", "a.b"), ("*.b", "a.*"), (">", "a"), ("a.b.>", "a.>"), ("a", "a")] {
-            assert!(overlap(one, other) && overlap(other, one), "{one} {other}");
-        }
-        for (one, other) in [("a.>", "a"), ("a.b", "a.c"), ("*", "a.b"), ("a.b", "b.>")] {
-            assert!(!overlap(one, other) && !overlap(other, one), "{one} {other}");
-        }
-    }
 
     #[test]
     fn sizes_and_counts() {

@@ -16,7 +16,11 @@ pub(crate) fn position(text: &str) -> Result<Position, String> {
         Some((shard, sequence)) => (Some(shard.parse().map_err(|_| invalid())?), sequence),
         None => (None, text),
     };
-    let sequence = super::scaled(sequence, &[], "17").map_err(|_| invalid())?;
+    // A sequence may have thousands separators, but no unit.
+    if sequence.contains(char::is_alphabetic) {
+        return Err(invalid());
+    }
+    let sequence = super::count(sequence).map_err(|_| invalid())?;
     Ok(Position { shard, sequence })
 }
 

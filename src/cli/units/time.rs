@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 
 use super::duration;
+use crate::client::model::{date, micros};
 use crate::client::{Client, Start};
 use crate::failure::Failure;
 
@@ -28,7 +29,7 @@ impl Moment {
             Moment::At(us) => us,
             Moment::Ago(ago) => {
                 let now = client.server_info().await?.time_us;
-                now.saturating_sub(u64::try_from(ago.as_micros()).unwrap_or(u64::MAX))
+                now.saturating_sub(micros(ago))
             }
         })
     }
@@ -47,7 +48,7 @@ pub(crate) fn moment(text: &str) -> Result<Moment, String> {
     }
     let known = match text.strip_prefix('@') {
         Some(number) => epoch_us(number),
-        None => date_us(text),
+        None => date::parse_lenient_us(text),
     };
     known.map(Moment::At).ok_or_else(|| {
         format!(
@@ -72,41 +73,6 @@ fn epoch_us(number: &str) -> Option<u64> {
         100_000_000_000_000..100_000_000_000_000_000 => whole,
         100_000_000_000_000_000.. => whole / 1_000,
     })
-}
-
-fn date_us(text: &str) -> Option<u64> {
-    let (date, rest) = text.split_at_checked(10)?;
-    let zone = rest.find(['Z', 'z', '+', '-']).unwrap_or(rest.len());
-    let (clock, zone) = rest.split_at(zone);
-    let clock = match clock.trim_end() {
-        "" => "T00:00:00".to_owned(),
-        minutes if minutes.len() == "T12:00".len() => format!("{minutes}:00"),
-        clock => clock.replacen('t', "T", 1),
-    };
-    // `humantime` treats any suffix as UTC, so the offset was split off above and is applied separately.
-    let time = humantime::parse_rfc3339_weak(&format!("{date}{clock}")).ok()?;
-    let utc_us = i64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_micros()).ok()?;
-    u64::try_from(utc_us - offset_us(zone)?).ok()
-}
-
-/// Parses a UTC offset: `+05:30`, `+0530`, `-08`, `Z` or the empty string.
-fn offset_us(zone: &str) -> Option<i64> {
-    if matches!(zone, "" | "Z" | "z") {
-        return Some(0);
-    }
-    let (sign, digits) = zone.split_at(1);
-    let digits = match digits.as_bytes() {
-        [_, _, b':', _, _] => digits.replacen(':', "", 1),
-        [_, _] => format!("{digits}00"),
-        [_, _, _, _] => digits.to_owned(),
-        _ => return None,
-    };
-    if !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
-    }
-    let (hours, minutes): (i64, i64) = (digits[..2].parse().ok()?, digits[2..].parse().ok()?);
-    let us = (hours * 60 + minutes) * 60_000_000;
-    (hours < 24 && minutes < 60).then_some(if sign == "-" { -us } else { us })
 }
 
 /// A start position from the command line. Relative times are not resolved yet.

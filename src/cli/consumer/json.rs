@@ -1,0 +1,115 @@
+//! JSON output of `mainstem consumer`. Scripts depend on the field names.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::show::{skipped, totals};
+use crate::client::proto::{Consumer, ConsumerShard};
+
+/// A consumer's settings, and its counters summed over all shards.
+#[derive(Debug, Serialize)]
+pub(super) struct ConsumerJson {
+    stream: String,
+    name: String,
+    description: String,
+    id: String,
+    revision: u64,
+    created_us: u64,
+    ack: &'static str,
+    sharing: &'static str,
+    filters: Vec<String>,
+    ack_wait_us: Option<u64>,
+    backoff_us: Vec<u64>,
+    max_deliver: u32,
+    max_ack_pending: u32,
+    inactive_us: Option<u64>,
+    paused_until_us: Option<u64>,
+    headers_only: bool,
+    metadata: BTreeMap<String, String>,
+    bytes_per_second: u64,
+    replay: &'static str,
+    behind: u64,
+    pending: u64,
+    dead_letters: u64,
+    delivered: u64,
+    acknowledged: u64,
+    backlog: Option<u64>,
+    backlog_is_upper_bound: bool,
+    skipped: u64,
+    shards: Vec<ShardJson>,
+}
+
+pub(super) fn consumer_json(consumer: &Consumer) -> ConsumerJson {
+    let spec = consumer.spec.clone().unwrap_or_default();
+    let [behind, pending, dead_letters, delivered, acknowledged] = totals(consumer);
+    ConsumerJson {
+        stream: spec.stream.clone(),
+        name: spec.name.clone(),
+        description: spec.description.clone(),
+        id: format!("{:016x}", consumer.id),
+        revision: consumer.revision,
+        created_us: consumer.created_us,
+        ack: spec.ack().as_str_name(),
+        sharing: spec.sharing().as_str_name(),
+        filters: spec.filters.clone(),
+        ack_wait_us: spec.ack_wait_us,
+        backoff_us: spec.backoff_us.clone(),
+        max_deliver: spec.max_deliver,
+        max_ack_pending: spec.max_ack_pending,
+        inactive_us: spec.inactive_us,
+        paused_until_us: spec.paused_until_us,
+        headers_only: spec.headers_only,
+        metadata: spec.metadata.clone(),
+        bytes_per_second: spec.bytes_per_second,
+        replay: spec.replay().as_str_name(),
+        behind,
+        pending,
+        dead_letters,
+        delivered,
+        acknowledged,
+        backlog: consumer.shards.iter().map(|shard| shard.backlog).sum(),
+        backlog_is_upper_bound: consumer.shards.iter().any(|shard| shard.backlog_is_upper_bound),
+        skipped: skipped(consumer),
+        shards: consumer.shards.iter().map(shard_json).collect(),
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct ShardJson {
+    shard: u32,
+    next: u64,
+    ack_floor: u64,
+    pending: u64,
+    delivered: u64,
+    acknowledged: u64,
+    dead_letters: u64,
+    tail: u64,
+    sessions: u32,
+    silent: bool,
+    holder: String,
+    ack_times: Vec<u64>,
+    backlog: Option<u64>,
+    backlog_is_upper_bound: bool,
+    skipped: u64,
+}
+
+fn shard_json(shard: &ConsumerShard) -> ShardJson {
+    ShardJson {
+        shard: shard.index,
+        next: shard.next,
+        ack_floor: shard.ack_floor,
+        pending: shard.pending,
+        delivered: shard.delivered,
+        acknowledged: shard.acknowledged,
+        dead_letters: shard.dead_letters,
+        tail: shard.tail,
+        sessions: shard.sessions,
+        silent: shard.silent,
+        holder: shard.holder.clone(),
+        ack_times: shard.ack_times.clone(),
+        backlog: shard.backlog,
+        backlog_is_upper_bound: shard.backlog_is_upper_bound,
+        skipped: shard.skipped,
+    }
+}
