@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-use super::tls::Acceptor;
+use super::tls::{Acceptor, HandshakeError};
 use crate::base::net::{BoundedListener, Connection};
 
 /// Clients that do not finish the handshake within this time are disconnected.
@@ -39,7 +39,7 @@ const PREFACE_BYTES: usize = 24;
 const HEADERS: u8 = 1;
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 /// The message's length is encoded in a single byte.
-const _: () = assert!(SPEAK_TLS.len() < 127);
+const _: () = assert!(TLS_REQUIRED_MESSAGE.len() < 127);
 
 /// The incoming connections of a listener.
 pub struct Incoming {
@@ -80,7 +80,7 @@ impl Incoming {
     async fn next(&mut self) -> Accepted {
         loop {
             let (connection, peer) = tokio::select! {
-                came = self.listener.accept() => came,
+                new_connection = self.listener.accept() => new_connection,
                 Some(done) = self.handshakes.join_next() => match done {
                     Ok(Some(accepted)) => return accepted,
                     // The reason was logged.
@@ -104,7 +104,7 @@ async fn handshake(
 ) -> Option<Accepted> {
     let handshake = async {
         let mut first = [0; 3];
-        let read = connection.peek(&mut first).await.map_err(|error| error.to_string())?;
+        let read = connection.peek(&mut first).await?;
         if read == 0 {
             // A port scan or health check that sends nothing is not an error.
             return Ok(None);
@@ -112,16 +112,16 @@ async fn handshake(
         if first[0].is_ascii_uppercase() {
             // Best effort: the client may ignore the response.
             let _ = tokio::time::timeout(REJECT_TIMEOUT, reject_plaintext(&mut connection, &first)).await;
-            return Err("the client speaks no TLS, but this port requires it".to_owned());
+            return Err(HandshakeError::Plaintext);
         }
         let stream = tls.accept(connection).await?;
         Ok(Some(Accepted::Tls(Box::new(stream))))
     };
     let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
     shaken
-        .unwrap_or_else(|_| Err(format!("the TLS handshake timed out after {HANDSHAKE_MAX:?}")))
-        .unwrap_or_else(|reason| {
-            failures.warn_once(peer, &reason);
+        .unwrap_or(Err(HandshakeError::Timeout(HANDSHAKE_TIMEOUT)))
+        .unwrap_or_else(|error| {
+            failures.warn_once(peer, &error.to_string());
             None
         })
 }
@@ -144,7 +144,7 @@ async fn reject_plaintext(connection: &mut Connection, first: &[u8]) -> io::Resu
     } else {
         let length = TLS_REQUIRED_MESSAGE.len() + 1;
         let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close";
-        let response = format!("{head}\r\ncontent-length: {length}\r\n\r\n{SPEAK_TLS}\n");
+        let response = format!("{head}\r\ncontent-length: {length}\r\n\r\n{TLS_REQUIRED_MESSAGE}\n");
         connection.write_all(response.as_bytes()).await?;
     }
     connection.shutdown().await?;
@@ -226,7 +226,7 @@ pub struct Caller {
     /// The client's verified certificate chain, leaf first.
     pub certificates: Option<Arc<[CertificateDer<'static>]>>,
     /// The connection limit, if this connection exceeds it and was accepted only to be rejected.
-    pub surplus_to: Option<u32>,
+    pub exceeded_limit: Option<u32>,
 }
 
 impl Connected for Accepted {
@@ -242,7 +242,7 @@ impl Connected for Accepted {
         };
         Caller {
             certificates,
-            surplus_to: connection
+            exceeded_limit: connection
                 .exceeded_limit()
                 .map(|max| u32::try_from(max).unwrap_or(u32::MAX)),
         }

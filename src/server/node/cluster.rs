@@ -1,6 +1,8 @@
 //! Cluster membership at startup: a node runs standalone, bootstraps a cluster, joins one, or resumes its earlier
 //! membership. Also serves the peer listener.
 
+use std::io;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +15,13 @@ use super::accept::Incoming;
 use super::config::Config;
 use super::config::rules::is_loopback;
 use super::tls::{Acceptor, Callers, Certificates};
-use crate::base::Tasks;
 use crate::base::net::BoundedListener;
-use crate::control::membership::{JoinIdentity, JoinServer, Joined, Joining, NoPeer, UnjoinedNode};
+use crate::base::{Backoff, Tasks};
+use crate::control::membership::{JoinError, JoinIdentity, JoinServer, Joined, Joining, NoPeer, UnjoinedNode};
 use crate::control::{HintsKeeper, NodeIdentity};
 use crate::model::{GroupId, NodeId, ReplicaId};
-use crate::raft::transport::{Dial, PeerConfig, PeerIdentity, PeerMap, PeerServer, Peers};
-use crate::storage::{ClusterHints, FIRST_NODE, PeerHint, Rebuild, Store};
+use crate::raft::transport::{Dial, PeerConfig, PeerConfigError, PeerIdentity, PeerMap, PeerServer, Peers};
+use crate::storage::{ClusterHints, FIRST_NODE, HintsError, PeerHint, Rebuild, Store};
 use crate::wire::internal::JoinNode;
 
 /// Maximum number of peer connections. Each peer uses two, and more while it reconnects.
@@ -32,6 +34,50 @@ const SEARCH_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// A bound peer listener. The task that serves it takes it out of the option.
 pub type PeerListener = Arc<Mutex<Option<BoundedListener>>>;
+
+/// A node cannot establish or resume its cluster membership.
+#[derive(Debug, thiserror::Error)]
+pub enum MembershipError {
+    #[error("cluster.token_file: {} cannot be read: {error}", path.display())]
+    TokenUnreadable { path: PathBuf, error: io::Error },
+    #[error("cluster.token_file: {} has {bytes} bytes, but at least 8 are required; generate a token with \
+         `openssl rand -hex 32`", path.display())]
+    TokenTooShort { path: PathBuf, bytes: usize },
+    #[error(
+        "this data directory belongs to a cluster member: start the node with --peer-listen ADDR, so that \
+         the other nodes can reach it"
+    )]
+    NotStandalone,
+    #[error("{reason}")]
+    UnusableCertificate { reason: String },
+    #[error("the file `cluster` is missing: pass the peer address of a member with --join HOST:PORT")]
+    HintsMissing,
+    #[error(
+        "this node is not in a cluster yet: create one with --bootstrap, or join one with --join HOST:PORT \
+         (the peer address of any member)"
+    )]
+    NoCluster,
+    #[error("no other node of the cluster is known; pass one with --join HOST:PORT")]
+    NoKnownPeer,
+    #[error("the peer listener is in use")]
+    ListenerInUse,
+    #[error("the peer listener stopped: {0:?}")]
+    ListenerStopped(Result<(), tonic::transport::Error>),
+    #[error(transparent)]
+    LoadRebuild(io::Error),
+    #[error("cannot remove the file RENEWAL: {0}")]
+    FinishRebuild(io::Error),
+    #[error("cannot store the cluster membership: {0}")]
+    Store(io::Error),
+    #[error(transparent)]
+    Hints(#[from] HintsError),
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error(transparent)]
+    PeerConfig(#[from] PeerConfigError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 /// The cluster membership of a node that has peers.
 pub struct ClusterNode {
@@ -47,18 +93,20 @@ pub struct ClusterNode {
 }
 
 /// Reads the cluster token from its file, and trims surrounding whitespace.
-fn token(config: &Config) -> Result<Vec<u8>, String> {
+fn token(config: &Config) -> Result<Vec<u8>, MembershipError> {
     let Some(path) = &config.cluster.token_file else {
         return Ok(Vec::new());
     };
-    let invalid = |what: String| format!("cluster.token_file: {} {what}", path.display());
-    let bytes = std::fs::read(path).map_err(|error| invalid(format!("cannot be read: {error}")))?;
+    let bytes = std::fs::read(path).map_err(|error| MembershipError::TokenUnreadable {
+        path: path.clone(),
+        error,
+    })?;
     let token = bytes.trim_ascii();
     if token.len() < 8 {
-        return Err(invalid(format!(
-            "has {} bytes, but at least 8 are required; generate a token with `openssl rand -hex 32`",
-            token.len()
-        )));
+        return Err(MembershipError::TokenTooShort {
+            path: path.clone(),
+            bytes: token.len(),
+        });
     }
     Ok(token.to_vec())
 }
@@ -69,15 +117,10 @@ fn dial(certificates: Option<&Arc<Certificates>>) -> Option<Arc<dyn Dial>> {
 }
 
 /// Checks that the store can be used by a standalone node.
-pub fn check_standalone(store: &Store) -> Result<(), String> {
-    match ClusterHints::load(&store.options().dir) {
-        Ok(None) => Ok(()),
-        Ok(Some(_)) => Err(
-            "this data directory belongs to a cluster member: start the node with --peer-listen ADDR, so that the \
-             other nodes can reach it"
-                .into(),
-        ),
-        Err(error) => Err(error.to_string()),
+pub fn check_standalone(store: &Store) -> Result<(), MembershipError> {
+    match ClusterHints::load(&store.options().dir)? {
+        None => Ok(()),
+        Some(_) => Err(MembershipError::NotStandalone),
     }
 }
 
@@ -91,7 +134,7 @@ impl ClusterNode {
         listener: &PeerListener,
         facts: &mut NodeIdentity,
         stop: &CancellationToken,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, MembershipError> {
         let token = token(config)?;
         let (tls, dial) = (
             certificates.and_then(|all| all.acceptor(Callers::Peers)),
@@ -99,15 +142,16 @@ impl ClusterNode {
         );
         let dir = store.options().dir.clone();
         let identity = store.identity();
-        let unfit = certificates.filter(|_| tls.is_some());
-        if let Some(unfit) = unfit.and_then(|all| all.unfit_for_peers(&facts.peer_address)) {
+        if tls.is_some()
+            && let Some(unfit) = certificates.and_then(|all| all.peer_incompatibility(&facts.peer_address))
+        {
             // An existing member can still run, as long as no other node has to connect to it.
             match identity.cluster_id {
                 Some(_) => tracing::error!("other nodes cannot connect to this node: {unfit}"),
-                None => return Err(unfit),
+                None => return Err(MembershipError::UnusableCertificate { reason: unfit }),
             }
         }
-        let rebuild = Rebuild::load(&dir).map_err(|e| e.to_string())?;
+        let rebuild = Rebuild::load(&dir).map_err(MembershipError::LoadRebuild)?;
         let joining = |addresses, cluster_id| Joining {
             addresses,
             token: token.clone(),
@@ -126,22 +170,16 @@ impl ClusterNode {
             (None, _) if identity.cluster_id.is_some() => {
                 let addresses = join_addresses(config, rebuild.as_ref());
                 if addresses.is_empty() {
-                    return Err(
-                        "the file `cluster` is missing: pass the peer address of a member with --join HOST:PORT".into(),
-                    );
+                    return Err(MembershipError::HintsMissing);
                 }
                 let joined = joining(addresses, identity.cluster_id.clone()).run(stop).await;
-                record_join(store, joined.map_err(|e| e.to_string())?).await?
+                record_join(store, joined?).await?
             }
             (None, None) if alone => bootstrap(store).await?,
             (None, _) => {
                 let addresses = join_addresses(config, rebuild.as_ref());
                 if addresses.is_empty() {
-                    return Err(
-                        "this node is not in a cluster yet: create one with --bootstrap, or join one with --join \
-                         HOST:PORT (the peer address of any member)"
-                            .into(),
-                    );
+                    return Err(MembershipError::NoCluster);
                 }
                 let joining = joining(addresses, rebuild.as_ref().map(|rebuild| rebuild.cluster_id.clone()));
                 let joined = match &rebuild {
@@ -152,15 +190,16 @@ impl ClusterNode {
                         let seeker = UnjoinedNode::new(&facts.peer_address);
                         let join_server = JoinServer::unjoined(&seeker, config.cluster.name.clone(), token.clone());
                         let join = async {
-                            match config.cluster.bootstrap {
-                                true => joining.run_or_found(&seeker, stop).await,
-                                false => joining.run(stop).await.map(Some),
+                            if config.cluster.bootstrap {
+                                joining.run_or_found(&seeker, stop).await
+                            } else {
+                                joining.run(stop).await.map(Some)
                             }
                         };
                         serve_joins_during(listener, tls.clone(), &join_server, join).await?
                     }
                 };
-                match joined.map_err(|e| e.to_string())? {
+                match joined? {
                     Some(joined) => record_join(store, joined).await?,
                     None => bootstrap(store).await?,
                 }
@@ -171,7 +210,7 @@ impl ClusterNode {
             joining(join.0.clone(), cluster_id)
         });
         if rebuild.is_some() {
-            Rebuild::finish(&dir).map_err(|e| format!("cannot remove the file RENEWAL: {e}"))?;
+            Rebuild::finish(&dir).map_err(MembershipError::FinishRebuild)?;
         }
         let identity = store.identity();
         facts.node = identity.node_id;
@@ -193,9 +232,9 @@ impl ClusterNode {
         let (meta_replica, founder) = (hints.meta_replica, hints.founder);
         let keeper = HintsKeeper::new(dir, hints);
         let map = Arc::new(PeerMap::default());
-        keeper.tell(&map);
+        keeper.seed(&map);
         map.set_replica(meta_replica, identity.node_id);
-        let peers = Peers::with_memory(peer_config, map, keeper.clone()).map_err(|e| e.to_string())?;
+        let peers = Peers::with_memory(peer_config, map, keeper.clone())?;
         Ok(Self {
             peers,
             keeper,
@@ -209,13 +248,7 @@ impl ClusterNode {
     }
 
     /// Serves peers and join requests until `tasks` is cancelled.
-    pub fn serve(
-        &self,
-        listener: BoundedListener,
-        server: &PeerServer,
-        join: &JoinServer,
-        tasks: &Tasks,
-    ) -> Result<(), String> {
+    pub fn serve(&self, listener: BoundedListener, server: &PeerServer, join: &JoinServer, tasks: &Tasks) {
         let incoming = Incoming::new(Arc::new(listener), self.tls.clone());
         let serving = server
             .tuned()
@@ -233,7 +266,6 @@ impl ClusterNode {
             let peers = self.peers.clone();
             tasks.spawn_vital("search for peers", search_for_peers(joining, peers, tasks.token()));
         }
-        Ok(())
     }
 
     /// Creates this node's join service.
@@ -254,9 +286,9 @@ async fn serve_joins_during<T>(
     tls: Option<Acceptor>,
     join_server: &JoinServer,
     work: impl Future<Output = T>,
-) -> Result<T, String> {
+) -> Result<T, MembershipError> {
     let taken = listener.lock().take();
-    let taken = Arc::new(taken.ok_or("the peer listener is in use")?);
+    let taken = Arc::new(taken.ok_or(MembershipError::ListenerInUse)?);
     let over = CancellationToken::new();
     let done = {
         let incoming = Incoming::new(taken.clone(), tls);
@@ -267,7 +299,7 @@ async fn serve_joins_during<T>(
         let mut serving = pin!(serving);
         let done = tokio::select! {
             done = work => done,
-            ended = &mut serving => return Err(format!("the peer listener stopped: {ended:?}")),
+            ended = &mut serving => return Err(MembershipError::ListenerStopped(ended)),
         };
         over.cancel();
         // A request that gets no response in time is retried by its sender.
@@ -282,10 +314,14 @@ async fn serve_joins_during<T>(
 /// the others the new ones.
 async fn search_for_peers(joining: Joining, peers: Peers, token: CancellationToken) {
     let lost = || peers.links().into_iter().filter(|link| !link.up).map(|link| link.node);
-    let mut pause = SEARCH_DELAY_MIN;
-    while token.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+    let mut backoff = Backoff::new(SEARCH_DELAY_MIN, SEARCH_DELAY_MAX);
+    while token
+        .run_until_cancelled(tokio::time::sleep(backoff.next_delay()))
+        .await
+        .is_some()
+    {
         if lost().next().is_none() {
-            pause = SEARCH_DELAY_MIN;
+            backoff.reset();
             continue;
         }
         for address in &joining.addresses {
@@ -298,7 +334,6 @@ async fn search_for_peers(joining: Joining, peers: Peers, token: CancellationTok
                 peers.map().set_moved(node, address);
             }
         }
-        pause = (pause * 2).min(SEARCH_DELAY_MAX);
     }
 }
 
@@ -323,10 +358,10 @@ pub async fn request_replacement(
     rebuild: &Rebuild,
     node: JoinNode,
     stop: &CancellationToken,
-) -> Result<(), String> {
+) -> Result<(), MembershipError> {
     let addresses = join_addresses(config, Some(rebuild));
     if addresses.is_empty() {
-        return Err("no other node of the cluster is known; pass one with --join HOST:PORT".into());
+        return Err(MembershipError::NoKnownPeer);
     }
     let joining = Joining {
         addresses,
@@ -343,17 +378,17 @@ pub async fn request_replacement(
             },
         },
     };
-    joining.run(stop).await.map_err(|e| e.to_string())?;
+    joining.run(stop).await?;
     Ok(())
 }
 
 /// Loads the store's cluster hints. Returns `None` if the node still has to join or bootstrap a cluster.
-fn known_hints(store: &Store) -> Result<Option<ClusterHints>, String> {
+fn known_hints(store: &Store) -> Result<Option<ClusterHints>, MembershipError> {
     let identity = store.identity();
     if identity.cluster_id.is_none() {
         return Ok(None);
     }
-    if let Some(hints) = ClusterHints::load(&store.options().dir).map_err(|e| e.to_string())? {
+    if let Some(hints) = ClusterHints::load(&store.options().dir)? {
         return Ok(Some(hints));
     }
     // Without the hints file, the node either ran standalone, which makes it the founder, or has lost the file.
@@ -378,7 +413,7 @@ fn founder() -> ClusterHints {
 }
 
 /// Bootstraps a new cluster.
-async fn bootstrap(store: &Arc<Store>) -> Result<ClusterHints, String> {
+async fn bootstrap(store: &Arc<Store>) -> Result<ClusterHints, MembershipError> {
     let cluster_id = uuid::Uuid::now_v7().simple().to_string();
     tracing::info!(cluster_id, "bootstrapping a new cluster");
     record(store, founder(), cluster_id, store.identity().node_id).await?;
@@ -386,7 +421,7 @@ async fn bootstrap(store: &Arc<Store>) -> Result<ClusterHints, String> {
 }
 
 /// Stores the membership from a successful join response.
-async fn record_join(store: &Arc<Store>, joined: Joined) -> Result<ClusterHints, String> {
+async fn record_join(store: &Arc<Store>, joined: Joined) -> Result<ClusterHints, MembershipError> {
     let peers = joined.peers.into_iter().map(|(node, address, meta_replica)| PeerHint {
         node,
         address,
@@ -405,14 +440,18 @@ async fn record_join(store: &Arc<Store>, joined: Joined) -> Result<ClusterHints,
 }
 
 /// Stores the membership on disk. The hints are written first, so that a directory with a cluster id always has them.
-async fn record(store: &Arc<Store>, hints: ClusterHints, cluster_id: String, node: NodeId) -> Result<(), String> {
+async fn record(
+    store: &Arc<Store>,
+    hints: ClusterHints,
+    cluster_id: String,
+    node: NodeId,
+) -> Result<(), MembershipError> {
     let store = store.clone();
     let recorded = tokio::task::spawn_blocking(move || {
         hints.store(&store.options().dir)?;
         store.join_cluster(&cluster_id, node)
     });
-    let recorded = recorded.await.map_err(|e| e.to_string())?;
-    recorded.map_err(|e| format!("cannot store the cluster membership: {e}"))
+    recorded.await?.map_err(MembershipError::Store)
 }
 
 #[cfg(test)]
@@ -426,9 +465,9 @@ mod tests {
         for (node, expected) in [(FIRST_NODE, Some(founder())), (NodeId::new(2), None)] {
             let dir = tempfile::tempdir().unwrap();
             let store = Store::open(StoreOptions::new(dir.path()), None).unwrap();
-            assert_eq!(known_hints(&store), Ok(None));
+            assert_eq!(known_hints(&store).unwrap(), None);
             store.join_cluster("c", node).unwrap();
-            assert_eq!(known_hints(&store), Ok(expected));
+            assert_eq!(known_hints(&store).unwrap(), expected);
         }
     }
 }

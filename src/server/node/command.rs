@@ -143,7 +143,7 @@ fn run_node(
         Ok(effective) => effective,
         Err(error) => return usage(&error),
     };
-    effective.note_misspelt(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()));
+    effective.warn_about_misspelt_variables(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()));
     if args.print_config {
         print_line(effective.print().trim_end());
         for warning in &effective.warnings {

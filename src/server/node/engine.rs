@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
@@ -12,8 +13,10 @@ use super::cluster::PeerListener;
 use super::config::Config;
 use super::gateway::GatewayListener;
 use super::tls::Certificates;
+use crate::base::tasks::Unfinished;
 use crate::base::{Alarms, ByteBudget, Clock, Tasks};
 use crate::frontend::http::StatusSource;
+use crate::storage::StorageError;
 
 /// The resources that a node passes to its engine.
 #[derive(Clone)]
@@ -58,6 +61,19 @@ pub enum StartError {
     Failed(String),
 }
 
+/// An engine did not close cleanly.
+#[derive(Debug, thiserror::Error)]
+pub enum CloseError {
+    #[error(transparent)]
+    Tasks(#[from] Unfinished),
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error(transparent)]
+    Panicked(#[from] tokio::task::JoinError),
+    #[error("the store did not close within {0:?}")]
+    Timeout(Duration),
+}
+
 /// An open store and all the layers that run on it.
 pub trait Engine: Send + Sync + 'static {
     /// Returns the gRPC services.
@@ -80,5 +96,5 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Stops the Raft groups, then flushes and closes the store. Called once, after everything else. On an error the
     /// node logs it and exits with 1; acknowledged messages are still safe in the log.
-    fn close(&self) -> BoxFuture<'_, Result<(), String>>;
+    fn close(&self) -> BoxFuture<'_, Result<(), CloseError>>;
 }

@@ -15,16 +15,16 @@ use tonic::transport::Server;
 
 use super::accept::Incoming;
 use super::config::{ClientAuth, Config, GatewaySection, TlsSection};
-use super::listener::{cannot_listen, tune};
+use super::listener::{BindError, tune};
 use super::request_layer::RequestLayer;
-use super::tls::{AdvertisedAddresses, Callers, Certificates, Watched, dial_cluster, watch};
+use super::tls::{AdvertisedAddresses, Callers, Certificates, TlsError, Watched, dial_cluster, watch};
 use crate::base::net::BoundedListener;
-use crate::base::{Alarms, Tasks, error_chain, metric_names as names};
+use crate::base::{Alarms, Backoff, Tasks, error_chain, metric_names as names};
 use crate::control::Control;
 use crate::control::operations::Links as _;
 use crate::control::view::{StreamView, View};
 use crate::frontend::http::{CopyReport, LinkReport};
-use crate::gateway::{CLUSTER_URI, Dial, Gateway, LinkService, forward, inbound};
+use crate::gateway::{CLUSTER_URI, Dial, Gateway, LinkService, admit, forward};
 use crate::model::StreamId;
 use crate::raft::transport::PeerStream;
 use crate::wire::internal::CopyRole;
@@ -44,19 +44,24 @@ const LINK_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 pub type GatewayListener = Arc<Mutex<Option<BoundedListener>>>;
 
 /// Binds the gateway listener, if one is configured.
-pub async fn bind(config: &Config) -> Result<Option<(GatewayListener, SocketAddr)>, String> {
+pub async fn bind(config: &Config) -> Result<Option<(GatewayListener, SocketAddr)>, BindError> {
     let Some(address) = config.gateway.listen else {
         return Ok(None);
     };
-    let failed = |error: std::io::Error| cannot_listen("gateway", "--gateway-listen", address, &error);
+    let failed = BindError::of("gateway", "--gateway-listen", address);
     let listener = BoundedListener::bind(address, CONNECTIONS_MAX).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     Ok(Some((Arc::new(Mutex::new(Some(listener))), address)))
 }
 
+/// The gateway's certificates cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", use_gateway_setting_names(.0.to_string()))]
+pub struct GatewayTlsError(TlsError);
+
 /// Loads the node's gateway certificate and the CAs that it trusts for other clusters. Returns `None` if links do not
 /// use TLS.
-pub fn certificates(section: &GatewaySection) -> Result<Option<Arc<Certificates>>, String> {
+pub fn certificates(section: &GatewaySection) -> Result<Option<Arc<Certificates>>, GatewayTlsError> {
     let section = TlsSection {
         cert: section.cert.clone(),
         key: section.key.clone(),
@@ -64,7 +69,7 @@ pub fn certificates(section: &GatewaySection) -> Result<Option<Arc<Certificates>
         client_auth: ClientAuth::Required,
         peer_ca: section.ca.clone(),
     };
-    Certificates::load(&section).map_err(use_gateway_setting_names)
+    Certificates::load(&section).map_err(GatewayTlsError)
 }
 
 /// Dials other clusters with the most recently loaded certificates.
@@ -104,7 +109,7 @@ pub fn serve(
         .layer(from_fn_with_state(gateway.clone(), admit));
     // If the handshake fails, the caller's cluster is unknown, so record its IP address instead.
     let refused = move |caller: IpAddr, reason: &str| {
-        gateway.note_refused(&caller.to_string(), &use_gateway_setting_names(reason.to_owned()))
+        gateway.record_rejected_caller(&caller.to_string(), &use_gateway_setting_names(reason.to_owned()))
     };
     let incoming = Incoming::new(Arc::new(listener), acceptor).reporting(refused).stream();
     let server = tune(Server::builder(), &config.limits)
@@ -162,18 +167,18 @@ pub async fn add_configured_links(control: Arc<Control>, remotes: Vec<v1::Remote
         }
     }
     for remote in remotes {
-        let mut pause = LINK_RETRY_DELAY_MIN;
+        let mut backoff = Backoff::new(LINK_RETRY_DELAY_MIN, LINK_RETRY_DELAY_MAX);
         let cluster = loop {
-            match control.add_configured_remote(remote.clone()).await {
+            let delay = backoff.next_delay();
+            match control.remotes().add_configured(remote.clone()).await {
                 Ok(cluster) => break cluster,
-                Err(error) if pause == LINK_RETRY_DELAY_MAX => {
+                Err(error) if delay == LINK_RETRY_DELAY_MAX => {
                     tracing::warn!(cluster = remote.name, %error, "gateway.remotes: cannot add the link yet");
                 }
                 // The catalog may have no leader yet.
                 Err(_) => {}
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LINK_RETRY_DELAY_MAX);
+            tokio::time::sleep(delay).await;
         };
         let is_same = |link: &v1::Remote| {
             (&link.name, &link.addresses, &link.rights) == (&remote.name, &remote.addresses, &remote.rights)

@@ -31,8 +31,8 @@ const HEADER_BYTES_MAX: u32 = 64 << 10;
 
 /// Number of connections beyond `limits.connections_max` that are accepted only to receive an error, and how long each
 /// stays open.
-const SURPLUS: usize = 64;
-const SURPLUS_TIMEOUT: Duration = Duration::from_secs(3);
+const OVERFLOW_CONNECTIONS: usize = 64;
+const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum connection window. The HTTP/2 library limits the number of small frames in proportion to the window, so with
 /// a smaller one it would close a session that sends many small batches.
 const CONNECTION_WINDOW_MIN: u64 = 1 << 20;
@@ -47,15 +47,15 @@ pub struct ClientListener {
 
 impl ClientListener {
     /// Binds the listener.
-    pub async fn bind(config: &Config, certificates: Option<&Arc<Certificates>>) -> Result<Self, String> {
+    pub async fn bind(config: &Config, certificates: Option<&Arc<Certificates>>) -> Result<Self, BindError> {
         let server = tune(Server::builder(), &config.limits);
         let address = config.listen.client;
         let connections_max = usize::try_from(config.limits.connections_max).unwrap_or(usize::MAX);
         let listener = BoundedListener::bind(address, connections_max)
             .await
-            .map_err(|error| cannot_listen("client", "--listen", address, &error))?
+            .map_err(BindError::of("client", "--listen", address))?
             .bounded_by("limits.connections_max")
-            .surplus(SURPLUS, SURPLUS_TIMEOUT)
+            .overflow(OVERFLOW_CONNECTIONS, OVERFLOW_TIMEOUT)
             .metrics(
                 metrics::gauge!(names::NODE_CLIENT_CONNECTIONS),
                 metrics::counter!(names::NODE_CONNECTION_REFUSALS_TOTAL),
@@ -80,7 +80,7 @@ impl ClientListener {
 
     /// Serves `routes` until `stop` completes. Then sends GOAWAY, stops accepting, and returns when the in-flight
     /// requests have finished.
-    pub async fn serve(mut self, routes: Routes, stop: impl Future<Output = ()>) -> Result<(), String> {
+    pub async fn serve(mut self, routes: Routes, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
         let health = HealthServer::new(self.health)
             .accept_compressed(CompressionEncoding::Gzip)
             .accept_compressed(CompressionEncoding::Deflate);
@@ -89,17 +89,17 @@ impl ClientListener {
                 .register_encoded_file_descriptor_set(DESCRIPTOR_SET)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        let invalid = |error| format!("invalid built-in protocol descriptors: {error}");
+
         let routes = routes
             .add_service(health)
-            .add_service(reflection().build_v1().map_err(invalid)?)
-            .add_service(reflection().build_v1alpha().map_err(invalid)?);
+            .add_service(reflection().build_v1()?)
+            .add_service(reflection().build_v1alpha()?);
         let incoming = Incoming::new(Arc::new(self.listener), self.tls).stream();
         self.server
             .add_routes(routes)
             .serve_with_incoming_shutdown(incoming, stop)
             .await
-            .map_err(|error| format!("the client listener failed: {}", error_chain(&error)))
+            .map_err(ServeError::from)
     }
 }
 
@@ -115,20 +115,54 @@ pub(super) fn tune(server: Server, limits: &LimitsSection) -> Server {
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
 }
 
-/// Formats a bind error, with a hint.
-pub fn cannot_listen(what: &str, flag: &str, address: SocketAddr, error: &std::io::Error) -> String {
-    let kind = error.kind();
-    let hint = if kind == ErrorKind::AddrInUse {
-        format!(
-            "the address is in use; stop the other process, or choose another address with {flag} (port 0 \
-            selects a free port)"
-        )
-    } else if kind == ErrorKind::AddrNotAvailable {
-        format!("this machine has no such address; choose one with {flag}")
-    } else if kind == ErrorKind::PermissionDenied {
-        format!("ports below 1024 require privileges; choose another with {flag}")
-    } else {
-        error.to_string()
-    };
-    format!("cannot listen on {address} ({what}): {hint}")
+/// A listener cannot bind its address.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen on {address} ({listener}): {}", self.hint())]
+pub struct BindError {
+    listener: &'static str,
+    /// The flag that sets the address.
+    flag: &'static str,
+    address: SocketAddr,
+    error: std::io::Error,
+}
+
+impl BindError {
+    /// Returns a function for `map_err` that attributes an I/O error to a listener.
+    pub fn of(
+        listener: &'static str,
+        flag: &'static str,
+        address: SocketAddr,
+    ) -> impl Fn(std::io::Error) -> Self + Copy {
+        move |error| Self {
+            listener,
+            flag,
+            address,
+            error,
+        }
+    }
+
+    fn hint(&self) -> String {
+        let (flag, kind) = (self.flag, self.error.kind());
+        if kind == ErrorKind::AddrInUse {
+            format!(
+                "the address is in use; stop the other process, or choose another address with {flag} (port 0 selects a \
+                 free port)"
+            )
+        } else if kind == ErrorKind::AddrNotAvailable {
+            format!("this machine has no such address; choose one with {flag}")
+        } else if kind == ErrorKind::PermissionDenied {
+            format!("ports below 1024 require privileges; choose another with {flag}")
+        } else {
+            self.error.to_string()
+        }
+    }
+}
+
+/// The client listener stopped serving.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error("invalid built-in protocol descriptors: {0}")]
+    Descriptors(#[from] tonic_reflection::server::Error),
+    #[error("the client listener failed: {}", error_chain(.0))]
+    Transport(#[from] tonic::transport::Error),
 }

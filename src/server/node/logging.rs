@@ -37,11 +37,30 @@ fn wants_colour(env: impl Fn(&str) -> Option<OsString>) -> bool {
     env("NO_COLOR").is_none_or(|text| text.is_empty()) && env("TERM").is_none_or(|term| term != "dumb")
 }
 
+/// Module paths that released log filters may name, and the current paths of those modules.
+const MOVED_MODULES: [(&str, &str); 5] = [
+    ("mainstem::base", "mainstem_core::base"),
+    ("mainstem::wire", "mainstem_core::wire"),
+    ("mainstem::machine", "mainstem_core::machine"),
+    ("mainstem::api", "mainstem::frontend::grpc"),
+    ("mainstem::monitor", "mainstem::frontend::http"),
+];
+
+/// Rewrites a directive that names one of [`MOVED_MODULES`], or a module below it.
+fn with_current_path(directive: &str) -> String {
+    let moved = MOVED_MODULES.iter().find_map(|(released, current)| {
+        let rest = directive.trim_start().strip_prefix(released)?;
+        (rest.is_empty() || rest.starts_with([':', '=', '['])).then(|| format!("{current}{rest}"))
+    });
+    moved.unwrap_or_else(|| directive.to_owned())
+}
+
 /// Builds the filter directives, and silences openraft unless the filter names it. openraft warns about every call to
 /// an offline node, whereas this crate reports such a node once.
 fn directives(level: &str) -> String {
+    let level = level.split(',').map(with_current_path).collect::<Vec<_>>().join(",");
     if level.contains("openraft") {
-        level.to_owned()
+        level
     } else if ["debug", "trace"].contains(&level.trim()) {
         format!("{level},openraft=warn")
     } else {
@@ -59,6 +78,16 @@ mod tests {
             |name: &'static str, text: &'static str| move |requested: &str| (requested == name).then(|| text.into());
         assert!(wants_colour(|_| None) && wants_colour(with("NO_COLOR", "")) && wants_colour(with("TERM", "xterm")));
         assert!(!wants_colour(with("NO_COLOR", "1")) && !wants_colour(with("TERM", "dumb")));
+    }
+
+    #[test]
+    fn released_module_paths_are_mapped() {
+        assert_eq!(
+            directives("info,mainstem::machine::shard=debug,mainstem::api=trace"),
+            "info,mainstem_core::machine::shard=debug,mainstem::frontend::grpc=trace,openraft=off"
+        );
+        assert_eq!(with_current_path("mainstem::monitor"), "mainstem::frontend::http");
+        assert_eq!(with_current_path("mainstem::apiary=debug"), "mainstem::apiary=debug");
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub mod tls;
 
 pub use command::{dev, server};
 pub use config::{Config, DevArgs, ServerArgs};
-pub use engine::{Context, Engine, StartError};
+pub use engine::{CloseError, Context, Engine, StartError};
 pub use ports::Ports;
 pub use rescue::{RescueArgs, rescue};
 pub use run::{Exit, run};

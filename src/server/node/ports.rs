@@ -35,6 +35,15 @@ fn read(path: &Path) -> Option<Ports> {
     serde_json::from_slice(&std::fs::read(path).ok()?).ok()
 }
 
+/// The ports file cannot be updated.
+#[derive(Debug, thiserror::Error)]
+pub enum PortsFileError {
+    #[error("cannot remove the old ports file {}: {error}", path.display())]
+    Remove { path: PathBuf, error: std::io::Error },
+    #[error("cannot write the ports file {}: {error}", path.display())]
+    Write { path: PathBuf, error: std::io::Error },
+}
+
 /// A ports file, which is removed on drop.
 #[derive(Debug)]
 pub struct PortsFile {
@@ -45,20 +54,26 @@ pub struct PortsFile {
 impl PortsFile {
     /// Removes a stale ports file, so that scripts do not mistake its ports for `ours`. The file of a running node is
     /// kept: this node will either fail to start or overwrite it when ready.
-    pub fn clear(path: &Path, ours: Ports) -> Result<(), String> {
+    pub fn clear(path: &Path, ours: Ports) -> Result<(), PortsFileError> {
         if read(path).is_some_and(|theirs| theirs.is_in_use(ours)) {
             return Ok(());
         }
         match std::fs::remove_file(path) {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(format!("cannot remove the old ports file {}: {error}", path.display())),
+            Err(error) => Err(PortsFileError::Remove {
+                path: path.to_owned(),
+                error,
+            }),
         }
     }
 
     /// Writes the file atomically, so that readers always find it complete.
-    pub fn write(path: &Path, ports: Ports) -> Result<Self, String> {
-        let failed = |error: std::io::Error| format!("cannot write the ports file {}: {error}", path.display());
+    pub fn write(path: &Path, ports: Ports) -> Result<Self, PortsFileError> {
+        let failed = |error: std::io::Error| PortsFileError::Write {
+            path: path.to_owned(),
+            error,
+        };
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(format!(".{}.new", ports.pid));
         let new = path.with_file_name(name);

@@ -2,14 +2,15 @@
 //! `docs/internals/storage.md`.
 
 use std::future::pending;
+use std::io;
 use std::time::Duration;
 
 use super::cluster;
 use super::engine::{Context, StartError};
 use super::start::{LEADERSHIP_TRANSFER_TIMEOUT, STORE_CHECK_INTERVAL, facts};
-use crate::base::AlarmKind;
+use crate::base::{AlarmKind, Backoff};
 use crate::control::Control;
-use crate::storage::{Identity, Rebuild, Store, held_and_free, record_damage, recorded_damage};
+use crate::storage::{self, Identity, Rebuild, Store, held_and_free, recorded_damage};
 
 /// Time that startup waits for the cluster to agree to a rebuild, if an earlier run recorded damage. The node can run
 /// without the agreement, and keeps asking in the background.
@@ -22,6 +23,26 @@ const REQUEST_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// other nodes may be damaged too.
 const TRANSFER_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TRANSFER_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// A damaged node cannot be rebuilt now.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RebuildError {
+    #[error("cannot record the damage in the data directory: {0}")]
+    RecordDamage(io::Error),
+    #[error("cannot determine the size of the data directory: {0}")]
+    MeasureSize(io::Error),
+    #[error(
+        "the damaged data is quarantined rather than deleted, so the new copy needs extra space: {needed} \
+         bytes must be free, but only {free} are"
+    )]
+    NoSpace { needed: u64, free: u64 },
+    #[error("cannot move files in the data directory: {0}")]
+    MoveFiles(io::Error),
+    #[error(transparent)]
+    Request(#[from] StartError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 /// Resumes a rebuild that an earlier run started. Returns the recorded damage if the cluster does not agree to a
 /// rebuild now.
@@ -40,7 +61,7 @@ pub(super) async fn resume(context: &Context) -> Result<Option<String>, StartErr
             return Ok(None);
         }
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no agreement within {ASK_AT_START:?}"),
+        Err(_) => format!("no agreement within {STARTUP_REQUEST_TIMEOUT:?}"),
     };
     tracing::warn!(
         reason,
@@ -53,7 +74,7 @@ pub(super) async fn resume(context: &Context) -> Result<Option<String>, StartErr
 pub(super) async fn complete(context: &Context) -> Result<bool, StartError> {
     let dir = &context.config.node.data_dir;
     let rebuild = Rebuild::load(dir).map_err(|e| StartError::Failed(e.to_string()))?;
-    match rebuild.filter(|rebuild| rebuild.is_to_be_set_aside(dir)) {
+    match rebuild.filter(|rebuild| rebuild.needs_quarantine(dir)) {
         Some(rebuild) => quarantine(context, rebuild).await.map(|()| true),
         None => Ok(false),
     }
@@ -78,25 +99,23 @@ pub(super) async fn wait_for_agreement(context: &Context, store: &Store, control
     };
     context.alarms.raise(AlarmKind::Damaged, why.clone());
     let transfer_leadership = async {
-        let mut pause = TRANSFER_INTERVAL_MIN;
+        let mut backoff = Backoff::new(TRANSFER_INTERVAL_MIN, TRANSFER_INTERVAL_MAX);
         loop {
             control.transfer_all_leadership(LEADERSHIP_TRANSFER_TIMEOUT).await;
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(TRANSFER_INTERVAL_MAX);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     };
     let ask = async {
-        let mut pause = REQUEST_RETRY_DELAY_MIN;
+        let mut backoff = Backoff::new(REQUEST_RETRY_DELAY_MIN, REQUEST_RETRY_DELAY_MAX);
         loop {
-            let outcome = tokio::time::timeout(REQUEST_TIMEOUT, record_and_agree(context, &why)).await;
+            let outcome = tokio::time::timeout(REQUEST_TIMEOUT, record_and_request(context, &why)).await;
             let reason = match outcome {
                 Ok(Ok(())) => return,
-                Ok(Err(reason)) => reason,
-                Err(_) => format!("no agreement within {ASK:?}"),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!("no agreement within {REQUEST_TIMEOUT:?}"),
             };
             tracing::error!(reason, "the node continues with damaged data: it cannot be rebuilt now");
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(REQUEST_RETRY_DELAY_MAX);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     };
     tokio::select! {
@@ -105,50 +124,46 @@ pub(super) async fn wait_for_agreement(context: &Context, store: &Store, control
     }
 }
 
-async fn record_and_agree(context: &Context, why: &str) -> Result<(), String> {
+async fn record_and_request(context: &Context, why: &str) -> Result<(), RebuildError> {
     record_damage(context, why.to_owned()).await?;
-    request_rebuild(context, why).await.map_err(|e| e.to_string())
+    Ok(request_rebuild(context, why).await?)
 }
 
 /// Checks that the disk can hold a new copy of the data next to the quarantined one.
-async fn check_free_space(context: &Context) -> Result<(), String> {
+async fn check_free_space(context: &Context) -> Result<(), RebuildError> {
     let config = &context.config;
     let dir = config.node.data_dir.clone();
     let sizes = tokio::task::spawn_blocking(move || held_and_free(&dir)).await;
-    let sizes = sizes.map_err(|e| e.to_string())?;
-    let (held, free) = sizes.map_err(|e| format!("cannot determine the size of the data directory: {e}"))?;
+    let (held, free) = sizes?.map_err(RebuildError::MeasureSize)?;
     let needed = held.saturating_add(config.storage.min_free.0);
-    match free < needed {
-        true => Err(format!(
-            "the damaged data is quarantined rather than deleted, so the new copy needs extra space: {needed} bytes \
-             must be free, but only {free} are"
-        )),
-        false => Ok(()),
+    if free < needed {
+        return Err(RebuildError::NoSpace { needed, free });
     }
+    Ok(())
 }
 
 /// Records damage in the data directory, for the next start.
-pub(super) async fn record_damage(context: &Context, what: String) -> Result<(), String> {
+pub(super) async fn record_damage(context: &Context, what: String) -> Result<(), RebuildError> {
     let dir = context.config.node.data_dir.clone();
-    let recorded = tokio::task::spawn_blocking(move || record_damage(&dir, &what)).await;
-    let recorded = recorded.map_err(|e| e.to_string())?;
-    recorded.map_err(|e| format!("cannot record the damage in the data directory: {e}"))
+    let recorded = tokio::task::spawn_blocking(move || storage::record_damage(&dir, &what)).await;
+    recorded?.map_err(RebuildError::RecordDamage)
 }
 
 /// Asks the cluster to remove this node and rebuild it from the other nodes. The cluster agrees only if no group would
 /// lose its quorum, and nothing changes locally before that. The agreement is final, so free space is checked first.
 pub(super) async fn request_rebuild(context: &Context, why: &str) -> Result<(), StartError> {
     let (config, dir) = (&context.config, context.config.node.data_dir.clone());
-    let known = Rebuild::plan(&dir, context.clock.now_us() / 1_000_000).filter(|_| context.peer_listener.is_some());
-    let Some(rebuild) = known else {
+    let planned = Rebuild::plan(&dir, context.clock.now_us() / 1_000_000);
+    let (Some(rebuild), Some(_)) = (planned, &context.peer_listener) else {
         return Err(StartError::Damaged(why.to_owned()));
     };
-    let kept = |e: String| StartError::Damaged(format!("{why}; the node cannot be rebuilt from the other nodes: {e}"));
+    let kept =
+        |e: RebuildError| StartError::Damaged(format!("{why}; the node cannot be rebuilt from the other nodes: {e}"));
     check_free_space(context).await.map_err(kept)?;
     let (trial, place) = (rebuild.clone(), dir.clone());
-    let tried = tokio::task::spawn_blocking(move || trial.try_out(&place)).await;
+    let tried = tokio::task::spawn_blocking(move || trial.preflight(&place)).await;
     let tried = tried.map_err(|e| StartError::Failed(e.to_string()))?;
-    tried.map_err(|e| kept(format!("cannot move files in the data directory: {e}")))?;
+    tried.map_err(|e| kept(RebuildError::MoveFiles(e)))?;
     tracing::error!(
         "this node's data is damaged: {why}. Asking the cluster to rebuild its replicas; nothing is changed here \
          until the cluster agrees"

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use http::{HeaderMap, Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -20,7 +20,7 @@ use super::tls;
 use crate::base::Principal;
 use crate::base::budget::ResponsePermit;
 use crate::base::metric_names as names;
-use crate::frontend::grpc::transport_errors;
+use crate::frontend::grpc::{grpc_code, timeout_of, transport_errors};
 use crate::service::ServiceError;
 use crate::wire::code_name;
 
@@ -163,12 +163,12 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let method = self.methods.of(request.uri().path());
+        let method = self.methods.get(request.uri().path());
         let mut observed = RequestMetrics::begin(Arc::clone(&method));
         // Start this timer before tonic's own, which would report CANCELLED instead of DEADLINE_EXCEEDED.
         let deadline = timeout_of(request.headers()).map(tokio::time::sleep);
         let caller = request.extensions().get::<Caller>();
-        let refusal = match (caller.and_then(|caller| caller.surplus_to), principal_of(&request)) {
+        let refusal = match (caller.and_then(|caller| caller.exceeded_limit), principal_of(&request)) {
             (Some(max), _) => Err(ServiceError::too_many_connections(max)),
             (None, None) => Err(ServiceError::nameless()),
             (None, Some(principal)) => Ok(principal),
@@ -176,7 +176,7 @@ where
         let principal = match refusal {
             Ok(principal) => principal,
             Err(refusal) => {
-                observed.end(refusal.reason.code);
+                observed.end(grpc_code(refusal.reason.code));
                 let response = refusal.into_status().into_http::<Body>().map(|body| ObservedBody {
                     body,
                     observed,
@@ -224,29 +224,12 @@ fn principal_of(request: &Request<Body>) -> Option<Principal> {
     }
 }
 
-/// Parses the `grpc-timeout` header.
-fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
-    let timeout = headers.get("grpc-timeout")?.to_str().ok()?;
-    let (digits, unit) = timeout.split_at_checked(timeout.len().checked_sub(1)?)?;
-    if !(1..=8).contains(&digits.len()) || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
-    }
-    let count = digits.parse().ok()?;
-    Some(match unit {
-        "H" => Duration::from_secs(count * 3_600),
-        "M" => Duration::from_secs(count * 60),
-        "S" => Duration::from_secs(count),
-        "m" => Duration::from_millis(count),
-        "u" => Duration::from_micros(count),
-        "n" => Duration::from_nanos(count),
-        _ => return None,
-    })
-}
-
 fn span_of(method: &str, principal: &Principal, request: &Request<Body>) -> tracing::Span {
     let span = tracing::debug_span!("request", method, %principal, trace_id = tracing::field::Empty);
-    let traceparent = request.headers().get("traceparent").filter(|_| !span.is_disabled());
-    if let Some(id) = traceparent.and_then(|value| trace_id(value.to_str().ok()?)) {
+    let traceparent = request.headers().get("traceparent");
+    if !span.is_disabled()
+        && let Some(id) = traceparent.and_then(|value| trace_id(value.to_str().ok()?))
+    {
         span.record("trace_id", id);
     }
     span
@@ -303,22 +286,6 @@ impl HttpBody for ObservedBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn grpc_timeout_header_is_parsed() {
-        let of = |text: &str| {
-            timeout_of(&HeaderMap::from_iter([(
-                "grpc-timeout".parse().ok()?,
-                text.parse().ok()?,
-            )]))
-        };
-        assert_eq!(of("2S"), Some(Duration::from_secs(2)));
-        assert_eq!(of("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
-        assert_eq!(of("1500m"), Some(Duration::from_millis(1_500)));
-        for bad in ["", "S", "5", "5x", "123456789S", "+5S", "5ß"] {
-            assert_eq!(of(bad), None, "{bad}");
-        }
-    }
 
     #[test]
     fn malformed_trace_ids_are_ignored() {

@@ -13,9 +13,9 @@ use super::console::{print_error, print_line};
 use super::run::Exit;
 use crate::machine::port::MetaKind;
 use crate::model::node_name::{self, Known};
-use crate::model::{GroupId, NodeId, ReplicaId};
+use crate::model::{GroupId, NodeId, ReplicaId, micros};
 use crate::raft::OfflineReplica;
-use crate::storage::{ClusterHints, Store, StoreOptions, last_time_us};
+use crate::storage::{ClusterHints, HintsError, OpenError, StorageError, Store, StoreOptions, last_time_us};
 use crate::wire::internal as pb;
 
 /// Recover the catalog from a stopped node, after a majority of its voters is permanently lost
@@ -32,15 +32,47 @@ pub struct RescueArgs {
     yes: bool,
 }
 
+/// A rescue is not allowed or failed.
+#[derive(Debug, thiserror::Error)]
+enum RescueError {
+    #[error("{} is not the data directory of a cluster member", dir.display())]
+    NotAMember { dir: PathBuf },
+    #[error("the files in {} belong to user {owner}, but this command runs as user {user}: run it as the node's user, \
+         such as with `sudo -u '#{owner}' mainstem rescue …`", dir.display())]
+    WrongUser { dir: PathBuf, owner: u32, user: u32 },
+    #[error("this node has no copy of the catalog")]
+    NoCatalog,
+    #[error("invalid node record in the catalog: {0}")]
+    NodeRecord(prost::DecodeError),
+    #[error("invalid cluster record in the catalog: {0}")]
+    ClusterRecord(prost::DecodeError),
+    #[error("node {name_or_id:?} was not found; the nodes are: {members}")]
+    UnknownNode { name_or_id: String, members: String },
+    #[error("--gone lists this node")]
+    OwnNodeGone,
+    #[error(
+        "the catalog is not lost: {survivors} are a majority of its voters. Start them, and the cluster \
+         recovers automatically; list any permanently lost nodes with --gone"
+    )]
+    QuorumNotLost { survivors: String },
+    #[error(transparent)]
+    Hints(#[from] HintsError),
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
 /// The nodes in the local catalog and hints: id, name (empty if unknown), and whether the node was removed.
 struct Nodes(Vec<(NodeId, String, bool)>);
 
 impl Nodes {
-    fn read(store: &Store, hints: &ClusterHints) -> Result<Self, String> {
+    fn read(store: &Store, hints: &ClusterHints) -> Result<Self, RescueError> {
         let mut nodes = Vec::new();
-        for (_, record) in store.state().meta_records(MetaKind::Node).map_err(|e| e.to_string())? {
-            let record =
-                pb::NodeRecord::decode(record).map_err(|e| format!("invalid node record in the catalog: {e}"))?;
+        for (_, record) in store.state().meta_records(MetaKind::Node)? {
+            let record = pb::NodeRecord::decode(record).map_err(RescueError::NodeRecord)?;
             let removed = record.state() == pb::NodeState::Removed;
             nodes.push((NodeId::new(record.node_id), record.name, removed));
         }
@@ -52,18 +84,16 @@ impl Nodes {
         Ok(Self(nodes))
     }
 
-    fn find(&self, name_or_id: &str) -> Result<NodeId, String> {
+    fn find(&self, name_or_id: &str) -> Result<NodeId, RescueError> {
         let known = self.0.iter().map(|(id, name, removed)| Known {
             id: *id,
             name,
             removed: *removed,
         });
         let members = || self.0.iter().filter(|(_, _, removed)| !removed);
-        node_name::find(name_or_id.trim(), known).ok_or_else(|| {
-            format!(
-                "node {name_or_id:?} was not found; the nodes are: {}",
-                self.list(there().map(|(id, _, _)| *id))
-            )
+        node_name::find(name_or_id.trim(), known).ok_or_else(|| RescueError::UnknownNode {
+            name_or_id: name_or_id.to_owned(),
+            members: self.list(members().map(|(id, _, _)| *id)),
         })
     }
 
@@ -89,7 +119,7 @@ pub fn rescue(args: &RescueArgs) -> Exit {
         Ok(found) => found,
         Err(why) => return failed(format!("{why}; nothing was changed")),
     };
-    let (term, leader, index) = replica.end();
+    let (term, leader, index) = replica.last_log_id();
     let found = format!(
         "Permanently lost: {gone}.\nThis node's copy of the catalog ends with entry {index} of term {}, leader \
          {leader}",
@@ -120,16 +150,16 @@ pub fn rescue(args: &RescueArgs) -> Exit {
     Exit::Done
 }
 
-fn inspect(args: &RescueArgs) -> Result<(OfflineReplica, ClusterHints, String), String> {
+fn inspect(args: &RescueArgs) -> Result<(OfflineReplica, ClusterHints, String), RescueError> {
     let dir = &args.data_dir;
-    let hints = ClusterHints::load(dir).map_err(|e| e.to_string())?;
-    let hints = hints.ok_or_else(|| format!("{} is not the data directory of a cluster member", dir.display()))?;
+    let hints = ClusterHints::load(dir)?;
+    let hints = hints.ok_or_else(|| RescueError::NotAMember { dir: dir.clone() })?;
     check_owner(dir)?;
     let store = open(dir)?;
-    let left = OfflineReplica::read(&store, GroupId::META).map_err(|e| e.to_string());
+    let left = OfflineReplica::read(&store, GroupId::META);
     let nodes = Nodes::read(&store, &hints);
-    store.close().map_err(|e| e.to_string())?;
-    let (left, nodes) = (left?.ok_or("this node has no copy of the catalog")?, nodes?);
+    store.close()?;
+    let (left, nodes) = (left?.ok_or(RescueError::NoCatalog)?, nodes?);
     let hints = match left.owner() {
         Some(owner) => with_local_replica(hints, owner),
         None => hints,
@@ -140,9 +170,10 @@ fn inspect(args: &RescueArgs) -> Result<(OfflineReplica, ClusterHints, String), 
         .map(|name_or_id| nodes.find(name_or_id))
         .collect::<Result<_, _>>()?;
     check_quorum_is_lost(&left.voter_sets(), &hints, &nodes, &gone)?;
-    let gone_names = match gone.is_empty() {
-        true => "none".to_owned(),
-        false => nodes.list(gone.into_iter()),
+    let gone_names = if gone.is_empty() {
+        "none".to_owned()
+    } else {
+        nodes.list(gone.into_iter())
     };
     Ok((left, hints, gone_names))
 }
@@ -151,18 +182,18 @@ fn inspect(args: &RescueArgs) -> Result<(OfflineReplica, ClusterHints, String), 
 /// if they belonged to another user.
 // There is no safe wrapper in `std`.
 #[allow(unsafe_code)]
-fn check_owner(dir: &Path) -> Result<(), String> {
+fn check_owner(dir: &Path) -> Result<(), RescueError> {
     // Written at every start.
     let owner = std::fs::metadata(dir.join("IDENTITY")).map(|file| file.uid());
     // SAFETY: it has no arguments and cannot fail.
     let user = unsafe { libc::geteuid() };
     match owner.ok().filter(|owner| *owner != user) {
         None => Ok(()),
-        Some(owner) => Err(format!(
-            "the files in {} belong to user {owner}, but this command runs as user {user}: run it as the node's \
-             user, such as with `sudo -u '#{owner}' mainstem rescue …`",
-            dir.display()
-        )),
+        Some(owner) => Err(RescueError::WrongUser {
+            dir: dir.to_owned(),
+            owner,
+            user,
+        }),
     }
 }
 
@@ -178,14 +209,11 @@ fn with_local_replica(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHin
     hints
 }
 
-fn make_sole_voter(args: &RescueArgs, offline: &OfflineReplica, replica: ReplicaId) -> Result<(), String> {
+fn make_sole_voter(args: &RescueArgs, offline: &OfflineReplica, replica: ReplicaId) -> Result<(), RescueError> {
     let store = open(&args.data_dir)?;
-    let made = rescue_command(&store, offline, replica).and_then(|note| {
-        offline
-            .make_only_voter(&store, replica, note)
-            .map_err(|e| e.to_string())
-    });
-    store.close().map_err(|e| e.to_string())?;
+    let made =
+        rescue_command(&store, offline, replica).and_then(|note| Ok(offline.make_only_voter(&store, replica, note)?));
+    store.close()?;
     made
 }
 
@@ -195,11 +223,10 @@ fn rescue_command(
     store: &Store,
     offline: &OfflineReplica,
     replica: ReplicaId,
-) -> Result<Option<pb::GroupCommand>, String> {
+) -> Result<Option<pb::GroupCommand>, RescueError> {
     let record = store.state().meta_record(MetaKind::Cluster, b"");
-    let record = record.map_err(|e| e.to_string())?.unwrap_or_default();
-    let cluster =
-        pb::ClusterRecord::decode(record).map_err(|e| format!("invalid cluster record in the catalog: {e}"))?;
+    let record = record?.unwrap_or_default();
+    let cluster = pb::ClusterRecord::decode(record).map_err(RescueError::ClusterRecord)?;
     let feature_level = cluster.cluster_version.max(offline.version());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     // The one-week grace period of removed streams starts at this time, and the machine's clock may be far behind after
@@ -207,7 +234,7 @@ fn rescue_command(
     let last_ran = last_time_us(&store.options().dir).unwrap_or(0);
     let command = pb::MetaCommand {
         window_us: 0,
-        time_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX).max(last_ran),
+        time_us: micros(now).max(last_ran),
         request_id: String::new(),
         op: Some(pb::meta_command::Op::Rescued(pb::Rescued {
             node_id: store.identity().node_id.get(),
@@ -218,8 +245,8 @@ fn rescue_command(
     Ok((feature_level >= 2).then_some(pb::GroupCommand { feature_level, op }))
 }
 
-fn open(dir: &Path) -> Result<std::sync::Arc<Store>, String> {
-    Store::open(StoreOptions::new(dir), None).map_err(|e| e.to_string())
+fn open(dir: &Path) -> Result<std::sync::Arc<Store>, RescueError> {
+    Ok(Store::open(StoreOptions::new(dir), None)?)
 }
 
 /// Checks that the surviving nodes can never form a majority again, which is the precondition for a rescue.
@@ -228,7 +255,7 @@ fn check_quorum_is_lost(
     hints: &ClusterHints,
     nodes: &Nodes,
     gone: &[NodeId],
-) -> Result<(), String> {
+) -> Result<(), RescueError> {
     // Removed nodes have no hints, so they do not count as survivors.
     let host = |id: &ReplicaId| {
         let mut peers = hints.peers.iter();
@@ -237,7 +264,7 @@ fn check_quorum_is_lost(
     let survives = |node: &NodeId| !gone.contains(node);
     let own = host(&hints.meta_replica);
     if own.is_some_and(|own| !survives(&own)) {
-        return Err("--gone lists this node".into());
+        return Err(RescueError::OwnNodeGone);
     }
     for set in sets {
         let left: Vec<NodeId> = set.iter().filter_map(host).filter(survives).collect();
@@ -246,11 +273,9 @@ fn check_quorum_is_lost(
         }
     }
     let all: BTreeSet<NodeId> = sets.iter().flatten().filter_map(host).filter(survives).collect();
-    Err(format!(
-        "the catalog is not lost: {} are a majority of its voters. Start them, and the cluster recovers \
-         automatically; list any permanently lost nodes with --gone",
-        nodes.list(all.into_iter())
-    ))
+    Err(RescueError::QuorumNotLost {
+        survivors: nodes.list(all.into_iter()),
+    })
 }
 
 /// Backs up the log directory below `aside/`, and returns the backup's path.
@@ -307,7 +332,7 @@ mod tests {
             gone: Vec::new(),
             yes: true,
         };
-        let refused = inspect(&args).map(drop).unwrap_err();
+        let refused = inspect(&args).map(drop).unwrap_err().to_string();
         assert!(refused.contains("the catalog is not lost"), "{refused}");
     }
 
@@ -331,7 +356,7 @@ mod tests {
         let nodes = Nodes(vec![named(1, "n3"), named(2, "n1"), named(3, "n2")]);
         let given_up = |sets: &[BTreeSet<ReplicaId>], gone: &[&str]| {
             let gone: Vec<NodeId> = gone.iter().map(|name| nodes.find(name).unwrap()).collect();
-            check_quorum_is_lost(sets, &hints, &nodes, &gone)
+            check_quorum_is_lost(sets, &hints, &nodes, &gone).map_err(|error| error.to_string())
         };
         let refused = given_up(&three, &["n2"]).unwrap_err();
         assert!(refused.contains("n3 (#1), n1 (#2) are a majority"), "{refused}");

@@ -14,13 +14,13 @@ use tokio_util::sync::CancellationToken;
 use super::cluster::{PEER_CONNECTIONS_MAX, PeerListener};
 use super::config::{Addresses, Config};
 use super::console::print_error;
-use super::engine::{Context, Engine, StartError};
+use super::engine::{CloseError, Context, Engine, StartError};
 use super::gateway::{self, GatewayListener};
 use super::health::Health;
-use super::listener::{ClientListener, cannot_listen};
-use super::ports::{Ports, PortsFile};
+use super::listener::{BindError, ClientListener, ServeError};
+use super::ports::{Ports, PortsFile, PortsFileError};
 use super::rebuild;
-use super::tls::{self, Certificates};
+use super::tls::{self, Certificates, TlsError};
 use crate::base::net::BoundedListener;
 use crate::base::{AlarmKind, Alarms, ByteBudget, Clock, Tasks, clock};
 use crate::frontend::http::{self, Monitor, Phase, Recorder, recorder};
@@ -64,12 +64,25 @@ pub async fn run(
     ready: impl FnOnce(&Ports),
 ) -> Exit {
     match Node::prepare(config).await {
-        Ok((node, client)) => node.live(client, start, stop, ready).await,
+        Ok((node, client)) => node.serve(client, start, stop, ready).await,
         Err(error) => {
-            report_error(&error);
+            report_error(&error.to_string());
             Exit::Failed
         }
     }
+}
+
+/// A node failed before it opened its store.
+#[derive(Debug, thiserror::Error)]
+enum PrepareError {
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    #[error(transparent)]
+    LocalAddress(std::io::Error),
+    #[error(transparent)]
+    PortsFile(#[from] PortsFileError),
 }
 
 /// The reason why the node stopped serving.
@@ -99,7 +112,7 @@ struct Node {
 
 impl Node {
     /// Binds all listeners before the store is opened, and starts the monitor so that startup can be observed.
-    async fn prepare(config: Config) -> Result<(Self, ClientListener), String> {
+    async fn prepare(config: Config) -> Result<(Self, ClientListener), PrepareError> {
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
             name = config.node.name,
@@ -126,29 +139,29 @@ impl Node {
         );
         let certificates = Certificates::load(&config.tls)?;
         let client = ClientListener::bind(&config, certificates.as_ref()).await?;
-        let bind_error = |what, flag, address| move |error: std::io::Error| cannot_listen(what, flag, address, &error);
+
         let address = config.listen.monitor;
-        let monitor_error = bind_error("monitor", "--monitor-listen", address);
-        let monitor_listener = monitor::bind(address).await.map_err(&monitor_error)?;
+        let monitor_error = BindError::of("monitor", "--monitor-listen", address);
+        let monitor_listener = http::bind(address).await.map_err(monitor_error)?;
         let mut prometheus = None;
         if let Some(address) = config.listen.prometheus {
-            let error = bind_error("metrics", "--prometheus-listen-on", address);
-            let listener = monitor::bind(address).await.map_err(&error)?;
-            prometheus = Some((listener.local_addr().map_err(&error)?, listener));
+            let error = BindError::of("metrics", "--prometheus-listen-on", address);
+            let listener = http::bind(address).await.map_err(error)?;
+            prometheus = Some((listener.local_addr().map_err(error)?, listener));
         }
         let mut peer = None;
         if let Some(address) = config.listen.peer {
-            let error = bind_error("peers", "--peer-listen", address);
+            let error = BindError::of("peers", "--peer-listen", address);
             let listener = BoundedListener::bind(address, PEER_CONNECTIONS_MAX)
                 .await
-                .map_err(&error)?;
-            let address = listener.local_addr().map_err(&error)?;
+                .map_err(error)?;
+            let address = listener.local_addr().map_err(error)?;
             peer = Some((Arc::new(Mutex::new(Some(listener))), address));
         }
         let gateway = gateway::bind(&config).await?;
         let ports = Ports {
-            client: client.local_addr().map_err(|error| error.to_string())?,
-            monitor: monitor_listener.local_addr().map_err(&monitor_error)?,
+            client: client.local_addr().map_err(PrepareError::LocalAddress)?,
+            monitor: monitor_listener.local_addr().map_err(monitor_error)?,
             peer: peer.as_ref().map(|(_, address)| *address),
             gateway: gateway.as_ref().map(|(_, address)| *address),
             prometheus: prometheus.as_ref().map(|(address, _)| *address),
@@ -162,13 +175,13 @@ impl Node {
         let routes = monitor.routes(prometheus.is_none());
         edge.spawn(
             "monitor",
-            monitor::serve(monitor_listener, routes, edge.token().cancelled_owned()),
+            http::serve(monitor_listener, routes, edge.token().cancelled_owned()),
         );
         if let Some((_, listener)) = prometheus {
             let routes = monitor.metrics_routes();
             edge.spawn(
                 "prometheus",
-                monitor::serve(listener, routes, edge.token().cancelled_owned()),
+                http::serve(listener, routes, edge.token().cancelled_owned()),
             );
         }
         edge.spawn("clock", watch_clock(clock.clone(), alarms.clone(), edge.token()));
@@ -272,7 +285,7 @@ impl Node {
         };
         let mut served_early = None;
         let end = match &ports_file {
-            Err(error) => StopReason::Fault(error.clone()),
+            Err(error) => StopReason::Fault(error.to_string()),
             Ok(_) => {
                 self.health.set(true).await;
                 self.monitor.set_phase(Phase::Serving);
@@ -286,7 +299,7 @@ impl Node {
                 tokio::select! {
                     () = stop.cancelled() => StopReason::Requested,
                     alarm = alarms.any_of(&[AlarmKind::Poisoned]) => StopReason::Fault(alarm.reason),
-                    () = engine.given_up() => StopReason::Rebuild,
+                    () = engine.rebuild_agreed() => StopReason::Rebuild,
                     never = self.drain_when_removed(&draining) => match never {},
                     failure = self.tasks.failed() => StopReason::Fault(format!("{} {}", failure.task, failure.reason)),
                     result = &mut served => {
@@ -321,8 +334,8 @@ impl Node {
         drop(ports_file);
         self.monitor.set_phase(Phase::Draining);
         self.health.set(false).await;
-        if matches!(end, End::Requested | End::GivenUp) {
-            engine.hand_over().await;
+        if matches!(end, StopReason::Requested | StopReason::Rebuild) {
+            engine.transfer_leadership().await;
         }
         draining.send_replace(true);
         leave.cancel();
@@ -346,16 +359,16 @@ impl Node {
         }
         let closed = match timeout(CLOSE_TIMEOUT, engine.close()).await {
             Ok(closed) => closed,
-            Err(_) => Err(format!("the store did not close within {CLOSE_MAX:?}")),
+            Err(_) => Err(CloseError::Timeout(CLOSE_TIMEOUT)),
         };
         self.stop_tasks().await;
         // A write that finds damage closes the store permanently, so restart and request the rebuild at startup.
         let is_damaged = self.peer.is_some() && self.alarms.is_on(AlarmKind::Damaged);
-        let restart = matches!(end, End::GivenUp) || (is_damaged && matches!(end, End::Broken(_)));
+        let restart = matches!(end, StopReason::Rebuild) || (is_damaged && matches!(end, StopReason::Fault(_)));
         // If a stop was requested in the meantime, stop. The next start resumes the rebuild.
         if restart && !stop.is_cancelled() {
             if let Err(error) = closed {
-                tracing::warn!(error, "closing failed");
+                tracing::warn!(error = error.to_string(), "closing failed");
             }
             report_error(&rebuild::restart_process());
             return Exit::Failed;
@@ -390,10 +403,10 @@ impl Node {
     }
 }
 
-fn served_reason(result: Result<Result<(), String>, oneshot::error::RecvError>) -> String {
+fn served_reason(result: Result<Result<(), ServeError>, oneshot::error::RecvError>) -> String {
     match result {
         Ok(Ok(())) => "the client listener stopped unexpectedly".into(),
-        Ok(Err(error)) => error,
+        Ok(Err(error)) => error.to_string(),
         Err(_) => "the client listener was dropped".into(),
     }
 }

@@ -48,11 +48,12 @@ impl StopSignals {
             signal(SignalKind::interrupt())?,
             signal(SignalKind::quit())?,
         ];
-        let terminal = match with_terminal && has_terminal() {
-            true => Some(Terminal {
+        let terminal = if with_terminal && has_terminal() {
+            Some(Terminal {
                 hangups: signal(SignalKind::hangup())?,
-            }),
-            false => None,
+            })
+        } else {
+            None
         };
         Ok(Self { signals, terminal })
     }

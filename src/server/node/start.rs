@@ -8,17 +8,17 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use super::cluster::{self, ClusterNode};
+use super::cluster::{self, ClusterNode, MembershipError};
 use super::config::{Addresses, Config};
-use super::engine::{Context, Engine, StartError};
-use super::gateway::{self, ClusterDial, with_other_clusters};
+use super::engine::{CloseError, Context, Engine, StartError};
+use super::gateway::{self, ClusterDial, GatewayTlsError, with_other_clusters};
 use super::rebuild;
 use crate::base::clock::Corrections;
 use crate::base::{AlarmKind, Alarms, Clock, Tasks};
 use crate::broker::Broker;
 use crate::control::operations::Operations;
 use crate::control::view::View;
-use crate::control::{Control, MetaStart, NodeIdentity};
+use crate::control::{AdminError, Control, MetaStart, NodeIdentity};
 use crate::frontend::grpc;
 use crate::frontend::http::status::{DataStatus, SpaceStatus};
 use crate::frontend::http::{CopyReport, LinkReport, StatusSource};
@@ -73,11 +73,32 @@ async fn open_store(options: StoreOptions) -> Result<Arc<Store>, (StartError, Da
     let opened = tokio::task::spawn_blocking(move || Store::open(options, None))
         .await
         .map_err(|e| (StartError::Failed(e.to_string()), DamagePhase::Nothing))?;
-    opened.map_err(|e: OpenError| match e.is_damage() {
-        true if e.is_missing() => (StartError::Damaged(e.to_string()), DamagePhase::Nothing),
-        true => (StartError::Damaged(e.to_string()), DamagePhase::Opening),
-        false => (StartError::Failed(e.to_string()), DamagePhase::Nothing),
+    opened.map_err(|error: OpenError| {
+        if !error.is_damage() {
+            (StartError::Failed(error.to_string()), DamagePhase::Nothing)
+        } else if error.is_missing() {
+            (StartError::Damaged(error.to_string()), DamagePhase::Nothing)
+        } else {
+            (StartError::Damaged(error.to_string()), DamagePhase::Opening)
+        }
     })
+}
+
+/// A layer cannot start on the open store.
+#[derive(Debug, thiserror::Error)]
+enum LayerError {
+    #[error(transparent)]
+    GatewayTls(#[from] GatewayTlsError),
+    #[error(transparent)]
+    Membership(#[from] MembershipError),
+    #[error(transparent)]
+    Control(#[from] AdminError),
+    #[error("cannot write the clock file: {0}")]
+    ClockFile(std::io::Error),
+    #[error("cannot store the cluster id: {0}")]
+    ClusterId(std::io::Error),
+    #[error("the gateway listener is in use")]
+    GatewayListenerInUse,
 }
 
 /// The startup phase in which damage was found.
@@ -163,9 +184,9 @@ impl RunningEngine {
                         DamagePhase::Running,
                     ),
                     None if ClusterHints::load(&context.config.node.data_dir).is_err_and(|e| e.is_damage) => {
-                        (StartError::Damaged(e), DamagePhase::Nothing)
+                        (StartError::Damaged(e.to_string()), DamagePhase::Nothing)
                     }
-                    None => (StartError::Failed(e), DamagePhase::Nothing),
+                    None => (StartError::Failed(e.to_string()), DamagePhase::Nothing),
                 };
                 let _ = tokio::task::spawn_blocking(move || store.close()).await;
                 Err(error)
@@ -173,7 +194,7 @@ impl RunningEngine {
         }
     }
 
-    async fn start_on(store: Arc<Store>, context: &Context) -> Result<Self, String> {
+    async fn start_on(store: Arc<Store>, context: &Context) -> Result<Self, LayerError> {
         let config = &context.config;
         // Load the certificates first, so that an invalid file fails without waiting for the cluster.
         let certificates = gateway::certificates(&config.gateway)?;
@@ -215,7 +236,7 @@ impl RunningEngine {
             "clock file",
             start_clock_file(&store, context.clock.clone(), work.token())?,
         );
-        work.spawn_vital("upkeep", groups.clone().upkeep(work.token()));
+        work.spawn_vital("upkeep", groups.clone().run_maintenance(work.token()));
         work.spawn_vital("stuck disk", watch_disk_stall(groups.clone(), work.token()));
         // Start the broker before the groups, because peers may forward calls as soon as this node leads a group.
         let broker = Broker::start(
@@ -243,14 +264,14 @@ impl RunningEngine {
             meta_start.as_ref().map(|start| start.peers.clone()),
         );
         if let (Some(cluster), Some((listener, _))) = (&cluster, &context.peer_listener) {
-            let listener = listener.lock().take().ok_or("the peer listener is in use")?;
+            let listener = listener.lock().take().ok_or(MembershipError::ListenerInUse)?;
             let server = PeerServer::new(&cluster.peers, &groups);
-            cluster.serve(listener, &server, &cluster.join_server(&control, config), &work)?;
+            cluster.serve(listener, &server, &cluster.join_server(&control, config), &work);
             let follow = cluster.keeper.clone();
             let map = cluster.peers.map().clone();
             work.spawn_vital("hints", follow.run(view.clone(), map, work.token()));
         }
-        control.start(meta_start, &work).await.map_err(|e| e.to_string())?;
+        control.start(meta_start, &work).await?;
         let catalog = control.clone();
         broker.start_expiry(move || {
             let catalog = catalog.clone();
@@ -260,9 +281,7 @@ impl RunningEngine {
         if identity.cluster_id.is_none()
             && let Some(cluster) = view.cluster()
         {
-            store
-                .set_cluster(&cluster.cluster_id)
-                .map_err(|e| format!("cannot store the cluster id: {e}"))?;
+            store.set_cluster(&cluster.cluster_id).map_err(LayerError::ClusterId)?;
         }
         let operations = Operations::start(
             control.clone(),
@@ -273,8 +292,8 @@ impl RunningEngine {
             &work,
         );
         let service = Service::new(
-            broker,
-            operations,
+            broker.clone(),
+            operations.clone(),
             context.alarms.clone(),
             sessions.clone(),
             context.draining.clone(),
@@ -291,10 +310,10 @@ impl RunningEngine {
         );
         work.spawn(
             "unused consumers",
-            service.clone().remove_unused_consumers(work.token()),
+            service.consumer_reconciler.clone().run(work.token()),
         );
         let gateway = Gateway::new(
-            (control.clone(), service.broker.clone()),
+            (control.clone(), broker),
             context.clock.clone(),
             (config.cluster.name.clone(), config.node.name.clone()),
             certificates
@@ -302,11 +321,11 @@ impl RunningEngine {
                 .map(|all| Arc::new(ClusterDial(all)) as Arc<dyn Dial>),
             context.draining.clone(),
         );
-        service.operations.show_links(gateway.clone());
+        operations.set_links(gateway.clone());
         gateway.start(&work);
         if let Some((listener, _)) = &context.gateway_listener {
-            let listener = listener.lock().take().ok_or("the gateway listener is in use")?;
-            let served = (gateway.clone(), api::routes(service.clone()));
+            let listener = listener.lock().take().ok_or(LayerError::GatewayListenerInUse)?;
+            let served = (gateway.clone(), grpc::routes(service.clone()));
             gateway::serve(
                 (listener, config),
                 certificates.as_ref(),
@@ -335,8 +354,8 @@ impl RunningEngine {
                 link.await;
             });
         }
-        gateway.ask_at_start().await;
-        work.spawn("take-overs", gateway.clone().commit_heard(work.token()));
+        gateway.check_failovers_at_start().await;
+        work.spawn("take-overs", gateway.clone().commit_detected_failovers(work.token()));
         Ok(Self {
             store,
             groups,
@@ -352,23 +371,22 @@ impl RunningEngine {
         })
     }
 
-    async fn shut_down(&self) -> Result<(), String> {
-        let work = self.work.drain(TASK_EXIT_TIMEOUT).await.map_err(|e| e.to_string());
+    async fn shut_down(&self) -> Result<(), CloseError> {
+        let work = self.work.drain(TASK_EXIT_TIMEOUT).await;
         if let Some(peers) = &self.peers {
             peers.shutdown(TASK_EXIT_TIMEOUT).await;
         }
         self.groups.shutdown().await;
         let store = self.store.clone();
-        if let Some(damage) = store.first_damage().filter(|_| self.peers.is_some()) {
+        if self.peers.is_some()
+            && let Some(damage) = store.first_damage()
+        {
             rebuild::record_damage(&self.context, damage.what)
                 .await
-                .unwrap_or_else(|error| tracing::warn!(error));
+                .unwrap_or_else(|error| tracing::warn!(error = error.to_string()));
         }
-        tokio::task::spawn_blocking(move || store.close())
-            .await
-            .map_err(|e| e.to_string())?
-            .map_err(|e| e.to_string())?;
-        work
+        tokio::task::spawn_blocking(move || store.close()).await??;
+        Ok(work?)
     }
 }
 
@@ -388,10 +406,11 @@ pub(super) fn facts(context: &Context, identity: &Identity) -> NodeIdentity {
         node: identity.node_id,
         name: config.node.name.clone(),
         incarnation: identity.incarnation,
-        client_address: match context.client_address.ip().is_unspecified() && listen.advertise_client.is_none() {
+        client_address: if context.client_address.ip().is_unspecified() && listen.advertise_client.is_none() {
             // Only a standalone node may advertise no address: its clients already know how to reach it.
-            true => String::new(),
-            false => advertised_or(&listen.advertise_client, context.client_address),
+            String::new()
+        } else {
+            advertised_or(&listen.advertise_client, context.client_address)
         },
         cluster_name: config.cluster.name.clone(),
         pool_groups: config.raft.pool_groups,
@@ -413,20 +432,19 @@ fn start_clock_file(
     store: &Store,
     clock: Clock,
     token: CancellationToken,
-) -> Result<impl Future<Output = ()> + Send + 'static, String> {
-    let unwritten = |e: std::io::Error| format!("cannot write the clock file: {e}");
+) -> Result<impl Future<Output = ()> + Send + 'static, LayerError> {
     let dir = store.options().dir.clone();
-    let mut file = ClockFile::open(&dir).map_err(unwritten)?;
+    let mut file = ClockFile::open(&dir).map_err(LayerError::ClockFile)?;
     let mut written = load_past(&dir);
     let mut record = move |time_us: u64, past: Corrections| -> std::io::Result<()> {
-        file.note(time_us)?;
+        file.record(time_us)?;
         if past != written {
             store_past(&dir, &past)?;
             written = past;
         }
         Ok(())
     };
-    record(clock.now_us(), clock.corrections()).map_err(unwritten)?;
+    record(clock.now_us(), clock.corrections()).map_err(LayerError::ClockFile)?;
     Ok(async move {
         let mut tick = tokio::time::interval(CLOCK_FILE_INTERVAL);
         let mut states = clock.watch();
@@ -528,7 +546,7 @@ impl StatusSource for RunningEngine {
 
 impl Engine for RunningEngine {
     fn routes(&self) -> Routes {
-        with_other_clusters(api::routes(self.service.clone()), self.gateway.clone())
+        with_other_clusters(grpc::routes(self.service.clone()), self.gateway.clone())
     }
 
     fn status(&self) -> Arc<dyn StatusSource> {
@@ -538,7 +556,7 @@ impl Engine for RunningEngine {
     fn transfer_leadership(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let started = std::time::Instant::now();
-            match self.control.hand_over(LEADERSHIP_TRANSFER_TIMEOUT).await {
+            match self.control.transfer_all_leadership(LEADERSHIP_TRANSFER_TIMEOUT).await {
                 0 => tracing::info!(took = ?started.elapsed(), "transferred all leaderships that other nodes can take"),
                 left => tracing::warn!(
                     left,
@@ -568,7 +586,7 @@ impl Engine for RunningEngine {
         })
     }
 
-    fn close(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn close(&self) -> BoxFuture<'_, Result<(), CloseError>> {
         Box::pin(self.shut_down())
     }
 }

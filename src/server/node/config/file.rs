@@ -29,16 +29,16 @@ pub fn read(input: &str) -> Result<Vec<FileValue>, Vec<FileError>> {
         Ok(root) => root,
         Err(error) => {
             let line = error.span().map(|span| line(span.start));
-            return Err(vec![Complaint {
+            return Err(vec![FileError {
                 line,
                 message: format!("invalid TOML: {}", error.message()),
             }]);
         }
     };
     let mut found = Vec::new();
-    let mut complaints = Vec::new();
-    let mut complain = |at: usize, message: String| {
-        complaints.push(FileError {
+    let mut errors = Vec::new();
+    let mut report = |at: usize, message: String| {
+        errors.push(FileError {
             line: Some(line(at)),
             message,
         })
@@ -48,18 +48,18 @@ pub fn read(input: &str) -> Result<Vec<FileValue>, Vec<FileError>> {
         let section = section.get_ref().as_ref();
         let known = SECTIONS.iter().any(|(name, _)| *name == section);
         let DeValue::Table(fields) = content.get_ref() else {
-            complain(at, unknown_key("", section));
+            report(at, unknown_key("", section));
             continue;
         };
         if !known {
-            complain(at, unknown_section(section));
+            report(at, unknown_section(section));
             continue;
         }
         for (field, value) in fields {
             let at = field.span().start;
             let field = field.get_ref().as_ref();
             let Some(setting) = find(section, field) else {
-                complain(at, unknown_key(section, field));
+                report(at, unknown_key(section, field));
                 continue;
             };
             match text_of(setting.kind, value.get_ref()) {
@@ -68,7 +68,7 @@ pub fn read(input: &str) -> Result<Vec<FileValue>, Vec<FileError>> {
                     text,
                     line: line(at),
                 }),
-                None => complain(
+                None => report(
                     at,
                     format!(
                         "{section}.{field} has a value of the wrong type; allowed: {}",
@@ -79,12 +79,8 @@ pub fn read(input: &str) -> Result<Vec<FileValue>, Vec<FileError>> {
         }
     }
     // The parser returns keys in alphabetical order, so restore the order of the file.
-    complaints.sort_by_key(|complaint| complaint.line);
-    if complaints.is_empty() {
-        Ok(found)
-    } else {
-        Err(complaints)
-    }
+    errors.sort_by_key(|error| error.line);
+    if errors.is_empty() { Ok(found) } else { Err(errors) }
 }
 
 /// Converts a TOML value to the text that the equivalent flag takes. Returns `None` if the value has the wrong type.
@@ -210,33 +206,10 @@ fn unknown_key(section: &str, field: &str) -> String {
 /// Returns the candidate with the smallest edit distance, if it is close enough to be a typo.
 pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     candidates
-        .map(|candidate| (edit_distance(word, candidate), candidate))
-        .filter(|(slips, candidate)| *slips <= candidate.len().max(word.len()).div_ceil(4).max(1))
+        .map(|candidate| (strsim::osa_distance(word, candidate), candidate))
+        .filter(|(distance, candidate)| *distance <= candidate.len().max(word.len()).div_ceil(4).max(1))
         .min()
         .map(|(_, candidate)| candidate)
-}
-
-/// Returns the number of insertions, deletions, substitutions and transpositions that turn one word into the other.
-fn edit_distance(one: &str, other: &str) -> usize {
-    let (one, other): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
-    let mut rows = vec![vec![0; other.len() + 1]; one.len() + 1];
-    for i in 0..=one.len() {
-        for j in 0..=other.len() {
-            rows[i][j] = if i == 0 || j == 0 {
-                i + j
-            } else {
-                let change = usize::from(one[i - 1] != other[j - 1]);
-                let mut best = (rows[i - 1][j] + 1)
-                    .min(rows[i][j - 1] + 1)
-                    .min(rows[i - 1][j - 1] + change);
-                if i > 1 && j > 1 && one[i - 1] == other[j - 2] && one[i - 2] == other[j - 1] {
-                    best = best.min(rows[i - 2][j - 2] + 1);
-                }
-                best
-            };
-        }
-    }
-    rows[one.len()][other.len()]
 }
 
 #[cfg(test)]
@@ -244,30 +217,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edit_distance_counts_typos() {
-        for (one, other, count) in [
-            ("", "", 0),
-            ("", "abc", 3),
-            ("listen", "listen", 0),
-            ("lisetn", "listen", 1),
-            ("data_dirr", "data_dir", 1),
-        ] {
-            assert_eq!(slips(one, other), count, "{one} {other}");
-            assert_eq!(slips(other, one), count, "{other} {one}");
-        }
+    fn nearest_finds_only_close_candidates() {
+        let nearest = |word| nearest(word, ["listen", "data_dir"].into_iter());
+        assert_eq!(nearest("lisetn"), Some("listen"));
+        assert_eq!(nearest("data_dirr"), Some("data_dir"));
+        assert_eq!(nearest("storage"), None);
     }
 
     #[track_caller]
     fn single_error(input: &str) -> String {
-        let complaints = read(input).expect_err("something is wrong");
+        let errors = read(input).expect_err("something is wrong");
         let [
             FileError {
                 line: Some(line),
                 message,
             },
-        ] = &complaints[..]
+        ] = &errors[..]
         else {
-            panic!("{complaints:?}")
+            panic!("{errors:?}")
         };
         format!("{line}: {message}")
     }
@@ -305,25 +272,26 @@ mod tests {
             ),
         ];
         for (input, expected) in cases {
-            assert_eq!(complaint(input), expected);
+            assert_eq!(single_error(input), expected);
         }
     }
 
     #[test]
     fn wrong_types_and_syntax_are_reported_with_their_line() {
         assert!(
-            complaint("[listen]\ninsecure = \"yes\"").starts_with("2: listen.insecure has a value of the wrong type")
+            single_error("[listen]\ninsecure = \"yes\"")
+                .starts_with("2: listen.insecure has a value of the wrong type")
         );
-        assert!(complaint("[limits]\nsessions_max = 1.5").contains("a whole number, without quotes"));
-        assert!(complaint("[log]\nlevel = 3").contains("in quotes"));
-        assert!(complaint("[node]\nname = \"a\"\nname = \"b\"").starts_with("3: invalid TOML: duplicate key"));
-        assert!(complaint("[node\n").starts_with("1: invalid TOML"));
+        assert!(single_error("[limits]\nsessions_max = 1.5").contains("a whole number, without quotes"));
+        assert!(single_error("[log]\nlevel = 3").contains("in quotes"));
+        assert!(single_error("[node]\nname = \"a\"\nname = \"b\"").starts_with("3: invalid TOML: duplicate key"));
+        assert!(single_error("[node\n").starts_with("1: invalid TOML"));
     }
 
     #[test]
     fn all_errors_are_reported_in_file_order() {
-        let complaints = read("[node]\nzzzz = 1\n[log]\nlevle = \"info\"\n[cluster]\nnmae = \"x\"").expect_err("wrong");
-        let lines: Vec<_> = complaints.iter().filter_map(|complaint| complaint.line).collect();
+        let errors = read("[node]\nzzzz = 1\n[log]\nlevle = \"info\"\n[cluster]\nnmae = \"x\"").expect_err("wrong");
+        let lines: Vec<_> = errors.iter().filter_map(|error| error.line).collect();
         assert_eq!(lines, [2, 4, 6]);
     }
 

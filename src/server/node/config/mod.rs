@@ -395,11 +395,11 @@ impl Effective {
     }
 
     /// Expands a leading `~` in a path. Shells do not expand it in a file or in `--flag=~/path`.
-    fn expand_home(&mut self, setting: &Setting, text: &str, home: Option<&str>) -> Result<String, String> {
+    fn expand_home(&mut self, setting: &Setting, text: &str, home: Option<&str>) -> Result<String, value::ValueError> {
         let rest = text
             .strip_prefix('~')
             .filter(|rest| rest.is_empty() || rest.starts_with('/'));
-        let Some(rest) = rest.filter(|_| setting.kind == value::Kind::Path) else {
+        let (Some(rest), value::Kind::Path) = (rest, setting.kind) else {
             return Ok(text.to_owned());
         };
         // Earlier versions took `~` literally. A node that has its data there must not start with an empty directory.
@@ -411,7 +411,7 @@ impl Effective {
             ));
             return Ok(text.to_owned());
         }
-        let home = home.ok_or("the path starts with `~`, but HOME is not set; write an absolute path")?;
+        let home = home.ok_or(value::ValueError::NoHome)?;
         Ok(format!("{home}{rest}"))
     }
 

@@ -1,7 +1,7 @@
 //! Parses `gateway.remotes`, such as `us us1:7414,us2:7414 allow=read,mirror; ap ap1:7414`.
 
-use super::value::{Addresses, Kind, SettingValue};
-use crate::machine::meta::normalise_remote;
+use super::value::{Addresses, Kind, SettingValue, ValueError};
+use crate::machine::meta::{RemoteError, normalise_remote};
 use crate::model::limits::REMOTES_MAX;
 use crate::wire::v1::{Remote, RemoteRight};
 
@@ -9,7 +9,26 @@ use crate::wire::v1::{Remote, RemoteRight};
 #[derive(Debug, Clone, PartialEq)]
 pub struct Remotes(pub Vec<Remote>);
 
-fn remote(text: &str) -> Result<Remote, String> {
+/// The value of `gateway.remotes` is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum RemotesError {
+    #[error("{0:?} is not HOST:PORT")]
+    Address(String),
+    #[error("a comma must not be followed by a space")]
+    SpaceAfterComma,
+    #[error("unknown right {0:?}")]
+    UnknownRight(String),
+    #[error("unexpected {0:?}")]
+    UnexpectedWord(String),
+    #[error("{0:?} is listed twice")]
+    Duplicate(String),
+    #[error("at most {REMOTES_MAX} clusters can be linked")]
+    TooMany,
+    #[error(transparent)]
+    Remote(#[from] RemoteError),
+}
+
+fn remote(text: &str) -> Result<Remote, RemotesError> {
     let mut words = text.split_whitespace().peekable();
     let mut remote = Remote {
         name: words.next().unwrap_or_default().to_owned(),
@@ -17,36 +36,37 @@ fn remote(text: &str) -> Result<Remote, String> {
     };
     if let Some(addresses) = words.next_if(|word| !word.contains('=')) {
         let parsed = Addresses::parse(addresses);
-        remote.addresses = parsed.ok_or_else(|| format!("{addresses:?} is not HOST:PORT"))?.0;
+        remote.addresses = parsed.ok_or_else(|| RemotesError::Address(addresses.to_owned()))?.0;
     }
     if let Some(rights) = words.next_if(|word| word.starts_with("allow=")) {
         for word in rights.trim_start_matches("allow=").split(',') {
             let right = RemoteRight::of_word(word).ok_or_else(|| match word {
-                "" => "a comma must not be followed by a space".to_owned(),
-                word => format!("unknown right {word:?}"),
+                "" => RemotesError::SpaceAfterComma,
+                word => RemotesError::UnknownRight(word.to_owned()),
             })?;
             remote.rights.push(right.into());
         }
     }
     normalise_remote(&mut remote, "")?;
     match words.next() {
-        Some(word) => Err(format!("unexpected {word:?}")),
+        Some(word) => Err(RemotesError::UnexpectedWord(word.to_owned())),
         None => Ok(remote),
     }
 }
 
-fn remotes(text: &str) -> Result<Remotes, String> {
+fn remotes(text: &str) -> Result<Remotes, RemotesError> {
     let mut all: Vec<Remote> = Vec::new();
     for entry in text.split(';').filter(|entry| !entry.trim().is_empty()) {
         let one = remote(entry)?;
         if all.iter().any(|other| other.name == one.name) {
-            return Err(format!("{:?} is listed twice", one.name));
+            return Err(RemotesError::Duplicate(one.name));
         }
         all.push(one);
     }
-    match all.len() <= REMOTES_MAX {
-        true => Ok(Remotes(all)),
-        false => Err(format!("at most {REMOTES_MAX} clusters can be linked")),
+    if all.len() <= REMOTES_MAX {
+        Ok(Remotes(all))
+    } else {
+        Err(RemotesError::TooMany)
     }
 }
 
@@ -57,8 +77,8 @@ impl SettingValue for Remotes {
         remotes(text).ok()
     }
 
-    fn read(text: &str, _range: Option<(&str, &str)>) -> Result<Self, String> {
-        remotes(text).map_err(|why| format!("{why}; allowed: {}", Self::KIND.allowed()))
+    fn read(text: &str, _range: Option<(&str, &str)>) -> Result<Self, ValueError> {
+        Ok(remotes(text)?)
     }
 
     fn show(&self) -> Option<String> {
@@ -96,10 +116,10 @@ mod tests {
             ("us=us1:7414", "name"),
             ("us a:1 b:1", "unexpected \"b:1\""),
         ] {
-            let error = Remotes::read(bad, None).expect_err(bad);
+            let error = Remotes::read(bad, None).expect_err(bad).to_string();
             assert!(
-                said.split("; allowed").next().is_some_and(|cause| cause.contains(why)),
-                "{said}"
+                error.split("; allowed").next().is_some_and(|cause| cause.contains(why)),
+                "{error}"
             );
         }
     }

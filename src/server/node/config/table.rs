@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use super::Config;
-use super::value::{Kind, SettingValue};
+use super::value::{Kind, SettingValue, ValueError};
 use crate::machine::placement::Settings;
 
 /// The definition of one setting.
@@ -22,7 +22,7 @@ pub struct Setting {
     /// Inclusive bounds, in the same syntax as the value.
     pub range: Option<(&'static str, &'static str)>,
     pub help: &'static str,
-    set: fn(&mut Config, &str) -> Result<(), String>,
+    set: fn(&mut Config, &str) -> Result<(), ValueError>,
     show: fn(&Config) -> Option<String>,
 }
 
@@ -33,7 +33,7 @@ impl Setting {
     }
 
     /// Parses `text` into the configuration.
-    pub fn set(&self, config: &mut Config, text: &str) -> Result<(), String> {
+    pub fn set(&self, config: &mut Config, text: &str) -> Result<(), ValueError> {
         (self.set)(config, text)
     }
 
@@ -117,14 +117,14 @@ macro_rules! settings {
             field: stringify!($field),
             flag: $flag,
             env: $env,
-            kind: <$type as Human>::KIND,
+            kind: <$type as SettingValue>::KIND,
             range: $range,
             help: $help,
             set: |config, text| {
-                config.$section.$field = <$type as Human>::read(text, $range)?;
+                config.$section.$field = <$type as SettingValue>::read(text, $range)?;
                 Ok(())
             },
-            show: |config| Human::show(&config.$section.$field),
+            show: |config| SettingValue::show(&config.$section.$field),
         }),*];
     };
 }

@@ -220,7 +220,7 @@ fn only_misspelt_variables_cause_warnings() {
         "HOME",
         "LISTNE",
     ];
-    effective.note_misspelt(names.into_iter().map(str::to_owned));
+    effective.warn_about_misspelt_variables(names.into_iter().map(str::to_owned));
     assert_eq!(
         effective.warnings,
         ["the environment variable MAINSTEM_LISTNE is not known; did you mean MAINSTEM_LISTEN?"]

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::remotes::RemotesError;
 use crate::model::limits::PLACEMENT_TAGS_MAX;
+use crate::model::size;
 use crate::wire::spec::check_label;
 
 /// The type of a setting's value.
@@ -87,6 +89,24 @@ impl Kind {
     }
 }
 
+/// A setting's value is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum ValueError {
+    #[error("\"{text}\" is not valid; allowed: {}", kind.allowed())]
+    Invalid { text: String, kind: Kind },
+    #[error("\"{text}\" is out of range; allowed: {low} to {high}")]
+    OutOfRange { text: String, low: String, high: String },
+    #[error(
+        "\"{text}\" is not a log level; allowed: off, error, warn, info, debug, trace, or directives by \
+         module such as \"info,mainstem::raft=debug\""
+    )]
+    LogFilter { text: String },
+    #[error("{0}; allowed: {allowed}", allowed = Kind::Remotes.allowed())]
+    Remotes(#[from] RemotesError),
+    #[error("the path starts with `~`, but HOME is not set; write an absolute path")]
+    NoHome,
+}
+
 /// A type that can be the value of a setting.
 pub trait SettingValue: Sized {
     const KIND: Kind;
@@ -103,9 +123,11 @@ pub trait SettingValue: Sized {
     }
 
     /// Parses a value and checks it against an inclusive range, whose bounds use the same syntax.
-    fn read(text: &str, range: Option<(&str, &str)>) -> Result<Self, String> {
-        let value =
-            Self::parse(text).ok_or_else(|| format!("\"{text}\" is not valid; allowed: {}", Self::KIND.allowed()))?;
+    fn read(text: &str, range: Option<(&str, &str)>) -> Result<Self, ValueError> {
+        let value = Self::parse(text).ok_or_else(|| ValueError::Invalid {
+            text: text.to_owned(),
+            kind: Self::KIND,
+        })?;
         if let Some((low, high)) = range {
             let at = |bound: &str| Self::parse(bound).and_then(|bound| bound.magnitude());
             let within = match (at(low), value.magnitude(), at(high)) {
@@ -113,7 +135,11 @@ pub trait SettingValue: Sized {
                 _ => true,
             };
             if !within {
-                return Err(format!("\"{text}\" is out of range; allowed: {low} to {high}"));
+                return Err(ValueError::OutOfRange {
+                    text: text.to_owned(),
+                    low: low.to_owned(),
+                    high: high.to_owned(),
+                });
             }
         }
         Ok(value)
@@ -137,39 +163,12 @@ impl ByteSize {
 }
 
 const BINARY: [(&str, u64); 4] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-const DECIMAL: [(&str, u64); 4] = [
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("KB", 1_000),
-];
 
 impl SettingValue for ByteSize {
     const KIND: Kind = Kind::Size;
 
     fn parse(text: &str) -> Option<Self> {
-        let text = text.trim();
-        let digits = text
-            .find(|c: char| !(c.is_ascii_digit() || c == '.' || c == '_'))
-            .unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
-        let number = number.replace('_', "");
-        let unit = unit.trim();
-        let factor = if unit.is_empty() || unit.eq_ignore_ascii_case("b") {
-            1
-        } else {
-            BINARY
-                .iter()
-                .chain(&DECIMAL)
-                .find(|(name, _)| name.eq_ignore_ascii_case(unit))?
-                .1
-        };
-        if let Ok(whole) = number.parse::<u64>() {
-            return whole.checked_mul(factor).map(ByteSize);
-        }
-        let bytes = number.parse::<f64>().ok()? * factor as f64;
-        // A fraction is allowed if the result is a whole number of bytes, as for 1.5GiB.
-        (bytes.fract() == 0.0 && bytes < 9e15).then_some(ByteSize(bytes as u64))
+        size::parse_setting(text).ok().map(ByteSize)
     }
 
     fn show(&self) -> Option<String> {
@@ -374,7 +373,7 @@ macro_rules! choice {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
         pub enum $name { $($(#[$vdoc])* $variant),* }
 
-        impl Human for $name {
+        impl SettingValue for $name {
             const KIND: Kind = Kind::Choice(&[$($word),*]);
 
             fn parse(text: &str) -> Option<Self> {
@@ -437,13 +436,8 @@ impl SettingValue for LogFilter {
         Some(self.0.clone())
     }
 
-    fn read(text: &str, _range: Option<(&str, &str)>) -> Result<Self, String> {
-        Self::parse(text).ok_or_else(|| {
-            format!(
-                "\"{text}\" is not a log level; allowed: off, error, warn, info, debug, trace, or directives by module \
-                 such as \"info,mainstem::raft=debug\""
-            )
-        })
+    fn read(text: &str, _range: Option<(&str, &str)>) -> Result<Self, ValueError> {
+        Self::parse(text).ok_or_else(|| ValueError::LogFilter { text: text.to_owned() })
     }
 }
 
@@ -462,6 +456,7 @@ mod tests {
             ("10GB", Some(10_000_000_000)),
             ("1_000", Some(1_000)),
             ("7B", Some(7)),
+            ("10M", Some(10 << 20)),
             ("18446744073709551615", Some(u64::MAX)),
             ("", None),
             ("MiB", None),
@@ -492,14 +487,22 @@ mod tests {
     #[test]
     fn range_errors_state_the_allowed_range() {
         let range = Some(("1MiB", "4GiB"));
-        assert_eq!(ByteSize::read("1MiB", range), Ok(ByteSize::mib(1)));
-        assert_eq!(ByteSize::read("4096MiB", range), Ok(ByteSize::mib(4096)));
-        let message = ByteSize::read("1048575", range).expect_err("one byte too few");
+        assert_eq!(ByteSize::read("1MiB", range).ok(), Some(ByteSize::mib(1)));
+        assert_eq!(ByteSize::read("4096MiB", range).ok(), Some(ByteSize::mib(4096)));
+        let message = ByteSize::read("1048575", range)
+            .expect_err("one byte too few")
+            .to_string();
         assert_eq!(message, "\"1048575\" is out of range; allowed: 1MiB to 4GiB");
-        assert!(u32::read("-3", None).expect_err("negative").contains("a whole number"));
+        assert!(
+            u32::read("-3", None)
+                .expect_err("negative")
+                .to_string()
+                .contains("a whole number")
+        );
         assert!(
             LogFormat::read("xml", None)
                 .expect_err("unknown")
+                .to_string()
                 .contains("one of text, json")
         );
     }

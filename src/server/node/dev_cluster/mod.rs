@@ -2,6 +2,7 @@
 //! several linked clusters.
 
 mod banner;
+mod error;
 mod regions;
 mod restarted;
 
@@ -16,6 +17,7 @@ use futures_util::future::{join_all, select_all};
 use tokio::process::{Child, Command};
 
 use self::banner::banner;
+use self::error::{DevClusterError, NotReady};
 use self::regions::Region;
 use super::config::{DevArgs, ServerArgs};
 use super::console::{print_error, print_line};
@@ -106,8 +108,8 @@ pub(super) async fn run(args: &DevArgs, dir: &Path, kept: bool) -> Exit {
     };
     match started {
         Ok(members) => supervise(args, members, dir, kept, ends).await,
-        Err((members, text)) => {
-            print_error(text);
+        Err((members, error)) => {
+            print_error(error);
             stop(members).await;
             Exit::Failed
         }
@@ -120,37 +122,28 @@ fn loopback(port: u16) -> SocketAddr {
 
 /// Chooses the nodes' addresses: those of the previous run, or the default ports if all are free, or else any free
 /// ports.
-fn choose_addresses(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, String> {
+fn choose_addresses(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, DevClusterError> {
     let (nodes, dir) = (u16::from(args.nodes), region.dir.as_path());
     let saved = addresses_file(dir);
     if let Ok(text) = std::fs::read(&saved) {
-        let places: Vec<Addresses> = serde_json::from_slice(&text).map_err(|e| {
-            format!(
-                "cannot read {}: {e}; remove the file, or use another directory",
-                saved.display()
-            )
-        })?;
+        let places: Vec<Addresses> =
+            serde_json::from_slice(&text).map_err(|error| DevClusterError::AddressesFile { path: saved, error })?;
         if places.len() != usize::from(nodes) {
-            return Err(format!(
-                "{} holds a cluster of {count} nodes: start it with --nodes {count}, or use another directory",
-                dir.display(),
-                count = places.len()
-            ));
+            return Err(DevClusterError::OtherNodeCount {
+                dir: dir.to_owned(),
+                count: places.len(),
+            });
         }
         return Ok(places);
     }
     if holds_node(dir) {
-        return Err(format!(
-            "{dir} holds the data of a single node: start it with `mainstem dev --data-dir {dir}`, or use another \
-             directory for a cluster",
-            dir = dir.display()
-        ));
+        return Err(DevClusterError::HoldsSingleNode { dir: dir.to_owned() });
     }
     let first = match flag_value(&args.server, "listen") {
         None => loopback(FIRST_PORT),
         Some(text) => text
             .parse()
-            .map_err(|_| format!("--listen must be ADDRESS:PORT such as 127.0.0.1:7411, got {text}"))?,
+            .map_err(|_| DevClusterError::ListenAddress(text.to_owned()))?,
     };
     let anywhere = vec![
         Addresses {
@@ -196,31 +189,30 @@ fn holds_node(dir: &Path) -> bool {
     dir.join(IDENTITY_FILE).exists()
 }
 
-/// Returns an error message if `dir` holds a development cluster. A single node started there would appear to have lost
+/// Returns an error if `dir` holds a development cluster. A single node started there would appear to have lost
 /// the cluster's data.
-pub(super) fn single_node_conflict(dir: &Path) -> Option<String> {
-    if let Err(text) = regions::check(dir, &[]) {
-        return Some(text);
+pub(super) fn single_node_conflict(dir: &Path) -> Option<DevClusterError> {
+    if let Err(error) = regions::check(dir, &[]) {
+        return Some(error);
     }
     if holds_node(dir) {
         return None;
     }
     let text = std::fs::read(addresses_file(dir)).ok()?;
     let nodes = serde_json::from_slice::<Vec<Addresses>>(&text).ok()?.len();
-    Some(format!(
-        "{dir} holds a cluster of {nodes} nodes: start it with `mainstem dev --nodes {nodes} --data-dir {dir}`, or \
-         use another directory",
-        dir = dir.display()
-    ))
+    Some(DevClusterError::HoldsCluster {
+        dir: dir.to_owned(),
+        count: nodes,
+    })
 }
 
-type Started = Result<Vec<Member>, (Vec<Member>, String)>;
+type Started = Result<Vec<Member>, (Vec<Member>, DevClusterError)>;
 
 async fn start(args: &DevArgs, region: &Region, kept: bool) -> Started {
     let (mut members, dir) = (Vec::new(), region.dir.as_path());
     let places = match choose_addresses(args, region) {
         Ok(places) => places,
-        Err(text) => return Err((members, text)),
+        Err(error) => return Err((members, error)),
     };
     let is_restart = addresses_file(dir).exists();
     for (i, place) in places.iter().enumerate() {
@@ -235,37 +227,37 @@ async fn start(args: &DevArgs, region: &Region, kept: bool) -> Started {
             (0, _, _) => vec!["--bootstrap".to_owned()],
             (_, Some(peer), _) | (_, None, Some(peer)) => vec!["--join".to_owned(), peer.to_string()],
             (_, None, None) => {
-                return Err((members, "the first node did not report its peer address".to_owned()));
+                return Err((members, DevClusterError::NoPeerAddress));
             }
         };
         members[i].args.extend(role);
         if let Err(error) = members[i].launch() {
-            let text = format!("cannot start {}: {error}", members[i].name);
-            return Err((members, text));
+            let node = members[i].name.clone();
+            return Err((members, DevClusterError::Launch { node, error }));
         }
         // Start new nodes one at a time, so that their ids follow the order of their names.
-        if !is_restart && let Err(text) = members[i].ready(started).await {
-            return Err((members, text));
+        if !is_restart && let Err(error) = members[i].ready(started).await {
+            return Err((members, error));
         }
     }
     for i in 0..members.len() {
-        if let Err(text) = members[i].ready(started).await {
-            return Err((members, text));
+        if let Err(error) = members[i].ready(started).await {
+            return Err((members, error));
         }
     }
-    if kept && let Err(text) = save(&members, dir) {
-        return Err((members, text));
+    if kept && let Err(error) = save(&members, dir) {
+        return Err((members, error));
     }
-    if let Err(text) = wait_until_healthy(&members, started).await {
+    if let Err(error) = wait_until_healthy(&members, started).await {
         print_error(format_args!(
-            "the nodes are running, but the cluster is not healthy yet: {text}"
+            "the nodes are running, but the cluster is not healthy yet: {error}"
         ));
     }
     Ok(members)
 }
 
 /// Saves the nodes' addresses, so that they find each other after a restart.
-fn save(members: &[Member], dir: &Path) -> Result<(), String> {
+fn save(members: &[Member], dir: &Path) -> Result<(), DevClusterError> {
     let addresses = members.iter().filter_map(|member| {
         let ports = member.ports.as_ref()?;
         Some(Addresses {
@@ -276,8 +268,8 @@ fn save(members: &[Member], dir: &Path) -> Result<(), String> {
         })
     });
     let path = addresses_file(dir);
-    let text = serde_json::to_vec_pretty(&addresses.collect::<Vec<_>>()).map_err(|e| e.to_string())?;
-    std::fs::write(&path, text).map_err(|e| format!("cannot write {}: {e}", path.display()))
+    let text = serde_json::to_vec_pretty(&addresses.collect::<Vec<_>>())?;
+    std::fs::write(&path, text).map_err(|error| DevClusterError::Write { path, error })
 }
 
 impl Member {
@@ -353,11 +345,13 @@ impl Member {
     }
 
     /// Waits until the node has written its ports file.
-    async fn ready(&mut self, begun: Instant) -> Result<(), String> {
+    async fn ready(&mut self, started_at: Instant) -> Result<(), DevClusterError> {
         loop {
             if let Ok(text) = std::fs::read(&self.ports_file) {
-                let ports = serde_json::from_slice(&text)
-                    .map_err(|e| format!("cannot read {}: {e}", self.ports_file.display()))?;
+                let ports = serde_json::from_slice(&text).map_err(|error| DevClusterError::PortsFile {
+                    path: self.ports_file.clone(),
+                    error,
+                })?;
                 self.ports = Some(ports);
                 return Ok(());
             }
@@ -367,24 +361,23 @@ impl Member {
                 self.child = None;
                 return Err(self.exit_report(&status.to_string()));
             }
-            if begun.elapsed() > START_TIMEOUT {
-                return Err(format!(
-                    "{} is not ready after {START_MAX:?}:\n{}",
-                    self.name,
-                    self.last_lines()
-                ));
+            if started_at.elapsed() > START_TIMEOUT {
+                return Err(DevClusterError::NotReady {
+                    node: self.name.clone(),
+                    last_lines: self.last_lines(),
+                });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn exit_report(&self, how: &str) -> String {
-        format!(
-            "{} exited unexpectedly ({how}); last lines of {}:\n{}",
-            self.name,
-            self.log.display(),
-            self.last_lines()
-        )
+    fn exit_report(&self, status: &str) -> DevClusterError {
+        DevClusterError::Exited {
+            node: self.name.clone(),
+            status: status.to_owned(),
+            log: self.log.clone(),
+            last_lines: self.last_lines(),
+        }
     }
 
     fn last_lines(&self) -> String {
@@ -441,43 +434,44 @@ fn meta_voters(nodes: usize) -> u32 {
 }
 
 /// Waits until all nodes are online, the catalog has all its voters, and no problem is reported.
-async fn wait_until_healthy(members: &[Member], begun: Instant) -> Result<(), String> {
+async fn wait_until_healthy(members: &[Member], started_at: Instant) -> Result<(), NotReady> {
     let address = match members.first().and_then(|member| member.ports.as_ref()) {
         Some(ports) => ports.client,
-        None => return Err("no node has reported its address".to_owned()),
+        None => return Err(NotReady::NoAddress),
     };
     loop {
-        let wrong = match fetch_report(address).await {
+        let reason = match fetch_report(address).await {
             Ok(report) => {
                 let live = report.summary.map_or(0, |summary| summary.live_nodes) as usize;
                 let voters = report.meta.as_ref().map_or(0, |meta| meta.voters);
                 match report.problems.first() {
-                    Some(problem) => problem.text.clone(),
-                    None if live < members.len() => format!("{live} of {} nodes are online", members.len()),
-                    None if voters < meta_voters(members.len()) => format!("the catalog has only {voters} voters"),
+                    Some(problem) => NotReady::Problem(problem.text.clone()),
+                    None if live < members.len() => NotReady::NodesOffline {
+                        live,
+                        expected: members.len(),
+                    },
+                    None if voters < meta_voters(members.len()) => NotReady::TooFewVoters(voters),
                     None => return Ok(()),
                 }
             }
             Err(error) => error,
         };
-        if begun.elapsed() > START_TIMEOUT {
-            return Err(wrong);
+        if started_at.elapsed() > START_TIMEOUT {
+            return Err(reason);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn fetch_report(address: SocketAddr) -> Result<v1::GetReportResponse, String> {
+async fn fetch_report(address: SocketAddr) -> Result<v1::GetReportResponse, NotReady> {
     let request = async {
         let mut client = ClusterServiceClient::connect(format!("http://{address}"))
             .await
-            .map_err(|e| e.to_string())?;
-        let report = client.get_report(v1::GetReportRequest::default()).await;
-        report
-            .map(tonic::Response::into_inner)
-            .map_err(|status| status.message().to_owned())
+            .map_err(NotReady::Connect)?;
+        let report = client.get_report(v1::GetReportRequest::default()).await?;
+        Ok(report.into_inner())
     };
-    let late = |_| format!("{address} does not respond");
+    let late = |_| NotReady::Timeout(address);
     tokio::time::timeout(Duration::from_secs(5), request)
         .await
         .map_err(late)?
@@ -512,7 +506,7 @@ async fn supervise(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: b
         };
         members[i].child = None;
         let how = status.map_or_else(|e| e.to_string(), |status| status.to_string());
-        let (ended, line) = (members[i].ended(&how), members[i].command_line());
+        let (ended, line) = (members[i].exit_report(&how), members[i].command_line());
         print_error(format_args!("{ended}  restart it with:\n    {line}"));
     }
     print_error(format_args!("stopping {} nodes", members.len()));
@@ -541,7 +535,7 @@ async fn stop(members: Vec<Member>) {
         Some(async move {
             if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
                 let name = member.name;
-                print_error(format_args!("{name} did not stop within {STOP_MAX:?}; killing it"));
+                print_error(format_args!("{name} did not stop within {STOP_TIMEOUT:?}; killing it"));
             }
         })
     });
@@ -578,21 +572,25 @@ mod tests {
         std::fs::write(addresses_file(dir.path()), &text).unwrap();
         let saved = choose_addresses(&args(3), &Region::only(dir.path())).unwrap();
         assert_eq!((saved.len(), saved[2].peer.port()), (3, 3002));
-        let refused = choose_addresses(&args(4), &Region::only(dir.path())).unwrap_err();
+        let refused = choose_addresses(&args(4), &Region::only(dir.path()))
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("--nodes 3"), "{refused}");
-        let refused = single_node_conflict(dir.path()).unwrap();
+        let refused = single_node_conflict(dir.path()).unwrap().to_string();
         assert!(refused.contains("--nodes 3"), "{refused}");
 
         // A single node's directory is rejected for a cluster. A directory that holds both can start either.
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(IDENTITY_FILE), "").unwrap();
-        let refused = choose_addresses(&args(3), &Region::only(dir.path())).unwrap_err();
+        let refused = choose_addresses(&args(3), &Region::only(dir.path()))
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("data of a single node"), "{refused}");
         std::fs::write(addresses_file(dir.path()), text).unwrap();
         assert_eq!(
             (
-                places(&args(3), &Region::only(dir.path())).unwrap().len(),
-                refuse_one(dir.path())
+                choose_addresses(&args(3), &Region::only(dir.path())).unwrap().len(),
+                single_node_conflict(dir.path()).map(|error| error.to_string())
             ),
             (3, None)
         );

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use super::banner::append_examples;
+use super::error::{DevClusterError, NotReady};
 use super::{Member, POLL_INTERVAL, START_TIMEOUT, Started};
 use crate::node::config::DevArgs;
 use crate::node::console::print_error;
@@ -38,24 +39,25 @@ fn file(dir: &Path) -> PathBuf {
 }
 
 /// Checks that `dir` holds either no regions or exactly these.
-pub(super) fn check(dir: &Path, regions: &[String]) -> Result<(), String> {
+pub(super) fn check(dir: &Path, regions: &[String]) -> Result<(), DevClusterError> {
     let Ok(text) = std::fs::read(file(dir)) else {
         return Ok(());
     };
-    let known: Vec<String> = serde_json::from_slice(&text).map_err(|e| format!("{}: {e}", file(dir).display()))?;
-    match known == regions {
-        true => Ok(()),
-        false => Err(format!(
-            "{} holds the regions {known}: start it with --regions {known}, or use another directory",
-            dir.display(),
-            known = known.join(",")
-        )),
+    let known: Vec<String> =
+        serde_json::from_slice(&text).map_err(|error| DevClusterError::RegionsFile { path: file(dir), error })?;
+    if known == regions {
+        Ok(())
+    } else {
+        Err(DevClusterError::OtherRegions {
+            dir: dir.to_owned(),
+            regions: known.join(","),
+        })
     }
 }
 
 /// Starts a single cluster, or one for each region.
 pub(super) async fn start(args: &DevArgs, dir: &Path, kept: bool) -> Started {
-    let none = |text: String| (Vec::new(), text);
+    let none = |error| (Vec::new(), error);
     check(dir, &args.regions).map_err(none)?;
     if args.regions.is_empty() {
         return super::start(args, &Region::only(dir), kept).await;
@@ -70,36 +72,33 @@ pub(super) async fn start(args: &DevArgs, dir: &Path, kept: bool) -> Started {
         };
         match super::start(args, &region, kept).await {
             Ok(started) => members.extend(started),
-            Err((started, text)) => {
+            Err((started, error)) => {
                 members.extend(started);
-                return Err((members, text));
+                return Err((members, error));
             }
         }
     }
-    if let Err(text) = link(&args.regions, &members).await {
-        print_error(format_args!("the clusters are running, but are not linked: {text}"));
+    if let Err(error) = link(&args.regions, &members).await {
+        print_error(format_args!("the clusters are running, but are not linked: {error}"));
     }
     Ok(members)
 }
 
-fn prepare(dir: &Path, regions: &[String]) -> Result<(), String> {
+fn prepare(dir: &Path, regions: &[String]) -> Result<(), DevClusterError> {
     let mut names = regions.to_vec();
     names.sort();
     names.dedup();
     if names.len() != regions.len() || regions.len() < 2 {
-        return Err("--regions needs at least two different names, as in --regions eu,us".into());
+        return Err(DevClusterError::TooFewRegions);
     }
     if super::holds_node(dir) || super::addresses_file(dir).exists() {
-        return Err(format!(
-            "{} holds a cluster without regions: use another directory",
-            dir.display()
-        ));
+        return Err(DevClusterError::HoldsNoRegions { dir: dir.to_owned() });
     }
-    let written = serde_json::to_vec(regions).map_err(|e| e.to_string())?;
-    std::fs::write(file(dir), written).map_err(|e| format!("cannot write {}: {e}", file(dir).display()))?;
+    let written = serde_json::to_vec(regions)?;
+    std::fs::write(file(dir), written).map_err(|error| DevClusterError::Write { path: file(dir), error })?;
     for region in regions {
         let dir = dir.join(region);
-        std::fs::create_dir_all(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+        std::fs::create_dir_all(&dir).map_err(|error| DevClusterError::CreateDir { path: dir, error })?;
     }
     Ok(())
 }
@@ -116,14 +115,14 @@ fn clients(region: &str, members: &[Member]) -> Vec<String> {
 }
 
 /// Links each region to the others, and waits until every link is up.
-async fn link(regions: &[String], members: &[Member]) -> Result<(), String> {
+async fn link(regions: &[String], members: &[Member]) -> Result<(), NotReady> {
     let started = Instant::now();
     for region in regions {
         let Some(address) = clients(region, members).into_iter().next() else {
-            return Err(format!("no node of {region} has reported its address"));
+            return Err(NotReady::NoAddressInRegion(region.clone()));
         };
         let connected = GatewayServiceClient::connect(format!("http://{address}")).await;
-        let mut client = connected.map_err(|e| format!("{address}: {e}"))?;
+        let mut client = connected.map_err(|error| NotReady::ConnectTo { address, error })?;
         for other in regions.iter().filter(|other| *other != region) {
             let gateways = nodes(other, members).filter_map(|member| member.ports.as_ref()?.gateway);
             let remote = v1::Remote {
@@ -142,10 +141,7 @@ async fn link(regions: &[String], members: &[Member]) -> Result<(), String> {
                 remote: Some(remote),
                 ..v1::SetRemoteRequest::default()
             };
-            client
-                .set_remote(request)
-                .await
-                .map_err(|status| status.message().to_owned())?;
+            client.set_remote(request).await?;
         }
     }
     for region in regions {
@@ -162,18 +158,20 @@ async fn link(regions: &[String], members: &[Member]) -> Result<(), String> {
 }
 
 /// Checks that every link of the cluster is up, as reported by the node at this address.
-async fn is_linked(address: &str) -> Result<(), String> {
+async fn is_linked(address: &str) -> Result<(), NotReady> {
     let connected = GatewayServiceClient::connect(format!("http://{address}")).await;
-    let mut client = connected.map_err(|e| format!("{address}: {e}"))?;
+    let mut client = connected.map_err(|error| NotReady::ConnectTo {
+        address: address.to_owned(),
+        error,
+    })?;
     let remotes = client.list_remotes(v1::ListRemotesRequest {}).await;
-    let remotes = remotes
-        .map_err(|status| status.message().to_owned())?
-        .into_inner()
-        .remotes;
+    let remotes = remotes?.into_inner().remotes;
     let links = remotes.iter().flat_map(|remote| &remote.links);
     match links.clone().find(|link| link.state() != v1::LinkState::Up) {
-        Some(link) => Err(link.reason.clone()),
-        None if links.count() == 0 => Err("no node has reported its links yet".into()),
+        Some(link) => Err(NotReady::LinkDown {
+            reason: link.reason.clone(),
+        }),
+        None if links.count() == 0 => Err(NotReady::NoLinks),
         None => Ok(()),
     }
 }

@@ -73,7 +73,7 @@ pub(super) async fn stop(revived: &[RestartedNode]) {
 
 /// Kills the nodes that are still running.
 pub(super) fn kill(revived: &[RestartedNode]) {
-    for node in revived.iter().filter(|node| node.runs()) {
+    for node in revived.iter().filter(|node| node.is_running()) {
         print_error(format_args!(
             "{} (process {}) did not stop; killing it",
             node.name, node.pid

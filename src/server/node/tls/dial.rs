@@ -67,18 +67,19 @@ pub async fn dial_cluster(certificates: &Certificates, address: &str, uri: &str)
     let shown = shown.and_then(|chain| principal(chain.first()?));
     let names = match shown {
         Some(Principal::Certificate { names, .. }) => names,
-        Some(Principal::Anonymous) | None => Vec::new(),
+        Some(Principal::Anonymous | Principal::Cluster { .. }) | None => Vec::new(),
     };
-    match names.iter().any(|name| name == uri) {
-        true => Ok(Box::new(stream)),
+    if names.iter().any(|name| name == uri) {
+        Ok(Box::new(stream))
+    } else {
         // Use the same error kind as a failed handshake.
-        false => Err(io::Error::new(
+        Err(io::Error::new(
             io::ErrorKind::InvalidData,
             format!(
                 "the remote certificate is for {}, and does not contain the URI {uri}",
                 names.join(", ")
             ),
-        )),
+        ))
     }
 }
 

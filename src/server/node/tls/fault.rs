@@ -9,16 +9,17 @@ use rustls::{AlertDescription as Alert, CertificateError, Error};
 /// Explains a failed handshake. `trust` is the name of the setting that holds the CAs for the remote side.
 pub fn explain(error: &io::Error, trust: &str) -> String {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
-        return match error.kind() == io::ErrorKind::UnexpectedEof {
-            true => "the remote side closed the connection during the TLS handshake".to_owned(),
-            false => error.to_string(),
+        return if error.kind() == io::ErrorKind::UnexpectedEof {
+            "the remote side closed the connection during the TLS handshake".to_owned()
+        } else {
+            error.to_string()
         };
     };
     if let Error::InvalidCertificate(CertificateError::UnknownIssuer) = tls {
         return format!("the remote certificate is signed by a CA that is not in {trust}");
     }
     if let Error::InvalidCertificate(_) = tls {
-        return format!("the remote certificate {}", of_certificate(tls));
+        return format!("the remote certificate {}", describe_certificate_error(tls));
     }
     if let Error::AlertReceived(alert) = tls {
         return explain_alert(*alert);
@@ -47,16 +48,15 @@ pub fn describe_certificate_error(error: &Error) -> String {
         );
     }
     if let CertificateError::NotValidForNameContext { expected, presented } = fault {
-        let names = match presented.is_empty() {
-            true => "it has no subjectAltName".to_owned(),
-            false => {
-                // The names have the form `DnsName("n1")`.
-                let names: Vec<_> = presented
-                    .iter()
-                    .map(|name| name.split('"').nth(1).unwrap_or(name))
-                    .collect();
-                format!("it is valid only for {}", names.join(", "))
-            }
+        let names = if presented.is_empty() {
+            "it has no subjectAltName".to_owned()
+        } else {
+            // The names have the form `DnsName("n1")`.
+            let names: Vec<_> = presented
+                .iter()
+                .map(|name| name.split('"').nth(1).unwrap_or(name))
+                .collect();
+            format!("it is valid only for {}", names.join(", "))
         };
         return format!("is not valid for {}: {names}", expected.to_str());
     }

@@ -12,6 +12,7 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 
 use super::super::config::{ClientAuth, TlsSection};
+use super::error::{FileError, TlsError};
 use super::fault;
 
 const ALPN_H2: &[u8] = b"h2";
@@ -27,12 +28,12 @@ pub struct Files {
 
 impl Files {
     /// Reads the files with blocking I/O.
-    pub fn read(section: &TlsSection) -> Result<Self, String> {
-        let needed = |key: &str, path: &Option<PathBuf>| match path {
+    pub fn read(section: &TlsSection) -> Result<Self, FileError> {
+        let needed = |key: &'static str, path: &Option<PathBuf>| match path {
             Some(path) => pem(key, path),
-            None => Err(format!("{key} is not set")),
+            None => Err(FileError::NotSet { key }),
         };
-        let given = |key: &str, path: &Option<PathBuf>| path.as_ref().map(|path| pem(key, path)).transpose();
+        let given = |key: &'static str, path: &Option<PathBuf>| path.as_ref().map(|path| pem(key, path)).transpose();
         Ok(Self {
             cert: needed("tls.cert", &section.cert)?,
             key: needed("tls.key", &section.key)?,
@@ -42,29 +43,37 @@ impl Files {
     }
 }
 
-fn pem(key: &str, path: &Path) -> Result<Vec<u8>, String> {
-    let pem = std::fs::read(path).map_err(|error| format!("{key}: cannot read {}: {error}", path.display()))?;
+fn pem(key: &'static str, path: &Path) -> Result<Vec<u8>, FileError> {
+    let pem = std::fs::read(path).map_err(|error| FileError::Unreadable {
+        key,
+        path: path.to_owned(),
+        cause: error.to_string(),
+    })?;
     if !pem.windows(11).any(|window| window == b"-----BEGIN ") {
-        return Err(format!("{key}: {} is not a PEM file", path.display()));
+        return Err(FileError::NotPem {
+            key,
+            path: path.to_owned(),
+        });
     }
     Ok(pem)
 }
 
-fn certificates(key: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(key: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let all = all.map_err(|error| format!("{key}: {error}"))?;
-    match all.is_empty() {
-        true => Err(format!("{key}: the file contains no certificate")),
-        false => Ok(all),
+    let all = all.map_err(|error| TlsError::Pem { key, error })?;
+    if all.is_empty() {
+        Err(TlsError::NoCertificate { key })
+    } else {
+        Ok(all)
     }
 }
 
 /// Trusts every CA in the file, so that the old and new CA can overlap during a rotation.
-fn authorities(key: &str, pem: &[u8]) -> Result<Arc<RootCertStore>, String> {
+fn authorities(key: &'static str, pem: &[u8]) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     let (taken, _) = roots.add_parsable_certificates(certificates(key, pem)?);
     match taken {
-        0 => Err(format!("{key}: the file contains no usable CA certificate")),
+        0 => Err(TlsError::NoCa { key }),
         _ => Ok(Arc::new(roots)),
     }
 }
@@ -94,28 +103,29 @@ pub struct Loaded {
 }
 
 impl Loaded {
-    pub fn new(section: &TlsSection, files: Files) -> Result<Self, String> {
+    pub fn new(section: &TlsSection, files: Files) -> Result<Self, TlsError> {
         let chain = certificates("tls.cert", &files.cert)?;
-        let key = PrivateKeyDer::from_pem_slice(&files.key).map_err(|error| format!("tls.key: {error}"))?;
+        let key = PrivateKeyDer::from_pem_slice(&files.key).map_err(|error| TlsError::Pem { key: "tls.key", error })?;
         let own = OwnCertificate::new(&chain)?;
-        let unusable = |error: rustls::Error| format!("tls.cert and tls.key cannot be used: {error}");
-        let server = |roots: Option<Arc<RootCertStore>>, optional: bool| -> Result<Arc<ServerConfig>, String> {
+
+        let server = |roots: Option<Arc<RootCertStore>>, optional: bool| -> Result<Arc<ServerConfig>, TlsError> {
             let builder = ServerConfig::builder();
             let builder = match roots {
                 None => builder.with_no_client_auth(),
                 Some(roots) => {
                     let verifier = WebPkiClientVerifier::builder(roots);
-                    let verifier = match optional {
-                        true => verifier.allow_unauthenticated(),
-                        false => verifier,
+                    let verifier = if optional {
+                        verifier.allow_unauthenticated()
+                    } else {
+                        verifier
                     };
-                    let verifier = verifier.build().map_err(|error| error.to_string())?;
+                    let verifier = verifier.build().map_err(TlsError::ClientVerifier)?;
                     builder.with_client_cert_verifier(verifier)
                 }
             };
             let mut config = builder
                 .with_single_cert(chain.clone(), key.clone_key())
-                .map_err(unusable)?;
+                .map_err(TlsError::UnusablePair)?;
             config.alpn_protocols.push(ALPN_H2.into());
             Ok(Arc::new(config))
         };
@@ -128,13 +138,13 @@ impl Loaded {
                 let mut calling = ClientConfig::builder()
                     .with_root_certificates(roots.clone())
                     .with_client_auth_cert(chain.clone(), key.clone_key())
-                    .map_err(unusable)?;
+                    .map_err(TlsError::UnusablePair)?;
                 calling.alpn_protocols.push(ALPN_H2.into());
                 let verifier = WebPkiClientVerifier::builder(roots.clone()).build();
                 Some(PeerTls {
                     server: server(Some(roots), false)?,
                     client: Arc::new(calling),
-                    verifier: verifier.map_err(|error| format!("tls.peer_ca: {error}"))?,
+                    verifier: verifier.map_err(TlsError::PeerVerifier)?,
                 })
             }
         };
@@ -158,7 +168,7 @@ impl Loaded {
             Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 Some("tls.cert is signed by a CA that is not in tls.peer_ca, so the other nodes reject it".into())
             }
-            Err(error) => Some(format!("tls.cert {}", fault::of_certificate(&error))),
+            Err(error) => Some(format!("tls.cert {}", fault::describe_certificate_error(&error))),
         }
     }
 
@@ -191,14 +201,13 @@ pub struct OwnCertificate {
 }
 
 impl OwnCertificate {
-    fn new(chain: &[CertificateDer<'static>]) -> Result<Self, String> {
-        let unread = |error: &dyn std::fmt::Display| format!("tls.cert cannot be read: {error}");
-        let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0]).map_err(|error| unread(&error))?;
+    fn new(chain: &[CertificateDer<'static>]) -> Result<Self, TlsError> {
+        let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0]).map_err(TlsError::Malformed)?;
         let time = |at: x509_parser::time::ASN1Time| {
             let seconds = u64::try_from(at.timestamp()).unwrap_or(0);
             SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
         };
-        let usage = parsed.extended_key_usage().map_err(|error| unread(&error))?;
+        let usage = parsed.extended_key_usage().map_err(TlsError::MalformedKeyUsage)?;
         Ok(Self {
             chain: chain.to_vec(),
             is_ed25519: parsed.public_key().algorithm.algorithm == x509_parser::oid_registry::OID_SIG_ED25519,

@@ -2,6 +2,7 @@
 //! not affect open connections.
 
 mod dial;
+mod error;
 mod fault;
 mod files;
 mod principal;
@@ -9,7 +10,6 @@ mod renewal;
 #[cfg(test)]
 mod tests;
 
-use std::io;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -21,6 +21,7 @@ use tokio_rustls::server::TlsStream;
 use super::config::TlsSection;
 use crate::raft::transport::Dial;
 pub use dial::dial_cluster;
+pub use error::{FileError, HandshakeError, TlsError};
 pub use files::AdvertisedAddresses;
 use files::{Files, Loaded};
 pub use principal::principal;
@@ -59,7 +60,7 @@ impl std::fmt::Debug for Certificates {
 
 impl Certificates {
     /// Loads the certificates and key. Returns `None` if TLS is not configured. Errors name the offending file.
-    pub fn load(section: &TlsSection) -> Result<Option<Arc<Self>>, String> {
+    pub fn load(section: &TlsSection) -> Result<Option<Arc<Self>>, TlsError> {
         if section.cert.is_none() || section.key.is_none() {
             return Ok(None);
         }
@@ -79,12 +80,12 @@ impl Certificates {
 
     /// Uses `files` for new connections. Keeps the current certificate if the files are invalid, or if peers or clients
     /// would reject the new certificate but accept the current one.
-    fn reload(&self, files: Files, called: &AdvertisedAddresses) -> Result<(), String> {
+    fn reload(&self, files: Files, called: &AdvertisedAddresses) -> Result<(), TlsError> {
         let loaded = Loaded::new(&self.section, files)?;
-        if let Some(refused) = loaded.refused(called)
-            && self.current().refused(called).is_none()
+        if let Some(refused) = loaded.rejection(called)
+            && self.current().rejection(called).is_none()
         {
-            return Err(refused);
+            return Err(TlsError::WouldBeRejected { reason: refused });
         }
         *self.current.write() = Arc::new(loaded);
         Ok(())
@@ -98,19 +99,19 @@ impl Certificates {
     /// Returns why the node's certificate cannot work for peers that connect to `address` (`HOST:PORT`): a wrong name
     /// or key usage.
     pub fn peer_incompatibility(&self, address: &str) -> Option<String> {
-        self.current().own.unfit_for_peers(address)
+        self.current().own.peer_incompatibility(address)
     }
 
     fn server(&self, callers: Callers) -> Option<Arc<ServerConfig>> {
         let current = self.current();
         match callers {
             Callers::Clients => Some(current.for_clients.clone()),
-            Callers::Peers => current.for_peers.as_ref().map(|peers| peers.called.clone()),
+            Callers::Peers => current.for_peers.as_ref().map(|peers| peers.server.clone()),
         }
     }
 
     fn client(&self) -> Option<Arc<ClientConfig>> {
-        self.current().for_peers.as_ref().map(|peers| peers.calling.clone())
+        self.current().for_peers.as_ref().map(|peers| peers.client.clone())
     }
 
     /// Returns the dialer for peer connections, if they use TLS.
@@ -138,10 +139,13 @@ pub struct Acceptor {
 
 impl Acceptor {
     /// Performs a handshake. An error explains the cause and which side must fix it.
-    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> Result<TlsStream<S>, String> {
+    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> Result<TlsStream<S>, HandshakeError> {
         let config = self.certificates.server(self.callers);
-        let config = config.ok_or("TLS is not configured")?;
+        let config = config.ok_or(HandshakeError::NotConfigured)?;
         let accepted = tokio_rustls::TlsAcceptor::from(config).accept(stream).await;
-        accepted.map_err(|error: io::Error| fault::explain(&error, self.callers.trust()))
+        accepted.map_err(|error| HandshakeError::Tls {
+            error,
+            trust: self.callers.trust(),
+        })
     }
 }

@@ -7,6 +7,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
+use super::error::{FileError, TlsError};
 use super::files::Files;
 use super::{AdvertisedAddresses, Certificates};
 use crate::base::metric_names as names;
@@ -75,14 +76,14 @@ pub async fn watch(
             return;
         };
         let before = certificates.current();
-        renewal.look(&certificates, &watched, seen, requested);
+        renewal.check(&certificates, &watched, seen, requested);
         if !Arc::ptr_eq(&before, &certificates.current()) {
             warn_of_key_type(&certificates, &watched);
             renewed();
         }
         let expired = renewal.expiry(&certificates, &watched);
-        let refused = || certificates.current().refused_by_peers(&watched.called);
-        let trouble = renewal.trouble.clone().or(expired).or_else(refused);
+        let refused = || certificates.current().peer_rejection(&watched.called);
+        let trouble = renewal.error.clone().or(expired).or_else(refused);
         match trouble {
             Some(reason) => alarms.raise_for(AlarmKind::Certificate, watched.subject, (watched.named)(reason)),
             None => alarms.clear_for(AlarmKind::Certificate, watched.subject),
@@ -102,7 +103,7 @@ fn warn_of_key_type(certificates: &Certificates, watched: &Watched) {
 #[derive(Default)]
 struct Renewal {
     /// The contents of the files at the previous check, if they differ from the loaded ones.
-    before: Option<Result<Files, String>>,
+    before: Option<Result<Files, FileError>>,
     /// Whether loading those contents has already been attempted.
     tried: bool,
     /// The reason why the files could not be loaded.
@@ -111,7 +112,13 @@ struct Renewal {
 }
 
 impl Renewal {
-    fn check(&mut self, certificates: &Certificates, watched: &Watched, seen: Result<Files, String>, requested: bool) {
+    fn check(
+        &mut self,
+        certificates: &Certificates,
+        watched: &Watched,
+        seen: Result<Files, FileError>,
+        requested: bool,
+    ) {
         if seen.as_ref().is_ok_and(|files| *files == certificates.current().files) {
             if requested {
                 tracing::info!("received SIGHUP: the certificates are unchanged");
@@ -126,7 +133,10 @@ impl Renewal {
             return;
         }
         self.tried = true;
-        match seen.and_then(|files| certificates.reload(files, &watched.called)) {
+        match seen
+            .map_err(TlsError::from)
+            .and_then(|files| certificates.reload(files, &watched.called))
+        {
             Ok(()) => {
                 let (_, until) = certificates.validity();
                 let until = humantime::format_rfc3339_seconds(until);

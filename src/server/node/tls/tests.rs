@@ -66,7 +66,10 @@ async fn call(calling: &Arc<Certificates>, called: &Arc<Certificates>) -> (Resul
     let address = format!("localhost:{}", listener.local_addr().unwrap().port());
     let acceptor = called.acceptor(Callers::Peers).unwrap();
     let answer = async {
-        let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await?;
+        let mut stream = acceptor
+            .accept(listener.accept().await.unwrap().0)
+            .await
+            .map_err(|e| e.to_string())?;
         stream.write_all(b"settings").await.unwrap();
         stream.flush().await.unwrap();
         // The other side's alert may arrive after the handshake.
@@ -209,7 +212,7 @@ fn certificate_unusable_for_peers_is_detected() {
         (for_clients, "localhost:7412", Some("is missing serverAuth")),
     ] {
         let (_dir, node) = node(&ours, &[&ours], change);
-        let found = node.unfit_for_peers(address);
+        let found = node.peer_incompatibility(address);
         match unfit {
             None => assert_eq!(found, None),
             Some(text) => assert!(found.as_ref().is_some_and(|found| found.contains(text)), "{found:?}"),
@@ -231,8 +234,8 @@ fn reload_keeps_certificate_if_peers_would_reject_it() {
     let (dir, node) = node(&ours, &[&ours], fine);
     let renew = |signer: &Authority, change: fn(&mut CertificateParams)| {
         signer.sign(dir.path(), change);
-        let renewed = node.renew(Files::read(&section(dir.path())).unwrap(), &called());
-        assert_eq!(node.current().refused(&called()), None);
+        let renewed = node.reload(Files::read(&section(dir.path())).unwrap(), &called());
+        assert_eq!(node.current().rejection(&called()), None);
         renewed
     };
     for (signer, change, reason) in [
@@ -241,10 +244,10 @@ fn reload_keeps_certificate_if_peers_would_reject_it() {
         (&ours, wrong_name, "is not valid for localhost"),
         (&ours, for_servers, "is missing clientAuth"),
     ] {
-        let refused = renew(signer, change).unwrap_err();
+        let refused = renew(signer, change).unwrap_err().to_string();
         assert!(refused.contains(reason), "{refused}");
     }
-    assert_eq!(renew(&ours, fine), Ok(()));
+    renew(&ours, fine).unwrap();
 }
 
 /// Follows the CA rotation in `docs/operate/security.md`. The nodes must be able to connect after every step.
@@ -259,7 +262,7 @@ async fn ca_can_be_rotated_without_downtime() {
         for (dir, certificates) in &nodes {
             step(dir.path());
             let files = Files::read(&section(dir.path())).unwrap();
-            certificates.renew(files, &called()).unwrap();
+            certificates.reload(files, &called()).unwrap();
             for (one, two) in [(0, 1), (1, 0)] {
                 assert_eq!(call(&nodes[one].1, &nodes[two].1).await, (Ok(()), Ok(())));
             }
@@ -278,7 +281,7 @@ async fn ca_can_be_rotated_without_downtime() {
     assert!(
         nodes[0]
             .1
-            .renew(Files::read(&section(dir)).unwrap(), &called())
+            .reload(Files::read(&section(dir)).unwrap(), &called())
             .is_err()
     );
     assert_eq!(call(&nodes[0].1, &nodes[1].1).await, (Ok(()), Ok(())));
