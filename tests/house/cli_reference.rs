@@ -21,7 +21,7 @@ fn cli_reference_is_up_to_date() {
     let written = std::fs::read_to_string(page).unwrap_or_default();
     for (at, (written, generated)) in (1..).zip(written.lines().zip(reference().lines())) {
         assert_eq!(
-            written, said,
+            written, generated,
             "line {at} differs; regenerate the page with `UPDATE_DOCS=1 cargo test --workspace --test house \
              cli_reference`"
         );
@@ -106,11 +106,11 @@ fn unreachable_server_exits_with_4_and_a_hint() {
             .output()
             .unwrap();
         let stderr = String::from_utf8_lossy(&out.stderr);
-        assert_eq!(out.status.code(), Some(4), "{line}: {said}");
+        assert_eq!(out.status.code(), Some(4), "{line}: {stderr}");
         assert!(
-            said.contains(&address) && said.contains("mainstem dev"),
-            "{line}: {said}"
+            stderr.contains(&address) && stderr.contains("mainstem dev"),
+            "{line}: {stderr}"
         );
-        assert!(said.contains("nothing was changed"), "{line}: {said}");
+        assert!(stderr.contains("nothing was changed"), "{line}: {stderr}");
     }
 }

@@ -2,6 +2,7 @@
 
 use mainstem::base::RetryClass;
 use mainstem::base::reason;
+use mainstem::frontend::grpc::grpc_code;
 use mainstem::wire::code_name;
 
 use super::docs_sync::{in_sync, root, sources};
@@ -19,7 +20,7 @@ fn error_reference_is_up_to_date() {
             Some(_) => "see `retry`",
             None => reason.retry.as_str(),
         };
-        let (word, code, meaning) = (reason.word, code_name(reason.code), reason.meaning);
+        let (word, code, meaning) = (reason.word, code_name(grpc_code(reason.code)), reason.meaning);
         expected += &format!("| `{word}` | {code} | {retry} | {meaning} |\n");
     }
     in_sync(PAGE, &expected);

@@ -73,7 +73,7 @@ fn field_signature(message: &DescriptorProto, field: &FieldDescriptorProto) -> S
         Some(_) | None => String::new(),
     };
     format!(
-        "{often} {:?} {} {}{within}",
+        "{cardinality} {:?} {} {}{within}",
         field.r#type(),
         field.type_name(),
         field.name()
@@ -98,7 +98,10 @@ fn breaking_fields(name: &str, old: &DescriptorProto, new: &DescriptorProto, wro
         match new.field.iter().find(|f| f.number() == number) {
             None => wrong.push(format!("{name}: field {number} ({before}) is gone")),
             Some(now) if field_signature(new, now) != before => {
-                wrong.push(format!("{name}: field {number} was {before}, is {}", nature(new, now)));
+                wrong.push(format!(
+                    "{name}: field {number} was {before}, is {}",
+                    field_signature(new, now)
+                ));
             }
             Some(_) => {}
         }
@@ -156,7 +159,11 @@ fn breaking_changes(old: &FileDescriptorSet, new: &FileDescriptorSet) -> Vec<Str
             match now.method.iter().find(|m| m.name() == method.name()) {
                 None => wrong.push(format!("{name}: rpc {} is gone", method.name())),
                 Some(m) if method_signature(m) != before => {
-                    wrong.push(format!("{name}: rpc {} was {before}, is {}", method.name(), form(m)));
+                    wrong.push(format!(
+                        "{name}: rpc {} was {before}, is {}",
+                        method.name(),
+                        method_signature(m)
+                    ));
                 }
                 Some(_) => {}
             }
@@ -307,8 +314,8 @@ fn every_kind_of_breaking_change_is_detected() {
     }
     let mut reserved = golden.clone();
     message(&mut reserved, "Message").reserved_name.push("old".into());
-    assert_eq!(breaking(&golden, &reserved), Vec::<String>::new());
-    assert_eq!(breaking(&reserved, &golden).len(), 1);
+    assert_eq!(breaking_changes(&golden, &reserved), Vec::<String>::new());
+    assert_eq!(breaking_changes(&reserved, &golden).len(), 1);
 }
 
 #[test]
@@ -333,6 +340,6 @@ fn additions_pass() {
         e.value.push(value);
     }
     assert_ne!(grown, golden);
-    assert_eq!(breaking(&golden, &grown), Vec::<String>::new());
-    assert!(!breaking(&grown, &golden).is_empty());
+    assert_eq!(breaking_changes(&golden, &grown), Vec::<String>::new());
+    assert!(!breaking_changes(&grown, &golden).is_empty());
 }

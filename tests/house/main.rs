@@ -5,5 +5,6 @@ mod cli_reference;
 mod docs_sync;
 mod errors_documented;
 mod golden_api;
+mod paths;
 mod released;
 mod tidy;
