@@ -407,7 +407,7 @@ impl Client {
         };
         // Set while an earlier attempt was cancelled or ended with an unknown outcome.
         let may_be_stored = AtomicBool::new(false);
-        let answer = self
+        let response = self
             .connection
             .call_for_stream(Some(stream), repeat, async |c| {
                 if let Some(what) = newer {
@@ -422,21 +422,21 @@ impl Client {
                     },
                     ..request.clone()
                 };
-                let answer = PublishServiceClient::new(c)
+                let response = PublishServiceClient::new(c)
                     .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX)
                     .publish(self.request(request))
                     .await;
-                let error = answer.as_ref().err().cloned().map(ClientError::from);
+                let error = response.as_ref().err().cloned().map(ClientError::from);
                 if error.is_some_and(|error| error.retry != RetryClass::MayHaveHappened) {
                     may_be_stored.store(before, Ordering::Relaxed);
                 }
-                answer
+                response
             })
             .await?;
-        if let Some(leader) = &answer.leader {
+        if let Some(leader) = &response.leader {
             self.connection.follow(stream, leader);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Returns one page of messages. To continue, start at the cursor of the previous page.

@@ -85,7 +85,7 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
         F: Fn(Vec<Q>) -> S + Send + 'static,
         S: Future<Output = Vec<Result<A, ClientError>>> + Send,
     {
-        let (answer, mut answered) = oneshot::channel();
+        let (reply, mut receiver) = oneshot::channel();
         let since = Instant::now();
         let may_send = {
             let mut calls = self.calls.lock();
@@ -94,19 +94,19 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
                 call,
                 bytes,
                 since,
-                reply: answer,
+                reply,
             });
             calls.try_reserve_slot(|calls| calls.in_flight == 0)
         };
         let lost = |_| ClientError::bad_response("the request returned no result for this call");
         if !may_send {
-            if let Ok(answer) = tokio::time::timeout(QUEUE_DELAY_LIMIT, &mut answered).await {
-                return answer.map_err(lost)?;
+            if let Ok(reply) = tokio::time::timeout(QUEUE_DELAY_LIMIT, &mut receiver).await {
+                return reply.map_err(lost)?;
             }
             let has_waited = |first: &QueuedCall<Q, A>| first.since <= since;
             let is_late = |calls: &Calls<Q, A>| calls.waiting.front().is_some_and(has_waited);
             if !self.calls.lock().try_reserve_slot(is_late) {
-                return answered.await.map_err(lost)?;
+                return receiver.await.map_err(lost)?;
             }
         }
         let (calls, limits) = (self.calls.clone(), self.limits);
@@ -120,17 +120,17 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
                         break;
                     }
                 }
-                let Some((questions, answers)) = next_batch(&calls, limits) else {
+                let Some((batch, replies)) = next_batch(&calls, limits) else {
                     return;
                 };
-                let results = Box::pin(send(questions)).await;
-                expected = calls.lock().waiting.len() + answers.len();
-                for (answer, result) in answers.into_iter().zip(results) {
-                    let _ = answer.send(result);
+                let results = Box::pin(send(batch)).await;
+                expected = calls.lock().waiting.len() + replies.len();
+                for (reply, result) in replies.into_iter().zip(results) {
+                    let _ = reply.send(result);
                 }
             }
         });
-        answered.await.map_err(lost)?
+        receiver.await.map_err(lost)?
     }
 }
 
@@ -172,11 +172,11 @@ mod tests {
 
     #[tokio::test]
     async fn cancelled_call_is_not_sent() {
-        let gather = Coalescer::new(4, 100);
+        let coalescer = Coalescer::new(4, 100);
         let (sent, release) = (Arc::new(Mutex::new(Vec::new())), Arc::new(tokio::sync::Notify::new()));
         let call = |number: usize| {
             let (sent, release) = (sent.clone(), release.clone());
-            gather.call(number, 1, move |numbers: Vec<usize>| {
+            coalescer.call(number, 1, move |numbers: Vec<usize>| {
                 sent.lock().extend(numbers.clone());
                 let release = release.clone();
                 async move {
@@ -194,7 +194,7 @@ mod tests {
             for number in 0..1_000 {
                 assert!(call(number).now_or_never().is_none());
             }
-            assert_eq!(gather.calls.lock().waiting.len(), 1);
+            assert_eq!(coalescer.calls.lock().waiting.len(), 1);
             release.notify_one();
             call(7).await
         };
@@ -205,7 +205,7 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_calls_share_requests() {
-        let gather = Coalescer::new(4, 100);
+        let coalescer = Coalescer::new(4, 100);
         let sent = Arc::new(Mutex::new(Vec::new()));
         let call = async |number: usize, bytes: usize| {
             let sent = sent.clone();
@@ -217,11 +217,11 @@ mod tests {
                     numbers.into_iter().map(|number| Ok(number * 2)).collect()
                 }
             };
-            gather.call(number, bytes, send).await.expect("the call succeeds")
+            coalescer.call(number, bytes, send).await.expect("the call succeeds")
         };
         assert_eq!(call(1, 1).await, 2);
-        let answers = join_all((0..12).map(|number| call(number, if number == 11 { 200 } else { 1 }))).await;
-        assert_eq!(answers, (0..12).map(|number| number * 2).collect::<Vec<_>>());
+        let replies = join_all((0..12).map(|number| call(number, if number == 11 { 200 } else { 1 }))).await;
+        assert_eq!(replies, (0..12).map(|number| number * 2).collect::<Vec<_>>());
         let sent = std::mem::take(&mut *sent.lock());
         assert_eq!(sent.iter().sum::<usize>(), 13);
         assert!(sent.len() < 10 && sent.iter().all(|calls| *calls <= 4), "{sent:?}");
@@ -241,7 +241,7 @@ mod tests {
         tokio::select! {
             _ = slow(0) => panic!("the fast call waited for a slow request"),
             _ = slow(20) => panic!("the fast call waited for a slow request"),
-            answer = late => assert_eq!(answer, 4),
+            reply = late => assert_eq!(reply, 4),
         }
     }
 }

@@ -276,7 +276,7 @@ impl Connection {
             client.get_server_info(v1::GetServerInfoRequest {}).await.ok()
         };
         match tokio::time::timeout(PROBE_TIMEOUT, request).await {
-            Ok(Some(answer)) if self.verify_cluster(index, answer.get_ref()) => Some(index),
+            Ok(Some(response)) if self.verify_cluster(index, response.get_ref()) => Some(index),
             Ok(Some(_) | None) | Err(_) => {
                 *self.address(index).failed.lock() = Some(Instant::now());
                 None
@@ -306,8 +306,8 @@ impl Connection {
         let mut client = ServerServiceClient::new(channel);
         let request = client.get_server_info(v1::GetServerInfoRequest {});
         // On failure, keep using the known nodes.
-        if let Ok(Ok(answer)) = tokio::time::timeout(PROBE_TIMEOUT, request).await {
-            let info = answer.into_inner();
+        if let Ok(Ok(response)) = tokio::time::timeout(PROBE_TIMEOUT, request).await {
+            let info = response.into_inner();
             if self.verify_cluster(index, &info) {
                 self.set_nodes(&info.nodes);
             }
@@ -369,16 +369,16 @@ impl Connection {
                 Ok(()) => {
                     let call = f(channel.clone());
                     // Give the last address the full call timeout, because every server may be slow.
-                    let answer = if repeat.is_safe() && failed_here + 1 < self.address_count() {
+                    let response = if repeat.is_safe() && failed_here + 1 < self.address_count() {
                         with_liveness_check(channel.clone(), call).await
                     } else {
                         call.await
                     };
-                    match answer {
-                        Ok(answer) => {
+                    match response {
+                        Ok(response) => {
                             self.mark_reachable(index);
                             self.discover_nodes(index, channel).await;
-                            return Ok(answer.into_inner());
+                            return Ok(response.into_inner());
                         }
                         Err(status) => ClientError::from(status),
                     }
@@ -450,14 +450,14 @@ mod tests {
     /// A publish whose first response was lost may have been stored, even if every later attempt is rejected.
     #[tokio::test]
     async fn unknown_publish_outcome_survives_later_rejections() {
-        let refused = |reason: &str, retry: &str, code| {
+        let rejected = |reason: &str, retry: &str, code| {
             let details = std::collections::HashMap::from([("retry".to_owned(), retry.to_owned())]);
             let details = ErrorDetails::with_error_info(reason, "mainstem.dev", details);
             Status::with_error_details(code, "x", details)
         };
-        let unknown = || refused("OUTCOME_UNKNOWN", "may_have_happened", Code::Unknown);
-        let no_quorum = || refused("NO_QUORUM", "did_not_happen", Code::Unavailable);
-        let removed = || refused("STREAM_REMOVED", "cannot_work", Code::NotFound);
+        let unknown = || rejected("OUTCOME_UNKNOWN", "may_have_happened", Code::Unknown);
+        let no_quorum = || rejected("NO_QUORUM", "did_not_happen", Code::Unavailable);
+        let removed = || rejected("STREAM_REMOVED", "cannot_work", Code::NotFound);
         for (repeat, first, then, retry) in [
             (Idempotency::ById, unknown(), no_quorum(), RetryClass::MayHaveHappened),
             (Idempotency::ById, unknown(), removed(), RetryClass::MayHaveHappened),
@@ -470,11 +470,11 @@ mod tests {
             config.learn_nodes = false;
             let c = Connection::new(config).expect("good addresses");
             let mut first = Some(first);
-            let answer = c.call(repeat, |_| {
+            let response = c.call(repeat, |_| {
                 let status = first.take().unwrap_or_else(|| then.clone());
                 std::future::ready(Err::<Response<()>, _>(status))
             });
-            let error = answer.await.expect_err("every attempt fails");
+            let error = response.await.expect_err("every attempt fails");
             assert_eq!(error.retry, retry, "{repeat:?} {error}");
         }
     }
@@ -552,7 +552,7 @@ mod tests {
         let c = connection(&[&paused.0, "127.0.0.1:1"]);
         let attempts = AtomicUsize::new(0);
         let attempts = &attempts;
-        let begun = Instant::now();
+        let started = Instant::now();
         let call = c.call(Idempotency::Safe, |_| async move {
             match attempts.fetch_add(1, Ordering::Relaxed) {
                 0 => std::future::pending().await,
@@ -560,7 +560,7 @@ mod tests {
             }
         });
         call.await.expect("the second server responds");
-        let took = begun.elapsed();
+        let took = started.elapsed();
         assert!(
             took >= 2 * super::liveness::CALL_PROBE_DELAY && took < Duration::from_secs(5),
             "{took:?}"

@@ -239,9 +239,9 @@ mod tests {
     /// Other clients measure the lease from the write, so one of them may hold the lock when the response arrives.
     #[tokio::test]
     async fn slow_acquisition_is_renewed_before_returning() {
-        let peer = MockServer::start(1).await;
-        peer.state.lock().key.response_delay = Duration::from_millis(800);
-        let bucket = peer.client().bucket("b");
+        let server = MockServer::start(1).await;
+        server.state.lock().key.response_delay = Duration::from_millis(800);
+        let bucket = server.client().bucket("b");
         let lock = bucket.lock("l", Duration::from_secs(1)).await.expect("it is free");
         assert_eq!(lock.token(), 2, "it was stored twice");
         assert!(lock.is_held());
@@ -250,15 +250,15 @@ mod tests {
     /// A waiting client measures the lease from the last stored renewal.
     #[tokio::test]
     async fn lease_runs_from_renewal_whose_response_was_lost() {
-        let peer = MockServer::start(1).await;
-        let lock = peer.client().bucket("b").lock("l", Duration::from_secs(3)).await;
-        let (lock, begun) = (lock.expect("it is free"), Instant::now());
+        let server = MockServer::start(1).await;
+        let lock = server.client().bucket("b").lock("l", Duration::from_secs(3)).await;
+        let (lock, started) = (lock.expect("it is free"), Instant::now());
         // The first renewal is stored after 0.6 s.
-        peer.state.lock().key.fault = KeyFault::LoseResponses;
-        sleep_until(begun + Duration::from_millis(1_750)).await;
+        server.state.lock().key.fault = KeyFault::LoseResponses;
+        sleep_until(started + Duration::from_millis(1_750)).await;
         // The client discovers this after 1.9 s. No later renewal is stored.
-        peer.state.lock().key.fault = KeyFault::DropWrites;
-        let lost = timeout_at(begun + Duration::from_millis(3_300), lock.lost()).await;
+        server.state.lock().key.fault = KeyFault::DropWrites;
+        let lost = timeout_at(started + Duration::from_millis(3_300), lock.lost()).await;
         assert!(lost.is_ok(), "another client may have the lock from 3.6 s on");
     }
 }

@@ -237,10 +237,10 @@ impl State {
             | Fault::StoreWithUnknownOutcome => {}
         }
         if sequence <= known.last {
-            let (bytes, answer) = known.responses.get(&sequence).expect("responses are cached");
+            let (bytes, response) = known.responses.get(&sequence).expect("responses are cached");
             let code = Code::FailedPrecondition;
             return Reaction::Respond(if *bytes == batch.batch {
-                answer.clone()
+                response.clone()
             } else {
                 error("PRODUCER_SEQUENCE_REUSED", code, v1::RetryClass::CannotWork)
             });
@@ -258,11 +258,11 @@ impl State {
         let records: Vec<u32> = records.filter(|r| is_unfit(r.subject)).map(|r| r.position).collect();
         if batch.divisible && !records.is_empty() {
             let reason = "SUBJECT_NOT_IN_STREAM";
-            let mut answer = error(reason, Code::InvalidArgument, v1::RetryClass::DidNotHappen);
-            if let pub_out::Frame::Error(error) = &mut answer {
+            let mut response = error(reason, Code::InvalidArgument, v1::RetryClass::DidNotHappen);
+            if let pub_out::Frame::Error(error) = &mut response {
                 error.records = records;
             }
-            return Reaction::Respond(answer);
+            return Reaction::Respond(response);
         }
         if self.capacity.is_some_and(|room| room < view.len()) {
             let code = Code::ResourceExhausted;
@@ -277,9 +277,11 @@ impl State {
         };
         known.last = sequence;
         if let Fault::Reject { reason } = fault {
-            let answer = error(reason, Code::FailedPrecondition, v1::RetryClass::CannotWork);
-            known.responses.insert(sequence, (batch.batch.clone(), answer.clone()));
-            return Reaction::Respond(answer);
+            let response = error(reason, Code::FailedPrecondition, v1::RetryClass::CannotWork);
+            known
+                .responses
+                .insert(sequence, (batch.batch.clone(), response.clone()));
+            return Reaction::Respond(response);
         }
         if self.discard_batches {
             let ack = v1::BatchAck {
@@ -335,7 +337,7 @@ impl State {
 #[tonic::async_trait]
 impl PublishService for Service {
     async fn publish(&self, request: Request<v1::PublishRequest>) -> Result<Response<v1::PublishResponse>, Status> {
-        let (answer, late) = {
+        let (response, late) = {
             let key = &mut self.state.lock().key;
             (
                 key.publish(request.into_inner()),
@@ -343,7 +345,7 @@ impl PublishService for Service {
             )
         };
         tokio::time::sleep(late).await;
-        answer.map(Response::new)
+        response.map(Response::new)
     }
 
     type PublishSessionStream = Frames<v1::PublishSessionResponse>;
@@ -405,9 +407,9 @@ impl PublishService for Service {
             (opened, producer)
         };
         let (sender, receiver) = mpsc::channel(64);
-        let answer = |frame| Ok(v1::PublishSessionResponse { frame: Some(frame) });
+        let response = |frame| Ok(v1::PublishSessionResponse { frame: Some(frame) });
         sender
-            .try_send(answer(pub_out::Frame::Opened(opened)))
+            .try_send(response(pub_out::Frame::Opened(opened)))
             .expect("the channel is empty");
         let state = Arc::clone(&self.state);
         tokio::spawn(async move {
@@ -417,17 +419,17 @@ impl PublishService for Service {
             {
                 let turn = state.lock().handle_batch(producer, batch);
                 let sent = match turn {
-                    Reaction::Respond(frame) => sender.send(answer(frame)).await,
+                    Reaction::Respond(frame) => sender.send(response(frame)).await,
                     Reaction::GoAwayThenRespond(frame) => {
                         let away = v1::PublishGoAway {
                             reason: "drain".to_owned(),
                             addresses: vec![],
                         };
-                        let _ = sender.send(answer(pub_out::Frame::GoAway(away))).await;
-                        sender.send(answer(frame)).await
+                        let _ = sender.send(response(pub_out::Frame::GoAway(away))).await;
+                        sender.send(response(frame)).await
                     }
                     Reaction::RespondThenBreak(frame) => {
-                        let _ = sender.send(answer(frame)).await;
+                        let _ = sender.send(response(frame)).await;
                         let _ = sender.send(Err(Status::unavailable("broken on request"))).await;
                         return;
                     }

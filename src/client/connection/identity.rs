@@ -101,7 +101,7 @@ impl Connection {
         let mut client = ServerServiceClient::new(channel.clone());
         let request = client.get_server_info(v1::GetServerInfoRequest {});
         match tokio::time::timeout(PROBE_TIMEOUT, request).await {
-            Ok(Ok(answer)) => !self.verify_cluster(index, answer.get_ref()),
+            Ok(Ok(response)) => !self.verify_cluster(index, response.get_ref()),
             // An unrelated service may not implement this method at all.
             Ok(Err(status)) => {
                 let error = ClientError::from(status);

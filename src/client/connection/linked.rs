@@ -57,12 +57,12 @@ impl Connection {
             match other.call_with_retries(stream, repeat, &mut f).await {
                 // The stream may have moved again.
                 Err(error) if error.retry != RetryClass::MayHaveHappened => drop(self.forget_remote_stream(stream)),
-                answer => return answer,
+                response => return response,
             }
         }
         let error = match self.call_with_retries(stream, repeat, &mut f).await {
             Err(error) if error.cluster().is_some() => error,
-            answer => return answer,
+            response => return response,
         };
         let Some(other) = self.redirect_target(&error) else {
             return Err(error);
@@ -70,13 +70,13 @@ impl Connection {
         // A local attempt may have been stored before the region failover.
         let may_have = error.retry == RetryClass::MayHaveHappened;
         let after_all = |error| repeat.final_error(error, may_have);
-        let answer = other.call_with_retries(stream, repeat, &mut f).await;
+        let response = other.call_with_retries(stream, repeat, &mut f).await;
         let has_moved = |error: &ClientError| error.cluster().is_some() && error.retry != RetryClass::MayHaveHappened;
-        if answer.as_ref().is_err_and(has_moved) {
+        if response.as_ref().is_err_and(has_moved) {
             // Another failover has happened in the meantime, most likely back to this cluster.
             return self.call_with_retries(stream, repeat, &mut f).await.map_err(after_all);
         }
-        if answer.is_ok()
+        if response.is_ok()
             && let Some(stream) = stream
         {
             let mut elsewhere = self.remote_streams.lock();
@@ -85,7 +85,7 @@ impl Connection {
             }
             elsewhere.insert(stream.to_owned(), other);
         }
-        answer.map_err(after_all)
+        response.map_err(after_all)
     }
 
     fn forget_remote_stream(&self, stream: Option<&str>) -> Option<Arc<Connection>> {

@@ -54,13 +54,13 @@ pub(super) async fn with_liveness_check<T>(
     tokio::pin!(call);
     let (mut timeout, mut time) = (CALL_PROBE_DELAY, CALL_PROBE_DELAY);
     loop {
-        if let Ok(answer) = tokio::time::timeout(timeout, &mut call).await {
-            return answer;
+        if let Ok(response) = tokio::time::timeout(timeout, &mut call).await {
+            return response;
         }
         tokio::select! {
             biased;
-            answer = &mut call => return answer,
-            is_there = is_responsive(channel.clone(), time) => if !is_there {
+            response = &mut call => return response,
+            responded = is_responsive(channel.clone(), time) => if !responded {
                 return Err(unresponsive(timeout + time));
             }
         }
@@ -111,7 +111,7 @@ impl<T: Send + 'static> Inbox<T> {
             let is_probing = probe.is_some();
             let probe_result = async {
                 match probe {
-                    Some(look) => look.await,
+                    Some(task) => task.await,
                     None => std::future::pending().await,
                 }
             };
@@ -121,9 +121,9 @@ impl<T: Send + 'static> Inbox<T> {
                     (self.waiting_since, self.probe) = (None, None);
                     return frame;
                 }
-                is_there = probe_result => {
+                responded = probe_result => {
                     (self.waiting_since, self.probe) = (None, None);
-                    if !is_there.unwrap_or(false) {
+                    if !responded.unwrap_or(false) {
                         return Err(unresponsive(timeout + BUSY_PROBE_TIMEOUT));
                     }
                 }

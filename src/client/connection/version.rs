@@ -45,8 +45,8 @@ mod tests {
     /// The mock server reports no features, like a version 1 server.
     #[tokio::test]
     async fn version_2_requests_are_not_sent_to_old_server() {
-        let peer = MockServer::start(1).await;
-        let mut client = peer.client();
+        let server = MockServer::start(1).await;
+        let mut client = server.client();
         client.pinned_stream_id = Some("its id".into());
         let queue = proto::StreamSpec {
             name: "q".into(),

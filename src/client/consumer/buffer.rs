@@ -168,8 +168,10 @@ impl PrefetchBuffer {
                 state.has_requested = false;
                 // The application may need to request a message again.
                 state.waker.take().into_iter().for_each(Waker::wake);
-                let gone = state.waiting.drain(..count);
-                gone.map(|message| (message.unused_ack(), Some(message.size))).collect()
+                let removed = state.waiting.drain(..count);
+                removed
+                    .map(|message| (message.unused_ack(), Some(message.size)))
+                    .collect()
             };
         }
     }

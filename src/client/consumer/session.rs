@@ -100,7 +100,7 @@ impl Session {
         connection: Arc<Connection>,
         (stream, name): (String, String),
         credit: v1::ReadCredit,
-        standing: DeliveryOptions,
+        options: DeliveryOptions,
         retry_for: Duration,
         buffer: Arc<PrefetchBuffer>,
     ) -> Self {
@@ -109,7 +109,7 @@ impl Session {
             stream,
             name,
             credit,
-            options: standing,
+            options,
             retry_for,
             ack_wait: Duration::from_micros(ACK_WAIT_DEFAULT_US),
             keeps_order: false,
@@ -167,7 +167,7 @@ impl Session {
     async fn open_once(&mut self, outbox: &Outbox) -> Result<(), ClientError> {
         let connection = Arc::clone(&self.connection);
         let (address, channel) = connection.session_channel(&self.stream).await?;
-        let (same, used) = (channel.clone(), channel.clone());
+        let (probe_channel, used) = (channel.clone(), channel.clone());
         let open = v1::ConsumeOpen {
             namespace: connection.config.namespace.clone(),
             stream: self.stream.clone(),
@@ -193,14 +193,14 @@ impl Session {
             let mut client = ConsumerServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
             let frames = client.consume_session(ReceiverStream::new(receiver)).await?;
             let mut frames = Inbox::new(frames.into_inner(), used);
-            match frames.message(None).await?.and_then(|answer| answer.frame) {
+            match frames.message(None).await?.and_then(|response| response.frame) {
                 Some(In::Opened(opened)) => {
-                    let line = Transport {
+                    let transport = Transport {
                         requests,
                         frames,
                         address,
                     };
-                    Ok((line, opened.session, opened.consumer.unwrap_or_default()))
+                    Ok((transport, opened.session, opened.consumer.unwrap_or_default()))
                 }
                 Some(_) => Err(ClientError::bad_response(
                     "the first frame of the session was not `opened`",
@@ -212,15 +212,15 @@ impl Session {
             Ok(opened) => opened,
             Err(_) => Err(connection_lost("timed out while opening the session")),
         };
-        let (line, holder, consumer) = match connection.verify_session(address, &same, opened).await {
+        let (transport, session_id, consumer) = match connection.verify_session(address, &probe_channel, opened).await {
             Ok(opened) => opened,
             Err(error) => {
-                connection.discover_and_fail_over(address, same, &error).await;
+                connection.discover_and_fail_over(address, probe_channel, &error).await;
                 return Err(connection.explain(error));
             }
         };
         connection.mark_reachable(address);
-        connection.discover_nodes(address, same).await;
+        connection.discover_nodes(address, probe_channel).await;
         if self.consumer_id != 0 && consumer.id != self.consumer_id {
             return Err(replaced(&self.name));
         }
@@ -263,7 +263,7 @@ impl Session {
         self.may_hold_acks = !self.is_keyed && pending_max.min(self.credit.messages) >= ACK_LINGER_WINDOW_MIN;
         self.used = v1::ReadCredit::default();
         outbox.set_cumulative_acks(spec.ack() == v1::AckPolicy::All);
-        self.session_id = holder;
+        self.session_id = session_id;
         // Resend unconfirmed acks. This is safe because acks are idempotent, and a repeated nak does not take a message
         // from its new holder.
         self.abandon_old_acks(outbox);
@@ -274,11 +274,11 @@ impl Session {
                 number: sent.number,
                 stop: false,
             };
-            if !line.send(Out::Acks(acks)).await {
+            if !transport.send(Out::Acks(acks)).await {
                 return Err(connection_lost("the connection broke"));
             }
         }
-        self.transport = Some(line);
+        self.transport = Some(transport);
         self.is_stopped = false;
         // Without acks, a delivered message counts as done and is not redelivered.
         self.is_exclusive = spec.sharing() == v1::ConsumerSharing::Exclusive && spec.ack() != v1::AckPolicy::None;
@@ -346,19 +346,19 @@ impl Session {
                 outbox.note_late(self.sent.iter().flat_map(SentAcks::settled));
                 self.open(outbox).await?;
             }
-            let Some(line) = &mut self.transport else { continue };
+            let Some(transport) = &mut self.transport else { continue };
             let linger_until = self
                 .last_acks
                 .filter(|_| self.may_hold_acks)
                 .map(|last| last + ACK_FLUSH_INTERVAL);
             tokio::select! {
                 stale = self.buffer.stale() => {
-                    if self.keeps_order && stale.iter().any(|(_, gone)| gone.is_some()) {
+                    if self.keeps_order && stale.iter().any(|(_, removed)| removed.is_some()) {
                         // Reconnect, so that messages in flight cannot overtake the returned ones.
                         self.transport = None;
                     }
-                    for (ack, gone) in stale {
-                        if let Some(size) = gone {
+                    for (ack, removed) in stale {
+                        if let Some(size) = removed {
                             outbox.push(Command::Taken(size));
                         }
                         outbox.push(Command::Ack(ack, None));
@@ -377,7 +377,7 @@ impl Session {
                     self.send(Out::Acks(stop)).await;
                 }
                 commands = outbox.take(ACKS_MAX, linger_until) => self.handle_commands(commands).await,
-                frame = line.frames.message(Some(READER_PROBE_DELAY)) => self.handle_frame(frame, outbox),
+                frame = transport.frames.message(Some(READER_PROBE_DELAY)) => self.handle_frame(frame, outbox),
                 () = tokio::time::sleep(SESSION_STALL_TIMEOUT) => self.handle_frame(Err(session_stalled()), outbox),
             }
         }
@@ -430,17 +430,17 @@ impl Session {
     }
 
     async fn send(&mut self, frame: Out) {
-        if let Some(line) = &self.transport
-            && !line.send(frame).await
+        if let Some(transport) = &self.transport
+            && !transport.send(frame).await
         {
             self.transport = None;
         }
     }
 
     fn handle_frame(&mut self, frame: Result<Option<v1::ConsumeSessionResponse>, tonic::Status>, outbox: &Arc<Outbox>) {
-        let address = self.transport.as_ref().map_or(0, |line| line.address);
+        let address = self.transport.as_ref().map_or(0, |transport| transport.address);
         let frame = match frame {
-            Ok(Some(answer)) => answer.frame,
+            Ok(Some(response)) => response.frame,
             Ok(None) => return self.transport = None,
             Err(status) => {
                 let error = ClientError::from(status);

@@ -438,7 +438,7 @@ impl Flight {
     pub(super) fn fail_all(&mut self, error: &ClientError) -> Vec<Completed> {
         self.sent_batches = 0;
         self.sent_bytes = 0;
-        let mut landed = Vec::new();
+        let mut completed = Vec::new();
         for lane in &mut self.lanes {
             for entry in lane.entries.drain(..) {
                 let uncertain = entry.uncertain || matches!(entry.state, State::Sent);
@@ -448,7 +448,7 @@ impl Flight {
                     // The batch was never stored, whatever the retry class of the session's error.
                     State::Waiting | State::Sent | State::Rejected(_) => Err(error.for_unsent()),
                 };
-                landed.push(Completed {
+                completed.push(Completed {
                     batch: entry.batch,
                     outcome,
                 });
@@ -458,14 +458,14 @@ impl Flight {
                 ..Lane::default()
             };
         }
-        landed
+        completed
     }
 }
 
 impl Lane {
     /// Removes the batches with a known outcome from the front.
     fn pop_completed(&mut self) -> Vec<Completed> {
-        let mut landed = Vec::new();
+        let mut completed = Vec::new();
         while self.entries.front().is_some_and(|e| matches!(e.state, State::Done(_))) {
             if let Some(Entry {
                 batch,
@@ -473,10 +473,10 @@ impl Lane {
                 ..
             }) = self.entries.pop_front()
             {
-                landed.push(Completed { batch, outcome });
+                completed.push(Completed { batch, outcome });
             }
         }
-        landed
+        completed
     }
 
     fn first_waiting(&self) -> Option<usize> {
@@ -491,17 +491,17 @@ impl Lane {
     /// Removes completed batches. If some batch was rejected and none is awaiting a response, also decides how to
     /// retry.
     fn settle(&mut self, now: Instant) -> (Vec<Completed>, NextStep) {
-        let mut landed = self.pop_completed();
-        if !landed.is_empty() {
+        let mut completed = self.pop_completed();
+        if !completed.is_empty() {
             self.last_progress = Some(now);
         }
         if self.sent > 0 || !self.has_rejected {
-            return (landed, NextStep::Nothing);
+            return (completed, NextStep::Nothing);
         }
-        if self.split_rejected(&mut landed) {
+        if self.split_rejected(&mut completed) {
             self.last_progress = Some(now);
             self.rewind();
-            return (landed, NextStep::Nothing);
+            return (completed, NextStep::Nothing);
         }
         if let Some(Entry {
             state: State::Rejected(why),
@@ -511,13 +511,13 @@ impl Lane {
         {
             if matches!(why.reason.as_str(), reason::OUT_OF_ORDER | reason::UNKNOWN_PRODUCER) {
                 // All earlier batches have completed, so the server must have lost the producer's state.
-                return (landed, NextStep::Reopen);
+                return (completed, NextStep::Reopen);
             }
             // Hold back the later batches, which cannot succeed until this one is accepted.
             *is_probe = true;
         }
         self.schedule_resend(now);
-        (landed, NextStep::Nothing)
+        (completed, NextStep::Nothing)
     }
 
     fn schedule_resend(&mut self, now: Instant) {

@@ -211,7 +211,7 @@ impl PublisherBuilder {
             &mut failed,
         )
         .await;
-        let (line, opened) = match opened {
+        let (transport, opened) = match opened {
             Ok(opened) => opened,
             Err(error) => {
                 // The stream may live in a linked cluster.
@@ -267,7 +267,7 @@ impl PublisherBuilder {
         let ends = CloseOnDrop(Arc::clone(&queue));
         let task = tokio::spawn(async move {
             let _ends = ends;
-            session.run(line).await;
+            session.run(transport).await;
         });
         Ok(Publisher {
             queue,

@@ -52,7 +52,7 @@ pub(super) async fn open(
     some_shards: bool,
 ) -> Result<(Transport, v1::PublishOpened), ClientError> {
     let (address, channel) = connection.session_channel(stream).await?;
-    let (same, used) = (channel.clone(), channel.clone());
+    let (probe_channel, used) = (channel.clone(), channel.clone());
     let opening = async {
         let (outbox, requests) = mpsc::channel(REQUEST_QUEUE_LEN);
         let open = v1::PublishOpen {
@@ -95,14 +95,14 @@ pub(super) async fn open(
             "timed out while opening the session",
         )),
     };
-    match connection.verify_session(address, &same, opened).await {
+    match connection.verify_session(address, &probe_channel, opened).await {
         Ok(opened) => {
             connection.mark_reachable(address);
-            connection.discover_nodes(address, same).await;
+            connection.discover_nodes(address, probe_channel).await;
             Ok(opened)
         }
         Err(e) => {
-            connection.discover_and_fail_over(address, same, &e).await;
+            connection.discover_and_fail_over(address, probe_channel, &e).await;
             Err(connection.explain(e))
         }
     }

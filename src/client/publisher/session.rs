@@ -84,13 +84,13 @@ enum SessionEnd {
 
 impl Session {
     /// Runs until the publisher is closed and all batches have completed, or until a permanent error.
-    pub(super) async fn run(mut self, line: Transport) {
-        let mut line = Some(line);
+    pub(super) async fn run(mut self, transport: Transport) {
+        let mut transport = Some(transport);
         let mut backoff = retry_backoff();
         loop {
-            let end = match line.take() {
-                Some(line) => {
-                    let (end, progress) = self.serve(line).await;
+            let end = match transport.take() {
+                Some(transport) => {
+                    let (end, progress) = self.serve(transport).await;
                     if progress {
                         backoff.reset();
                     }
@@ -98,7 +98,7 @@ impl Session {
                 }
                 None => match self.reopen().await {
                     Ok(reopened) => {
-                        line = Some(reopened);
+                        transport = Some(reopened);
                         continue;
                     }
                     Err(end) => end,
@@ -175,7 +175,7 @@ impl Session {
             !self.flight.needs_all_shards(),
         )
         .await;
-        let (line, opened) = match opened {
+        let (transport, opened) = match opened {
             Ok(opened) => opened,
             Err(e) if self.follow_redirect(&e) => return Err(SessionEnd::Reconnect(e)),
             Err(e) if should_retry(&e, Idempotency::Safe) => return Err(SessionEnd::Reconnect(e)),
@@ -201,7 +201,7 @@ impl Session {
             .map_err(SessionEnd::Fatal)?;
         self.flight
             .opened(self.queue.splitter().shards(), opened.window.unwrap_or_default());
-        Ok(line)
+        Ok(transport)
     }
 
     /// Applies a new shard map. Pending batches were partitioned by the old map, so while there are any, the new map
@@ -227,7 +227,7 @@ impl Session {
     }
 
     /// Runs one session until it ends. Also returns whether any frame was received.
-    async fn serve(&mut self, mut line: Transport) -> (SessionEnd, bool) {
+    async fn serve(&mut self, mut transport: Transport) -> (SessionEnd, bool) {
         let mut progress = false;
         let mut draining: Option<(Instant, SessionEnd)> = None;
         let mut probe: Option<BoxFuture<'static, Option<usize>>> = None;
@@ -236,7 +236,7 @@ impl Session {
             let now = Instant::now();
             self.flight.rewind_due(now);
             if self.is_done() {
-                line.end().await;
+                transport.end().await;
                 return (SessionEnd::Done, progress);
             }
             if draining.is_none()
@@ -275,7 +275,7 @@ impl Session {
                 }
             }
             if let Some(since) = self.flight.stuck_since() {
-                let silence = ClientError::local(
+                let no_response = ClientError::local(
                     Code::DeadlineExceeded,
                     reason::TIMED_OUT,
                     "the server is not responding",
@@ -287,10 +287,10 @@ impl Session {
                 };
                 let stuck = now.saturating_duration_since(since);
                 if stuck >= timeout {
-                    if let Err(e) = self.check_timeout(now, silence) {
+                    if let Err(e) = self.check_timeout(now, no_response) {
                         return (SessionEnd::Fatal(e), progress);
                     }
-                } else if let Some(after) = self.report_no_response(stuck, timeout, silence) {
+                } else if let Some(after) = self.report_no_response(stuck, timeout, no_response) {
                     wake_at = wake_at.into_iter().chain([since + after]).min();
                 }
                 wake_at = wake_at.into_iter().chain([since + timeout]).min();
@@ -310,11 +310,11 @@ impl Session {
             let timeout = (!self.flight.is_quiet()).then_some(BUSY_PROBE_DELAY);
             tokio::select! {
                 biased;
-                answer = line.inbox.message(timeout) => {
-                    let frame = match answer {
-                        Ok(Some(answer)) => answer.frame,
+                response = transport.inbox.message(timeout) => {
+                    let frame = match response {
+                        Ok(Some(response)) => response.frame,
                         Ok(None) => return (SessionEnd::Reconnect(connection_lost("the server closed the session")), progress),
-                        Err(status) => return (self.handle_stream_error(status, line.address), progress),
+                        Err(status) => return (self.handle_stream_error(status, transport.address), progress),
                     };
                     let now = Instant::now();
                     match self.handle_frame(frame, now) {
@@ -322,7 +322,7 @@ impl Session {
                         Ok(Some(requested_end)) => {
                             progress = true;
                             if let SessionEnd::Reconnect(error) = &requested_end {
-                                self.connection.fail_over(line.address, error);
+                                self.connection.fail_over(transport.address, error);
                             }
                             // Wait for outstanding batches first.
                             draining.get_or_insert((now + GO_AWAY_TIMEOUT, requested_end));
@@ -330,11 +330,11 @@ impl Session {
                         Err(end) => return (end, progress),
                     }
                 }
-                permit = line.outbox.reserve(), if can_send => {
+                permit = transport.outbox.reserve(), if can_send => {
                     // A closed outbox means that the connection is gone; the inbox has the reason.
                     let Ok(permit) = permit else {
-                        let end = match line.inbox.message(None).await {
-                            Err(status) => self.handle_stream_error(status, line.address),
+                        let end = match transport.inbox.message(None).await {
+                            Err(status) => self.handle_stream_error(status, transport.address),
                             Ok(_) => SessionEnd::Reconnect(connection_lost("the connection was closed")),
                         };
                         return (end, progress);
@@ -351,7 +351,7 @@ impl Session {
                 () = timer => {}
                 found = probed => {
                     probe = None;
-                    if let Some(index) = found.filter(|index| *index != line.address) {
+                    if let Some(index) = found.filter(|index| *index != transport.address) {
                         // Wait for outstanding batches first, to preserve order and avoid unknown outcomes.
                         draining.get_or_insert((Instant::now() + GO_AWAY_TIMEOUT, SessionEnd::Move(index)));
                     }
@@ -418,7 +418,7 @@ impl Session {
 
     /// Handles a frame. Returns `Some` if the session must end once all sent batches have responses.
     fn handle_frame(&mut self, frame: Option<response::Frame>, now: Instant) -> Result<Option<SessionEnd>, SessionEnd> {
-        let (landed, need) = match frame {
+        let (completed, need) = match frame {
             Some(response::Frame::Ack(ack)) => {
                 self.last_error = None;
                 self.late_open_deadline.take_if(|until| *until <= now);
@@ -427,8 +427,8 @@ impl Session {
                 self.flight.acked(receipt, sequence, now).map_err(SessionEnd::Fatal)?
             }
             Some(response::Frame::Error(error)) => {
-                let (landed, need) = self.flight.rejected(&error, now).map_err(SessionEnd::Fatal)?;
-                self.report(landed);
+                let (completed, need) = self.flight.rejected(&error, now).map_err(SessionEnd::Fatal)?;
+                self.report(completed);
                 let error = ClientError::from_batch_error(&error);
                 if error.reason == reason::SESSION_REPLACED && self.late_open_deadline.is_some() {
                     self.late_open_deadline.take_if(|until| *until <= now);
@@ -469,7 +469,7 @@ impl Session {
             // A frame of a newer protocol version.
             None => return Ok(None),
         };
-        self.report(landed);
+        self.report(completed);
         match need {
             NextStep::Nothing => Ok(None),
             NextStep::Reopen => Ok(Some(SessionEnd::Reopen)),
@@ -477,8 +477,8 @@ impl Session {
     }
 
     /// Reports the outcomes of batches, in order.
-    fn report(&mut self, landed: Vec<Completed>) {
-        for Completed { mut batch, outcome } in landed {
+    fn report(&mut self, completed: Vec<Completed>) {
+        for Completed { mut batch, outcome } in completed {
             let outcome = outcome.map(Arc::new).map_err(Arc::new);
             if let Some(hook) = &self.config.on_batch {
                 hook(&BatchReport {
@@ -508,11 +508,11 @@ impl Session {
         let ended = format!("the publisher has stopped; open a new one: {}", error.message);
         let ended = ClientError::local(Code::Cancelled, reason::CLOSED, ended);
         self.queue.close(ended.with_retry(RetryClass::CannotWork));
-        let mut landed = self.flight.fail_all(&error);
-        landed.extend(self.queue.drain().into_iter().map(|open| Completed {
+        let mut completed = self.flight.fail_all(&error);
+        completed.extend(self.queue.drain().into_iter().map(|open| Completed {
             batch: open.encode(Codec::None),
             outcome: Err(unsent_error.clone()),
         }));
-        self.report(landed);
+        self.report(completed);
     }
 }

@@ -32,14 +32,14 @@ async fn assert_stopped(publisher: &super::Publisher) {
 
 #[tokio::test]
 async fn publisher_closes_after_retry_timeout() {
-    let peer = MockServer::start(1).await;
+    let server = MockServer::start(1).await;
     let rejection = Fault::Fail {
         reason: "NO_QUORUM",
         code: Code::Unavailable,
         retry: crate::wire::v1::RetryClass::DidNotHappen,
     };
-    peer.state.lock().faults.extend(std::iter::repeat_n(rejection, 1_000));
-    let publisher = peer.client().publisher("s").retry_for(Duration::from_millis(200));
+    server.state.lock().faults.extend(std::iter::repeat_n(rejection, 1_000));
+    let publisher = server.client().publisher("s").retry_for(Duration::from_millis(200));
     let publisher = publisher.open().await.unwrap();
     let ack = publisher.publish(&Message::new("s", "x")).await.unwrap();
     let refused = within(ack).await.unwrap_err();
@@ -52,8 +52,8 @@ async fn publisher_closes_after_retry_timeout() {
 
 #[tokio::test]
 async fn hook_panic_fails_pending_acks() {
-    let peer = MockServer::start(1).await;
-    let publisher = peer.client().publisher("s").on_batch(|_| panic!("on purpose"));
+    let server = MockServer::start(1).await;
+    let publisher = server.client().publisher("s").on_batch(|_| panic!("on purpose"));
     let publisher = publisher.open().await.unwrap();
     let ack = publisher.publish(&Message::new("s", "x")).await.unwrap();
     let lost = within(ack).await.unwrap_err();
@@ -63,8 +63,8 @@ async fn hook_panic_fails_pending_acks() {
 
 #[tokio::test]
 async fn unlimited_retry_time_does_not_overflow() {
-    let peer = MockServer::start(1).await;
-    let publisher = peer
+    let server = MockServer::start(1).await;
+    let publisher = server
         .client()
         .publisher("s")
         .retry_for(Duration::MAX)
@@ -79,8 +79,8 @@ async fn unlimited_retry_time_does_not_overflow() {
 
 #[tokio::test]
 async fn close_reports_messages_lost_to_hook_panic() {
-    let peer = MockServer::start(1).await;
-    let publisher = peer.client().publisher("s").batch_messages(1);
+    let server = MockServer::start(1).await;
+    let publisher = server.client().publisher("s").batch_messages(1);
     let publisher = publisher.on_batch(|_| panic!("the hook")).open().await.unwrap();
     within(async { while publisher.send("s", b"x").await.is_ok() {} }).await;
     let lost = within(publisher.close()).await.unwrap_err();
@@ -89,7 +89,7 @@ async fn close_reports_messages_lost_to_hook_panic() {
 
 #[tokio::test]
 async fn flush_reports_that_a_later_batch_may_be_stored() {
-    let peer = MockServer::start(1).await;
+    let server = MockServer::start(1).await;
     let faults = [Fault::Reject { reason: "BAD_MESSAGE" }];
     let unknown = Fault::Fail {
         reason: "OUTCOME_UNKNOWN",
@@ -97,8 +97,8 @@ async fn flush_reports_that_a_later_batch_may_be_stored() {
         retry: crate::wire::v1::RetryClass::MayHaveHappened,
     };
     let unknown = std::iter::repeat_n(unknown, 1_000);
-    peer.state.lock().faults.extend(faults.into_iter().chain(unknown));
-    let publisher = peer.client().publisher("s").retry_for(Duration::from_millis(200));
+    server.state.lock().faults.extend(faults.into_iter().chain(unknown));
+    let publisher = server.client().publisher("s").retry_for(Duration::from_millis(200));
     let publisher = publisher.open().await.unwrap();
     for retry in [RetryClass::CannotWork, RetryClass::MayHaveHappened] {
         let ack = publisher.publish(&Message::new("s", "x")).await.unwrap();

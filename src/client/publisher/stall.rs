@@ -91,7 +91,7 @@ impl Session {
         &mut self,
         stuck: Duration,
         timeout: Duration,
-        silence: ClientError,
+        no_response: ClientError,
     ) -> Option<Duration> {
         if self.config.on_wait.is_none() || self.last_error.is_some() {
             return None;
@@ -99,7 +99,7 @@ impl Session {
         if stuck < REPORT_DELAY {
             return Some(REPORT_DELAY);
         }
-        self.report_wait(stuck, timeout, &silence);
+        self.report_wait(stuck, timeout, &no_response);
         None
     }
 

@@ -35,8 +35,8 @@ fn message(n: usize) -> Message {
 
 #[tokio::test]
 async fn acks_are_ordered_and_report_sequences() {
-    let peer = MockServer::start(3).await;
-    let publisher = peer.client().publisher("s").batch_messages(10).open().await.unwrap();
+    let server = MockServer::start(3).await;
+    let publisher = server.client().publisher("s").batch_messages(10).open().await.unwrap();
     let mut acks = Vec::new();
     for n in 0..1_000 {
         acks.push(publisher.publish(&message(n)).await.unwrap());
@@ -52,7 +52,7 @@ async fn acks_are_ordered_and_report_sequences() {
         );
         placed.insert((ack.shard, sequence), n);
     }
-    for (shard, messages) in peer.stored().into_iter().enumerate() {
+    for (shard, messages) in server.stored().into_iter().enumerate() {
         for ((subject, payload), sequence) in messages.into_iter().zip(1u64..) {
             let n = placed.remove(&(shard as u32, sequence)).unwrap();
             assert_eq!((subject, payload), (message(n).subject, message(n).payload));
@@ -64,8 +64,8 @@ async fn acks_are_ordered_and_report_sequences() {
 
 #[tokio::test]
 async fn a_lone_message_does_not_linger() {
-    let peer = MockServer::start(1).await;
-    let publisher = peer
+    let server = MockServer::start(1).await;
+    let publisher = server
         .client()
         .publisher("s")
         .linger(Duration::from_secs(3_600))
@@ -80,9 +80,9 @@ async fn a_lone_message_does_not_linger() {
 
 #[tokio::test]
 async fn messages_are_batched_while_one_is_in_flight() {
-    let peer = MockServer::start(1).await;
-    peer.state.lock().faults.push_back(Fault::NoResponse);
-    let publisher = peer
+    let server = MockServer::start(1).await;
+    server.state.lock().faults.push_back(Fault::NoResponse);
+    let publisher = server
         .client()
         .publisher("s")
         .linger(Duration::from_millis(200))
@@ -90,22 +90,22 @@ async fn messages_are_batched_while_one_is_in_flight() {
         .await
         .unwrap();
     let first = publisher.publish(&message(0)).await.unwrap();
-    while peer.state.lock().batches == 0 {
+    while server.state.lock().batches == 0 {
         tokio::task::yield_now().await;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     for n in 1..100 {
         publisher.send("s", &message(n).payload).await.unwrap();
     }
-    while peer.state.lock().batches == 1 {
+    while server.state.lock().batches == 1 {
         tokio::task::yield_now().await;
     }
     assert!(
-        begun.elapsed() >= Duration::from_millis(190),
+        started.elapsed() >= Duration::from_millis(190),
         "did not linger: {:?}",
-        begun.elapsed()
+        started.elapsed()
     );
-    assert_eq!(peer.state.lock().batches, 2, "ninety-nine messages in one batch");
+    assert_eq!(server.state.lock().batches, 2, "ninety-nine messages in one batch");
     drop(publisher);
     assert_eq!(within(first).await.unwrap_err().retry, RetryClass::MayHaveHappened);
 }
@@ -118,9 +118,9 @@ async fn faults_cause_no_loss_duplication_or_reordering() {
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
         let shards = rng.random_range(1..4);
-        let peer = MockServer::start(shards).await;
+        let server = MockServer::start(shards).await;
         {
-            let mut state = peer.state.lock();
+            let mut state = server.state.lock();
             for _ in 0..rng.random_range(20..200) {
                 let fault = match rng.random_range(0..12) {
                     0 => Fault::StoreAndBreak,
@@ -140,7 +140,7 @@ async fn faults_cause_no_loss_duplication_or_reordering() {
         }
         let reports = Arc::new(Mutex::new(Vec::new()));
         let hook = Arc::clone(&reports);
-        let publisher = peer
+        let publisher = server
             .client()
             .publisher("s")
             .batch_messages(rng.random_range(1..40))
@@ -163,7 +163,7 @@ async fn faults_cause_no_loss_duplication_or_reordering() {
             }
         }
         within(publisher.flush()).await.unwrap();
-        let stored = peer.stored();
+        let stored = server.stored();
         for (n, ack) in acks {
             let ack = within(ack).await.unwrap();
             let at = &stored[ack.shard as usize][ack.sequence.unwrap() as usize - 1];
@@ -210,9 +210,9 @@ async fn faults_cause_no_loss_duplication_or_reordering() {
 
 #[tokio::test]
 async fn memory_is_bounded() {
-    let peer = MockServer::start(1).await;
-    peer.state.lock().faults.extend(vec![Fault::NoResponse; 1_000]);
-    let publisher = peer
+    let server = MockServer::start(1).await;
+    server.state.lock().faults.extend(vec![Fault::NoResponse; 1_000]);
+    let publisher = server
         .client()
         .publisher("s")
         .memory_bytes(100_000)
@@ -234,8 +234,8 @@ async fn memory_is_bounded() {
 
 #[tokio::test]
 async fn acks_free_buffer_space() {
-    let peer = MockServer::start(1).await;
-    let publisher = peer
+    let server = MockServer::start(1).await;
+    let publisher = server
         .client()
         .publisher("s")
         .memory_bytes(20_000)
@@ -255,20 +255,20 @@ async fn acks_free_buffer_space() {
         publisher.flush().await.unwrap();
     })
     .await;
-    assert_eq!(peer.stored()[0].len(), 2_000);
+    assert_eq!(server.stored()[0].len(), 2_000);
 }
 
 #[tokio::test]
 async fn one_bad_batch_fails_alone() {
-    let peer = MockServer::start(1).await;
-    peer.state.lock().faults.extend([
+    let server = MockServer::start(1).await;
+    server.state.lock().faults.extend([
         Fault::None,
         Fault::Reject {
             reason: "EXPECTATION_FAILED",
         },
         OVERLOAD,
     ]);
-    let publisher = peer.client().publisher("s").batch_messages(1).open().await.unwrap();
+    let publisher = server.client().publisher("s").batch_messages(1).open().await.unwrap();
     let mut acks = Vec::new();
     for n in 0..4 {
         acks.push(within(publisher.publish(&message(n)).await.unwrap()).await);
@@ -282,9 +282,9 @@ async fn one_bad_batch_fails_alone() {
 
 #[tokio::test]
 async fn publisher_continues_after_stream_full() {
-    let peer = MockServer::start(1).await;
-    peer.state.lock().faults.extend([Fault::None, FULL, FULL]);
-    let publisher = peer
+    let server = MockServer::start(1).await;
+    server.state.lock().faults.extend([Fault::None, FULL, FULL]);
+    let publisher = server
         .client()
         .publisher("s")
         .batch_messages(1)
@@ -307,7 +307,7 @@ async fn publisher_continues_after_stream_full() {
             .iter()
             .all(|e| e.reason == reason::STREAM_FULL && e.retry == RetryClass::DidNotHappen)
     );
-    let stored = peer.stored();
+    let stored = server.stored();
     let acked: Vec<_> = (0..6)
         .filter(|&n| outcomes[n].is_ok())
         .map(|n| message(n).payload)
@@ -317,8 +317,8 @@ async fn publisher_continues_after_stream_full() {
 
 #[tokio::test]
 async fn invalid_message_is_rejected_locally() {
-    let peer = MockServer::start(1).await;
-    let publisher = peer.client().publisher("s").open().await.unwrap();
+    let server = MockServer::start(1).await;
+    let publisher = server.client().publisher("s").open().await.unwrap();
     for bad in [
         Message::new("", "x"),
         Message::new("a.*", "x"),
@@ -336,9 +336,9 @@ async fn invalid_message_is_rejected_locally() {
 
 #[tokio::test]
 async fn retry_timeout_classifies_each_message() {
-    let peer = MockServer::start(1).await;
-    peer.state.lock().faults.extend([Fault::Break]);
-    let publisher = peer
+    let server = MockServer::start(1).await;
+    server.state.lock().faults.extend([Fault::Break]);
+    let publisher = server
         .client()
         .publisher("s")
         .batch_messages(1)
@@ -346,7 +346,7 @@ async fn retry_timeout_classifies_each_message() {
         .open()
         .await
         .unwrap();
-    peer.state.lock().reject_open = Some((Code::Unavailable, "not now"));
+    server.state.lock().reject_open = Some((Code::Unavailable, "not now"));
     let mut acks = Vec::new();
     for n in 0..20 {
         acks.push(publisher.publish(&message(n)).await.unwrap());
@@ -370,17 +370,17 @@ async fn retry_timeout_classifies_each_message() {
 
 #[tokio::test]
 async fn missing_stream_fails_without_retries() {
-    let peer = MockServer::start(1).await;
-    peer.state.lock().reject_open = Some((Code::NotFound, "no such stream"));
-    let e = within(peer.client().publisher("s").open()).await.unwrap_err();
+    let server = MockServer::start(1).await;
+    server.state.lock().reject_open = Some((Code::NotFound, "no such stream"));
+    let e = within(server.client().publisher("s").open()).await.unwrap_err();
     assert!(e.is_not_found());
 }
 
 #[tokio::test]
 async fn unreachable_server_reports_did_not_happen() {
-    let peer = MockServer::start(1).await;
-    let mut config = crate::ClientConfig::new([peer.address.to_string()]);
-    drop(peer);
+    let server = MockServer::start(1).await;
+    let mut config = crate::ClientConfig::new([server.address.to_string()]);
+    drop(server);
     config.retry_for = Duration::from_millis(100);
     let client = crate::Client::new(config).unwrap();
     // The listener closes when the aborted task is dropped.
@@ -401,9 +401,9 @@ async fn unreachable_server_reports_did_not_happen() {
 
 #[tokio::test]
 async fn close_waits_for_all_acks() {
-    let peer = MockServer::start(2).await;
-    peer.state.lock().faults.extend([OVERLOAD, Fault::StoreAndBreak]);
-    let publisher = peer
+    let server = MockServer::start(2).await;
+    server.state.lock().faults.extend([OVERLOAD, Fault::StoreAndBreak]);
+    let publisher = server
         .client()
         .publisher("s")
         .linger(Duration::from_secs(60))
@@ -414,16 +414,16 @@ async fn close_waits_for_all_acks() {
         publisher.send(&message(n).subject, b"x").await.unwrap();
     }
     within(publisher.close()).await.unwrap();
-    assert_eq!(peer.stored().iter().map(Vec::len).sum::<usize>(), 500);
+    assert_eq!(server.stored().iter().map(Vec::len).sum::<usize>(), 500);
 }
 
 #[tokio::test]
 async fn drop_fails_pending_acks() {
-    let peer = MockServer::start(1).await;
-    peer.state.lock().faults.extend(vec![Fault::NoResponse; 100]);
-    let publisher = peer.client().publisher("s").open().await.unwrap();
+    let server = MockServer::start(1).await;
+    server.state.lock().faults.extend(vec![Fault::NoResponse; 100]);
+    let publisher = server.client().publisher("s").open().await.unwrap();
     let sent = publisher.publish(&message(0)).await.unwrap();
-    while peer.state.lock().batches == 0 {
+    while server.state.lock().batches == 0 {
         tokio::task::yield_now().await;
     }
     drop(publisher);
@@ -436,9 +436,9 @@ async fn drop_fails_pending_acks() {
 
 #[tokio::test]
 async fn unresponsive_server_times_out() {
-    let peer = MockServer::start(1).await;
-    peer.state.lock().faults.extend(vec![Fault::NoResponse; 10]);
-    let publisher = peer
+    let server = MockServer::start(1).await;
+    server.state.lock().faults.extend(vec![Fault::NoResponse; 10]);
+    let publisher = server
         .client()
         .publisher("s")
         .retry_for(Duration::from_millis(200))
@@ -464,11 +464,11 @@ impl std::task::Wake for FailureChecker {
 
 #[tokio::test]
 async fn failure_is_recorded_before_waiters_wake() {
-    let peer = MockServer::start(1).await;
-    peer.state.lock().faults.push_back(Fault::Break);
-    let publisher = peer.client().publisher("s").batch_messages(1);
+    let server = MockServer::start(1).await;
+    server.state.lock().faults.push_back(Fault::Break);
+    let publisher = server.client().publisher("s").batch_messages(1);
     let publisher = publisher.retry_for(Duration::from_millis(200)).open().await.unwrap();
-    peer.state.lock().reject_open = Some((Code::Unavailable, "not now"));
+    server.state.lock().reject_open = Some((Code::Unavailable, "not now"));
     let asks = Arc::new(FailureChecker(Arc::clone(&publisher.queue), Mutex::default()));
     let waker = std::task::Waker::from(Arc::clone(&asks));
     // Exceed the window, so that some batches are never sent.
@@ -491,14 +491,14 @@ async fn failure_is_recorded_before_waiters_wake() {
 
 #[tokio::test]
 async fn retry_timeout_reports_last_server_error() {
-    let peer = MockServer::start(1).await;
+    let server = MockServer::start(1).await;
     let no_quorum = Fault::Fail {
         reason: "NO_QUORUM",
         code: Code::Unavailable,
         retry: v1::RetryClass::DidNotHappen,
     };
-    peer.state.lock().faults.extend([no_quorum, Fault::NoResponse]);
-    let publisher = peer.client().publisher("s").retry_for(Duration::from_millis(300));
+    server.state.lock().faults.extend([no_quorum, Fault::NoResponse]);
+    let publisher = server.client().publisher("s").retry_for(Duration::from_millis(300));
     let publisher = publisher.open().await.unwrap();
     publisher.send("s", b"x").await.unwrap();
     let e = within(publisher.close()).await.unwrap_err();
@@ -508,9 +508,9 @@ async fn retry_timeout_reports_last_server_error() {
 /// Without retries there is still one attempt.
 #[tokio::test]
 async fn without_retries_every_batch_is_tried_once() {
-    let peer = MockServer::start(1).await;
+    let server = MockServer::start(1).await;
     let open = async || {
-        let client = peer.client();
+        let client = server.client();
         let publisher = client.publisher("s").batch_messages(1).retry_for(Duration::ZERO);
         publisher.open().await.unwrap()
     };
@@ -523,34 +523,34 @@ async fn without_retries_every_batch_is_tried_once() {
         within(ack).await.unwrap();
     }
     // A rejected batch is not resent.
-    peer.state.lock().faults.push_back(OVERLOAD);
+    server.state.lock().faults.push_back(OVERLOAD);
     let ack = publisher.publish(&message(200)).await.unwrap();
     let e = within(ack).await.unwrap_err();
     assert_eq!((e.reason.as_str(), e.retry), ("OVERLOADED", RetryClass::DidNotHappen));
-    assert_eq!(peer.stored()[0].len(), 200);
+    assert_eq!(server.stored()[0].len(), 200);
     // A batch with an unknown outcome is not resent either.
     let publisher = open().await;
-    peer.state.lock().faults.push_back(Fault::StoreAndBreak);
+    server.state.lock().faults.push_back(Fault::StoreAndBreak);
     let ack = publisher.publish(&message(201)).await.unwrap();
     assert_eq!(within(ack).await.unwrap_err().retry, RetryClass::MayHaveHappened);
-    assert_eq!(peer.stored()[0].len(), 201);
+    assert_eq!(server.stored()[0].len(), 201);
 }
 
 /// The server expires idle producers. The publisher continues without losing messages.
 #[tokio::test]
 async fn publisher_continues_after_producer_expires() {
-    let peer = MockServer::start(3).await;
-    let publisher = peer.client().publisher("s").batch_messages(5).open().await.unwrap();
+    let server = MockServer::start(3).await;
+    let publisher = server.client().publisher("s").batch_messages(5).open().await.unwrap();
     for round in 0..5 {
         for n in 0..200 {
             let payload = message(n + 200 * round).payload;
             publisher.send(&message(n).subject, &payload).await.unwrap();
         }
         within(publisher.flush()).await.unwrap();
-        peer.state.lock().forget_producers();
+        server.state.lock().forget_producers();
     }
     within(publisher.close()).await.unwrap();
-    let mut stored: Vec<_> = peer
+    let mut stored: Vec<_> = server
         .stored()
         .into_iter()
         .flatten()
@@ -579,12 +579,12 @@ async fn bench_publish_cpu_cost() {
         (fields[10] + fields[11]) as f64 / 100.0
     };
     for shards in [1, 4] {
-        let peer = MockServer::start(shards).await;
-        peer.state.lock().discard_batches = true;
-        let publisher = peer.client().publisher("s").open().await.unwrap();
+        let server = MockServer::start(shards).await;
+        server.state.lock().discard_batches = true;
+        let publisher = server.client().publisher("s").open().await.unwrap();
         let payload = [7u8; 128];
         let count = 3_000_000;
-        let (cpu, begun) = (ticks(), Instant::now());
+        let (cpu, started) = (ticks(), Instant::now());
         let mut pushing = 0.0;
         for n in 0..count / 1_000 {
             let subject = format!("subject.{}", n % 50);
@@ -597,7 +597,7 @@ async fn bench_publish_cpu_cost() {
         publisher.flush().await.unwrap();
         println!(
             "{shards} shard(s): {:.2} M/s, {:.0} ns of CPU per message, {:.0} ns in `send`",
-            count as f64 / begun.elapsed().as_secs_f64() / 1e6,
+            count as f64 / started.elapsed().as_secs_f64() / 1e6,
             (ticks() - cpu) / count as f64 * 1e9,
             pushing / count as f64 * 1e9
         );

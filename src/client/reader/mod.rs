@@ -176,7 +176,7 @@ impl Reader {
     /// reported. Before the first message it points at the start position, except that older servers yield `None`.
     pub fn cursor(&self) -> Option<&Bytes> {
         match &self.partial {
-            Some(partly) => partly.position(&self.next).cursor.as_ref(),
+            Some(partial) => partial.position(&self.next).cursor.as_ref(),
             None => self.cursor.as_ref(),
         }
     }
@@ -190,7 +190,7 @@ impl Reader {
     /// Returns the next sequence to be read from each shard.
     pub fn positions(&self) -> &BTreeMap<u32, u64> {
         match &self.partial {
-            Some(partly) => &partly.position(&self.next).positions,
+            Some(partial) => &partial.position(&self.next).positions,
             None => &self.next,
         }
     }
@@ -203,9 +203,9 @@ impl Reader {
     /// reader that starts from the current [`cursor`](Self::cursor).
     pub async fn next(&mut self) -> Result<Option<StoredMessage>, ClientError> {
         loop {
-            if let Some(partly) = &mut self.partial {
-                let message = partly.next();
-                if partly.is_exhausted() {
+            if let Some(partial) = &mut self.partial {
+                let message = partial.next();
+                if partial.is_exhausted() {
                     self.partial = None;
                 }
                 if message.is_some() {
@@ -237,24 +237,27 @@ impl Reader {
     /// Waits for the next event. Returns `None` at the end of the stream if
     /// [`stop_at_tail`](ReaderBuilder::stop_at_tail) is set.
     pub async fn next_event(&mut self) -> Result<Option<ReadEvent>, ClientError> {
-        if let Some(partly) = self.partial.take() {
-            return Ok(Some(ReadEvent::Batch(partly.rest())));
+        if let Some(partial) = self.partial.take() {
+            return Ok(Some(ReadEvent::Batch(partial.rest())));
         }
         loop {
             if self.ended {
                 return Ok(None);
             }
-            let Some(line) = &mut self.transport else {
+            let Some(transport) = &mut self.transport else {
                 self.reopen(self.retry_for()).await?;
                 continue;
             };
-            let address = line.address;
-            let frame =
-                tokio::time::timeout(SESSION_STALL_TIMEOUT, line.frames.message(Some(READER_PROBE_DELAY))).await;
+            let address = transport.address;
+            let frame = tokio::time::timeout(
+                SESSION_STALL_TIMEOUT,
+                transport.frames.message(Some(READER_PROBE_DELAY)),
+            )
+            .await;
             let frame = match frame.unwrap_or_else(|_| Err(session_stalled())) {
-                Ok(Some(answer)) => {
+                Ok(Some(response)) => {
                     self.empty_sessions = 0;
-                    answer.frame
+                    response.frame
                 }
                 // A closed session marks the end of the stream only if the reader had caught up.
                 Ok(None) if self.config.stop_at_tail && self.caught_up => {
@@ -302,21 +305,21 @@ impl Reader {
                         freshness: heartbeat.freshness,
                     }));
                 }
-                Some(response::Frame::Truncated(gone)) => {
-                    let next = self.next.entry(gone.shard).or_insert(gone.from);
+                Some(response::Frame::Truncated(gap)) => {
+                    let next = self.next.entry(gap.shard).or_insert(gap.from);
                     // After a reconnect, the server may report the same gap again, or sequences that were never
                     // requested.
-                    let (from, to) = (gone.from.max(*next), gone.to);
-                    if !gone.cursor.is_empty() {
-                        self.cursor = Some(gone.cursor);
+                    let (from, to) = (gap.from.max(*next), gap.to);
+                    if !gap.cursor.is_empty() {
+                        self.cursor = Some(gap.cursor);
                     }
                     if from < to {
                         *next = to;
-                        let beginning = self.beginnings.get_mut(&gone.shard);
+                        let beginning = self.beginnings.get_mut(&gap.shard);
                         if let Some(beginning) = beginning.filter(|beginning| **beginning == from) {
                             *beginning = to;
                         }
-                        let shard = gone.shard;
+                        let shard = gap.shard;
                         return Ok(Some(ReadEvent::Truncated { shard, from, to }));
                     }
                 }
@@ -345,19 +348,19 @@ impl Reader {
     /// Validates a batch and returns its credit to the server. Returns `None` if all of its messages were already
     /// delivered.
     fn take_batch(&mut self, frame: v1::ReadBatch) -> Result<Option<MessageBatch>, ClientError> {
-        if let Some(line) = &mut self.transport {
-            line.used.messages += u64::from(frame.messages);
-            line.used.bytes += frame.batch.len() as u64;
+        if let Some(transport) = &mut self.transport {
+            transport.used.messages += u64::from(frame.messages);
+            transport.used.bytes += frame.batch.len() as u64;
             // Return credit after a quarter is used. This keeps the server from stalling and needs few frames.
-            if line.used.messages >= self.config.credit_messages.div_ceil(4)
-                || line.used.bytes >= self.config.credit_bytes.div_ceil(4)
+            if transport.used.messages >= self.config.credit_messages.div_ceil(4)
+                || transport.used.bytes >= self.config.credit_bytes.div_ceil(4)
             {
                 let credit = v1::ReadSessionRequest {
-                    frame: Some(request::Frame::Credit(line.used)),
+                    frame: Some(request::Frame::Credit(transport.used)),
                 };
                 // If the request queue is full, the credit is returned with the next batch.
-                if line.requests.try_send(credit).is_ok() {
-                    line.used = v1::ReadCredit::default();
+                if transport.requests.try_send(credit).is_ok() {
+                    transport.used = v1::ReadCredit::default();
                 }
             }
         }
@@ -437,7 +440,7 @@ impl Reader {
     async fn open_once(&mut self) -> Result<(), ClientError> {
         let connection = Arc::clone(&self.connection);
         let (address, channel) = connection.session_channel(&self.config.stream).await?;
-        let (same, used) = (channel.clone(), channel.clone());
+        let (probe_channel, used) = (channel.clone(), channel.clone());
         let credit = v1::ReadCredit {
             messages: self.config.credit_messages,
             bytes: self.config.credit_bytes,
@@ -493,10 +496,10 @@ impl Reader {
             Ok(opened) => opened,
             Err(_) => Err(connection_lost("timed out while opening the session")),
         };
-        let (line, opened) = match connection.verify_session(address, &same, opened).await {
+        let (transport, opened) = match connection.verify_session(address, &probe_channel, opened).await {
             Ok(opened) => opened,
             Err(e) => {
-                connection.discover_and_fail_over(address, same, &e).await;
+                connection.discover_and_fail_over(address, probe_channel, &e).await;
                 return Err(match &self.identity {
                     // The cursor was valid for the original stream, so the stream must have been replaced.
                     Some((id, _)) if e.reason == "BAD_CURSOR" => replaced(id, &e.message),
@@ -505,7 +508,7 @@ impl Reader {
             }
         };
         connection.mark_reachable(address);
-        connection.discover_nodes(address, same).await;
+        connection.discover_nodes(address, probe_channel).await;
         match &self.identity {
             None => self.identity = Some((opened.stream_id, opened.epoch)),
             Some((id, epoch)) if *id == opened.stream_id && *epoch == opened.epoch => {}
@@ -532,7 +535,7 @@ impl Reader {
             self.cursor = Some(opened.cursor);
         }
         self.caught_up = false;
-        self.transport = Some(line);
+        self.transport = Some(transport);
         Ok(())
     }
 }

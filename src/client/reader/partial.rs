@@ -116,8 +116,8 @@ mod tests {
             cursor: cursor(3).encode(),
             ..v1::ReadBatch::default()
         };
-        let mut partly = PartialBatch::new(MessageBatch::parse(frame).expect("intact"), None);
-        partly.next().expect("a message");
-        assert_eq!(partly.position(&BTreeMap::new()).cursor, Some(cursor(2).encode()));
+        let mut partial = PartialBatch::new(MessageBatch::parse(frame).expect("intact"), None);
+        partial.next().expect("a message");
+        assert_eq!(partial.position(&BTreeMap::new()).cursor, Some(cursor(2).encode()));
     }
 }

@@ -6,8 +6,8 @@ use super::*;
 use crate::testing::MockServer;
 
 async fn filled(batches: usize, each: usize) -> MockServer {
-    let peer = MockServer::start(1).await;
-    let publisher = peer
+    let server = MockServer::start(1).await;
+    let publisher = server
         .client()
         .publisher("s")
         .batch_messages(each as u32)
@@ -23,7 +23,7 @@ async fn filled(batches: usize, each: usize) -> MockServer {
         publisher.flush().await.unwrap();
     }
     publisher.close().await.unwrap();
-    peer
+    server
 }
 
 async fn rest(reader: &mut Reader) -> Vec<u64> {
@@ -42,18 +42,18 @@ async fn rest(reader: &mut Reader) -> Vec<u64> {
 
 #[tokio::test]
 async fn messages_are_read_once_in_order() {
-    let peer = filled(20, 50).await;
-    let mut reader = peer.client().reader("s").stop_at_tail().open().await.unwrap();
+    let server = filled(20, 50).await;
+    let mut reader = server.client().reader("s").stop_at_tail().open().await.unwrap();
     assert!(rest(&mut reader).await.into_iter().eq(1..=1_000));
 }
 
 #[tokio::test]
 async fn reader_resumes_after_broken_session() {
-    let peer = filled(20, 50).await;
+    let server = filled(20, 50).await;
     // Each session delivers at most two batches, and the first starts in the middle of a batch.
-    peer.state.lock().break_reads_after = Some(3);
+    server.state.lock().break_reads_after = Some(3);
     let start = Start::Sequence(77);
-    let mut reader = peer
+    let mut reader = server
         .client()
         .reader("s")
         .from(start)
@@ -61,9 +61,12 @@ async fn reader_resumes_after_broken_session() {
         .open()
         .await
         .unwrap();
-    let before = peer.state.lock().sessions;
+    let before = server.state.lock().sessions;
     assert!(rest(&mut reader).await.into_iter().eq(77..=1_000));
-    assert!(peer.state.lock().sessions > before + 5, "the session broke repeatedly");
+    assert!(
+        server.state.lock().sessions > before + 5,
+        "the session broke repeatedly"
+    );
 }
 
 /// A node whose replica is catching up rejects the read, and it is the only configured address.
@@ -81,11 +84,11 @@ async fn reader_fails_over_to_discovered_node() {
 
 #[tokio::test]
 async fn opening_a_reader_is_retried() {
-    let peer = filled(1, 10).await;
-    let mut config = crate::ClientConfig::new([peer.address.to_string()]);
+    let server = filled(1, 10).await;
+    let mut config = crate::ClientConfig::new([server.address.to_string()]);
     config.retry_for = Duration::ZERO;
     let client = crate::Client::new(config).unwrap();
-    peer.state.lock().reject_reads = 5;
+    server.state.lock().reject_reads = 5;
     let e = client.reader("s").retry_for(Duration::ZERO).open().await.unwrap_err();
     assert_eq!(e.reason, "NOT_LEADER");
     let mut reader = client.reader("s").stop_at_tail().open().await.unwrap();
@@ -94,9 +97,9 @@ async fn opening_a_reader_is_retried() {
 
 #[tokio::test]
 async fn start_new_is_evaluated_only_once() {
-    let peer = filled(2, 10).await;
-    peer.state.lock().break_reads_after = Some(1);
-    let mut reader = peer
+    let server = filled(2, 10).await;
+    server.state.lock().break_reads_after = Some(1);
+    let mut reader = server
         .client()
         .reader("s")
         .from(Start::New)
@@ -105,7 +108,7 @@ async fn start_new_is_evaluated_only_once() {
         .await
         .unwrap();
     // Published after the reader was opened, but before it reconnects.
-    let publisher = peer.client().publisher("s").open().await.unwrap();
+    let publisher = server.client().publisher("s").open().await.unwrap();
     for n in 21..=25 {
         publisher
             .publish(&crate::Message::new("a", n.to_string()))
@@ -114,14 +117,14 @@ async fn start_new_is_evaluated_only_once() {
             .await
             .unwrap();
     }
-    peer.state.lock().break_reads_after = None;
+    server.state.lock().break_reads_after = None;
     assert_eq!(rest(&mut reader).await, [21, 22, 23, 24, 25]);
 }
 
 #[tokio::test]
 async fn credit_is_returned_to_server() {
-    let peer = filled(40, 50).await;
-    let mut reader = peer
+    let server = filled(40, 50).await;
+    let mut reader = server
         .client()
         .reader("s")
         .credit(120, 1 << 20)
@@ -131,18 +134,18 @@ async fn credit_is_returned_to_server() {
         .unwrap();
     assert!(rest(&mut reader).await.into_iter().eq(1..=2_000));
     assert!(
-        peer.state.lock().stop_reads_for_credit > 0,
+        server.state.lock().stop_reads_for_credit > 0,
         "the server waited for credit"
     );
 }
 
 #[tokio::test]
 async fn reader_resumes_from_cursor() {
-    let peer = filled(4, 10).await;
-    let mut reader = peer.client().reader("s").open().await.unwrap();
+    let server = filled(4, 10).await;
+    let mut reader = server.client().reader("s").open().await.unwrap();
     assert_eq!(reader.next_batch().await.unwrap().unwrap().len(), 10);
     let cursor = reader.cursor().unwrap().clone();
-    let mut again = peer
+    let mut again = server
         .client()
         .reader("s")
         .from(Start::Cursor(cursor))
@@ -156,11 +159,11 @@ async fn reader_resumes_from_cursor() {
 /// Simulates a program that saves its cursor and restarts after each message.
 #[tokio::test]
 async fn cursor_does_not_skip_unreturned_messages() {
-    let peer = filled(3, 10).await;
+    let server = filled(3, 10).await;
     let mut cursor = None;
     for n in 1..=30 {
         let start = cursor.map_or(Start::Beginning, Start::Cursor);
-        let mut reader = peer.client().reader("s").from(start).open().await.unwrap();
+        let mut reader = server.client().reader("s").from(start).open().await.unwrap();
         assert_eq!(reader.next().await.unwrap().unwrap().sequence, n);
         assert_eq!(reader.positions().get(&0), Some(&(n + 1)));
         cursor = reader.cursor().cloned();
@@ -169,8 +172,8 @@ async fn cursor_does_not_skip_unreturned_messages() {
 
 #[tokio::test]
 async fn next_and_next_batch_can_be_mixed() {
-    let peer = filled(2, 10).await;
-    let mut reader = peer.client().reader("s").stop_at_tail().open().await.unwrap();
+    let server = filled(2, 10).await;
+    let mut reader = server.client().reader("s").stop_at_tail().open().await.unwrap();
     for n in 1..=4 {
         assert_eq!(reader.next().await.unwrap().unwrap().sequence, n);
     }
@@ -182,15 +185,15 @@ async fn next_and_next_batch_can_be_mixed() {
 
 #[tokio::test]
 async fn corrupted_batch_is_an_error() {
-    let peer = filled(3, 10).await;
+    let server = filled(3, 10).await;
     {
-        let mut state = peer.state.lock();
+        let mut state = server.state.lock();
         let mut bytes = state.shards[0][1].bytes.to_vec();
         let last = bytes.len() - 1;
         bytes[last] ^= 1;
         state.shards[0][1].bytes = bytes.into();
     }
-    let mut reader = peer.client().reader("s").stop_at_tail().open().await.unwrap();
+    let mut reader = server.client().reader("s").stop_at_tail().open().await.unwrap();
     assert_eq!(reader.next_batch().await.unwrap().unwrap().len(), 10);
     let e = reader.next_batch().await.unwrap_err();
     assert_eq!(e.reason, reason::BAD_ANSWER);
@@ -199,14 +202,14 @@ async fn corrupted_batch_is_an_error() {
 
 #[tokio::test]
 async fn gap_is_reported_once_and_reading_continues() {
-    let peer = filled(6, 10).await;
+    let server = filled(6, 10).await;
     // Each session delivers two batches.
-    peer.state.lock().break_reads_after = Some(3);
-    let mut reader = peer.client().reader("s").stop_at_tail().open().await.unwrap();
+    server.state.lock().break_reads_after = Some(3);
+    let mut reader = server.client().reader("s").stop_at_tail().open().await.unwrap();
     for _ in 1..=20 {
         reader.next().await.unwrap().unwrap();
     }
-    peer.state.lock().shards[0].drain(..4);
+    server.state.lock().shards[0].drain(..4);
     let e = reader.next().await.unwrap_err();
     assert_eq!((e.reason.as_str(), e.code), (reason::TRUNCATED, Code::OutOfRange));
     assert!(e.message.contains("21 to 40 of shard 0"), "{e}");
@@ -215,11 +218,11 @@ async fn gap_is_reported_once_and_reading_continues() {
 
 #[tokio::test]
 async fn truncation_before_first_read_is_not_a_gap() {
-    let peer = filled(6, 10).await;
-    peer.state.lock().break_reads_after = Some(1);
-    let mut reader = peer.client().reader("s").stop_at_tail().open().await.unwrap();
+    let server = filled(6, 10).await;
+    server.state.lock().break_reads_after = Some(1);
+    let mut reader = server.client().reader("s").stop_at_tail().open().await.unwrap();
     {
-        let mut state = peer.state.lock();
+        let mut state = server.state.lock();
         state.break_reads_after = None;
         state.shards[0].drain(..2);
     }
@@ -228,14 +231,14 @@ async fn truncation_before_first_read_is_not_a_gap() {
 
 #[tokio::test]
 async fn truncation_after_catching_up_is_a_gap() {
-    let peer = filled(3, 10).await;
-    let stored = std::mem::take(&mut peer.state.lock().shards[0]);
-    let mut reader = peer.client().reader("s").open().await.unwrap();
+    let server = filled(3, 10).await;
+    let stored = std::mem::take(&mut server.state.lock().shards[0]);
+    let mut reader = server.client().reader("s").open().await.unwrap();
     let first = reader.next_event().await.unwrap();
     assert!(matches!(first, Some(ReadEvent::CaughtUp { .. })), "{first:?}");
     // While the reader is disconnected, 30 messages are published and 20 of them expire.
     reader.transport = None;
-    peer.state.lock().shards[0] = stored[2..].to_vec();
+    server.state.lock().shards[0] = stored[2..].to_vec();
     assert_eq!(reader.next().await.unwrap_err().reason, reason::TRUNCATED);
     assert_eq!(reader.next().await.unwrap().unwrap().sequence, 21);
 }

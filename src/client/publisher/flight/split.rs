@@ -97,7 +97,7 @@ impl Lane {
     /// only when no batch is awaiting a response.
     ///
     /// Returns whether anything changed. If so, the remaining batches have new sequences and must be resent.
-    pub(super) fn split_rejected(&mut self, landed: &mut Vec<Completed>) -> bool {
+    pub(super) fn split_rejected(&mut self, completed: &mut Vec<Completed>) -> bool {
         let is_open = |e: &Entry| e.can_renumber() && matches!(e.state, State::Rejected(_) | State::Waiting);
         let Some(mut sequence) = self.entries.front().map(|e| e.sequence) else {
             return false;
@@ -105,7 +105,7 @@ impl Lane {
         if !self.entries.iter().all(is_open) {
             return false;
         }
-        let mut changed = self.fail_rejected_as_full(landed);
+        let mut changed = self.fail_rejected_as_full(completed);
         let entries = std::mem::take(&mut self.entries);
         let mut divided = VecDeque::with_capacity(entries.len());
         for (index, mut entry) in entries.into_iter().enumerate() {
@@ -144,7 +144,7 @@ impl Lane {
 
     /// Fails the messages that a full stream with the "discard new" policy rejected. If one message does not fit, the
     /// rest of its original batch fails too.
-    fn fail_rejected_as_full(&mut self, landed: &mut Vec<Completed>) -> bool {
+    fn fail_rejected_as_full(&mut self, completed: &mut Vec<Completed>) -> bool {
         let mut found = false;
         while let Some(front) = self.entries.front()
             && front.is_rejected_as_full()
@@ -155,7 +155,7 @@ impl Lane {
             let why = why.clone();
             let of_batch = |e: &Entry| Arc::ptr_eq(&e.batch.ticket, &ticket);
             while self.entries.front().is_some_and(of_batch) {
-                landed.extend(self.entries.pop_front().map(|entry| Completed {
+                completed.extend(self.entries.pop_front().map(|entry| Completed {
                     batch: entry.batch,
                     outcome: Err(why.clone()),
                 }));

@@ -72,8 +72,8 @@ fn first_batch_is_not_resent_after_an_hour() {
             (e.reason.as_str(), e.retry),
             ("PRODUCER_FORGOTTEN", RetryClass::MayHaveHappened)
         );
-        let landed = flight.fail_all(&e);
-        let failure = landed[0].outcome.as_ref().unwrap_err();
+        let completed = flight.fail_all(&e);
+        let failure = completed[0].outcome.as_ref().unwrap_err();
         assert_eq!(failure.retry, RetryClass::MayHaveHappened);
     }
 }
@@ -82,24 +82,24 @@ fn first_batch_is_not_resent_after_an_hour() {
 #[test]
 fn rejected_attempts_do_not_start_retry_limit() {
     let mut flight = flight();
-    let begun = Moment::now();
-    let refused = |flight: &mut Flight, retry| {
+    let started = Moment::now();
+    let rejected = |flight: &mut Flight, retry| {
         flight
             .rejected(&rejection(1, "NO_QUORUM", retry), Instant::now())
             .unwrap();
         flight.rewind_due(Instant::now() + HOUR);
     };
     flight.admit(batch(b"x"), Instant::now());
-    next(&mut flight, begun).unwrap();
-    refused(&mut flight, v1::RetryClass::DidNotHappen);
-    let later = begun.after_sleep(2 * HOUR);
+    next(&mut flight, started).unwrap();
+    rejected(&mut flight, v1::RetryClass::DidNotHappen);
+    let later = started.after_sleep(2 * HOUR);
     next(&mut flight, later).unwrap().expect("it was never stored");
-    refused(&mut flight, v1::RetryClass::MayHaveHappened);
+    rejected(&mut flight, v1::RetryClass::MayHaveHappened);
     let soon = later.after_sleep(HOUR / 20);
     next(&mut flight, soon)
         .unwrap()
         .expect("the producer cannot have expired yet");
-    refused(&mut flight, v1::RetryClass::DidNotHappen);
+    rejected(&mut flight, v1::RetryClass::DidNotHappen);
     let late = later.after_sleep(HOUR);
     assert_eq!(next(&mut flight, late).unwrap_err().reason, "PRODUCER_FORGOTTEN");
 }
@@ -117,8 +117,8 @@ fn a_fenced_batch_that_was_sent_before_may_be_stored() {
         }
         next(&mut flight, Moment::now()).unwrap();
         let fenced = rejection(1, "PRODUCER_FENCED", v1::RetryClass::CannotWork);
-        let (landed, _) = flight.rejected(&fenced, Instant::now()).unwrap();
-        assert_eq!(landed[0].outcome.as_ref().unwrap_err().retry, retry);
+        let (completed, _) = flight.rejected(&fenced, Instant::now()).unwrap();
+        assert_eq!(completed[0].outcome.as_ref().unwrap_err().retry, retry);
     }
 }
 
@@ -171,12 +171,12 @@ fn batches_are_renumbered_after_region_failover() {
 #[tokio::test]
 async fn fenced_publisher_does_not_adopt_successor_epoch() {
     for fences_at_open in [true, false] {
-        let peer = MockServer::start(1).await;
-        peer.state.lock().fences_at_open = fences_at_open;
-        let first = peer.client().publisher("s").batch_messages(1).producer(7, 1);
+        let server = MockServer::start(1).await;
+        server.state.lock().fences_at_open = fences_at_open;
+        let first = server.client().publisher("s").batch_messages(1).producer(7, 1);
         let first = first.open().await.unwrap();
         first.publish(&Message::new("s", "first")).await.unwrap().await.unwrap();
-        let second = peer.client().publisher("s").producer(7, 2).open().await.unwrap();
+        let second = server.client().publisher("s").producer(7, 2).open().await.unwrap();
         second
             .publish(&Message::new("s", "second"))
             .await
@@ -189,16 +189,16 @@ async fn fenced_publisher_does_not_adopt_successor_epoch() {
             code: tonic::Code::ResourceExhausted,
             retry: v1::RetryClass::DidNotHappen,
         };
-        peer.state.lock().faults.push_back(overloaded);
-        let refused = first.publish(&Message::new("s", "late")).await.unwrap().await;
-        assert_eq!(refused.unwrap_err().reason, "PRODUCER_FENCED", "{fences_at_open}");
+        server.state.lock().faults.push_back(overloaded);
+        let rejected = first.publish(&Message::new("s", "late")).await.unwrap().await;
+        assert_eq!(rejected.unwrap_err().reason, "PRODUCER_FENCED", "{fences_at_open}");
         second
             .publish(&Message::new("s", "third"))
             .await
             .unwrap()
             .await
             .unwrap();
-        let stored = peer.stored().remove(0);
+        let stored = server.stored().remove(0);
         let payloads: Vec<_> = stored.iter().map(|(_, payload)| &payload[..]).collect();
         assert_eq!(payloads, [&b"first"[..], b"second", b"third"], "{fences_at_open}");
     }
@@ -211,9 +211,9 @@ async fn within<T>(f: impl Future<Output = T>) -> T {
 }
 
 /// Returns the numeric payloads of the stored messages, by shard.
-fn stored(peer: &MockServer) -> Vec<Vec<usize>> {
+fn stored(server: &MockServer) -> Vec<Vec<usize>> {
     let number = |payload: &Bytes| std::str::from_utf8(payload).unwrap().parse().unwrap();
-    let shards = peer.stored().into_iter();
+    let shards = server.stored().into_iter();
     shards
         .map(|shard| shard.iter().map(|(_, payload)| number(payload)).collect())
         .collect()
@@ -224,9 +224,9 @@ fn stored(peer: &MockServer) -> Vec<Vec<usize>> {
 async fn rejected_messages_do_not_fail_their_batch() {
     const BAD: [usize; 6] = [0, 700, 1_500, 1_501, 2_000, 2_999];
     for shards in [1, 3] {
-        let peer = MockServer::start(shards).await;
-        peer.state.lock().rejected_subject = Some("bad");
-        let publisher = peer.client().publisher("s").open().await.unwrap();
+        let server = MockServer::start(shards).await;
+        server.state.lock().rejected_subject = Some("bad");
+        let publisher = server.client().publisher("s").open().await.unwrap();
         let mut acks = Vec::new();
         for n in 0..3_000 {
             let subject = if BAD.contains(&n) {
@@ -238,7 +238,7 @@ async fn rejected_messages_do_not_fail_their_batch() {
         }
         let message = within(publisher.close()).await.unwrap_err().message;
         assert!(message.starts_with("message 0 of this publisher"), "{message}");
-        let stored = stored(&peer);
+        let stored = stored(&server);
         for (n, ack) in acks.into_iter().enumerate() {
             match within(ack).await {
                 Ok(ack) => assert_eq!(stored[ack.shard as usize][ack.sequence.unwrap() as usize - 1], n),
@@ -254,9 +254,15 @@ async fn rejected_messages_do_not_fail_their_batch() {
 #[tokio::test]
 async fn full_stream_stores_every_message_that_fits() {
     for (capacity, batch) in [(1_000, 10_000), (1, 10_000), (0, 700), (999, 100)] {
-        let peer = MockServer::start(1).await;
-        peer.state.lock().capacity = Some(capacity);
-        let publisher = peer.client().publisher("s").batch_messages(batch).open().await.unwrap();
+        let server = MockServer::start(1).await;
+        server.state.lock().capacity = Some(capacity);
+        let publisher = server
+            .client()
+            .publisher("s")
+            .batch_messages(batch)
+            .open()
+            .await
+            .unwrap();
         let mut acks = Vec::new();
         for n in 0..3_000 {
             acks.push(publisher.publish(&Message::new("s", n.to_string())).await.unwrap());
@@ -270,7 +276,7 @@ async fn full_stream_stores_every_message_that_fits() {
                 ),
             }
         }
-        assert_eq!(stored(&peer)[0], (0..capacity as usize).collect::<Vec<_>>());
+        assert_eq!(stored(&server)[0], (0..capacity as usize).collect::<Vec<_>>());
     }
 }
 
@@ -278,14 +284,14 @@ async fn full_stream_stores_every_message_that_fits() {
 #[tokio::test]
 async fn stop_at_failure_stores_no_later_messages() {
     for (shards, is_known) in [(1, false), (1, true), (3, true)] {
-        let peer = MockServer::start(shards).await;
-        peer.state.lock().rejected_subject = Some("bad");
+        let server = MockServer::start(shards).await;
+        server.state.lock().rejected_subject = Some("bad");
         if is_known {
-            peer.state.lock().spec.subjects = vec!["s.*".to_owned()];
+            server.state.lock().spec.subjects = vec!["s.*".to_owned()];
         }
         let reported = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let hook = Arc::clone(&reported);
-        let publisher = peer
+        let publisher = server
             .client()
             .publisher("s")
             .stop_at_failure(true)
@@ -295,7 +301,7 @@ async fn stop_at_failure_stores_no_later_messages() {
                 }
             });
         let publisher = publisher.open().await.unwrap();
-        let mut refused = None;
+        let mut rejected = None;
         for n in 0..3_000 {
             let subject = if n == 1_500 {
                 "bad".to_owned()
@@ -303,16 +309,16 @@ async fn stop_at_failure_stores_no_later_messages() {
                 format!("s.{}", n % 7)
             };
             if let Err(e) = within(publisher.send(&subject, n.to_string().as_bytes())).await {
-                refused = Some((n, e.reason));
+                rejected = Some((n, e.reason));
                 break;
             }
         }
         if is_known {
-            assert_eq!(refused, Some((1_500, "SUBJECT_NOT_IN_STREAM".to_owned())));
+            assert_eq!(rejected, Some((1_500, "SUBJECT_NOT_IN_STREAM".to_owned())));
         }
         let e = within(publisher.finish()).await.unwrap_err();
         assert!(e.message.starts_with("message 1500 of this publisher"), "{e}");
-        let mut all: Vec<_> = stored(&peer).into_iter().flatten().collect();
+        let mut all: Vec<_> = stored(&server).into_iter().flatten().collect();
         all.sort_unstable();
         assert_eq!(all, (0..1_500).collect::<Vec<_>>());
         assert_eq!(reported.lock()[0], (1_500, 1_500));
@@ -324,30 +330,36 @@ async fn stop_at_failure_stores_no_later_messages() {
 /// An outdated copy of the stream's rules does not reject messages.
 #[tokio::test]
 async fn outdated_rules_do_not_reject_messages() {
-    let peer = MockServer::start(1).await;
-    peer.state.lock().spec.subjects = vec!["old".to_owned()];
-    let publisher = peer.client().publisher("s").stop_at_failure(true).open().await.unwrap();
+    let server = MockServer::start(1).await;
+    server.state.lock().spec.subjects = vec!["old".to_owned()];
+    let publisher = server
+        .client()
+        .publisher("s")
+        .stop_at_failure(true)
+        .open()
+        .await
+        .unwrap();
     for n in 0..100 {
         let subject = if n % 2 == 0 { "old" } else { "new" };
         publisher.send(subject, n.to_string().as_bytes()).await.unwrap();
     }
     within(publisher.close()).await.unwrap();
-    assert_eq!(stored(&peer)[0], (0..100).collect::<Vec<_>>());
+    assert_eq!(stored(&server)[0], (0..100).collect::<Vec<_>>());
 }
 
 /// The publisher waits for message IDs to expire, and reports the reason for the stall.
 #[tokio::test]
 async fn publisher_waits_for_message_ids_to_expire() {
-    let peer = MockServer::start(1).await;
+    let server = MockServer::start(1).await;
     let full = Fault::Fail {
         reason: "MESSAGE_IDS_FULL",
         code: tonic::Code::ResourceExhausted,
         retry: v1::RetryClass::DidNotHappen,
     };
-    peer.state.lock().faults.extend(vec![full; 7]);
+    server.state.lock().faults.extend(vec![full; 7]);
     let waits = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let hook = Arc::clone(&waits);
-    let publisher = peer
+    let publisher = server
         .client()
         .publisher("s")
         .retry_for(Duration::from_millis(100))
@@ -360,15 +372,15 @@ async fn publisher_waits_for_message_ids_to_expire() {
         publisher.send("s", n.to_string().as_bytes()).await.unwrap();
     }
     within(publisher.close()).await.unwrap();
-    assert_eq!(stored(&peer)[0].len(), 100);
+    assert_eq!(stored(&server)[0].len(), 100);
     assert_eq!(*waits.lock(), [("MESSAGE_IDS_FULL".to_owned(), true)]);
 }
 
 /// A shared publisher can be finished by any of its owners, and by more than one.
 #[tokio::test]
 async fn shared_publisher_can_be_finished_concurrently() {
-    let peer = MockServer::start(1).await;
-    let publisher = peer.client().publisher("s").linger(HOUR).open().await.unwrap();
+    let server = MockServer::start(1).await;
+    let publisher = server.client().publisher("s").linger(HOUR).open().await.unwrap();
     let publisher = Arc::new(publisher);
     for n in 0..5_000 {
         publisher.send("s", n.to_string().as_bytes()).await.unwrap();
@@ -378,7 +390,7 @@ async fn shared_publisher_can_be_finished_concurrently() {
     for other in others {
         within(other).await.unwrap().unwrap();
     }
-    assert_eq!(stored(&peer)[0].len(), 5_000);
+    assert_eq!(stored(&server)[0].len(), 5_000);
     assert_eq!(publisher.send("s", b"late").await.unwrap_err().reason, reason::CLOSED);
 }
 
@@ -402,9 +414,9 @@ fn damaged_error_keeps_earlier_attempt_uncertain() {
     flight.disconnected();
     next(&mut flight, Moment::now()).unwrap();
     let damaged = rejection(1, "DAMAGED", v1::RetryClass::CannotWork);
-    let (landed, _) = flight.rejected(&damaged, Instant::now()).unwrap();
+    let (completed, _) = flight.rejected(&damaged, Instant::now()).unwrap();
     assert_eq!(
-        landed[0].outcome.as_ref().unwrap_err().retry,
+        completed[0].outcome.as_ref().unwrap_err().retry,
         RetryClass::MayHaveHappened
     );
 }
@@ -432,9 +444,9 @@ fn batch_with_expired_response_is_not_resent() {
     flight.admit(batch(b"unknown"), Instant::now());
     next(&mut flight, Moment::now()).unwrap();
     let forgotten = rejection(1, "ANSWER_FORGOTTEN", v1::RetryClass::MayHaveHappened);
-    let (landed, _) = flight.rejected(&forgotten, Instant::now()).unwrap();
+    let (completed, _) = flight.rejected(&forgotten, Instant::now()).unwrap();
     assert_eq!(
-        landed[0].outcome.as_ref().unwrap_err().retry,
+        completed[0].outcome.as_ref().unwrap_err().retry,
         RetryClass::MayHaveHappened
     );
     assert!(flight.is_empty());
@@ -450,9 +462,12 @@ fn indivisible_batch_failure_is_retryable_after_reconnect() {
     flight.disconnected();
     assert!(!flight.next_to_send(1, Moment::now()).unwrap().unwrap().divisible);
     assert!(!flight.shard_is_open(0), "a new batch could not be split either");
-    let refused = rejection(1, "MESSAGE_TOO_LARGE", v1::RetryClass::CannotWork);
-    let (landed, _) = flight.rejected(&refused, Instant::now()).unwrap();
-    assert_eq!(landed[0].outcome.as_ref().unwrap_err().retry, RetryClass::DidNotHappen);
+    let rejected = rejection(1, "MESSAGE_TOO_LARGE", v1::RetryClass::CannotWork);
+    let (completed, _) = flight.rejected(&rejected, Instant::now()).unwrap();
+    assert_eq!(
+        completed[0].outcome.as_ref().unwrap_err().retry,
+        RetryClass::DidNotHappen
+    );
     assert!(flight.shard_is_open(0));
 }
 
