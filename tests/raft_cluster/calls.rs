@@ -68,10 +68,10 @@ const SECOND: NodeId = NodeId::new(2);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_arrive_in_order_and_get_their_own_responses() {
-    let lab = TestCluster::new(2, Settings::default()).await;
+    let cluster = TestCluster::new(2, Settings::default()).await;
     let echo = Echo::new(Semaphore::MAX_PERMITS);
-    lab.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
-    let peers = &lab.node(0).peers;
+    cluster.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
+    let peers = &cluster.node(0).peers;
     let mut calls = Vec::new();
     for n in 0..500u32 {
         // Mix large and small calls, which must stay in order.
@@ -79,20 +79,20 @@ async fn calls_arrive_in_order_and_get_their_own_responses() {
         let call = peers
             .begin_call(SECOND, PeerMethod::Publish, payload.clone(), TIMEOUT)
             .await;
-        calls.push((payload, tokio::spawn(call.unwrap().answer())));
+        calls.push((payload, tokio::spawn(call.unwrap().response())));
     }
     let mut sent = Vec::new();
     for (payload, call) in calls {
         assert_eq!(call.await.unwrap().unwrap(), payload);
         sent.push(payload);
     }
-    assert_eq!(*echo.entered.lock(), sent);
+    assert_eq!(*echo.received.lock(), sent);
     let rejected = peers
         .call(SECOND, PeerMethod::Publish, "reject".into(), TIMEOUT)
         .await
         .unwrap_err();
     assert_eq!(
-        (refused.message.as_str(), refused.retry, refused.refused),
+        (rejected.message.as_str(), rejected.retry, rejected.rejected),
         ("rejected on request", RetryClass::CannotWork, true)
     );
     // An unregistered method behaves as on a node that is starting or stopping.
@@ -100,15 +100,15 @@ async fn calls_arrive_in_order_and_get_their_own_responses() {
         .call(SECOND, PeerMethod::Lookup, "x".into(), TIMEOUT)
         .await
         .unwrap_err();
-    assert_eq!((unserved.retry, unserved.refused), (RetryClass::DidNotHappen, true));
+    assert_eq!((unserved.retry, unserved.rejected), (RetryClass::DidNotHappen, true));
     // A node may call itself.
     let own = Echo::new(Semaphore::MAX_PERMITS);
     peers.serve_calls([PeerMethod::Publish], own);
     let response = peers
         .call(NodeId::new(1), PeerMethod::Publish, "own".into(), TIMEOUT)
         .await;
-    assert_eq!(answer.unwrap(), "own");
-    lab.shutdown().await;
+    assert_eq!(response.unwrap(), "own");
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,10 +117,10 @@ async fn in_flight_calls_are_bounded_and_time_out() {
         tune: |config| config.inflight_bytes_max = 4 << 20,
         ..Settings::default()
     };
-    let lab = TestCluster::new(2, settings).await;
+    let cluster = TestCluster::new(2, settings).await;
     let echo = Echo::new(0);
-    lab.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
-    let peers = &lab.node(0).peers;
+    cluster.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
+    let peers = &cluster.node(0).peers;
     let short = Duration::from_secs(3);
     // Calls may use half of the budget, which fits two payloads of 1 MiB.
     let payload = Bytes::from(vec![7; 1 << 20]);
@@ -138,11 +138,11 @@ async fn in_flight_calls_are_bounded_and_time_out() {
         .await
         .unwrap_err();
     assert_eq!(
-        (one_more.retry, one_more.refused),
+        (one_more.retry, one_more.rejected),
         (RetryClass::DidNotHappen, false),
         "{one_more}"
     );
-    until("both calls arrive", || echo.entered.lock().len() == 2).await;
+    until("both calls arrive", || echo.received.lock().len() == 2).await;
     // A response releases the budget even if the caller has not read it yet.
     echo.allowed.add_permits(2);
     until("both responses arrive", || {
@@ -153,7 +153,7 @@ async fn in_flight_calls_are_bounded_and_time_out() {
     })
     .await;
     for call in calls {
-        assert_eq!(call.answer().await.unwrap(), payload);
+        assert_eq!(call.response().await.unwrap(), payload);
     }
     // A call that times out may have happened, and the callee aborts it.
     let late = peers
@@ -162,33 +162,33 @@ async fn in_flight_calls_are_bounded_and_time_out() {
         .unwrap_err();
     assert_eq!(late.retry, RetryClass::MayHaveHappened, "{late}");
     until("the callee aborts the call", || {
-        echo.under_way.load(Ordering::Relaxed) == 0
+        echo.in_flight.load(Ordering::Relaxed) == 0
     })
     .await;
     until("the budget is released", || {
         peers.links().iter().all(|l| l.unanswered_bytes == 0)
     })
     .await;
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_class_distinguishes_down_peer_from_lost_call() {
-    let mut lab = TestCluster::new(2, Settings::default()).await;
+    let mut cluster = TestCluster::new(2, Settings::default()).await;
     let echo = Echo::new(0);
-    lab.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
-    let proxy = Proxy::new(lab.node(1).address.clone()).await;
-    lab.node(0).map.set_node(SECOND, proxy.address.clone());
-    let peers = lab.node(0).peers.clone();
+    cluster.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
+    let proxy = Proxy::new(cluster.node(1).address.clone()).await;
+    cluster.node(0).map.set_node(SECOND, proxy.address.clone());
+    let peers = cluster.node(0).peers.clone();
     let call = peers
         .begin_call(SECOND, PeerMethod::Publish, "x".into(), TIMEOUT)
         .await
         .unwrap();
-    until("the call arrives", || echo.entered.lock().len() == 1).await;
-    lab.kill(1).await;
-    let lost = call.answer().await.unwrap_err();
+    until("the call arrives", || echo.received.lock().len() == 1).await;
+    cluster.kill(1).await;
+    let lost = call.response().await.unwrap_err();
     assert_eq!(
-        (lost.retry, lost.refused),
+        (lost.retry, lost.rejected),
         (RetryClass::MayHaveHappened, false),
         "{lost}"
     );
@@ -197,12 +197,12 @@ async fn retry_class_distinguishes_down_peer_from_lost_call() {
         .call(SECOND, PeerMethod::Publish, "y".into(), Duration::from_secs(5))
         .await
         .unwrap_err();
-    assert_eq!((down.retry, down.refused), (RetryClass::DidNotHappen, false), "{down}");
+    assert_eq!((down.retry, down.rejected), (RetryClass::DidNotHappen, false), "{down}");
     let nobody = peers
         .call(NodeId::new(9), PeerMethod::Publish, "z".into(), TIMEOUT)
         .await
         .unwrap_err();
     assert_eq!(nobody.retry, RetryClass::DidNotHappen, "{nobody}");
-    assert_eq!(echo.entered.lock().len(), 1);
-    lab.shutdown().await;
+    assert_eq!(echo.received.lock().len(), 1);
+    cluster.shutdown().await;
 }

@@ -54,9 +54,9 @@ pub struct ControlPlane {
 
 impl ControlPlane {
     /// Starts the control plane. `replica` is the catalog replica that the node has on record.
-    pub async fn start(lab: &TestCluster, at: usize, replica: ReplicaId) -> ControlPlane {
-        let node = lab.node(at);
-        for other in lab.running() {
+    pub async fn start(cluster: &TestCluster, at: usize, replica: ReplicaId) -> ControlPlane {
+        let node = cluster.node(at);
+        for other in cluster.running() {
             other.map.set_replica(replica, node.id);
         }
         let founder = at == 0;
@@ -94,9 +94,9 @@ impl ControlPlane {
 }
 
 /// Registers a node in the catalog and returns the id of its catalog replica.
-pub async fn register_node(lab: &TestCluster, at: usize) -> ReplicaId {
-    let join = Op::JoinNode(facts(lab.node(at)).join_node());
-    let (_, applied) = lab.propose(META, change(join)).await;
+pub async fn register_node(cluster: &TestCluster, at: usize) -> ReplicaId {
+    let join = Op::JoinNode(facts(cluster.node(at)).join_node());
+    let (_, applied) = cluster.propose(META, change(join)).await;
     let Applied::Command(GroupOutcome::Meta(MetaOutcome::NodeRegistered { node, .. })) = applied else {
         panic!("the node was not registered: {applied:?}");
     };
@@ -104,16 +104,16 @@ pub async fn register_node(lab: &TestCluster, at: usize) -> ReplicaId {
 }
 
 /// Makes a catalog change that a node can observe only through its own replica.
-async fn update_setting(lab: &TestCluster, seconds: u64) {
+async fn update_setting(cluster: &TestCluster, seconds: u64) {
     let settings = pb::UpdateSettings {
         replace_after_us: Some(seconds * 1_000_000),
         ..pb::UpdateSettings::default()
     };
-    lab.propose(META, change(Op::UpdateSettings(settings))).await;
+    cluster.propose(META, change(Op::UpdateSettings(settings))).await;
 }
 
-async fn wait_for_setting(lab: &TestCluster, at: usize, seconds: u64) {
-    let view = &lab.node(at).view;
+async fn wait_for_setting(cluster: &TestCluster, at: usize, seconds: u64) {
+    let view = &cluster.node(at).view;
     until("the node sees the catalog change", || {
         let settings = view.cluster().and_then(|cluster| cluster.settings);
         settings.is_some_and(|settings| settings.replace_after_us == seconds * 1_000_000)
@@ -124,45 +124,45 @@ async fn wait_for_setting(lab: &TestCluster, at: usize, seconds: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_receives_updates_after_catalog_replica_fails() {
     const AT: usize = 2;
-    let mut lab = TestCluster::new(3, Settings::default()).await;
+    let mut cluster = TestCluster::new(3, Settings::default()).await;
     let first = ReplicaId::new(FIRST_META_REPLICA);
-    let mut planes = vec![Plane::start(&lab, 0, first).await];
+    let mut planes = vec![ControlPlane::start(&cluster, 0, first).await];
     let mut own = first;
     for at in 1..3 {
-        own = register_node(&lab, at).await;
-        planes.push(ControlPlane::start(&lab, at, own).await);
+        own = register_node(&cluster, at).await;
+        planes.push(ControlPlane::start(&cluster, at, own).await);
     }
-    update_setting(&lab, 400).await;
-    wait_for_setting(&lab, AT, 400).await;
+    update_setting(&cluster, 400).await;
+    wait_for_setting(&cluster, AT, 400).await;
 
     // After a transient failure, the same replica is restarted.
-    let groups = lab.node(AT).groups.clone();
-    let last = lab.node(AT).block_log(META).await;
-    update_setting(&lab, 401).await;
+    let groups = cluster.node(AT).groups.clone();
+    let last = cluster.node(AT).block_log(META).await;
+    update_setting(&cluster, 401).await;
     let has_failed = || groups.faults().iter().any(|(group, ..)| *group == META);
     until("the catalog replica fails", has_failed).await;
-    lab.node(AT).unblock_log(META, last).await;
-    wait_for_setting(&lab, AT, 401).await;
+    cluster.node(AT).unblock_log(META, last).await;
+    wait_for_setting(&cluster, AT, 401).await;
     assert_eq!(groups.owner(META), Some(own));
 
     // After a permanent failure, the node gets a new replica.
-    lab.node(AT).block_log(META).await;
-    update_setting(&lab, 402).await;
-    wait_for_setting(&lab, AT, 402).await;
+    cluster.node(AT).block_log(META).await;
+    update_setting(&cluster, 402).await;
+    wait_for_setting(&cluster, AT, 402).await;
     until("the replica is replaced", || groups.owner(META) > Some(own)).await;
     let next = groups.owner(META);
     drop(groups);
 
     // The node restarts with the outdated replica id on record.
     planes.pop().expect("three").stop().await;
-    lab.kill(AT).await;
-    update_setting(&lab, 403).await;
-    lab.start(AT).await;
-    planes.push(ControlPlane::start(&lab, AT, own).await);
-    wait_for_setting(&lab, AT, 403).await;
-    assert_eq!(lab.node(AT).groups.owner(META), next);
+    cluster.kill(AT).await;
+    update_setting(&cluster, 403).await;
+    cluster.start(AT).await;
+    planes.push(ControlPlane::start(&cluster, AT, own).await);
+    wait_for_setting(&cluster, AT, 403).await;
+    assert_eq!(cluster.node(AT).groups.owner(META), next);
     for plane in planes {
         plane.stop().await;
     }
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }

@@ -120,7 +120,7 @@ impl Node {
         Node {
             id: NodeId::new(node),
             serving: tokio::spawn(async move { serve.await.unwrap() }),
-            maintenance: tokio::spawn(groups.clone().upkeep(stop.clone())),
+            maintenance: tokio::spawn(groups.clone().run_maintenance(stop.clone())),
             store,
             view,
             groups,
@@ -211,16 +211,16 @@ pub struct TestCluster {
 
 impl TestCluster {
     pub async fn new(nodes: usize, settings: Settings) -> TestCluster {
-        let mut lab = TestCluster {
+        let mut cluster = TestCluster {
             nodes: Vec::new(),
             dirs: Vec::new(),
             settings,
             groups: BTreeSet::new(),
         };
         for _ in 0..nodes {
-            lab.add().await;
+            cluster.add().await;
         }
-        lab
+        cluster
     }
 
     /// Adds a node and returns its index, which is its node id minus one.

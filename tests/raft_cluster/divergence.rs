@@ -18,7 +18,7 @@ const STEP: u32 = 3;
 
 /// Three nodes with a stream, where one replica has diverged from the others.
 struct DivergedCluster {
-    lab: TestCluster,
+    cluster: TestCluster,
     planes: Vec<ControlPlane>,
     group: GroupId,
     shard: ShardId,
@@ -49,16 +49,16 @@ fn purge_at_level_1(shard: ShardId, before: u64) -> Bytes {
 
 impl DivergedCluster {
     async fn new() -> Self {
-        let mut lab = TestCluster::new(3, Settings::default()).await;
+        let mut cluster = TestCluster::new(3, Settings::default()).await;
         let mut own = vec![ReplicaId::new(FIRST_META_REPLICA)];
-        let mut planes = vec![Plane::start(&lab, 0, own[0]).await];
+        let mut planes = vec![ControlPlane::start(&cluster, 0, own[0]).await];
         for at in 1..3 {
-            own.push(register_node(&lab, at).await);
-            planes.push(ControlPlane::start(&lab, at, own[at]).await);
+            own.push(register_node(&cluster, at).await);
+            planes.push(ControlPlane::start(&cluster, at, own[at]).await);
         }
         let begun = Instant::now();
         let stream = loop {
-            match planes[0].control.create_stream(spec(3), String::new()).await {
+            match planes[0].control.streams().create_stream(spec(3), String::new()).await {
                 Ok((stream, _)) => break stream,
                 // The other nodes are not ready yet.
                 Err(error) => assert!(begun.elapsed() < TIMEOUT, "{error}"),
@@ -79,41 +79,41 @@ impl DivergedCluster {
             revision: stream.revision.get() + 1,
             rescued_revision: 0,
         };
-        lab.propose(group, command(Op::UpdateShard(update))).await;
+        cluster.propose(group, command(Op::UpdateShard(update))).await;
         for n in 0..20 {
-            lab.propose(group, publish(shard, n, 100)).await;
+            cluster.propose(group, publish(shard, n, 100)).await;
         }
         // From here on, every replica has the oldest batch cached.
-        lab.propose(group, purge_at_level_1(shard, 2)).await;
-        lab.converge(group).await;
-        let odd = (lab.leader(group).await + 1) % 3;
-        lab.node(odd).flush().await;
+        cluster.propose(group, purge_at_level_1(shard, 2)).await;
+        cluster.converge(group).await;
+        let odd = (cluster.leader(group).await + 1) % 3;
+        cluster.node(odd).flush().await;
         planes.remove(odd).stop().await;
-        lab.kill(odd).await;
-        lab.start(odd).await;
-        planes.insert(odd, ControlPlane::start(&lab, odd, own[odd]).await);
-        let groups = lab.node(odd).groups.clone();
-        until("the replica is running again", || groups.holds(group)).await;
+        cluster.kill(odd).await;
+        cluster.start(odd).await;
+        planes.insert(odd, ControlPlane::start(&cluster, odd, own[odd]).await);
+        let groups = cluster.node(odd).groups.clone();
+        until("the replica is running again", || groups.is_serving(group)).await;
         // The restarted replica has to read that batch, which counts against the limit at feature level 1.
-        lab.propose(group, purge_at_level_1(shard, 18)).await;
-        let replica = lab.node(odd).group(group).replica;
-        let unequal = Self {
-            lab,
+        cluster.propose(group, purge_at_level_1(shard, 18)).await;
+        let replica = cluster.node(odd).group(group).replica;
+        let diverged = Self {
+            cluster,
             planes,
             group,
             shard,
             diverged: odd,
             replica,
         };
-        let floors = || [0, 1, 2].map(|at| unequal.floor(at).get());
+        let floors = || [0, 1, 2].map(|at| diverged.floor(at).get());
         let mut expected = [2 + u64::from(STEP); 3];
         expected[odd] -= 1;
         until("one replica has trimmed less than the others", || floors() == expected).await;
-        unequal
+        diverged
     }
 
     fn floor(&self, at: usize) -> Sequence {
-        let handle = self.lab.node(at).groups.directory().get(self.shard);
+        let handle = self.cluster.node(at).groups.directory().get(self.shard);
         handle.map_or(Sequence::new(0), |handle| handle.positions().floor)
     }
 
@@ -121,53 +121,58 @@ impl DivergedCluster {
         for plane in self.planes {
             plane.stop().await;
         }
-        self.lab.shutdown().await;
+        self.cluster.shutdown().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_leader_steps_down_and_is_rebuilt() {
-    let unequal = DivergedCluster::new().await;
-    let (lab, group) = (&unequal.lab, unequal.group);
-    let leader = lab.node(lab.leader(group).await).group(group);
-    leader.transfer_leader(unequal.replica, TIMEOUT).await.unwrap();
+    let diverged = DivergedCluster::new().await;
+    let (cluster, group) = (&diverged.cluster, diverged.group);
+    let leader = cluster.node(cluster.leader(group).await).group(group);
+    leader.transfer_leader(diverged.replica, TIMEOUT).await.unwrap();
     drop(leader);
-    let view = &lab.node(unequal.diverged).view;
-    let odd_node = NodeId::new(unequal.diverged as u64 + 1);
+    let view = &cluster.node(diverged.diverged).view;
+    let diverged_node = NodeId::new(diverged.diverged as u64 + 1);
     until("the replica is replaced", || {
         let record = view.group_record(group).expect("the group exists");
-        let there = record.replicas.iter().find(|replica| replica.node_id == odd_node.get());
-        record.change.is_none() && there.is_some_and(|there| there.replica_id != unequal.replica.get())
+        let there = record
+            .replicas
+            .iter()
+            .find(|replica| replica.node_id == diverged_node.get());
+        record.change.is_none() && there.is_some_and(|there| there.replica_id != diverged.replica.get())
     })
     .await;
     // All replicas hold the same bytes again.
-    lab.converge(group).await;
-    assert_eq!([0, 1, 2].map(|at| unequal.floor(at).get()), [2 + u64::from(STEP); 3]);
-    unequal.shutdown().await;
+    cluster.converge(group).await;
+    assert_eq!([0, 1, 2].map(|at| diverged.floor(at).get()), [2 + u64::from(STEP); 3]);
+    diverged.shutdown().await;
 }
 
 /// Without a rebuild first, the adoption would have stalled on the diverged replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn shard_moves_only_after_replicas_match() {
-    let unequal = DivergedCluster::new().await;
-    let control = &unequal.planes[0].control;
+    let diverged = DivergedCluster::new().await;
+    let control = &diverged.planes[0].control;
     let paths = ["replicas".to_owned()];
-    let fewer = control.update_stream(spec(1), &paths, ("", None), String::new());
+    let fewer = control
+        .streams()
+        .update_stream(spec(1), &paths, ("", None), String::new());
     fewer.await.unwrap();
     until("the shard is in a group of its own", || {
         let stream = control.view().stream("default", "s").expect("the stream exists");
         let record = control.view().group_record(stream.shards[0].group);
         let is_settled = record.is_some_and(|record| record.replicas.len() == 1 && record.change.is_none());
-        stream.shards[0].group != unequal.group && is_settled && control.view().moves_of(unequal.group).is_empty()
+        stream.shards[0].group != diverged.group && is_settled && control.view().moves_of(diverged.group).is_empty()
     })
     .await;
-    let record = control.view().group_record(unequal.group).expect("the group exists");
+    let record = control.view().group_record(diverged.group).expect("the group exists");
     assert!(
         record
             .replicas
             .iter()
-            .all(|replica| replica.replica_id != unequal.replica.get()),
+            .all(|replica| replica.replica_id != diverged.replica.get()),
         "the diverged replica was rebuilt first"
     );
-    unequal.shutdown().await;
+    diverged.shutdown().await;
 }

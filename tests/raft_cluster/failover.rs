@@ -9,25 +9,25 @@ use crate::cluster::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_converge_and_survive_leader_failure() {
-    let mut lab = TestCluster::new(3, Settings::default()).await;
-    lab.bootstrap(GROUP, 3).await;
-    let mut events = lab.node(0).groups.events();
-    lab.publish(GROUP, 0..60, 500).await;
-    lab.propose(GROUP, purge_before(SHARD_OF(GROUP), 6)).await;
-    let export = lab.converge(GROUP).await;
+    let mut cluster = TestCluster::new(3, Settings::default()).await;
+    cluster.bootstrap(GROUP, 3).await;
+    let mut events = cluster.node(0).groups.events();
+    cluster.publish(GROUP, 0..60, 500).await;
+    cluster.propose(GROUP, purge_before(SHARD_OF(GROUP), 6)).await;
+    let export = cluster.converge(GROUP).await;
     assert!(export.len() > 30_000);
 
-    let first = lab.leader(GROUP).await;
-    lab.kill(first).await;
-    lab.publish(GROUP, 60..80, 500).await;
-    let second = lab.leader(GROUP).await;
+    let first = cluster.leader(GROUP).await;
+    cluster.kill(first).await;
+    cluster.publish(GROUP, 60..80, 500).await;
+    let second = cluster.leader(GROUP).await;
     assert_ne!(second, first);
 
-    lab.restart(first, GROUP).await;
-    lab.publish(GROUP, 80..90, 500).await;
-    lab.converge(GROUP).await;
+    cluster.restart(first, GROUP).await;
+    cluster.publish(GROUP, 80..90, 500).await;
+    cluster.converge(GROUP).await;
     for at in 0..3 {
-        lab.assert_stored(at, GROUP, 5..90);
+        cluster.assert_stored(at, GROUP, 5..90);
     }
     if first != 0 {
         let mut seen = Vec::new();
@@ -39,21 +39,21 @@ async fn replicas_converge_and_survive_leader_failure() {
         );
         assert!(is_announced, "the new leader was not announced: {seen:?}");
     }
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_acknowledged_or_lost_without_quorum() {
-    let mut lab = TestCluster::new(3, Settings::default()).await;
-    lab.bootstrap(GROUP, 3).await;
-    lab.publish(GROUP, 0..10, 100).await;
-    lab.converge(GROUP).await;
-    let leader = lab.leader(GROUP).await;
+    let mut cluster = TestCluster::new(3, Settings::default()).await;
+    cluster.bootstrap(GROUP, 3).await;
+    cluster.publish(GROUP, 0..10, 100).await;
+    cluster.converge(GROUP).await;
+    let leader = cluster.leader(GROUP).await;
     let others: Vec<usize> = (0..3).filter(|at| *at != leader).collect();
     for at in &others {
-        lab.kill(*at).await;
+        cluster.kill(*at).await;
     }
-    let group = lab.node(leader).group(GROUP);
+    let group = cluster.node(leader).group(GROUP);
     let alone = tokio::time::timeout(
         Duration::from_secs(3),
         propose_once(&group, publish(SHARD_OF(GROUP), 10, 100)),
@@ -61,34 +61,34 @@ async fn nothing_is_acknowledged_or_lost_without_quorum() {
     assert!(!matches!(alone.await, Ok(Ok(_))), "acknowledged by one of three");
     assert!(group.read_barrier().await.is_err());
     drop(group);
-    lab.restart(others[0], GROUP).await;
-    lab.publish(GROUP, 11..20, 100).await;
-    lab.restart(others[1], GROUP).await;
-    lab.converge(GROUP).await;
+    cluster.restart(others[0], GROUP).await;
+    cluster.publish(GROUP, 11..20, 100).await;
+    cluster.restart(others[1], GROUP).await;
+    cluster.converge(GROUP).await;
     for at in 0..3 {
-        lab.assert_stored(at, GROUP, 0..10);
-        lab.assert_stored(at, GROUP, 11..20);
+        cluster.assert_stored(at, GROUP, 0..10);
+        cluster.assert_stored(at, GROUP, 11..20);
     }
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn group_survives_restart_of_all_replicas() {
-    let mut lab = TestCluster::new(3, Settings::default()).await;
-    lab.bootstrap(GROUP, 3).await;
-    lab.publish(GROUP, 0..30, 1_000).await;
+    let mut cluster = TestCluster::new(3, Settings::default()).await;
+    cluster.bootstrap(GROUP, 3).await;
+    cluster.publish(GROUP, 0..30, 1_000).await;
     for at in 0..3 {
-        lab.kill(at).await;
+        cluster.kill(at).await;
     }
     for at in 0..3 {
-        lab.restart(at, GROUP).await;
+        cluster.restart(at, GROUP).await;
     }
-    lab.publish(GROUP, 30..40, 1_000).await;
-    lab.converge(GROUP).await;
+    cluster.publish(GROUP, 30..40, 1_000).await;
+    cluster.converge(GROUP).await;
     for at in 0..3 {
-        lab.assert_stored(at, GROUP, 0..40);
+        cluster.assert_stored(at, GROUP, 0..40);
     }
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }
 
 /// Prints the failover time with the default timings. The bound is loose and only catches a broken failover.
@@ -98,103 +98,106 @@ async fn dead_leader_is_replaced_quickly() {
         timings: RaftTimings::default(),
         ..Settings::default()
     };
-    let mut lab = TestCluster::new(3, settings).await;
-    lab.bootstrap(GROUP, 3).await;
+    let mut cluster = TestCluster::new(3, settings).await;
+    cluster.bootstrap(GROUP, 3).await;
     let mut taken = Vec::new();
     for round in 0..5 {
-        lab.publish(GROUP, round * 10..round * 10 + 10, 200).await;
-        lab.converge(GROUP).await;
-        let leader = lab.leader(GROUP).await;
-        let node = lab.nodes[leader].take().unwrap();
+        cluster.publish(GROUP, round * 10..round * 10 + 10, 200).await;
+        cluster.converge(GROUP).await;
+        let leader = cluster.leader(GROUP).await;
+        let node = cluster.nodes[leader].take().unwrap();
         let begun = Instant::now();
         // The sessions close first, as when a process is killed.
         let killing = tokio::spawn(node.kill());
-        lab.publish(GROUP, 1_000 + round..1_001 + round, 200).await;
+        cluster.publish(GROUP, 1_000 + round..1_001 + round, 200).await;
         taken.push(begun.elapsed());
         killing.await.unwrap();
-        lab.restart(leader, GROUP).await;
+        cluster.restart(leader, GROUP).await;
     }
     taken.sort();
     println!("from a leader's death to the next acknowledged publish: {taken:?}");
     assert!(taken[2] < Duration::from_secs(20), "{taken:?}");
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }
 
 /// A follower whose connections to the leader are refused, but that still receives heartbeats, must neither start an
 /// election nor grant votes.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_broken_link_does_not_depose_the_leader() {
-    let mut lab = TestCluster::new(3, Settings::default()).await;
-    lab.bootstrap(GROUP, 3).await;
-    lab.publish(GROUP, 0..5, 100).await;
-    let leader = lab.leader(GROUP).await;
+    let mut cluster = TestCluster::new(3, Settings::default()).await;
+    cluster.bootstrap(GROUP, 3).await;
+    cluster.publish(GROUP, 0..5, 100).await;
+    let leader = cluster.leader(GROUP).await;
     let follower = (leader + 1) % 3;
-    let proxy = Proxy::new(lab.node(leader).address.clone()).await;
-    let to = lab.node(leader).id;
-    let before = lab.node(leader).group(GROUP).status();
-    lab.node(follower).map.set_node(to, proxy.address.clone());
-    let link = |lab: &TestCluster| lab.node(follower).peers.links().into_iter().find(|l| l.node == to);
+    let proxy = Proxy::new(cluster.node(leader).address.clone()).await;
+    let to = cluster.node(leader).id;
+    let before = cluster.node(leader).group(GROUP).status();
+    cluster.node(follower).map.set_node(to, proxy.address.clone());
+    let link = |cluster: &TestCluster| cluster.node(follower).peers.links().into_iter().find(|l| l.node == to);
     until("the follower reaches its leader through the proxy", || {
-        proxy.connections.load(std::sync::atomic::Ordering::Relaxed) > 0 && link(&lab).is_some_and(|link| link.up)
+        proxy.connections.load(std::sync::atomic::Ordering::Relaxed) > 0 && link(&cluster).is_some_and(|link| link.up)
     })
     .await;
     proxy.shut_down();
     until("the follower's connection is refused", || {
-        link(&lab).is_some_and(|link| link.reason.is_some_and(|reason| reason.contains("refused")))
+        link(&cluster).is_some_and(|link| link.reason.is_some_and(|reason| reason.contains("refused")))
     })
     .await;
     // Wait for longer than all fast failover attempts would take.
     let begun = Instant::now();
     let mut next = 5;
     while begun.elapsed() < Duration::from_secs(2) {
-        lab.publish(GROUP, next..next + 1, 100).await;
+        cluster.publish(GROUP, next..next + 1, 100).await;
         next += 1;
     }
-    let nothing_has_changed = |lab: &TestCluster| {
-        for node in lab.running() {
+    let nothing_has_changed = |cluster: &TestCluster| {
+        for node in cluster.running() {
             let now = node.group(GROUP).status();
             assert_eq!((now.term, now.leader), (before.term, before.leader), "node {}", node.id);
         }
     };
-    nothing_has_changed(&lab);
+    nothing_has_changed(&cluster);
     // Repair the link, then cut off the third node from the leader. The follower's vote would be enough to elect it.
-    lab.node(follower).map.set_node(to, lab.node(leader).address.clone());
+    cluster
+        .node(follower)
+        .map
+        .set_node(to, cluster.node(leader).address.clone());
     until("the follower reaches its leader again", || {
-        link(&lab).is_some_and(|link| link.up)
+        link(&cluster).is_some_and(|link| link.up)
     })
     .await;
-    let third = lab.node(3 - leader - follower);
+    let third = cluster.node(3 - leader - follower);
     let proxy = Proxy::new(third.address.clone()).await;
-    lab.node(leader).map.set_node(third.id, proxy.address.clone());
+    cluster.node(leader).map.set_node(third.id, proxy.address.clone());
     until("the leader reaches the third node through the proxy", || {
-        let links = lab.node(leader).peers.links();
+        let links = cluster.node(leader).peers.links();
         let up = links.iter().any(|link| link.node == third.id && link.up);
         up && proxy.connections.load(std::sync::atomic::Ordering::Relaxed) > 0
     })
     .await;
-    lab.converge(GROUP).await;
+    cluster.converge(GROUP).await;
     proxy.stall(true);
     // Wait for the lease plus the longest election timeout.
-    tokio::time::sleep(lab.settings.timings.election_max * 3).await;
-    nothing_has_changed(&lab);
+    tokio::time::sleep(cluster.settings.timings.election_max * 3).await;
+    nothing_has_changed(&cluster);
     proxy.stall(false);
-    lab.converge(GROUP).await;
-    lab.shutdown().await;
+    cluster.converge(GROUP).await;
+    cluster.shutdown().await;
 }
 
 /// The target of a leadership transfer responds to the leader, but its own requests do not arrive.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_is_reelected_after_stalled_transfer() {
-    let mut lab = TestCluster::new(2, Settings::default()).await;
-    lab.bootstrap(GROUP, 2).await;
-    lab.publish(GROUP, 0..5, 500).await;
-    let leader = lab.leader(GROUP).await;
-    let other = lab.node(1 - leader);
+    let mut cluster = TestCluster::new(2, Settings::default()).await;
+    cluster.bootstrap(GROUP, 2).await;
+    cluster.publish(GROUP, 0..5, 500).await;
+    let leader = cluster.leader(GROUP).await;
+    let other = cluster.node(1 - leader);
     let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     other
         .map
-        .set_node(lab.node(leader).id, unresponsive.local_addr().unwrap().to_string());
-    let (group, to) = (lab.node(leader).group(GROUP), other.group(GROUP).replica);
+        .set_node(cluster.node(leader).id, unresponsive.local_addr().unwrap().to_string());
+    let (group, to) = (cluster.node(leader).group(GROUP), other.group(GROUP).replica);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let term = group.status().term;
     let failed = group.transfer_leader(to, Duration::from_secs(2)).await.unwrap_err();
@@ -203,6 +206,6 @@ async fn leader_is_reelected_after_stalled_transfer() {
         group.status().is_leader && group.status().term > term
     })
     .await;
-    lab.publish(GROUP, 5..10, 500).await;
-    lab.shutdown().await;
+    cluster.publish(GROUP, 5..10, 500).await;
+    cluster.shutdown().await;
 }

@@ -10,7 +10,7 @@ use super::relay::{OUTSIDER, shutdown, start_cluster};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_leader_checks_condition_accepted_by_another_node() {
-    let (lab, planes) = start_cluster().await;
+    let (cluster, planes) = start_cluster().await;
     let all: Vec<_> = planes.iter().flatten().collect();
     let before = Arc::new(pb::ClusterRecord {
         cluster_version: 1,
@@ -35,6 +35,6 @@ async fn stale_leader_checks_condition_accepted_by_another_node() {
             Err(error) => assert!(attempts.next().is_some(), "{error}"),
         }
     };
-    assert!(matches!(outcome, ItemOutcome::Refused(_)), "{outcome:?}");
-    shutdown(lab, planes).await;
+    assert!(matches!(outcome, ItemOutcome::Rejected(_)), "{outcome:?}");
+    shutdown(cluster, planes).await;
 }

@@ -30,27 +30,27 @@ async fn stalled_peer_times_out_with_bounded_memory() {
         tune: short_timeouts,
         ..Settings::default()
     };
-    let mut lab = TestCluster::new(3, settings).await;
-    lab.bootstrap(GROUP, 3).await;
-    lab.publish(GROUP, 0..5, 1_000).await;
-    let leader = lab.leader(GROUP).await;
+    let mut cluster = TestCluster::new(3, settings).await;
+    cluster.bootstrap(GROUP, 3).await;
+    cluster.publish(GROUP, 0..5, 1_000).await;
+    let leader = cluster.leader(GROUP).await;
     let stalled = (leader + 1) % 3;
-    let proxy = Proxy::new(lab.node(stalled).address.clone()).await;
-    let stalled_id = lab.node(stalled).id;
-    lab.node(leader).map.set_node(stalled_id, proxy.address.clone());
+    let proxy = Proxy::new(cluster.node(stalled).address.clone()).await;
+    let stalled_id = cluster.node(stalled).id;
+    cluster.node(leader).map.set_node(stalled_id, proxy.address.clone());
     let connected = || {
-        let links = lab.node(leader).peers.links();
+        let links = cluster.node(leader).peers.links();
         links.iter().any(|l| l.node == stalled_id && l.up)
             && proxy.connections.load(std::sync::atomic::Ordering::Relaxed) > 0
     };
     until("the leader connects through the proxy", connected).await;
-    lab.publish(GROUP, 5..10, 1_000).await;
+    cluster.publish(GROUP, 5..10, 1_000).await;
     proxy.stall(true);
-    let before = lab.node(leader).group(GROUP).status().last_applied;
+    let before = cluster.node(leader).group(GROUP).status().last_applied;
     let mut most = 0;
     for n in 10..200 {
-        lab.publish(GROUP, n..n + 1, 100_000).await;
-        for link in lab.node(leader).peers.links() {
+        cluster.publish(GROUP, n..n + 1, 100_000).await;
+        for link in cluster.node(leader).peers.links() {
             most = most.max(link.unanswered_bytes);
         }
     }
@@ -59,18 +59,18 @@ async fn stalled_peer_times_out_with_bounded_memory() {
         most <= REQUESTS_BYTES + (1 << 20),
         "{most} bytes are in flight to a peer that does not read"
     );
-    if lab.leader(GROUP).await == leader {
-        lab.node(leader).flush().await;
-        let group = lab.node(leader).group(GROUP);
+    if cluster.leader(GROUP).await == leader {
+        cluster.node(leader).flush().await;
+        let group = cluster.node(leader).group(GROUP);
         until("the leader purges in spite of the hung stream", || {
             !group.status().is_leader || group.report().purged > before
         })
         .await;
     }
     proxy.stall(false);
-    lab.converge(GROUP).await;
-    lab.assert_stored(stalled, GROUP, 0..200);
-    lab.shutdown().await;
+    cluster.converge(GROUP).await;
+    cluster.assert_stored(stalled, GROUP, 0..200);
+    cluster.shutdown().await;
 }
 
 /// The leader does not wait for a peer that accepts connections but never responds.
@@ -80,10 +80,10 @@ async fn unresponsive_peer_is_unreachable() {
         tune: short_timeouts,
         ..Settings::default()
     };
-    let mut lab = TestCluster::new(1, settings).await;
-    lab.bootstrap(GROUP, 1).await;
+    let mut cluster = TestCluster::new(1, settings).await;
+    cluster.bootstrap(GROUP, 1).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let first = lab.node(0);
+    let first = cluster.node(0);
     first
         .map
         .set_node(NodeId::new(2), listener.local_addr().unwrap().to_string());
@@ -96,15 +96,15 @@ async fn unresponsive_peer_is_unreachable() {
             .any(|l| !l.up && l.reason.as_deref().is_some_and(|r| r != "connecting"))
     })
     .await;
-    lab.publish(GROUP, 0..10, 100).await;
-    lab.shutdown().await;
+    cluster.publish(GROUP, 0..10, 100).await;
+    cluster.shutdown().await;
     drop(listener);
 }
 
-async fn rejection_reason(lab: &TestCluster, at: usize, peer: u64) -> String {
+async fn rejection_reason(cluster: &TestCluster, at: usize, peer: u64) -> String {
     let mut reason = String::new();
     until("the link reports a reason", || {
-        let links = lab.node(at).peers.links();
+        let links = cluster.node(at).peers.links();
         let found = links.into_iter().find(|l| l.node == NodeId::new(peer));
         reason = found.and_then(|l| l.reason).unwrap_or_default();
         reason.contains("token")
@@ -118,61 +118,61 @@ async fn rejection_reason(lab: &TestCluster, at: usize, peer: u64) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_with_wrong_token_is_rejected() {
-    let mut lab = TestCluster::new(1, Settings::default()).await;
-    lab.settings.tune = |config| config.token = b"another".to_vec();
-    lab.add().await;
-    lab.introduce();
-    lab.bootstrap(GROUP, 1).await;
-    let first = lab.node(0);
+    let mut cluster = TestCluster::new(1, Settings::default()).await;
+    cluster.settings.tune = |config| config.token = b"another".to_vec();
+    cluster.add().await;
+    cluster.introduce();
+    cluster.bootstrap(GROUP, 1).await;
+    let first = cluster.node(0);
     first.map.set_replica(replica(GROUP, 2), NodeId::new(2));
     first.group(GROUP).add_learner(replica(GROUP, 2)).await.unwrap();
-    let reason = rejection_reason(&lab, 0, 2).await;
+    let reason = rejection_reason(&cluster, 0, 2).await;
     assert!(reason.contains("token"), "{reason}");
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_from_another_cluster_is_rejected() {
-    let mut lab = TestCluster::new(1, Settings::default()).await;
-    lab.settings.tune = |config| config.identity.cluster_id = "elsewhere".into();
-    lab.add().await;
-    lab.introduce();
-    lab.bootstrap(GROUP, 1).await;
-    let first = lab.node(0);
+    let mut cluster = TestCluster::new(1, Settings::default()).await;
+    cluster.settings.tune = |config| config.identity.cluster_id = "elsewhere".into();
+    cluster.add().await;
+    cluster.introduce();
+    cluster.bootstrap(GROUP, 1).await;
+    let first = cluster.node(0);
     first.group(GROUP).add_learner(replica(GROUP, 2)).await.unwrap();
-    let reason = rejection_reason(&lab, 0, 2).await;
+    let reason = rejection_reason(&cluster, 0, 2).await;
     assert!(reason.contains("cluster"), "{reason}");
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_disk_and_older_incarnation_are_rejected() {
-    let mut lab = TestCluster::new(2, Settings::default()).await;
-    lab.bootstrap(GROUP, 2).await;
-    lab.publish(GROUP, 0..3, 100).await;
+    let mut cluster = TestCluster::new(2, Settings::default()).await;
+    cluster.bootstrap(GROUP, 2).await;
+    cluster.publish(GROUP, 0..3, 100).await;
     // Pose as an earlier incarnation of the same store. The restart itself adds one, so subtract two.
-    lab.kill(1).await;
-    lab.settings.tune = |config| config.identity.incarnation -= 2;
-    lab.start(1).await;
-    let message = rejection_reason(&lab, 0, 2).await;
-    assert!(refused.contains("incarnation"), "{refused}");
-    lab.kill(1).await;
+    cluster.kill(1).await;
+    cluster.settings.tune = |config| config.identity.incarnation -= 2;
+    cluster.start(1).await;
+    let message = rejection_reason(&cluster, 0, 2).await;
+    assert!(message.contains("incarnation"), "{message}");
+    cluster.kill(1).await;
     // Use the same node id with a different disk.
-    lab.settings.tune = |config| config.identity.store_id ^= 1;
-    lab.start(1).await;
+    cluster.settings.tune = |config| config.identity.store_id ^= 1;
+    cluster.start(1).await;
     let mut message = String::new();
     until("the other store is rejected", || {
-        let links = lab.node(0).peers.links();
+        let links = cluster.node(0).peers.links();
         message = links.into_iter().find_map(|l| l.reason).unwrap_or_default();
         message.contains("store")
     })
     .await;
-    assert!(refused.contains("emptied or replaced"), "{refused}");
-    lab.kill(1).await;
+    assert!(message.contains("emptied or replaced"), "{message}");
+    cluster.kill(1).await;
     // The genuine node is accepted again.
-    lab.settings.tune = |_| {};
-    lab.restart(1, GROUP).await;
-    lab.publish(GROUP, 3..6, 100).await;
-    lab.converge(GROUP).await;
-    lab.shutdown().await;
+    cluster.settings.tune = |_| {};
+    cluster.restart(1, GROUP).await;
+    cluster.publish(GROUP, 3..6, 100).await;
+    cluster.converge(GROUP).await;
+    cluster.shutdown().await;
 }

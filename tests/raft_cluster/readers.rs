@@ -19,14 +19,14 @@ use crate::cluster::*;
 
 const SUBJECTS: [&str; 3] = ["a", "b", "c"];
 
-async fn purge(lab: &TestCluster, before: Option<u64>, filter: &str) {
+async fn purge(cluster: &TestCluster, before: Option<u64>, filter: &str) {
     let purge = pb::Purge {
         shard_id: SHARD_OF(GROUP).get(),
         before_sequence: before,
         filter: filter.to_owned(),
         ..pb::Purge::default()
     };
-    let (_, applied) = lab.propose(GROUP, command(Op::Purge(purge))).await;
+    let (_, applied) = cluster.propose(GROUP, command(Op::Purge(purge))).await;
     assert!(
         matches!(&applied, Applied::Command(GroupOutcome::Purged(Ok(done))) if done.next.is_none()),
         "{applied:?}"
@@ -34,7 +34,7 @@ async fn purge(lab: &TestCluster, before: Option<u64>, filter: &str) {
 }
 
 /// Publishes one batch and returns the sequence of its last message.
-async fn publish(lab: &TestCluster, subjects: &[&str]) -> u64 {
+async fn publish(cluster: &TestCluster, subjects: &[&str]) -> u64 {
     let mut builder = BatchBuilder::new();
     for subject in subjects {
         let fields = RecordFields {
@@ -54,7 +54,7 @@ async fn publish(lab: &TestCluster, subjects: &[&str]) -> u64 {
         items: vec![item],
         ..pb::Publish::default()
     };
-    let (_, applied) = lab.propose(GROUP, command(Op::Publish(publish))).await;
+    let (_, applied) = cluster.propose(GROUP, command(Op::Publish(publish))).await;
     let Applied::Command(GroupOutcome::Published(outcomes)) = applied else {
         panic!("not a publish: {applied:?}");
     };
@@ -80,17 +80,17 @@ async fn next(reader: &mut ShardReader, messages: u64) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_reader_skips_prefetched_messages_after_deletion() {
-    let (lab, planes) = start_cluster().await;
+    let (cluster, planes) = start_cluster().await;
     let plane = planes[OUTSIDER].as_ref().unwrap();
     for _ in 0..4 {
-        publish(&lab, &["a", "b"]).await;
+        publish(&cluster, &["a", "b"]).await;
     }
     let access = plane.access();
-    retry_read(|| plane.broker.barrier(&access)).await.unwrap();
-    let mut reader = plane.broker.reader(&access, Sequence::FIRST, None);
+    retry_read(|| plane.broker.replicas().barrier(&access)).await.unwrap();
+    let mut reader = plane.broker.replicas().reader(&access, Sequence::FIRST, None);
     assert_eq!(next(&mut reader, 2).await, [1, 2]);
     assert!(reader.ahead_bytes() > 0, "the remaining messages were prefetched");
-    purge(&lab, None, "a").await;
+    purge(&cluster, None, "a").await;
     // The deletion is reported before the long poll times out.
     let reported = async {
         while reader.positions().last_deletion < 4 {
@@ -101,29 +101,31 @@ async fn remote_reader_skips_prefetched_messages_after_deletion() {
     assert!(reported.is_ok(), "the deletions were not reported");
     assert_eq!(next(&mut reader, 2).await, [4]);
     assert_eq!(next(&mut reader, 2).await, [6]);
-    shutdown(lab, planes).await;
+    shutdown(cluster, planes).await;
 }
 
 /// Deleted messages do not count, whichever node serves the read.
 #[tokio::test(flavor = "multi_thread")]
 async fn last_n_start_skips_deleted_messages() {
-    let (lab, planes) = start_cluster().await;
+    let (cluster, planes) = start_cluster().await;
     for _ in 0..5 {
-        publish(&lab, &["a", "b", "a", "a"]).await;
+        publish(&cluster, &["a", "b", "a", "a"]).await;
     }
-    publish(&lab, &["b", "b"]).await;
-    assert_eq!(publish(&lab, &["a", "a"]).await, 24);
-    purge(&lab, None, "a").await;
+    publish(&cluster, &["b", "b"]).await;
+    assert_eq!(publish(&cluster, &["a", "a"]).await, 24);
+    purge(&cluster, None, "a").await;
     for plane in planes.iter().flatten() {
         let access = plane.access();
         let now = Consistency::Linearizable;
-        let ready = retry_read(|| plane.broker.ready(&access, now)).await.unwrap();
+        let ready = retry_read(|| plane.broker.replicas().ready(&access, now))
+            .await
+            .unwrap();
         for (last, first) in [(0, 25), (1, 22), (2, 21), (3, 18), (6, 6), (7, 2), (u64::MAX, 2)] {
-            let start = retry_read(|| plane.broker.start_of(&ready, Start::Last(last), now)).await;
+            let start = retry_read(|| plane.broker.lookups().start_of(&ready, Start::Last(last), now)).await;
             assert_eq!(start.unwrap().get(), first, "the last {last}");
         }
     }
-    shutdown(lab, planes).await;
+    shutdown(cluster, planes).await;
 }
 
 /// Reads from the beginning until `is_done` is set and the reader has reached the tail.
@@ -136,7 +138,7 @@ async fn read(
 ) -> Vec<ReceivedEvent> {
     let access = plane.access();
     let filters = filter.map(|filter| FilterSet::parse(&[filter.to_owned()]).unwrap());
-    let mut reader = plane.broker.reader(&access, Sequence::FIRST, filters);
+    let mut reader = plane.broker.replicas().reader(&access, Sequence::FIRST, filters);
     let mut events = Vec::new();
     let mut since = 0;
     for turn in 0u64.. {
@@ -144,7 +146,7 @@ async fn read(
         // Like a new read, this must observe every earlier change.
         if is_over || turn.is_multiple_of(5) {
             let changes = model.lock().changes();
-            retry_read(|| plane.broker.ready(&access, Consistency::Linearizable))
+            retry_read(|| plane.broker.replicas().ready(&access, Consistency::Linearizable))
                 .await
                 .unwrap();
             since = changes;
@@ -197,7 +199,7 @@ async fn readers_on_every_node_match_the_model() {
     };
     println!("SEED={seed}");
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
-    let (lab, planes) = start_cluster().await;
+    let (cluster, planes) = start_cluster().await;
     let (model, is_done) = (Mutex::new(Retained::default()), Mutex::new(false));
     let writing = async {
         for _ in 0..250 {
@@ -205,7 +207,7 @@ async fn readers_on_every_node_match_the_model() {
                 0..=5 => {
                     let count = rng.random_range(1..6);
                     let subjects: Vec<_> = (0..count).map(|_| SUBJECTS[rng.random_range(0..3)]).collect();
-                    let last = publish(&lab, &subjects).await;
+                    let last = publish(&cluster, &subjects).await;
                     let mut model = model.lock();
                     // A retried proposal may be stored twice.
                     while model.tail() <= last {
@@ -214,12 +216,12 @@ async fn readers_on_every_node_match_the_model() {
                 }
                 6 => {
                     let below = model.lock().tail().saturating_sub(rng.random_range(0..20));
-                    purge(&lab, Some(below), "").await;
+                    purge(&cluster, Some(below), "").await;
                     model.lock().trim_below(below);
                 }
                 _ => {
                     let subject = SUBJECTS[rng.random_range(0..3)];
-                    purge(&lab, None, subject).await;
+                    purge(&cluster, None, subject).await;
                     model.lock().delete(subject);
                 }
             }
@@ -242,10 +244,10 @@ async fn readers_on_every_node_match_the_model() {
         println!(
             "node {}, filter {filter:?}, credit {credit}: {} events",
             node + 1,
-            heard.len()
+            events.len()
         );
-        assert_eq!(heard.last(), Some(&ReceivedEvent::Tail(model.tail())));
+        assert_eq!(events.last(), Some(&ReceivedEvent::Tail(model.tail())));
         check(&model, *filter, &events);
     }
-    shutdown(lab, planes).await;
+    shutdown(cluster, planes).await;
 }

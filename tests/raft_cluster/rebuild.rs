@@ -20,9 +20,9 @@ fn total_bytes() -> u64 {
 }
 
 /// Publishes pipelined batches, numbered from `from`, while `go` returns `true`. Returns the next number.
-async fn flood(lab: &TestCluster, from: u64, done: &AtomicU64, go: impl Fn(u64) -> bool) -> u64 {
-    let leader = lab.leader(GROUP).await;
-    let group = lab.node(leader).group(GROUP);
+async fn flood(cluster: &TestCluster, from: u64, done: &AtomicU64, go: impl Fn(u64) -> bool) -> u64 {
+    let leader = cluster.leader(GROUP).await;
+    let group = cluster.node(leader).group(GROUP);
     let mut waiting = std::collections::VecDeque::new();
     let mut n = from;
     loop {
@@ -39,16 +39,17 @@ async fn flood(lab: &TestCluster, from: u64, done: &AtomicU64, go: impl Fn(u64) 
 }
 
 /// Adds a fourth replica on a new node and returns the seconds it takes to catch up.
-async fn rebuild(lab: &mut TestCluster) -> f64 {
-    let new = lab.add().await;
+async fn rebuild(cluster: &mut TestCluster) -> f64 {
+    let new = cluster.add().await;
     let fourth = replica(GROUP, new as u64 + 1);
-    lab.node(new)
+    cluster
+        .node(new)
         .groups
         .start_as(GROUP, fourth, StartMode::Join)
         .await
         .unwrap();
-    let leader = lab.leader(GROUP).await;
-    let group = lab.node(leader).group(GROUP);
+    let leader = cluster.leader(GROUP).await;
+    let group = cluster.node(leader).group(GROUP);
     let begun = std::time::Instant::now();
     group.add_learner(fourth).await.unwrap();
     group.wait_caught_up(fourth, TIMEOUT).await.unwrap();
@@ -58,57 +59,57 @@ async fn rebuild(lab: &mut TestCluster) -> f64 {
 async fn filled(tune: fn(&mut mainstem::raft::transport::PeerConfig)) -> (TestCluster, u64) {
     let mut settings = super::snapshots::no_retention();
     settings.tune = tune;
-    let mut lab = TestCluster::new(3, settings).await;
-    lab.bootstrap(GROUP, 3).await;
+    let mut cluster = TestCluster::new(3, settings).await;
+    cluster.bootstrap(GROUP, 3).await;
     let count = total_bytes() / BATCH_BYTES as u64;
-    let next = flood(&lab, 0, &AtomicU64::new(0), |n| n < count).await;
-    super::snapshots::purge(&lab).await;
-    (lab, next)
+    let next = flood(&cluster, 0, &AtomicU64::new(0), |n| n < count).await;
+    super::snapshots::purge(&cluster).await;
+    (cluster, next)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement"]
 async fn rebuild_idle() {
-    let (mut lab, _) = filled(|config| config.snapshot_bytes_per_second = 0).await;
-    let seconds = rebuild(&mut lab).await;
+    let (mut cluster, _) = filled(|config| config.snapshot_bytes_per_second = 0).await;
+    let seconds = rebuild(&mut cluster).await;
     println!(
         "rebuilt {:.0} MiB in {seconds:.2} s: {:.0} MiB/s",
         total_bytes() as f64 / MIB,
         total_bytes() as f64 / MIB / seconds
     );
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement"]
 async fn rebuild_under_load() {
-    let (mut lab, next) = filled(|_| {}).await;
+    let (mut cluster, next) = filled(|_| {}).await;
     let done = AtomicU64::new(0);
     let go = AtomicBool::new(true);
-    let rate = async |lab: &TestCluster, from: u64, seconds: u64| {
+    let rate = async |cluster: &TestCluster, from: u64, seconds: u64| {
         let before = done.load(Ordering::Relaxed);
         let begun = std::time::Instant::now();
-        let next = flood(lab, from, &done, |_| begun.elapsed().as_secs() < seconds).await;
+        let next = flood(cluster, from, &done, |_| begun.elapsed().as_secs() < seconds).await;
         let rate = (done.load(Ordering::Relaxed) - before) as f64 / begun.elapsed().as_secs_f64();
         (next, rate)
     };
-    let (next, alone) = rate(&lab, next, 5).await;
-    super::snapshots::purge(&lab).await;
+    let (next, alone) = rate(&cluster, next, 5).await;
+    super::snapshots::purge(&cluster).await;
     // Add the node before publishing starts, because that needs a mutable borrow of the cluster.
-    let new = lab.add().await;
+    let new = cluster.add().await;
     let fourth = replica(GROUP, new as u64 + 1);
-    let started = lab.node(new).groups.start_as(GROUP, fourth, StartMode::Join).await;
+    let started = cluster.node(new).groups.start_as(GROUP, fourth, StartMode::Join).await;
     started.unwrap();
-    let leader = lab.leader(GROUP).await;
-    let group = lab.node(leader).group(GROUP);
+    let leader = cluster.leader(GROUP).await;
+    let group = cluster.node(leader).group(GROUP);
     let begun = std::time::Instant::now();
     let before = done.load(Ordering::Relaxed);
-    let load = flood(&lab, next, &done, |_| go.load(Ordering::Relaxed));
+    let load = flood(&cluster, next, &done, |_| go.load(Ordering::Relaxed));
     let transfer = async {
         group.add_learner(fourth).await.unwrap();
-        until("a transfer runs", || !lab.node(leader).peers.transfers().is_empty()).await;
+        until("a transfer runs", || !cluster.node(leader).peers.transfers().is_empty()).await;
         until("the transfer has finished", || {
-            lab.node(leader).peers.transfers().is_empty()
+            cluster.node(leader).peers.transfers().is_empty()
         })
         .await;
         let seconds = begun.elapsed().as_secs_f64();
@@ -124,5 +125,5 @@ async fn rebuild_under_load() {
         beside * mib,
         (1.0 - beside / alone) * 100.0
     );
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }

@@ -67,12 +67,12 @@ fn catalog() -> Vec<MetaChange> {
         }],
         ..pb::StreamRecord::default()
     };
-    let cluster = pb::ClusterRecord {
+    let record = pb::ClusterRecord {
         cluster_version: CLUSTER_VERSION,
         ..pb::ClusterRecord::default()
     };
     vec![
-        MetaChange::Cluster(Arc::new(cluster)),
+        MetaChange::Cluster(Arc::new(record)),
         MetaChange::Group(Arc::new(group)),
         MetaChange::Stream(Arc::new(stream)),
     ]
@@ -138,14 +138,19 @@ impl DataPlane {
             epoch: 1,
             sequence,
         });
-        self.broker.submit(&self.access(), item);
+        self.broker.publishes().submit(&self.access(), item);
     }
 
     /// Returns the last sequence number that the server reports to a resuming producer.
     async fn last_number(&self, producer: u64) -> u64 {
         let begun = Instant::now();
         loop {
-            match self.broker.producer_sequences(&self.stream(), producer, 1, false).await {
+            match self
+                .broker
+                .publishes()
+                .producer_sequences(&self.stream(), producer, 1, false)
+                .await
+            {
                 Ok(resumed) => return resumed.used.get(&0).copied().unwrap_or(0),
                 Err(e) => {
                     assert_eq!(e.retry_class(), RetryClass::DidNotHappen, "{e}");
@@ -160,7 +165,7 @@ impl DataPlane {
         let (tx, mut rx) = mpsc::channel(1);
         let mut item = self.item(batch(n), n, tx);
         item.expect = expect;
-        self.broker.submit(&self.access(), item);
+        self.broker.publishes().submit(&self.access(), item);
         let response = tokio::time::timeout(TIMEOUT, rx.recv()).await;
         response.expect("an outcome in time").expect("an outcome").1
     }
@@ -168,7 +173,7 @@ impl DataPlane {
     /// Returns the sequence of message `n`, if it is stored.
     async fn find(&self, n: u64) -> Option<Sequence> {
         let access = self.access();
-        retry_read(|| self.broker.barrier(&access)).await.unwrap();
+        retry_read(|| self.broker.replicas().barrier(&access)).await.unwrap();
         let stored = access.positions().tail.get() - 1;
         let all = self.read(Start::Beginning, stored as usize).await;
         let found = all.into_iter().find(|(_, payload)| *payload == text(n));
@@ -204,15 +209,16 @@ impl DataPlane {
     async fn read(&self, from: Start, count: usize) -> Vec<(u64, String)> {
         let access = self.access();
         let begun = Instant::now();
-        while let Err(e) = self.broker.barrier(&access).await {
+        while let Err(e) = self.broker.replicas().barrier(&access).await {
             assert!(begun.elapsed() < TIMEOUT, "{e}");
         }
         let next = self
             .broker
+            .lookups()
             .start_of(&access, from, Consistency::Linearizable)
             .await
             .unwrap();
-        let mut reader = self.broker.reader(&access, next, None);
+        let mut reader = self.broker.replicas().reader(&access, next, None);
         let mut messages = Vec::new();
         while messages.len() < count {
             match reader.step(1_000, 1 << 20).await {
@@ -226,7 +232,7 @@ impl DataPlane {
                 Ok(Step::Truncated { from, to }) => panic!("truncated from {from} to {to}"),
                 Ok(Step::AtTail(_)) => {
                     let changed = tokio::time::timeout(TIMEOUT, reader.changed()).await;
-                    assert!(news.is_ok(), "received only {} of {count} messages", messages.len());
+                    assert!(changed.is_ok(), "received only {} of {count} messages", messages.len());
                 }
                 Err(e) => {
                     assert_eq!(e.retry_class(), RetryClass::DidNotHappen, "{e}");
@@ -269,22 +275,22 @@ fn batch(n: u64) -> Bytes {
 
 /// Starts three nodes with a replica and one without.
 pub async fn start_cluster() -> (TestCluster, Vec<Option<DataPlane>>) {
-    let mut lab = TestCluster::new(VOTERS as usize + 1, Settings::default()).await;
-    lab.bootstrap(GROUP, VOTERS).await;
-    let planes = lab.running().map(|node| Some(DataPlane::start(node))).collect();
-    (lab, planes)
+    let mut cluster = TestCluster::new(VOTERS as usize + 1, Settings::default()).await;
+    cluster.bootstrap(GROUP, VOTERS).await;
+    let planes = cluster.running().map(|node| Some(DataPlane::start(node))).collect();
+    (cluster, planes)
 }
 
-pub async fn shutdown(lab: TestCluster, planes: Vec<Option<DataPlane>>) {
+pub async fn shutdown(cluster: TestCluster, planes: Vec<Option<DataPlane>>) {
     for plane in planes.into_iter().flatten() {
         plane.stop().await;
     }
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_publish_is_visible_on_every_node() {
-    let (lab, planes) = start_cluster().await;
+    let (cluster, planes) = start_cluster().await;
     let planes_ref: Vec<&DataPlane> = planes.iter().flatten().collect();
     let mut last = 0;
     for n in 0..24 {
@@ -298,7 +304,7 @@ async fn acknowledged_publish_is_visible_on_every_node() {
         let access = reader.broker.shard(&stream, 0).unwrap();
         let get = async |wanted: MessageSelector| {
             let now = Consistency::Linearizable;
-            retry_read(|| reader.broker.get(&stream, &access, wanted.clone(), now)).await
+            retry_read(|| reader.broker.point_reads().get(&stream, &access, wanted.clone(), now)).await
         };
         let found = get(MessageSelector::Sequence(sequence)).await.unwrap();
         assert_eq!(found.record.payload, text(n));
@@ -328,9 +334,12 @@ async fn acknowledged_publish_is_visible_on_every_node() {
         };
         let rejected = plane.publish_once(99, Some(expect)).await.unwrap();
         let actual = Sequence::new(24);
-        assert_eq!(refused, ItemOutcome::Refused(Refusal::LastSequence { actual }));
+        assert_eq!(
+            rejected,
+            ItemOutcome::Rejected(PublishRejection::LastSequence { actual })
+        );
     }
-    shutdown(lab, planes).await;
+    shutdown(cluster, planes).await;
 }
 
 /// Runs a producer session with a window of in-flight messages, and resends from the first failure as the client does.
@@ -356,14 +365,14 @@ async fn session(plane: &DataPlane, producer: u64, count: u64) -> Vec<u64> {
                     epoch: 1,
                     sequence: sent,
                 });
-                plane.broker.submit(&plane.access(), item);
+                plane.broker.publishes().submit(&plane.access(), item);
                 sent += 1;
                 // Publish slowly enough that the leader is killed mid-session.
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             let response = tokio::time::timeout(TIMEOUT, rx.recv()).await;
             let (tag, outcome) = response.expect("an outcome in time").expect("an outcome");
-            assert_eq!(tag, answered, "responses arrive in order");
+            assert_eq!(tag, completed, "responses arrive in order");
             completed += 1;
             match outcome {
                 Ok(ItemOutcome::Stored(stored)) if first_failure.is_none() => sequences.push(stored.first.get()),
@@ -374,7 +383,7 @@ async fn session(plane: &DataPlane, producer: u64, count: u64) -> Vec<u64> {
                     assert_ne!(e.retry_class(), RetryClass::CannotWork, "{e}");
                     first_failure.get_or_insert(tag);
                 }
-                Ok(other) => panic!("producer {producer}, number {tag}: {other:?} after {broken:?}"),
+                Ok(other) => panic!("producer {producer}, number {tag}: {other:?} after {first_failure:?}"),
             }
         }
         if let Some(tag) = first_failure {
@@ -388,8 +397,8 @@ async fn session(plane: &DataPlane, producer: u64, count: u64) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_producers_survive_failover_exactly_once_in_order() {
     const COUNT: u64 = 600;
-    let (mut lab, mut planes) = start_cluster().await;
-    let leader = lab.leader(GROUP).await;
+    let (mut cluster, mut planes) = start_cluster().await;
+    let leader = cluster.leader(GROUP).await;
     let follower = (leader + 1) % VOTERS as usize;
     let other = (leader + 2) % VOTERS as usize;
     let victim = planes[leader].take().unwrap();
@@ -411,7 +420,7 @@ async fn remote_producers_survive_failover_exactly_once_in_order() {
     let killing = async {
         tokio::time::sleep(Duration::from_millis(700)).await;
         victim.stop().await;
-        lab.kill(leader).await;
+        cluster.kill(leader).await;
     };
     let (published, (outside, beside), ()) = tokio::join!(publishing, reading, killing);
     assert_eq!(
@@ -430,20 +439,20 @@ async fn remote_producers_survive_failover_exactly_once_in_order() {
         }
         assert!(sequences.is_sorted(), "producer {producer} lost its order");
     }
-    shutdown(lab, planes).await;
+    shutdown(cluster, planes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn publish_without_quorum_is_rejected_on_every_node() {
-    let (mut lab, mut planes) = start_cluster().await;
+    let (mut cluster, mut planes) = start_cluster().await;
     for at in [0, OUTSIDER] {
         planes[at].as_ref().unwrap().publish(at as u64).await;
     }
-    let leader = lab.leader(GROUP).await;
+    let leader = cluster.leader(GROUP).await;
     let survivor = (leader + 1) % VOTERS as usize;
     for at in [leader, (leader + 2) % VOTERS as usize] {
         planes[at].take().unwrap().stop().await;
-        lab.kill(at).await;
+        cluster.kill(at).await;
     }
     for at in [survivor, OUTSIDER] {
         let plane = planes[at].as_ref().unwrap();
@@ -463,19 +472,20 @@ async fn publish_without_quorum_is_rejected_on_every_node() {
         let (stream, first) = (plane.stream(), MessageSelector::Sequence(Sequence::FIRST));
         let read = plane
             .broker
+            .point_reads()
             .get(&stream, &access, first, Consistency::Linearizable)
             .await;
         assert_eq!(read.unwrap_err().retry_class(), RetryClass::DidNotHappen);
     }
     // One node returns, which restores the quorum.
-    lab.restart(leader, GROUP).await;
-    planes[leader] = Some(DataPlane::start(lab.node(leader)));
+    cluster.restart(leader, GROUP).await;
+    planes[leader] = Some(DataPlane::start(cluster.node(leader)));
     for at in [survivor, OUTSIDER, leader] {
         planes[at].as_ref().unwrap().publish(50 + at as u64).await;
     }
     let all = planes[OUTSIDER].as_ref().unwrap().read(Start::Beginning, 5).await;
     assert_eq!(all.len(), 5, "{all:?}");
-    shutdown(lab, planes).await;
+    shutdown(cluster, planes).await;
 }
 
 /// Publishes a message with a producer stamp, and retries until the shard responds.
@@ -501,8 +511,8 @@ async fn numbered(plane: &DataPlane, producer_id: u64, sequence: u64, n: u64) ->
 #[tokio::test(flavor = "multi_thread")]
 async fn producer_resumes_after_in_flight_batches() {
     const IN_FLIGHT: u64 = 5;
-    let (lab, planes) = start_cluster().await;
-    let leader = lab.leader(GROUP).await;
+    let (cluster, planes) = start_cluster().await;
+    let leader = cluster.leader(GROUP).await;
     let mut acked = Vec::new();
     let mut never = Vec::new();
     let mut n = 0;
@@ -522,7 +532,7 @@ async fn producer_resumes_after_in_flight_batches() {
             tokio::time::sleep(Duration::from_micros(300 * (round % 4))).await;
             drop(session);
             let reported = plane.last_number(producer).await;
-            assert!((used..=used + LEFT).contains(&reported), "{reported} after {used}");
+            assert!((used..=used + IN_FLIGHT).contains(&reported), "{reported} after {used}");
             n += 1;
             match numbered(plane, producer, reported + 1, n).await {
                 ItemOutcome::Stored(stored) => acked.push((stored.first.get(), text(n))),
@@ -533,7 +543,7 @@ async fn producer_resumes_after_in_flight_batches() {
     }
     let plane = planes[OUTSIDER].as_ref().unwrap();
     let access = plane.access();
-    retry_read(|| plane.broker.barrier(&access)).await.unwrap();
+    retry_read(|| plane.broker.replicas().barrier(&access)).await.unwrap();
     let stored = access.positions().tail.get() - 1;
     let all = plane.read(Start::Beginning, stored as usize).await;
     for (sequence, payload) in acked {
@@ -542,13 +552,13 @@ async fn producer_resumes_after_in_flight_batches() {
     for payload in never {
         assert!(all.iter().all(|(_, stored)| *stored != payload), "{payload} is stored");
     }
-    shutdown(lab, planes).await;
+    shutdown(cluster, planes).await;
 }
 
 /// A dedicated group is deleted with its stream, so no leader is left to reject the purge.
 #[tokio::test(flavor = "multi_thread")]
 async fn purge_of_removed_stream_reports_removal() {
-    let (lab, planes) = start_cluster().await;
+    let (cluster, planes) = start_cluster().await;
     let plane = planes[OUTSIDER].as_ref().unwrap();
     let access = plane.access();
     let forgotten = [
@@ -560,7 +570,7 @@ async fn purge_of_removed_stream_reports_removal() {
         shard_id: access.place.shard.get(),
         ..pb::Purge::default()
     };
-    let result = plane.broker.purge_at_leader(&access, purge).await;
+    let result = plane.broker.purger().purge_at_leader(&access, purge).await;
     assert!(matches!(result, Err(PublishError::Removed)), "{result:?}");
-    shutdown(lab, planes).await;
+    shutdown(cluster, planes).await;
 }

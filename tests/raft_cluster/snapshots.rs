@@ -18,10 +18,10 @@ pub fn no_retention() -> Settings {
 }
 
 /// Flushes every running replica and waits until it has purged the entries applied so far.
-pub async fn purge(lab: &TestCluster) {
-    let leader = lab.leader(GROUP).await;
-    let goal = lab.node(leader).group(GROUP).status().last_applied;
-    for node in lab.running().filter(|n| n.groups.get(GROUP).is_some()) {
+pub async fn purge(cluster: &TestCluster) {
+    let leader = cluster.leader(GROUP).await;
+    let goal = cluster.node(leader).group(GROUP).status().last_applied;
+    for node in cluster.running().filter(|n| n.groups.get(GROUP).is_some()) {
         let group = node.group(GROUP);
         until("the entries are applied", || group.status().last_applied >= goal).await;
         node.flush().await;
@@ -31,45 +31,46 @@ pub async fn purge(lab: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_behind_purged_log_gets_a_snapshot() {
-    let mut lab = TestCluster::new(3, no_retention()).await;
-    lab.bootstrap(GROUP, 3).await;
-    lab.publish(GROUP, 0..30, 1_000).await;
-    lab.converge(GROUP).await;
-    let behind = (lab.leader(GROUP).await + 1) % 3;
-    lab.kill(behind).await;
-    lab.publish(GROUP, 30..120, 3_000).await;
+    let mut cluster = TestCluster::new(3, no_retention()).await;
+    cluster.bootstrap(GROUP, 3).await;
+    cluster.publish(GROUP, 0..30, 1_000).await;
+    cluster.converge(GROUP).await;
+    let behind = (cluster.leader(GROUP).await + 1) % 3;
+    cluster.kill(behind).await;
+    cluster.publish(GROUP, 30..120, 3_000).await;
     // The lagging replica misses this trim, so the snapshot must remove those messages.
-    lab.propose(GROUP, purge_before(SHARD_OF(GROUP), 21)).await;
-    purge(&lab).await;
-    lab.publish(GROUP, 120..130, 1_000).await;
+    cluster.propose(GROUP, purge_before(SHARD_OF(GROUP), 21)).await;
+    purge(&cluster).await;
+    cluster.publish(GROUP, 120..130, 1_000).await;
 
-    lab.restart(behind, GROUP).await;
-    lab.converge(GROUP).await;
-    lab.assert_stored(behind, GROUP, 20..130);
-    let group = lab.node(behind).group(GROUP);
+    cluster.restart(behind, GROUP).await;
+    cluster.converge(GROUP).await;
+    cluster.assert_stored(behind, GROUP, 20..130);
+    let group = cluster.node(behind).group(GROUP);
     assert!(group.report().purged.is_some(), "the log starts after the snapshot");
     drop(group);
     // The snapshot and the entries applied after it survive a crash.
-    lab.publish(GROUP, 130..140, 1_000).await;
-    lab.converge(GROUP).await;
-    lab.kill(behind).await;
-    lab.publish(GROUP, 140..150, 1_000).await;
-    lab.restart(behind, GROUP).await;
-    lab.converge(GROUP).await;
-    lab.assert_stored(behind, GROUP, 20..150);
+    cluster.publish(GROUP, 130..140, 1_000).await;
+    cluster.converge(GROUP).await;
+    cluster.kill(behind).await;
+    cluster.publish(GROUP, 140..150, 1_000).await;
+    cluster.restart(behind, GROUP).await;
+    cluster.converge(GROUP).await;
+    cluster.assert_stored(behind, GROUP, 20..150);
     // The replica can also become the leader.
-    let leader = lab.leader(GROUP).await;
+    let leader = cluster.leader(GROUP).await;
     if leader != behind {
         let to = replica(GROUP, behind as u64 + 1);
-        lab.node(leader)
+        cluster
+            .node(leader)
             .group(GROUP)
             .transfer_leader(to, TIMEOUT)
             .await
             .unwrap();
     }
-    lab.publish(GROUP, 150..160, 1_000).await;
-    lab.converge(GROUP).await;
-    lab.shutdown().await;
+    cluster.publish(GROUP, 150..160, 1_000).await;
+    cluster.converge(GROUP).await;
+    cluster.shutdown().await;
 }
 
 /// A replica needs no snapshot after a short outage, even if the current leader was a follower during the outage.
@@ -80,58 +81,59 @@ async fn short_outage_needs_no_snapshot_after_leader_change() {
         tune: slow,
         ..Settings::default()
     };
-    let mut lab = TestCluster::new(3, settings).await;
-    lab.bootstrap(GROUP, 3).await;
-    lab.publish(GROUP, 0..5, 1_000).await;
-    lab.converge(GROUP).await;
-    let offline = lab.leader(GROUP).await;
-    lab.kill(offline).await;
-    lab.publish(GROUP, 5..165, 60_000).await;
-    lab.converge(GROUP).await;
-    for node in lab.running() {
+    let mut cluster = TestCluster::new(3, settings).await;
+    cluster.bootstrap(GROUP, 3).await;
+    cluster.publish(GROUP, 0..5, 1_000).await;
+    cluster.converge(GROUP).await;
+    let offline = cluster.leader(GROUP).await;
+    cluster.kill(offline).await;
+    cluster.publish(GROUP, 5..165, 60_000).await;
+    cluster.converge(GROUP).await;
+    for node in cluster.running() {
         node.flush().await;
         let durable = node.store.state().durable_applied(GROUP).expect("it was flushed");
         node.group(GROUP).purge_durable(durable, 1 << 40, 1).await.unwrap();
     }
-    let leader = lab.leader(GROUP).await;
+    let leader = cluster.leader(GROUP).await;
     let next = 3 - offline - leader;
     let to = replica(GROUP, next as u64 + 1);
-    let transfer = lab.node(leader).group(GROUP).transfer_leader(to, TIMEOUT).await;
+    let transfer = cluster.node(leader).group(GROUP).transfer_leader(to, TIMEOUT).await;
     transfer.unwrap();
-    lab.publish(GROUP, 165..166, 1_000).await;
-    let goal = lab.node(next).group(GROUP).status().last_applied;
-    lab.restart(offline, GROUP).await;
+    cluster.publish(GROUP, 165..166, 1_000).await;
+    let goal = cluster.node(next).group(GROUP).status().last_applied;
+    cluster.restart(offline, GROUP).await;
     until("the replica has caught up", || {
-        assert_eq!(received(&lab, away), None, "a snapshot is sent");
-        lab.node(offline).group(GROUP).status().last_applied >= goal
+        assert_eq!(received(&cluster, offline), None, "a snapshot is sent");
+        cluster.node(offline).group(GROUP).status().last_applied >= goal
     })
     .await;
-    lab.converge(GROUP).await;
-    lab.assert_stored(offline, GROUP, 0..166);
-    lab.shutdown().await;
+    cluster.converge(GROUP).await;
+    cluster.assert_stored(offline, GROUP, 0..166);
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_replica_starts_from_a_snapshot() {
-    let mut lab = TestCluster::new(3, no_retention()).await;
-    lab.bootstrap(GROUP, 3).await;
-    lab.publish(GROUP, 0..50, 20_000).await;
-    purge(&lab).await;
-    let new = lab.add().await;
+    let mut cluster = TestCluster::new(3, no_retention()).await;
+    cluster.bootstrap(GROUP, 3).await;
+    cluster.publish(GROUP, 0..50, 20_000).await;
+    purge(&cluster).await;
+    let new = cluster.add().await;
     let fourth = replica(GROUP, 4);
-    lab.node(new)
+    cluster
+        .node(new)
         .groups
         .start_as(GROUP, fourth, StartMode::Join)
         .await
         .unwrap();
-    let leader = lab.leader(GROUP).await;
-    let group = lab.node(leader).group(GROUP);
+    let leader = cluster.leader(GROUP).await;
+    let group = cluster.node(leader).group(GROUP);
     group.add_learner(fourth).await.unwrap();
     group.wait_caught_up(fourth, TIMEOUT).await.unwrap();
-    lab.converge(GROUP).await;
-    lab.assert_stored(new, GROUP, 0..50);
+    cluster.converge(GROUP).await;
+    cluster.assert_stored(new, GROUP, 0..50);
     drop(group);
-    lab.shutdown().await;
+    cluster.shutdown().await;
 }
 
 /// The leader keeps writing and flushing during a transfer. It must retain the entries after the snapshot, or the
@@ -140,49 +142,51 @@ async fn new_replica_starts_from_a_snapshot() {
 async fn log_is_retained_during_snapshot_transfer() {
     let mut settings = no_retention();
     settings.tune = |config| config.snapshot_bytes_per_second = 1 << 20;
-    let mut lab = TestCluster::new(3, settings).await;
-    lab.bootstrap(GROUP, 3).await;
-    lab.publish(GROUP, 0..5, 1_000).await;
-    lab.converge(GROUP).await;
-    let behind = (lab.leader(GROUP).await + 1) % 3;
-    lab.kill(behind).await;
-    lab.publish(GROUP, 5..65, 50_000).await;
-    purge(&lab).await;
-    lab.restart(behind, GROUP).await;
-    let leader = lab.leader(GROUP).await;
+    let mut cluster = TestCluster::new(3, settings).await;
+    cluster.bootstrap(GROUP, 3).await;
+    cluster.publish(GROUP, 0..5, 1_000).await;
+    cluster.converge(GROUP).await;
+    let behind = (cluster.leader(GROUP).await + 1) % 3;
+    cluster.kill(behind).await;
+    cluster.publish(GROUP, 5..65, 50_000).await;
+    purge(&cluster).await;
+    cluster.restart(behind, GROUP).await;
+    let leader = cluster.leader(GROUP).await;
     until("a transfer runs", || {
-        lab.running().any(|n| n.peers.transfers().iter().any(|t| t.bytes > 0))
+        cluster
+            .running()
+            .any(|n| n.peers.transfers().iter().any(|t| t.bytes > 0))
     })
     .await;
-    let purged = lab.node(leader).group(GROUP).report().purged;
+    let purged = cluster.node(leader).group(GROUP).report().purged;
     for n in 0..5 {
-        lab.publish(GROUP, 65 + n * 2..67 + n * 2, 1_000).await;
-        lab.node(leader).flush().await;
+        cluster.publish(GROUP, 65 + n * 2..67 + n * 2, 1_000).await;
+        cluster.node(leader).flush().await;
     }
-    let running = lab.node(leader).peers.transfers();
+    let running = cluster.node(leader).peers.transfers();
     if !running.is_empty() {
-        let now = lab.node(leader).group(GROUP).report().purged;
+        let now = cluster.node(leader).group(GROUP).report().purged;
         assert_eq!(now, purged, "the log was purged during a transfer: {running:?}");
     }
-    lab.converge(GROUP).await;
-    lab.assert_stored(behind, GROUP, 0..75);
-    lab.shutdown().await;
+    cluster.converge(GROUP).await;
+    cluster.assert_stored(behind, GROUP, 0..75);
+    cluster.shutdown().await;
 }
 
 /// Returns a cluster in which one stopped replica has missed `missed` messages of 60 kB that the others have purged.
 async fn fallen_behind(bytes_per_second: fn(&mut PeerConfig), had: u64, missed: u64) -> (TestCluster, usize) {
     let mut settings = no_retention();
     settings.tune = bytes_per_second;
-    let mut lab = TestCluster::new(3, settings).await;
-    lab.bootstrap(GROUP, 3).await;
-    lab.publish(GROUP, 0..had, 60_000).await;
-    lab.converge(GROUP).await;
-    let behind = (lab.leader(GROUP).await + 1) % 3;
-    lab.node(behind).flush().await;
-    lab.kill(behind).await;
-    lab.publish(GROUP, had..had + missed, 60_000).await;
-    purge(&lab).await;
-    (lab, behind)
+    let mut cluster = TestCluster::new(3, settings).await;
+    cluster.bootstrap(GROUP, 3).await;
+    cluster.publish(GROUP, 0..had, 60_000).await;
+    cluster.converge(GROUP).await;
+    let behind = (cluster.leader(GROUP).await + 1) % 3;
+    cluster.node(behind).flush().await;
+    cluster.kill(behind).await;
+    cluster.publish(GROUP, had..had + missed, 60_000).await;
+    purge(&cluster).await;
+    (cluster, behind)
 }
 
 fn slow(config: &mut PeerConfig) {
@@ -190,13 +194,13 @@ fn slow(config: &mut PeerConfig) {
 }
 
 /// Returns the snapshot that the node is receiving, if any.
-fn received(lab: &TestCluster, at: usize) -> Option<SnapshotProgress> {
-    let all = lab.node(at).groups.snapshots();
-    all.into_iter().find(|s| s.way == SnapshotDirection::Received)
+fn received(cluster: &TestCluster, at: usize) -> Option<SnapshotProgress> {
+    let all = cluster.node(at).groups.snapshots();
+    all.into_iter().find(|s| s.direction == SnapshotDirection::Received)
 }
 
-async fn incoming_is_empty(lab: &TestCluster, at: usize) {
-    let incoming = lab.node(at).store.options().dir.join("incoming");
+async fn incoming_is_empty(cluster: &TestCluster, at: usize) {
+    let incoming = cluster.node(at).store.options().dir.join("incoming");
     until("the staged files are removed", || {
         std::fs::read_dir(&incoming).map_or(0, Iterator::count) == 0
     })
@@ -206,17 +210,17 @@ async fn incoming_is_empty(lab: &TestCluster, at: usize) {
 /// The sender dies midway, and the next leader resumes the transfer.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_sender_resumes_interrupted_transfer() {
-    let (mut lab, behind) = fallen_behind(slow, 1, 120).await;
-    lab.restart(behind, GROUP).await;
-    let leader = lab.leader(GROUP).await;
+    let (mut cluster, behind) = fallen_behind(slow, 1, 120).await;
+    cluster.restart(behind, GROUP).await;
+    let leader = cluster.leader(GROUP).await;
     until("half of the snapshot has arrived", || {
-        received(&lab, behind).is_some_and(|s| s.bytes > 3_500_000)
+        received(&cluster, behind).is_some_and(|s| s.bytes > 3_500_000)
     })
     .await;
-    lab.kill(leader).await;
+    cluster.kill(leader).await;
     let mut seen = None;
     until("the transfer resumes", || {
-        seen = received(&lab, behind).filter(|s| s.phase > SnapshotPhase::Comparing && s.reused_bytes > 0);
+        seen = received(&cluster, behind).filter(|s| s.phase > SnapshotPhase::Comparing && s.reused_bytes > 0);
         seen.is_some()
     })
     .await;
@@ -224,65 +228,65 @@ async fn new_sender_resumes_interrupted_transfer() {
     // Data that was in flight, or that differs between the two leaders' terms, is sent again.
     assert!(seen.reused_bytes > 2_000_000, "{seen:?}");
     assert!(
-        seen.total_bytes < 5_500_000 && seen.left_bytes() <= seen.total_bytes,
+        seen.total_bytes < 5_500_000 && seen.remaining_bytes() <= seen.total_bytes,
         "{seen:?}"
     );
-    tokio::time::timeout(TIMEOUT, lab.converge(GROUP)).await.unwrap();
-    lab.assert_stored(behind, GROUP, 0..121);
-    incoming_is_empty(&lab, behind).await;
-    lab.restart(leader, GROUP).await;
-    lab.converge(GROUP).await;
-    tokio::time::timeout(Duration::from_secs(60), lab.shutdown())
+    tokio::time::timeout(TIMEOUT, cluster.converge(GROUP)).await.unwrap();
+    cluster.assert_stored(behind, GROUP, 0..121);
+    incoming_is_empty(&cluster, behind).await;
+    cluster.restart(leader, GROUP).await;
+    cluster.converge(GROUP).await;
+    tokio::time::timeout(Duration::from_secs(60), cluster.shutdown())
         .await
         .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_receiver_resumes_transfer() {
-    let (mut lab, behind) = fallen_behind(slow, 1, 120).await;
-    lab.restart(behind, GROUP).await;
+    let (mut cluster, behind) = fallen_behind(slow, 1, 120).await;
+    cluster.restart(behind, GROUP).await;
     until("half of the snapshot has arrived", || {
-        received(&lab, behind).is_some_and(|s| s.bytes > 3_500_000)
+        received(&cluster, behind).is_some_and(|s| s.bytes > 3_500_000)
     })
     .await;
-    lab.kill(behind).await;
-    lab.publish(GROUP, 121..123, 60_000).await;
-    lab.restart(behind, GROUP).await;
+    cluster.kill(behind).await;
+    cluster.publish(GROUP, 121..123, 60_000).await;
+    cluster.restart(behind, GROUP).await;
     until("the transfer resumes", || {
-        received(&lab, behind).is_some_and(|s| s.phase > SnapshotPhase::Comparing && s.reused_bytes > 2_000_000)
+        received(&cluster, behind).is_some_and(|s| s.phase > SnapshotPhase::Comparing && s.reused_bytes > 2_000_000)
     })
     .await;
-    tokio::time::timeout(TIMEOUT, lab.converge(GROUP)).await.unwrap();
-    lab.assert_stored(behind, GROUP, 0..123);
-    incoming_is_empty(&lab, behind).await;
-    lab.shutdown().await;
+    tokio::time::timeout(TIMEOUT, cluster.converge(GROUP)).await.unwrap();
+    cluster.assert_stored(behind, GROUP, 0..123);
+    incoming_is_empty(&cluster, behind).await;
+    cluster.shutdown().await;
 }
 
 /// Batches that the replica already has are not transferred.
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_is_incremental() {
-    let (mut lab, behind) = fallen_behind(slow, 120, 8).await;
+    let (mut cluster, behind) = fallen_behind(slow, 120, 8).await;
     // Also change the data below the replica's tail by trimming its first messages.
-    lab.propose(GROUP, purge_before(SHARD_OF(GROUP), 15)).await;
-    purge(&lab).await;
-    lab.restart(behind, GROUP).await;
+    cluster.propose(GROUP, purge_before(SHARD_OF(GROUP), 15)).await;
+    purge(&cluster).await;
+    cluster.restart(behind, GROUP).await;
     let mut seen = None;
     until("the comparison has finished", || {
-        seen = received(&lab, behind).filter(|s| s.phase > SnapshotPhase::Comparing);
+        seen = received(&cluster, behind).filter(|s| s.phase > SnapshotPhase::Comparing);
         seen.is_some()
     })
     .await;
     let seen = seen.unwrap();
     assert!(seen.reused_bytes > 4_000_000, "{seen:?}");
     assert!(seen.total_bytes < 2_500_000, "{seen:?}");
-    lab.converge(GROUP).await;
-    lab.assert_stored(behind, GROUP, 14..128);
+    cluster.converge(GROUP).await;
+    cluster.assert_stored(behind, GROUP, 14..128);
     // Reused data is as durable as transferred data.
-    lab.kill(behind).await;
-    lab.restart(behind, GROUP).await;
-    lab.converge(GROUP).await;
-    lab.assert_stored(behind, GROUP, 14..128);
-    lab.shutdown().await;
+    cluster.kill(behind).await;
+    cluster.restart(behind, GROUP).await;
+    cluster.converge(GROUP).await;
+    cluster.assert_stored(behind, GROUP, 14..128);
+    cluster.shutdown().await;
 }
 
 /// The sender or the receiver is killed at a random point between the offer and the installation, while publishing
@@ -293,65 +297,65 @@ async fn transfer_survives_crashes_at_any_point() {
     println!("seed {seed} (reproduce with SNAPSHOT_SEED={seed})");
     let mut rng = StdRng::seed_from_u64(seed);
     let fast = |config: &mut PeerConfig| config.snapshot_bytes_per_second = 16 << 20;
-    let (mut lab, behind) = fallen_behind(fast, 20, 100).await;
+    let (mut cluster, behind) = fallen_behind(fast, 20, 100).await;
     let mut next = 120;
-    lab.restart(behind, GROUP).await;
+    cluster.restart(behind, GROUP).await;
     for _ in 0..8 {
         let after = Duration::from_millis(rng.random_range(0..900));
         let begun = std::time::Instant::now();
         // Crash either at a random time after the transfer starts, or during the installation.
         if rng.random_bool(0.5) {
             until("the transfer has started or finished", || {
-                received(&lab, behind).is_some() || begun.elapsed() > Duration::from_secs(2)
+                received(&cluster, behind).is_some() || begun.elapsed() > Duration::from_secs(2)
             })
             .await;
-            tokio::time::timeout(after, lab.publish(GROUP, next..next + 1, 60_000))
+            tokio::time::timeout(after, cluster.publish(GROUP, next..next + 1, 60_000))
                 .await
                 .ok();
         } else {
             until("the installation has started or finished", || {
-                received(&lab, behind).is_some_and(|s| s.phase == SnapshotPhase::Installing)
+                received(&cluster, behind).is_some_and(|s| s.phase == SnapshotPhase::Installing)
                     || begun.elapsed() > Duration::from_secs(2)
             })
             .await;
         }
-        let leader = lab.leader(GROUP).await;
+        let leader = cluster.leader(GROUP).await;
         let victim = if rng.random_bool(0.5) || leader == behind {
             behind
         } else {
             leader
         };
-        lab.kill(victim).await;
+        cluster.kill(victim).await;
         next += 1;
         // Two of three nodes are up. A message may be stored twice, which is harmless here.
-        lab.publish(GROUP, next..next + 3, 60_000).await;
+        cluster.publish(GROUP, next..next + 3, 60_000).await;
         next += 3;
         if victim != behind && rng.random_bool(0.5) {
-            purge(&lab).await;
+            purge(&cluster).await;
         }
-        lab.restart(victim, GROUP).await;
+        cluster.restart(victim, GROUP).await;
     }
-    tokio::time::timeout(TIMEOUT, lab.converge(GROUP)).await.unwrap();
-    lab.assert_stored(behind, GROUP, 0..120);
-    lab.assert_stored(behind, GROUP, next - 3..next);
+    tokio::time::timeout(TIMEOUT, cluster.converge(GROUP)).await.unwrap();
+    cluster.assert_stored(behind, GROUP, 0..120);
+    cluster.assert_stored(behind, GROUP, next - 3..next);
     // The replica may have caught up from the log after a partial transfer. The staged files then remain until they
     // expire.
-    lab.node(behind).store.state().sweep_incoming(Duration::ZERO);
-    incoming_is_empty(&lab, behind).await;
-    lab.shutdown().await;
+    cluster.node(behind).store.state().sweep_incoming(Duration::ZERO);
+    incoming_is_empty(&cluster, behind).await;
+    cluster.shutdown().await;
 }
 
 /// Damage to a staged file is detected before the installation, and only that file's data is resent.
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_staged_file_is_resent() {
-    let (mut lab, behind) = fallen_behind(slow, 1, 120).await;
-    lab.restart(behind, GROUP).await;
+    let (mut cluster, behind) = fallen_behind(slow, 1, 120).await;
+    cluster.restart(behind, GROUP).await;
     until("part of the snapshot has arrived", || {
-        received(&lab, behind).is_some_and(|s| s.bytes > 2_000_000)
+        received(&cluster, behind).is_some_and(|s| s.bytes > 2_000_000)
     })
     .await;
-    let total = received(&lab, behind).unwrap().total_bytes;
-    let dir = lab
+    let total = received(&cluster, behind).unwrap().total_bytes;
+    let dir = cluster
         .node(behind)
         .store
         .options()
@@ -367,7 +371,7 @@ async fn damaged_staged_file_is_resent() {
     std::fs::write(&file, bytes).unwrap();
     let mut most = 0;
     until("the snapshot is installed", || {
-        let now = received(&lab, behind);
+        let now = received(&cluster, behind);
         most = most.max(now.as_ref().map_or(0, |s| s.bytes));
         now.is_none()
     })
@@ -376,8 +380,8 @@ async fn damaged_staged_file_is_resent() {
         most < total + 1_500_000,
         "received {most} bytes for a snapshot of {total}: too much was resent"
     );
-    lab.converge(GROUP).await;
-    lab.assert_stored(behind, GROUP, 0..121);
-    incoming_is_empty(&lab, behind).await;
-    lab.shutdown().await;
+    cluster.converge(GROUP).await;
+    cluster.assert_stored(behind, GROUP, 0..121);
+    incoming_is_empty(&cluster, behind).await;
+    cluster.shutdown().await;
 }
