@@ -62,7 +62,7 @@ impl World {
                 format!("node {no}: {failure:?}"),
             ));
         }
-        let steps = plane.picture.take_changes();
+        let steps = plane.catalog.take_changes();
         for changes in steps {
             self.on_catalog_changes(&changes)?;
         }
@@ -103,8 +103,8 @@ impl World {
                 _ => {}
             }
         }
-        let truth = &self.cluster.catalog;
-        self.invariants.catalog.groups(|group| truth.group(group).is_some());
+        let catalog = &self.cluster.catalog;
+        self.invariants.catalog.groups(|group| catalog.group(group).is_some());
         Ok(())
     }
 
@@ -138,9 +138,10 @@ impl World {
                 };
                 for client in self.clients.iter_mut().filter(|client| client.shard == shard) {
                     // Shards are closed only once every node's version supports that.
-                    match client.kind == Kind::Plain && stream.publish_revision > 0 {
-                        true => client.fall_behind(late.clone()),
-                        false => client.retire(),
+                    if client.kind == Kind::Plain && stream.publish_revision > 0 {
+                        client.set_stale(late.clone());
+                    } else {
+                        client.retire();
                     }
                 }
             }
@@ -159,13 +160,13 @@ impl World {
 
     /// For a client with a stale view, records whether another stream has taken its stream's name.
     pub fn check_name_reuse(&mut self, at: usize) {
-        let Some(late) = self.clients[at].late().cloned() else {
+        let Some(late) = self.clients[at].stale().cloned() else {
             return;
         };
         let now = self.cluster.catalog.stream("default", &late.name);
         let is_replaced =
             now.is_some_and(|now| now.state == StreamState::Active && now.id.to_string() != late.stream_id);
-        self.clients[at].fall_behind(StaleView { is_replaced, ..late });
+        self.clients[at].set_stale(StaleView { is_replaced, ..late });
     }
 
     /// Bootstraps the cluster on the first node and joins the others one at a time.
@@ -177,7 +178,7 @@ impl World {
             if self.now > end {
                 return Err(violation(
                     "the cluster bootstraps",
-                    format!("{:?}", self.whole.truth.nodes()),
+                    format!("{:?}", self.cluster.catalog.nodes()),
                 ));
             }
             if self.cluster.catalog.cluster().is_some() {
@@ -218,7 +219,7 @@ impl World {
         for record in self.cluster.catalog.nodes() {
             let no = record.node_id as NodeNo;
             let is_removed = record.state() == pb::NodeState::Removed;
-            match self.nodes[no - 1].standing {
+            match self.nodes[no - 1].state {
                 NodeState::Joining => {
                     let hints = self.hints(&record);
                     self.store_hints(no, &hints);
@@ -258,29 +259,29 @@ impl World {
 
     /// Returns the reason why the cluster has not converged, if it has not.
     pub fn pending_work(&self) -> Option<String> {
-        let truth = &self.cluster.catalog;
-        for record in truth.nodes() {
+        let catalog = &self.cluster.catalog;
+        for record in catalog.nodes() {
             let node = &self.nodes[record.node_id as NodeNo - 1];
             if node.run.is_some() != (record.state() != pb::NodeState::Removed) {
                 return Some(format!("whether n{} is running does not match the catalog", node.no));
             }
         }
-        let shape = truth.shape().unwrap_or_default();
+        let shape = catalog.shape().unwrap_or_default();
         for node in &self.nodes {
             let plane = node.plane();
-            if plane.is_some_and(|plane| plane.picture.view.shape().as_ref() != Some(&shape)) {
+            if plane.is_some_and(|plane| plane.catalog.view.shape().as_ref() != Some(&shape)) {
                 return Some(format!("n{} has a different catalog", node.no));
             }
         }
-        for stream in truth.all_streams() {
+        for stream in catalog.all_streams() {
             let wanted = stream.spec.replicas as usize;
-            let has = |group| truth.group(group).is_some_and(|place| place.replicas.len() == wanted);
+            let has = |group| catalog.group(group).is_some_and(|place| place.replicas.len() == wanted);
             if stream.state != StreamState::Active || !stream.shards.iter().all(|place| has(place.group)) {
                 let (name, shards) = (&stream.spec.name, &stream.shards);
                 return Some(format!("{name}, {wanted} wanted, is {:?}: {shards:?}", stream.state));
             }
         }
-        let changing = truth
+        let changing = catalog
             .group_records()
             .into_iter()
             .find(|record| !self.is_group_stable(record));
@@ -327,7 +328,7 @@ impl World {
                 ..NodeReport::default()
             };
             reports.nodes.insert(NodeId::new(node.no as u64), report);
-            for group in run.groups.all().into_iter().filter(|group| group.leads()) {
+            for group in run.groups.all().into_iter().filter(|group| group.is_leader()) {
                 let members = group.members();
                 let current = members.voters.union(&members.learners).copied().collect();
                 if group.id == GroupId::META {

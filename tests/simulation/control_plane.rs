@@ -58,7 +58,7 @@ impl Member {
         let hints = ClusterHints::load(&dir).expect("the cluster hints can be read")?;
         let (replica, founder) = (hints.meta_replica, hints.founder);
         let keeper = HintsKeeper::new(dir, hints);
-        keeper.tell(map);
+        keeper.seed(map);
         map.set_replica(replica, store.identity().node_id);
         Some(Self {
             catalog: Arc::default(),

@@ -200,7 +200,7 @@ fn assert_passes(scenario: &'static str, seeds: &[u64]) {
                 while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let outcome = simulate(*seed, scenario);
                     if std::env::var_os("DIGESTS").is_some() {
-                        println!("{scene} {seed} {:016x}", trace::digest(&ended.trace));
+                        println!("{scenario} {seed} {:016x}", trace::digest(&outcome.trace));
                     }
                     if let Some(broken) = &outcome.violation {
                         let repeats = match first_difference(&outcome.trace, &simulate(*seed, scenario).trace) {
@@ -208,9 +208,9 @@ fn assert_passes(scenario: &'static str, seeds: &[u64]) {
                             Some(at) => format!("a second run differs from line {at} on"),
                         };
                         panic!(
-                            "{scene}, seed {seed}: {broken}\n{repeats}; rerun with: SEED={seed} cargo test \
-                             --workspace --test simulation {scene}\nend of the trace:\n{}",
-                            end_of(&ended.trace)
+                            "{scenario}, seed {seed}: {broken}\n{repeats}; rerun with: SEED={seed} cargo test \
+                             --workspace --test simulation {scenario}\nend of the trace:\n{}",
+                            last_lines(&outcome.trace)
                         );
                     }
                     let all = [
@@ -231,19 +231,19 @@ fn assert_passes(scenario: &'static str, seeds: &[u64]) {
     if seeds.len() > 1 {
         let about = crate::scenario(scenario);
         let is_short = about.retention != LogRetention::default();
-        assert!(acked > 0, "{scene}: nothing was acknowledged");
+        assert!(acked > 0, "{scenario}: nothing was acknowledged");
         assert!(
-            adoptions > 0 || !(about.moves || (about.whole && !about.rushes)),
-            "{scene}: no shard has moved"
+            adoptions > 0 || !(about.moves || (about.control_plane && !about.admin_bursts)),
+            "{scenario}: no shard has moved"
         );
-        assert!(snapshots > 0 || !is_short, "{scene}: no snapshot was needed");
+        assert!(snapshots > 0 || !is_short, "{scenario}: no snapshot was needed");
         assert!(
             continued > 0 || !about.trims,
-            "{scene}: no removal needed a second entry"
+            "{scenario}: no removal needed a second entry"
         );
     }
     println!(
-        "{scene}: {} seeds in {:.1} s; {seconds} simulated seconds, {delivered} segments delivered, {acked} messages \
+        "{scenario}: {} seeds in {:.1} s; {seconds} simulated seconds, {delivered} segments delivered, {acked} messages \
          acknowledged, {adoptions} shards moved, {snapshots} snapshots installed, {continued} removals continued",
         seeds.len(),
         begun.elapsed().as_secs_f64()
@@ -319,12 +319,12 @@ fn orders_at_once() {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    let scenes = ["one_group", "changing_groups", "moving_everything", "whole_cluster"];
+    let scenarios = ["one_group", "changing_groups", "moving_everything", "whole_cluster"];
     // The last two take minutes in a debug build. `make torture` runs them.
-    let count = if cfg!(debug_assertions) { 2 } else { scenes.len() };
-    for scene in scenes.into_iter().take(count) {
+    let count = if cfg!(debug_assertions) { 2 } else { scenarios.len() };
+    for scenario in scenarios.into_iter().take(count) {
         for seed in seeds(1) {
-            let (a, b) = (simulate(seed, scene), simulate(seed, scene));
+            let (a, b) = (simulate(seed, scenario), simulate(seed, scenario));
             if let Some(at) = first_difference(&a.trace, &b.trace) {
                 let around = |text: &str| {
                     text.lines()
@@ -334,13 +334,13 @@ fn the_same_seed_gives_the_same_trace() {
                         .join("\n")
                 };
                 panic!(
-                    "{scene}, seed {seed}: line {at} differs\n{}\n---\n{}",
+                    "{scenario}, seed {seed}: line {at} differs\n{}\n---\n{}",
                     around(&a.trace),
                     around(&b.trace)
                 );
             }
             println!(
-                "{scene}, seed {seed}: both runs produced the same {} lines",
+                "{scenario}, seed {seed}: both runs produced the same {} lines",
                 a.trace.lines().count()
             );
         }
@@ -356,12 +356,12 @@ fn assert_caught(scenario: &'static str, by: Option<&str>) {
         let Some(broken) = simulate(seed, scenario).violation else {
             continue;
         };
-        println!("{scene}, seed {seed}, is caught: {broken}");
+        println!("{scenario}, seed {seed}, is caught: {broken}");
         if by.is_none_or(|by| broken.starts_with(by)) {
             return;
         }
     }
-    panic!("{scene} was not caught within {CAUGHT_WITHIN} seeds");
+    panic!("{scenario} was not caught within {CAUGHT_WITHIN} seeds");
 }
 
 #[test]

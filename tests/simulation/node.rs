@@ -167,7 +167,7 @@ impl Node {
             peers: Some(peers.clone()),
         };
         let observer: Arc<dyn MetaObserver> = match &member {
-            Some(member) => member.picture.clone(),
+            Some(member) => member.catalog.clone(),
             None => Arc::new(NoObserver),
         };
         let groups = Groups::with_options(&store, options, observer);
@@ -180,7 +180,7 @@ impl Node {
             // Runs until the node's runtime is dropped.
             let _ = serving.await;
         });
-        runtime.spawn(groups.clone().upkeep(CancellationToken::new()));
+        runtime.spawn(groups.clone().run_maintenance(CancellationToken::new()));
         let failures = Arc::default();
         let plane = member.map(|member| member.start(&store, &peers, &groups, &failures));
         drop(entered);

@@ -50,7 +50,7 @@ impl World {
             if now == before {
                 continue;
             }
-            if (before.term, before.leader, before.leads) != (now.term, now.leader, now.is_leader) {
+            if (before.term, before.leader, before.is_leader) != (now.term, now.leader, now.is_leader) {
                 let leads = if now.is_leader { " leads" } else { "" };
                 let leader = now.leader.map_or(0, |l| l.get());
                 notes.push(format!(
@@ -63,7 +63,7 @@ impl World {
                 Err(_) if group.log().purged().is_some_and(|p| p.index >= index) => Some(PURGED),
                 Err(_) => None,
             };
-            if now.is_leader && (before.term, before.leads) != (now.term, true) {
+            if now.is_leader && (before.term, before.is_leader) != (now.term, true) {
                 let id = (now.term.get(), group.replica.get());
                 let at = group.members().index;
                 let members = match between(&group, at, at).remove(&at.get()) {

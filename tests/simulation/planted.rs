@@ -53,7 +53,9 @@ impl World {
             let (voters, leader) = (self.voters_of(group), self.leader(group));
             for no in 1..=self.scenario.nodes {
                 let new = replica(group, no);
-                if let Some(leader) = leader.filter(|_| !voters.contains(&new)) {
+                if let Some(leader) = leader
+                    && !voters.contains(&new)
+                {
                     self.request(
                         leader,
                         group,
@@ -65,7 +67,7 @@ impl World {
             }
             self.crash(FAULTY_NODE, false)?;
             self.rewrite(group);
-            self.note(format_args!("n{CARELESS} counts the learners of {group} as voters"));
+            self.note(format_args!("n{FAULTY_NODE} counts the learners of {group} as voters"));
             self.start(FAULTY_NODE)?;
         }
         Ok(())

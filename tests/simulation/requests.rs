@@ -105,7 +105,7 @@ async fn flush(group: &Group, groups: &Groups, index: LogIndex) -> Response {
 
 /// Deletes the data of a removed replica.
 pub async fn delete_replica(groups: Arc<Groups>, group: GroupId) -> Response {
-    match groups.clear_out(group).await {
+    match groups.delete_replica(group).await {
         Ok(()) => Response::Done,
         Err(e) => failed(e),
     }
@@ -121,7 +121,7 @@ async fn read(group: &Group, groups: &Groups, shard: ShardId) -> Result<Response
     for _ in 0..4 {
         group.read_barrier().await.map_err(|e| e.to_string())?;
         // If the shard has moved on, repeat the barrier in its new group.
-        let Some(next) = shared.went_on_from(group.id) else {
+        let Some(next) = shared.moved_to(group.id) else {
             return Ok(Response::Tail(shared.positions().tail));
         };
         group = groups.get(next).ok_or("the next group has no replica here")?;

@@ -31,7 +31,7 @@ pub struct Outcome {
 }
 
 /// Environment variables that pass the scenario and the result path to the child process.
-const SCENE: &str = "MAINSTEM_SIMULATION_SCENE";
+const SCENARIO: &str = "MAINSTEM_SIMULATION_SCENARIO";
 const OUTCOME: &str = "MAINSTEM_SIMULATION_OUTCOME";
 
 /// Returns a new scratch directory, in memory if possible to avoid wearing the disk.
@@ -58,7 +58,7 @@ pub fn simulate(seed: u64, scenario: &'static str) -> Outcome {
     let outcome = dir.join("outcome");
     let child = Command::new(std::env::current_exe().expect("this program has a path"))
         .args(["--exact", "the_child_process", "--nocapture"])
-        .env(SCENE, format!("{scene} {seed}"))
+        .env(SCENARIO, format!("{scenario} {seed}"))
         .env(OUTCOME, &outcome)
         .stdout(Stdio::null())
         .status()
@@ -66,8 +66,10 @@ pub fn simulate(seed: u64, scenario: &'static str) -> Outcome {
     let text = std::fs::read_to_string(&outcome);
     // Cleanup is best effort.
     let _ = std::fs::remove_dir_all(&dir);
-    let text = text.unwrap_or_else(|_| panic!("the simulation {scene} with seed {seed} exited with {child}; {again}"));
-    parse(&text).unwrap_or_else(|| panic!("the simulation {scene} with seed {seed} wrote an invalid result; {again}"))
+    let text =
+        text.unwrap_or_else(|_| panic!("the simulation {scenario} with seed {seed} exited with {child}; {again}"));
+    parse(&text)
+        .unwrap_or_else(|| panic!("the simulation {scenario} with seed {seed} wrote an invalid result; {again}"))
 }
 
 /// Parses a result file: one line of statistics, one line with the violation if any, then the trace.
@@ -88,18 +90,18 @@ fn parse(text: &str) -> Option<Outcome> {
 }
 
 /// Runs the simulation if this is a child process, and does nothing otherwise.
-pub fn child(scene: impl Fn(&str) -> Scenario) {
-    let (Ok(what), Some(outcome)) = (std::env::var(SCENE), std::env::var_os(OUTCOME)) else {
+pub fn child(scenario: impl Fn(&str) -> Scenario) {
+    let (Ok(what), Some(outcome)) = (std::env::var(SCENARIO), std::env::var_os(OUTCOME)) else {
         return;
     };
     let (name, seed) = what.split_once(' ').expect("a scenario and a seed");
-    let (scene, seed) = (scene(name), seed.parse().expect("a seed is a number"));
+    let (scenario, seed) = (scenario(name), seed.parse().expect("a seed is a number"));
     let outcome = PathBuf::from(outcome);
     let dir = outcome.parent().expect("the result path has a parent").to_owned();
     // Use a new thread, because this one may already have seeded its random state.
     let thread = std::thread::Builder::new().name("simulation".into()).spawn(move || {
         host::enter(seed);
-        run(seed, scene, &dir)
+        run(seed, scenario, &dir)
     });
     let ended = thread
         .expect("a thread can be started")
@@ -109,12 +111,12 @@ pub fn child(scene: impl Fn(&str) -> Scenario) {
         "{} {} {} {} {} {}",
         ended.acked, ended.seconds, ended.delivered, ended.adoptions, ended.snapshots, ended.continued
     );
-    let broken = ended.broken.unwrap_or_default().replace('\n', " ");
-    std::fs::write(outcome, format!("{figures}\n{broken}\n{}", ended.trace)).expect("the outcome can be written");
+    let broken = ended.violation.unwrap_or_default().replace('\n', " ");
+    std::fs::write(outcome, format!("{stats}\n{broken}\n{}", ended.trace)).expect("the outcome can be written");
 }
 
-fn run(seed: u64, scene: Scenario, dir: &Path) -> Outcome {
-    let mut world = World::new(seed, scene, dir);
+fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
+    let mut world = World::new(seed, scenario, dir);
     world.trace.loud = std::env::var_os("LOUD").is_some();
     world.trace.deep = std::env::var_os("DEEP").is_some();
     if world.trace.deep {
@@ -189,8 +191,8 @@ fn run_phases(world: &mut World) -> Verdict {
         world.compare_logs()?;
     }
     settle(world)?;
-    let rushes = if world.scenario.admin_bursts { ROUNDS } else { 0 };
-    for _ in 0..rushes {
+    let bursts = if world.scenario.admin_bursts { ROUNDS } else { 0 };
+    for _ in 0..bursts {
         world.prepare_burst()?;
         settle(world)?;
         world.run_burst()?;

@@ -219,7 +219,7 @@ impl World {
     pub fn start(&mut self, no: NodeNo) -> Verdict {
         let (nodes, keep) = (self.scenario.nodes, self.scenario.retention);
         let node = &mut self.nodes[no - 1];
-        if node.run.is_some() || node.standing != NodeState::Member {
+        if node.run.is_some() || node.state != NodeState::Member {
             return Ok(());
         }
         node.start(&self.net, nodes, &self.places, keep, &self.catalog.floors)
@@ -251,7 +251,7 @@ impl World {
         self.net.close_listener(no);
         if let Some(run) = self.nodes[no - 1].run.take() {
             let node = &mut self.nodes[no - 1];
-            let mark = node.disk.mark();
+            let mark = node.disk.checkpoint();
             let half = run.writing && self.rng.one_in(2);
             let store = run.end();
             if half {
@@ -456,7 +456,7 @@ impl World {
         let id = self.last_id;
         let acks_early = self.scenario.planted == Some(Planted::EarlyAck);
         let ask = match ask {
-            Request::Propose(command) if acks_early && matches!(asker, Asker::Client(_)) => {
+            Request::Propose(command) if acks_early && matches!(requester, Requester::Client(_)) => {
                 Request::ProposeWithEarlyAck(command)
             }
             other => other,
@@ -494,16 +494,17 @@ impl World {
 
     /// Returns whether the replica's data is being deleted.
     pub fn is_deleting(&self, old: ReplicaId) -> bool {
-        let is_deletion = |asker: &Requester| matches!(asker, Asker::Emptied(replica) if *replica == old);
-        self.in_flight.values().any(|(_, asker)| is_deletion(asker))
+        let is_deletion =
+            |requester: &Requester| matches!(requester, Requester::DeleteReplica(replica) if *replica == old);
+        self.in_flight.values().any(|(_, requester)| is_deletion(requester))
     }
 
     /// Delivers a response to its requester, unless the request has already timed out.
     fn on_reply(&mut self, id: u64, reply: Response) -> Verdict {
-        let Some((no, asker)) = self.in_flight.remove(&id) else {
+        let Some((no, requester)) = self.in_flight.remove(&id) else {
             return Ok(());
         };
-        match asker {
+        match requester {
             Requester::Client(at) => {
                 let places = &self.places;
                 let client = &mut self.clients[at];
@@ -528,7 +529,7 @@ impl World {
             Requester::Shard(shard, group) => {
                 if matches!(
                     reply,
-                    AskResult::Applied(_, _, Applied::Command(GroupOutcome::Created { .. }))
+                    Response::Applied(_, _, Applied::Command(GroupOutcome::Created { .. }))
                 ) {
                     self.shards.insert(shard);
                     self.catalog.owners.entry(shard).or_insert(group);
@@ -568,7 +569,7 @@ impl World {
         if client.waiting.is_some() || client.retired {
             return Ok(());
         }
-        let asked = client.ask(&mut self.tokens, &mut self.rng, &self.invariants, now_us, begin);
+        let asked = client.next_request(&mut self.tokens, &mut self.rng, &self.invariants, now_us, begin);
         let (target, group) = (client.target, client.group);
         let Some(ask) = asked else {
             self.at(self.now + 100 * MS, Event::Client(at));

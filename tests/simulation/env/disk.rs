@@ -112,9 +112,10 @@ impl Disk {
     /// `power` is set, earlier unsynced data may be lost too.
     pub fn crash(&mut self, checkpoint: &Checkpoint, power: bool, rng: &mut Rng) -> String {
         let now = len(&checkpoint.wal);
-        let from = match power {
-            true => checkpoint.synced.min(checkpoint.len),
-            false => checkpoint.len,
+        let from = if power {
+            checkpoint.synced.min(checkpoint.len)
+        } else {
+            checkpoint.len
         };
         let keep = match rng.range(0, 4) {
             0 => from,
@@ -141,7 +142,7 @@ impl Disk {
             }
         }
         host::overwrite(&self.witness_file(), &witness).expect("the witness can be written");
-        format!("{keep} of {now} bytes of the log, {} synced", mark.synced)
+        format!("{keep} of {now} bytes of the log, {} synced", checkpoint.synced)
     }
 }
 

@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! The simulated environment: operating system, disk and network.
 
 pub(super) mod disk;
 pub(super) mod host;

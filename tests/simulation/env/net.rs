@@ -123,7 +123,7 @@ impl Inner {
             trace.push(format!("{bytes} bytes on {id} to n{}", conn.ends[to_side]));
         }
         lane.bytes += what.as_ref().map_or(0, Bytes::len);
-        lane.travelling.push_back((at, what));
+        lane.in_flight.push_back((at, what));
         self.at(at, Event::Arrive(id, to_side));
     }
 
@@ -176,7 +176,7 @@ impl Inner {
             return self.at(at, Event::ConnectResult(id, accepted));
         }
         if let Some(conn) = self.conns.get_mut(&id) {
-            conn.answered = Some(accepted);
+            conn.accepted = Some(accepted);
             wake(&mut conn.dialer);
             self.ready.insert(from);
         }
@@ -187,7 +187,7 @@ impl Inner {
         let Some(conn) = self.conns.get(&id) else { return };
         let (to, from) = (conn.ends[side], conn.ends[1 - side]);
         if !self.is_reachable(from, to) {
-            if !conn.lanes[side].travelling.is_empty() {
+            if !conn.lanes[side].in_flight.is_empty() {
                 self.at(now + RESEND_NS, Event::Arrive(id, side));
             }
             return;
@@ -195,9 +195,9 @@ impl Inner {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let lane = &mut conn.lanes[side];
         let mut any = false;
-        while lane.travelling.front().is_some_and(|(at, _)| *at <= now) {
+        while lane.in_flight.front().is_some_and(|(at, _)| *at <= now) {
             any = true;
-            match lane.travelling.pop_front() {
+            match lane.in_flight.pop_front() {
                 Some((_, Some(bytes))) => {
                     self.delivered += 1;
                     self.delivered_bytes += bytes.len() as u64;
@@ -263,7 +263,7 @@ impl Net {
                 return;
             }
             inner.events.pop();
-            inner.happen(event);
+            inner.handle(event);
         }
     }
 
@@ -316,7 +316,7 @@ impl Net {
 
     /// Silences a node that has lost power. Its peers receive nothing, not even a reset.
     pub fn power_off(&self, node: NodeNo) {
-        self.0.lock().dark.insert(node);
+        self.0.lock().powered_off.insert(node);
     }
 
     /// Closes a node's listener.
@@ -332,7 +332,7 @@ impl Net {
     /// Opens the listener of a starting node, and resets its old connections.
     pub fn listen(&self, node: NodeNo) -> Incoming {
         let mut inner = self.0.lock();
-        inner.dark.remove(&node);
+        inner.powered_off.remove(&node);
         inner.listeners.insert(node, Listener::default());
         let old: Vec<(u64, usize)> = (inner.conns.iter())
             .filter_map(|(id, c)| c.ends.iter().position(|e| *e == node).map(|side| (*id, 1 - side)))
@@ -517,7 +517,7 @@ impl Dial for Dialer {
                 let Some(conn) = inner.conns.get_mut(&socket.conn) else {
                     return Poll::Ready(false);
                 };
-                match conn.answered {
+                match conn.accepted {
                     Some(yes) => Poll::Ready(yes),
                     None => {
                         conn.dialer = Some(cx.waker().clone());

@@ -25,10 +25,10 @@ pub struct Consumed(BTreeMap<ShardId, ShardAcks>);
 impl Consumed {
     pub fn ack_sent(&mut self, shard: ShardId, sequence: u64) {
         let acks = self.0.entry(shard).or_default();
-        acks.said.insert(sequence);
-        let next = &mut acks.said_below;
+        acks.sent.insert(sequence);
+        let next = &mut acks.sent_below;
         *next = (*next).max(1);
-        while acks.said.contains(next) {
+        while acks.sent.contains(next) {
             *next += 1;
         }
     }
@@ -56,13 +56,14 @@ impl Consumed {
 
     /// Checks the ack floor that a replica reports.
     pub fn check_ack_floor(&self, shard: ShardId, floor: u64) -> Verdict {
-        let sent_below = self.0.get(&shard).map_or(1, |of_shard| of_shard.said_below.max(1));
-        match floor > sent_below {
-            true => Err(violation(
+        let sent_below = self.0.get(&shard).map_or(1, |of_shard| of_shard.sent_below.max(1));
+        if floor > sent_below {
+            Err(violation(
                 NO_SKIP,
-                format!("{said_below} of {shard} was not acknowledged, but the ack floor is {floor}"),
-            )),
-            false => Ok(()),
+                format!("{sent_below} of {shard} was not acknowledged, but the ack floor is {floor}"),
+            ))
+        } else {
+            Ok(())
         }
     }
 }
@@ -71,15 +72,15 @@ impl Consumed {
 fn redeliveries_and_skips_are_caught() {
     let shard = ShardId::new(73);
     let mut seen = Consumed::default();
-    assert_eq!(seen.done_below(shard, 1), Ok(()));
+    assert_eq!(seen.check_ack_floor(shard, 1), Ok(()));
     assert!(
-        seen.done_below(shard, 2).is_err(),
+        seen.check_ack_floor(shard, 2).is_err(),
         "message 1 has not been acknowledged"
     );
-    seen.said(shard, 2);
-    assert!(seen.done_below(shard, 3).is_err());
-    seen.said(shard, 1);
-    assert_eq!(seen.done_below(shard, 3), Ok(()));
+    seen.ack_sent(shard, 2);
+    assert!(seen.check_ack_floor(shard, 3).is_err());
+    seen.ack_sent(shard, 1);
+    assert_eq!(seen.check_ack_floor(shard, 3), Ok(()));
     assert_eq!(seen.delivered(shard, 1, 9), Ok(()), "the ack may have been lost");
     seen.confirmed(shard, 1, 5);
     assert_eq!(

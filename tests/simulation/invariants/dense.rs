@@ -49,14 +49,15 @@ fn gaps_and_changes_are_caught() {
         producer: None,
     };
     let mut seen = Dense::default();
-    assert_eq!(seen.shows(shard, Sequence::FIRST, &batch(1, b"a"), one), Ok(()));
-    assert_eq!(seen.shows(shard, Sequence::FIRST, &batch(1, b"a"), other), Ok(()));
+    assert_eq!(seen.check_batch(shard, Sequence::FIRST, &batch(1, b"a"), one), Ok(()));
+    assert_eq!(seen.check_batch(shard, Sequence::FIRST, &batch(1, b"a"), other), Ok(()));
     assert!(
-        seen.shows(shard, Sequence::new(2), &batch(3, b"b"), one).is_err(),
+        seen.check_batch(shard, Sequence::new(2), &batch(3, b"b"), one).is_err(),
         "a gap"
     );
     assert!(
-        seen.shows(shard, Sequence::FIRST, &batch(1, b"c"), other).is_err(),
+        seen.check_batch(shard, Sequence::FIRST, &batch(1, b"c"), other)
+            .is_err(),
         "different content"
     );
 }

@@ -44,8 +44,8 @@ fn replica_that_removed_less_is_caught() {
         ..pb::ShardRecord::default()
     };
     let mut seen = Determinism::default();
-    assert_eq!(seen.holds(shard, group, 5, &record(3), "n1"), Ok(()));
-    assert_eq!(seen.holds(shard, group, 6, &record(4), "n1"), Ok(()));
-    assert_eq!(seen.holds(shard, group, 5, &record(3), "n2"), Ok(()));
-    assert!(seen.holds(shard, group, 6, &record(3), "n2").is_err());
+    assert_eq!(seen.check_record(shard, group, 5, &record(3), "n1"), Ok(()));
+    assert_eq!(seen.check_record(shard, group, 6, &record(4), "n1"), Ok(()));
+    assert_eq!(seen.check_record(shard, group, 5, &record(3), "n2"), Ok(()));
+    assert!(seen.check_record(shard, group, 6, &record(3), "n2").is_err());
 }

@@ -82,10 +82,10 @@ impl Durability {
         mut term_of: impl FnMut(u64) -> Option<Leader>,
     ) -> Verdict {
         for (token, ack) in &self.acks {
-            let Some((index, term)) = ack.entry.filter(|_| ack.group == group) else {
+            let Some((index, term)) = ack.entry else {
                 continue;
             };
-            if term > in_term {
+            if ack.group != group || term > in_term {
                 continue;
             }
             let found = term_of(index);

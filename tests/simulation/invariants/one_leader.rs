@@ -217,7 +217,7 @@ mod tests {
             "votes for another candidate in the same term number"
         );
         let mut followers = Elections::three().voted((4, 2), &[2]).stored((4, 2), true, &[1, 3]);
-        assert!(heard.leads((4, 2)).is_err(), "votes learned from the leader");
+        assert!(followers.leads((4, 2)).is_err(), "votes learned from the leader");
     }
 
     #[test]
@@ -256,6 +256,6 @@ mod tests {
     fn leader_that_resumes_after_restart_is_caught() {
         let mut history = Elections::three().voted((4, 2), &[2, 3]);
         assert_eq!(history.leads((4, 2)), Ok(()));
-        assert!(history.0.leads(GROUP, (4, 2), 2, 5, None).is_err());
+        assert!(history.0.check_leader(GROUP, (4, 2), 2, 5, None).is_err());
     }
 }

@@ -47,6 +47,6 @@ fn replica_id_reuse_is_caught() {
     assert_eq!(owners.runs(a, 1), Ok(()));
     assert_eq!(owners.runs(b, 1), Ok(()));
     assert!(owners.runs(a, 2).is_err(), "on another store");
-    owners.emptied(b);
+    owners.record_deleted(b);
     assert!(owners.runs(b, 1).is_err(), "after it was removed");
 }

@@ -92,7 +92,7 @@ impl SealBeforeAdopt {
                     sealed_ranges: Vec::new(),
                 };
                 let shard = self.shards.entry(ShardId::new(create.shard_id)).or_default();
-                shard.terms.entry(0).or_insert(term);
+                shard.ownerships.entry(0).or_insert(term);
                 Ok(())
             }
             Some(Op::SealShard(seal)) => self.seals(group, index, seal),
@@ -106,11 +106,14 @@ impl SealBeforeAdopt {
         let Some(shard) = self.shards.get_mut(&ShardId::new(seal.shard_id)) else {
             return Ok(());
         };
-        if seal.move_id <= shard.given_up {
+        if seal.move_id <= shard.aborted_upto {
             return Ok(());
         }
         // Sealing a shard that is already sealed has no effect.
-        let open = shard.terms.values_mut().find(|t| t.group == group && t.until.is_none());
+        let open = shard
+            .ownerships
+            .values_mut()
+            .find(|t| t.group == group && t.until.is_none());
         if let Some(term) = open {
             term.until = Some(index);
             let to = GroupId::new(seal.to_group);
@@ -131,22 +134,22 @@ impl SealBeforeAdopt {
         let Some(shard) = self.shards.get_mut(&id) else {
             return Ok(());
         };
-        if shard.terms.contains_key(&unseal.move_id) {
+        if shard.ownerships.contains_key(&unseal.move_id) {
             let what = format!(
                 "{group} #{index} unseals {id}, which was adopted by move {}",
                 unseal.move_id
             );
             return Err(violation(NAME, what));
         }
-        shard.given_up = shard.given_up.max(unseal.move_id);
+        shard.aborted_upto = shard.aborted_upto.max(unseal.move_id);
         let seal = shard.seals.get_mut(&unseal.move_id).filter(|seal| !seal.undone);
         if let Some(seal) = seal {
             seal.undone = true;
             let at = seal.index;
             let sealed = |term: &&mut Ownership| term.group == group && term.until == Some(at);
-            if let Some(term) = shard.terms.values_mut().find(sealed) {
+            if let Some(term) = shard.ownerships.values_mut().find(sealed) {
                 term.until = None;
-                term.shut.push((at, index));
+                term.sealed_ranges.push((at, index));
             }
         }
         Ok(())
@@ -158,7 +161,7 @@ impl SealBeforeAdopt {
         let Some(shard) = self.shards.get_mut(&id) else {
             return wrong("there is no such shard".into());
         };
-        if shard.terms.range(adopt.move_id..).next().is_some() {
+        if shard.ownerships.range(adopt.move_id..).next().is_some() {
             // A repeated adoption.
             return Ok(());
         }
@@ -176,7 +179,7 @@ impl SealBeforeAdopt {
         if tail.get() != claimed.tail {
             return wrong(format!("it was sealed at {tail}, not at {}", claimed.tail));
         }
-        if let Some(open) = shard.terms.values().find(|term| term.until.is_none()) {
+        if let Some(open) = shard.ownerships.values().find(|term| term.until.is_none()) {
             return wrong(format!("it is open in {} since #{}", open.group, open.from));
         }
         let term = Ownership {
@@ -185,13 +188,13 @@ impl SealBeforeAdopt {
             until: None,
             sealed_ranges: Vec::new(),
         };
-        shard.terms.insert(adopt.move_id, term);
+        shard.ownerships.insert(adopt.move_id, term);
         Ok(())
     }
 
     /// Returns whether the group has adopted the shard in this move.
     pub fn is_adopted(&self, shard: ShardId, move_id: u64, by: GroupId) -> bool {
-        let term = self.shards.get(&shard).and_then(|shard| shard.terms.get(&move_id));
+        let term = self.shards.get(&shard).and_then(|shard| shard.ownerships.get(&move_id));
         term.is_some_and(|term| term.group == by)
     }
 
@@ -237,7 +240,11 @@ impl SealBeforeAdopt {
         let tail = Sequence::new(record.tail);
         let begun = record.origin.map_or(0, |origin| origin.move_id);
         let wrong = |why: String| Err(violation(NAME, format!("{by} has {id} with {group}: {why}")));
-        let known = self.shards.get(&id).and_then(|shard| shard.terms.get(&begun)).cloned();
+        let known = self
+            .shards
+            .get(&id)
+            .and_then(|shard| shard.ownerships.get(&begun))
+            .cloned();
         let Some(term) = known.filter(|term| term.group == group) else {
             return wrong(format!("that group did not get it in move {begun}"));
         };
@@ -262,7 +269,11 @@ impl SealBeforeAdopt {
 
     /// Checks that the group owned the shard at the entry that acknowledged a message.
     pub fn acked(&self, id: ShardId, group: GroupId, index: u64) -> Verdict {
-        let terms = self.shards.get(&id).into_iter().flat_map(|shard| shard.terms.values());
+        let terms = self
+            .shards
+            .get(&id)
+            .into_iter()
+            .flat_map(|shard| shard.ownerships.values());
         let open = |term: &&Ownership| {
             term.group == group
                 && term.from < index
@@ -373,7 +384,10 @@ mod tests {
         assert_eq!(history.entry(B, 30, seal(A, 2)), Ok(()));
         assert_eq!(history.entry(A, 40, adopt(B, 2, 30, 9)), Ok(()));
         assert_eq!(history.0.acked(SHARD, A, 41), Ok(()));
-        assert_eq!(history.0.holds(SHARD, A, &record(9, Some(2), None), "n", 40), Ok(()));
+        assert_eq!(
+            history.0.check_record(SHARD, A, &record(9, Some(2), None), "n", 40),
+            Ok(())
+        );
     }
 
     #[test]
@@ -382,15 +396,21 @@ mod tests {
         assert!(history.0.acked(SHARD, A, 11).is_err(), "after the seal");
         assert!(history.0.acked(SHARD, B, 19).is_err(), "before the adoption");
         assert!(
-            history.0.holds(SHARD, A, &record(6, None, Some(1)), "n", 11).is_err(),
+            history
+                .0
+                .check_record(SHARD, A, &record(6, None, Some(1)), "n", 11)
+                .is_err(),
             "the tail grew after the seal"
         );
         assert!(
-            history.0.holds(SHARD, A, &record(5, None, None), "n", 11).is_err(),
+            history
+                .0
+                .check_record(SHARD, A, &record(5, None, None), "n", 11)
+                .is_err(),
             "the shard is open after the seal"
         );
         assert_eq!(
-            history.0.holds(SHARD, A, &record(4, None, None), "n", 9),
+            history.0.check_record(SHARD, A, &record(4, None, None), "n", 9),
             Ok(()),
             "not yet sealed"
         );
@@ -444,11 +464,14 @@ mod tests {
         );
         assert_eq!(history.0.acked(SHARD, A, 16), Ok(()));
         assert_eq!(
-            history.0.holds(SHARD, A, &record(5, None, Some(1)), "n", 12),
+            history.0.check_record(SHARD, A, &record(5, None, Some(1)), "n", 12),
             Ok(()),
             "a lagging replica"
         );
-        assert_eq!(history.0.holds(SHARD, A, &record(7, None, None), "n", 18), Ok(()));
+        assert_eq!(
+            history.0.check_record(SHARD, A, &record(7, None, None), "n", 18),
+            Ok(())
+        );
         assert_eq!(history.entry(A, 19, seal(B, 1)), Ok(()), "a stale seal");
         assert_eq!(history.0.acked(SHARD, A, 20), Ok(()), "the stale seal has no effect");
         assert!(
@@ -479,12 +502,12 @@ mod tests {
         let mut history = MoveHistory::adopted();
         let short = record(4, Some(1), None);
         assert!(
-            history.0.holds(SHARD, B, &short, "n", 20).is_err(),
+            history.0.check_record(SHARD, B, &short, "n", 20).is_err(),
             "the tail is too short"
         );
         let unknown = record(5, Some(3), None);
         assert!(
-            history.0.holds(SHARD, B, &unknown, "n", 20).is_err(),
+            history.0.check_record(SHARD, B, &unknown, "n", 20).is_err(),
             "the move is unknown"
         );
     }

@@ -113,8 +113,8 @@ impl World {
     {
         let Some(no) = self.any_node() else { return Ok(()) };
         self.note(format_args!("n{no} receives: {what}"));
-        let asker = Requester::Change(what);
-        self.spawn_on(no, asker, |run| {
+        let requester = Requester::Change(what);
+        self.spawn_on(no, requester, |run| {
             work(
                 run.plane
                     .as_ref()
@@ -142,7 +142,7 @@ impl World {
         let removed = self.any_stream(&[StreamState::Removed]).filter(|_| self.rng.one_in(2));
         let name = match removed {
             Some(removed) => removed.spec.name.clone(),
-            None => format!("stream-{}", self.whole.streams),
+            None => format!("stream-{}", self.cluster.streams),
         };
         let spec = StreamSpec {
             name,
@@ -156,7 +156,7 @@ impl World {
             spec.name, spec.shards, spec.replicas
         );
         self.call_control(what, |control| async move {
-            reply_of(control.create_stream(spec, String::new()).await)
+            reply_of(control.streams().create_stream(spec, String::new()).await)
         })
     }
 
@@ -171,7 +171,12 @@ impl World {
         let what = format!("{} replicas for {}", spec.replicas, spec.name);
         self.call_control(what, |control| async move {
             let paths = ["replicas".to_owned()];
-            reply_of(control.update_stream(spec, &paths, ("", None), String::new()).await)
+            reply_of(
+                control
+                    .streams()
+                    .update_stream(spec, &paths, ("", None), String::new())
+                    .await,
+            )
         })
     }
 
@@ -183,8 +188,13 @@ impl World {
         let what = format!("remove {}, in {grace_us} us", stream.spec.name);
         self.call_control(what, |control| async move {
             let (namespace, name) = stream.key();
-            let removed =
-                control.remove_stream(&namespace, &name, Some(grace_us), (String::new(), None), String::new());
+            let removed = control.streams().remove_stream(
+                &namespace,
+                &name,
+                Some(grace_us),
+                (String::new(), None),
+                String::new(),
+            );
             reply_of(removed.await)
         })
     }
@@ -195,7 +205,12 @@ impl World {
         };
         self.call_control(format!("undelete {}", stream.spec.name), |control| async move {
             let (namespace, name) = stream.key();
-            reply_of(control.undelete_stream(&namespace, &name, None, String::new()).await)
+            reply_of(
+                control
+                    .streams()
+                    .undelete_stream(&namespace, &name, None, String::new())
+                    .await,
+            )
         })
     }
 
@@ -211,7 +226,7 @@ impl World {
                 .control
                 .clone();
             async move {
-                control.hand_over(TRANSFER_TIMEOUT).await;
+                control.transfer_all_leadership(TRANSFER_TIMEOUT).await;
                 Response::Done
             }
         })
@@ -227,7 +242,7 @@ impl World {
                 run.plane
                     .as_ref()
                     .expect("the node has a control plane")
-                    .picture
+                    .catalog
                     .view
                     .clone(),
             );

@@ -50,13 +50,13 @@ impl World {
         for n in self.cluster.catalog.live_streams()..STREAMS {
             self.cluster.streams += 1;
             let spec = StreamSpec {
-                name: format!("stream-{}", self.whole.streams),
+                name: format!("stream-{}", self.cluster.streams),
                 replicas: 3,
                 dedicated: n % 2 == 0,
                 ..StreamSpec::default()
             };
             self.call_control(format!("create {}", spec.name), |control| async move {
-                reply_of(control.create_stream(spec, String::new()).await)
+                reply_of(control.streams().create_stream(spec, String::new()).await)
             })?;
         }
         self.run_until(self.now + 2_000 * MS)?;
@@ -75,7 +75,12 @@ impl World {
             };
             self.call_control(format!("{replicas} replicas for {}", spec.name), |control| async move {
                 let paths = ["replicas".to_owned()];
-                reply_of(control.update_stream(spec, &paths, ("", None), String::new()).await)
+                reply_of(
+                    control
+                        .streams()
+                        .update_stream(spec, &paths, ("", None), String::new())
+                        .await,
+                )
             })?;
         }
         Ok(())
@@ -125,7 +130,7 @@ impl World {
             let left = nodes.iter().filter(|no| **no != dead).count();
             let serves = |no: &NodeNo| {
                 let found = self.nodes[no - 1].group(group);
-                found.is_some_and(|found| found.leads_quorum(QUORUM_TIMEOUT))
+                found.is_some_and(|found| found.has_quorum(QUORUM_TIMEOUT))
             };
             let is_there = group == GroupId::META || self.cluster.catalog.group(group).is_some();
             if is_there && left * 2 > nodes.len() && !(1..=self.nodes.len()).any(|no| serves(&no)) {
@@ -194,8 +199,8 @@ impl World {
             else {
                 continue;
             };
-            let asker = Requester::Change(format!("set the voters of {group} to {voters:?} unchecked"));
-            self.request(leader, group, Request::ChangeVoters(voters), asker)?;
+            let requester = Requester::Change(format!("set the voters of {group} to {voters:?} unchecked"));
+            self.request(leader, group, Request::ChangeVoters(voters), requester)?;
         }
         Ok(())
     }

@@ -250,9 +250,10 @@ impl Client {
                 return Ok(Next::Wait(pause));
             }
             Response::Applied(index, term, applied) => {
-                return Ok(match self.applied((*index, *term), applied, invariants)? {
-                    true => Next::Wait(pause),
-                    false => Next::LookUp(pause),
+                return Ok(if self.applied((*index, *term), applied, invariants)? {
+                    Next::Wait(pause)
+                } else {
+                    Next::LookUp(pause)
                 });
             }
             Response::Done => {}

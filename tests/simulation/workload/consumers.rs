@@ -114,8 +114,20 @@ impl World {
         let (false, Some((owner, leader))) = (self.consumers.clients[at].waiting, leader) else {
             return Ok(());
         };
-        let op = match self.consumers.created.contains(&shard) {
-            false => Op::SetConsumer(pb::SetConsumer {
+        let op = if self.consumers.created.contains(&shard) {
+            if self.consumers.clients[at].request.is_none() {
+                if self.quiet && self.is_consumed(shard) {
+                    return Ok(());
+                }
+                self.begin_request(at);
+                self.deliver_before_commit(at, leader)?;
+            }
+            match self.ack_that_moves_next(at, leader) {
+                Some(moved) => Op::SetConsumer(moved),
+                None => Op::Consume(self.consume_of(at)),
+            }
+        } else {
+            Op::SetConsumer(pb::SetConsumer {
                 shard_id: shard.get(),
                 consumer: Some(pb::ConsumerRecord {
                     id: CONSUMER,
@@ -129,24 +141,11 @@ impl World {
                 }),
                 next: 1,
                 ..pb::SetConsumer::default()
-            }),
-            true => {
-                if self.consumers.clients[at].request.is_none() {
-                    if self.quiet && self.is_consumed(shard) {
-                        return Ok(());
-                    }
-                    self.begin_request(at);
-                    self.deliver_before_commit(at, leader)?;
-                }
-                match self.ack_that_moves_next(at, leader) {
-                    Some(moved) => Op::SetConsumer(moved),
-                    None => Op::Consume(self.consume_of(at)),
-                }
-            }
+            })
         };
         // Set this first, because the response may arrive immediately.
         let claimer = &mut self.consumers.clients[at];
-        (claimer.waiting, claimer.asked_at) = (true, self.now);
+        (claimer.waiting, claimer.requested_at) = (true, self.now);
         let ask = Request::Propose(command(op));
         if self.request(leader, owner, ask, Requester::Consumer(at))?.is_none() {
             self.consumers.clients[at].waiting = false;
@@ -162,19 +161,19 @@ impl World {
             let claimer = &mut self.consumers.clients[at];
             let former = std::mem::replace(&mut claimer.session, session);
             claimer.number = 0;
-            claimer.holds.clear();
+            claimer.unacked.clear();
             ended = self.rng.one_in(2).then_some(former);
         }
         let (quiet, rng) = (self.quiet, &mut self.rng);
         let claimer = &mut self.consumers.clients[at];
         let acks: Vec<u64> = claimer
-            .holds
+            .unacked
             .iter()
             .copied()
             .filter(|_| quiet || !rng.one_in(4))
             .collect();
         for sequence in &acks {
-            claimer.holds.remove(sequence);
+            claimer.unacked.remove(sequence);
             self.invariants.consumed.ack_sent(claimer.shard, *sequence);
         }
         claimer.number += 1;
@@ -232,14 +231,14 @@ impl World {
                     self.invariants.consumed.confirmed(claimer.shard, sequence, self.now);
                 }
                 let sends_first = matches!(
-                    self.scene.planted,
+                    self.scenario.planted,
                     Some(Planted::StaleConsumerState | Planted::AckMovesNext)
                 );
                 for claimed in consumed.claims.iter().flatten().filter(|_| !sends_first) {
                     for sequence in claimed.first.get()..claimed.first.get() + claimed.count {
                         let consumed = &self.invariants.consumed;
-                        consumed.delivered(claimer.shard, sequence, claimer.asked_at)?;
-                        claimer.holds.insert(sequence);
+                        consumed.delivered(claimer.shard, sequence, claimer.requested_at)?;
+                        claimer.unacked.insert(sequence);
                     }
                 }
             }
@@ -281,15 +280,16 @@ impl World {
             return Ok(());
         };
         let key = (leader, self.nodes[leader - 1].boot, shard);
-        let next = match is_old {
-            true => *self.consumers.remembered_next.entry(key).or_insert(status.next),
-            false => status.next,
+        let next = if is_old {
+            *self.consumers.remembered_next.entry(key).or_insert(status.next)
+        } else {
+            status.next
         };
         let end = (next + max).min(tail).max(next);
         self.consumers.remembered_next.insert(key, end);
         for sequence in next..end {
             self.invariants.consumed.delivered(shard, sequence, self.now)?;
-            self.consumers.clients[at].holds.insert(sequence);
+            self.consumers.clients[at].unacked.insert(sequence);
         }
         Ok(())
     }

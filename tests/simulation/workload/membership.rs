@@ -53,7 +53,7 @@ impl World {
     /// catalog.
     pub fn on_replica_deleted(&mut self, old: ReplicaId, reply: &Response) {
         self.note(format_args!("{old} is removed: {reply:?}"));
-        let Some((group, no)) = self.former.get(&old).copied().filter(|_| *reply == Response::Done) else {
+        let (Some(&(group, no)), Response::Done) = (self.former.get(&old), reply) else {
             return;
         };
         self.former.remove(&old);
@@ -126,7 +126,7 @@ impl World {
     }
 
     fn request_change(&mut self, no: NodeNo, group: GroupId, request: Request) -> Verdict {
-        let what = format!("{group} {ask:?}");
+        let what = format!("{group} {request:?}");
         self.note(format_args!("n{no} receives: {what}"));
         // Do not repeat the request immediately.
         self.busy.insert(group, self.now + 500 * MS);
@@ -147,7 +147,12 @@ impl World {
             return Ok(());
         }
         // A node gets a new replica of a group only after the old replica's data is deleted.
-        let has = |no: NodeNo| self.nodes[no - 1].wanted.iter().any(|w| w.group == group && !w.gone);
+        let has = |no: NodeNo| {
+            self.nodes[no - 1]
+                .assignments
+                .iter()
+                .any(|w| w.group == group && !w.is_removed)
+        };
         let had = |no: NodeNo| self.former.values().any(|left| *left == (group, no));
         let free: Vec<NodeNo> = (1..=self.scenario.nodes).filter(|no| !has(*no) && !had(*no)).collect();
         if free.is_empty() || !self.rng.one_in(6) {

@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! The workloads that scenarios combine: clients, operator commands, membership changes and shard moves.
 
 pub(super) mod admin;
 pub(super) mod admin_burst;

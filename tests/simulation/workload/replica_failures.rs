@@ -39,7 +39,7 @@ impl World {
             return Ok(());
         };
         let entered = run.runtime.enter();
-        run.groups.give_up(&ended);
+        run.groups.stop_diverged(&ended);
         drop(entered);
         self.cluster.failed.insert(replica);
         self.note(format_args!("{replica} of {group} on n{no} fails permanently"));
@@ -69,8 +69,7 @@ impl World {
             return false;
         };
         let found = node.group(group).filter(|found| found.replica == voter);
-        let is_offline =
-            node.run.is_none() && node.standing == NodeState::Member && !self.cluster.failed.contains(&voter);
+        let is_offline = node.run.is_none() && node.state == NodeState::Member && !self.cluster.failed.contains(&voter);
         found.is_some_and(|found| found.fault().is_none()) || is_offline
     }
 }

@@ -189,7 +189,12 @@ impl World {
 
     /// Returns the nodes that should run a replica of the group.
     pub fn nodes_of(&self, group: GroupId) -> BTreeSet<NodeNo> {
-        let has = |no: &NodeNo| self.nodes[no - 1].wanted.iter().any(|w| w.group == group && !w.gone);
+        let has = |no: &NodeNo| {
+            self.nodes[no - 1]
+                .assignments
+                .iter()
+                .any(|w| w.group == group && !w.is_removed)
+        };
         (1..=self.scenario.nodes).filter(has).collect()
     }
 
@@ -273,7 +278,7 @@ impl World {
         // flight.
         let busy = self.now + self.rng.range(100, 1_500) * MS;
         if let Some(known) = self.catalog.moving.get_mut(&shard) {
-            known.busy = busy;
+            known.busy_until = busy;
         }
         self.note(format_args!(
             "n{no} receives: {shard} move {}, {:?}",

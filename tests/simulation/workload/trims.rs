@@ -55,9 +55,10 @@ fn config(shard: ShardId, rng: &mut Rng) -> pb::ShardConfig {
         limits: Some(Limits {
             max_age_us: rng.one_in(2).then(|| rng.range(500, 5_000) * 1_000),
             max_messages: rng.one_in(2).then(|| rng.range(1, 60)),
-            discard: match rng.one_in(2) {
-                true => DiscardPolicy::New as i32,
-                false => DiscardPolicy::Old as i32,
+            discard: if rng.one_in(2) {
+                DiscardPolicy::New as i32
+            } else {
+                DiscardPolicy::Old as i32
             },
             ..Limits::default()
         }),
