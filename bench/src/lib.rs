@@ -86,7 +86,7 @@ pub fn main() -> ExitCode {
 fn run(args: Args) -> Result<bool> {
     if args.list {
         for benchmark in benchmarks::ALL {
-            println!("{:<20} {}", figure.name, figure.about);
+            println!("{:<20} {}", benchmark.name, benchmark.about);
         }
         return Ok(true);
     }
@@ -135,16 +135,16 @@ async fn measure(lab: &Lab, chosen: &[&benchmarks::Benchmark], report: &std::pat
     let mut rows = Vec::new();
     let mut failed = Vec::new();
     for benchmark in chosen {
-        eprintln!("\n{}: {}", figure.name, figure.about);
+        eprintln!("\n{}: {}", benchmark.name, benchmark.about);
         match tokio::time::timeout(benchmark.timeout, (benchmark.measure)(lab, benchmark.name)).await {
             Ok(Ok(fresh)) => {
                 rows.extend(fresh);
                 report::write(report, &rows)?;
             }
-            Ok(Err(error)) => failed.push(format!("{}: {error:#}", figure.name)),
-            Err(_) => failed.push(format!("{}: timed out after {:?}", figure.name, figure.time_max)),
+            Ok(Err(error)) => failed.push(format!("{}: {error:#}", benchmark.name)),
+            Err(_) => failed.push(format!("{}: timed out after {:?}", benchmark.name, benchmark.timeout)),
         }
-        if let Some(error) = failed.last().filter(|e| e.starts_with(&format!("{}:", figure.name))) {
+        if let Some(error) = failed.last().filter(|e| e.starts_with(&format!("{}:", benchmark.name))) {
             eprintln!("error: {error}");
         }
     }

@@ -97,7 +97,7 @@ pub struct Outcome {
 /// Runs every system once per round, rotating the order between rounds.
 pub async fn alternate(lab: &Lab, load: &PublishLoad, systems: &[&dyn System]) -> Result<Outcome> {
     let mut outcome = Outcome {
-        rates: vec![Vec::new(); contestants.len()],
+        rates: vec![Vec::new(); systems.len()],
         details: BTreeMap::new(),
     };
     for round in 0..lab.rounds {
@@ -112,12 +112,12 @@ pub async fn alternate(lab: &Lab, load: &PublishLoad, systems: &[&dyn System]) -
             eprintln!(
                 "  round {}: {:<16} {:>12} msg/s",
                 round + 1,
-                contestant.name(),
-                number(turn.rate)
+                system.name(),
+                number(result.rate)
             );
             outcome.rates[which].push(result.rate);
             for (name, value) in result.details {
-                outcome.details.insert(format!("{}.{name}", contestant.name()), value);
+                outcome.details.insert(format!("{}.{name}", system.name()), value);
             }
         }
     }

@@ -163,7 +163,7 @@ impl Server {
         command.args(words).args(["--server", &addresses.join(",")]);
         let output = command.kill_on_drop(true).output().await?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "`mainstem {}`: {said}", words.join(" "));
+        ensure!(output.status.success(), "`mainstem {}`: {stderr}", words.join(" "));
         Ok(())
     }
 

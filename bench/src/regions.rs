@@ -61,20 +61,20 @@ pub async fn delay_proxy(target: String, gate: &Gate) -> Result<String> {
 
 /// Forwards one direction of a connection with added latency.
 async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
-    let (pieces, mut due) = mpsc::channel::<(Instant, Bytes)>(CHUNKS_IN_FLIGHT);
+    let (chunks, mut due) = mpsc::channel::<(Instant, Bytes)>(CHUNKS_IN_FLIGHT);
     let take = async move {
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(length) = from.read(&mut buffer).await {
-            let piece = Bytes::copy_from_slice(&buffer[..length]);
-            if length == 0 || pieces.send((Instant::now() + ONE_WAY, piece)).await.is_err() {
+            let chunk = Bytes::copy_from_slice(&buffer[..length]);
+            if length == 0 || chunks.send((Instant::now() + ONE_WAY, chunk)).await.is_err() {
                 break;
             }
         }
     };
     let give = async move {
-        while let Some((at, piece)) = due.recv().await {
+        while let Some((at, chunk)) = due.recv().await {
             tokio::time::sleep_until(at).await;
-            if to.write_all(&piece).await.is_err() {
+            if to.write_all(&chunk).await.is_err() {
                 break;
             }
         }

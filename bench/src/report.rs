@@ -121,7 +121,7 @@ impl Rows {
         let value = median(rounds);
         let against_value = against.as_ref().and_then(|a| median(a.rounds));
         let ratio = value.zip(against_value).map(|(v, a)| v / a);
-        let met = target.zip(value).and_then(|(bar, v)| bar.holds(v, ratio));
+        let met = target.zip(value).and_then(|(bar, v)| bar.is_met(v, ratio));
         self.rows.push(Row {
             name: name.to_owned(),
             figure: self.benchmark.clone(),
@@ -133,7 +133,7 @@ impl Rows {
             bar: target.map(|b| b.to_string()),
             stretch: stretch.map(|b| b.to_string()),
             met,
-            command: format!("make bench FIGURE={}", self.figure),
+            command: format!("make bench FIGURE={}", self.benchmark),
             rounds: rounds.to_vec(),
             against_rounds: against.map(|a| a.rounds.to_vec()).unwrap_or_default(),
             conditions: BTreeMap::new(),

@@ -57,7 +57,7 @@ pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             round + 1,
             number(warm[round]),
             number(first[round]),
-            number(own[round])
+            number(dedicated_medians[round])
         );
         drop(server);
         if nats_missing.is_none() && lab.includes("nats-default") {

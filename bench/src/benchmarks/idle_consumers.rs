@@ -42,9 +42,10 @@ fn memory(server: &Server) -> Result<Vec<u64>> {
 }
 
 pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let (consumers, settle, window) = match lab.quick {
-        true => (500, Duration::from_secs(2), Duration::from_secs(5)),
-        false => (10_000, Duration::from_secs(20), Duration::from_secs(30)),
+    let (consumers, settle, window) = if lab.quick {
+        (500, Duration::from_secs(2), Duration::from_secs(5))
+    } else {
+        (10_000, Duration::from_secs(20), Duration::from_secs(30))
     };
     let mut server = Server::with_stream(lab, NODES).await?;
     server.publish_one(STREAM).await?;
@@ -81,7 +82,10 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("rounds", 1);
     rows.condition("replicas", NODES);
     rows.condition("consumers", consumers);
-    rows.condition("made_in", format!("{:.1} s, {MAKERS} at a time", making.as_secs_f64()));
+    rows.condition(
+        "made_in",
+        format!("{:.1} s, {CONCURRENCY} at a time", making.as_secs_f64()),
+    );
     rows.push(name, "cores", &[cores], None, Some(Goal::ValueBelow(0.1)), None);
     rows.note("CPU time of all three nodes per second");
     let row = format!("{name}/memory");
@@ -90,7 +94,7 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let row = format!("{name}/failover");
     rows.push(&row, "s", &[failover], None, Some(Goal::ValueBelow(2.0)), None);
     rows.note(format!(
-        "from kill -9 of the leader until {TRIED} sampled consumers have delivered a message"
+        "from kill -9 of the leader until {SAMPLED} sampled consumers have delivered a message"
     ));
     Ok(rows.done())
 }

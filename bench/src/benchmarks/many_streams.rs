@@ -87,9 +87,10 @@ async fn publish_to(client: &Client, streams: &[String]) -> Result<()> {
 
 /// Measures the nodes' idle CPU time and memory, then the failover time after a kill.
 pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let (streams, window) = match lab.quick {
-        true => (500, Duration::from_secs(5)),
-        false => (10_000, Duration::from_secs(30)),
+    let (streams, window) = if lab.quick {
+        (500, Duration::from_secs(5))
+    } else {
+        (10_000, Duration::from_secs(30))
     };
     settle(lab.scratch()).await?;
     let mut server = Server::cluster(lab, NODES, None).await?;
@@ -126,8 +127,11 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("streams", streams);
     rows.condition("shards", 1);
     rows.condition("groups", groups.len());
-    rows.condition("made_in", format!("{:.1} s, {MAKERS} at a time", making.as_secs_f64()));
-    rows.condition("looked_for", format!("{} s", looked.as_secs()));
+    rows.condition(
+        "made_in",
+        format!("{:.1} s, {CONCURRENCY} at a time", making.as_secs_f64()),
+    );
+    rows.condition("looked_for", format!("{} s", window.as_secs()));
     rows.condition(
         "memory_of_each",
         memory

@@ -33,7 +33,11 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         replicas: NODES as u32,
         ..PublishLoad::new(lab, MESSAGE_BYTES, 1)
     };
-    let nats_missing = unavailable_reason(lab, false).filter(|_| lab.includes("nats-default"));
+    let nats_missing = if lab.includes("nats-default") {
+        unavailable_reason(lab, false)
+    } else {
+        None
+    };
     let (mut published, mut caught_up, mut following, mut nats_rates) = (vec![], vec![], vec![], vec![]);
     let rounds = lab.rounds.min(3);
     for round in 0..rounds {
@@ -61,7 +65,7 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             last(&published),
             last(&caught_up),
             last(&following),
-            last(&its)
+            last(&nats_rates)
         );
     }
     let mut rows = rows_of(lab, name, rounds);

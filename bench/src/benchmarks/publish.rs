@@ -102,8 +102,8 @@ async fn compare(lab: &Lab, name: &str, load: &PublishLoad, comparisons: &[Compa
     systems.extend(
         comparisons
             .iter()
-            .filter(|r| r.missing.is_none())
-            .map(|r| &*r.contestant),
+            .filter(|r| r.unavailable.is_none())
+            .map(|r| &*r.system),
     );
     let outcome = alternate(lab, load, &systems).await?;
     let rates_of = |system: &str| {
@@ -126,7 +126,7 @@ async fn compare(lab: &Lab, name: &str, load: &PublishLoad, comparisons: &[Compa
             rounds: rates_of(system_name),
         };
         rows.push(
-            &format!("{name}/{rival_name}"),
+            &format!("{name}/{system_name}"),
             UNIT,
             own,
             Some(against),

@@ -35,7 +35,7 @@ pub async fn one_at_a_time(lab: &Lab, name: &str, replicas: u32, stretch: f64) -
             p50[which].push(millis(0.5));
             p99[which].push(millis(0.99));
             eprintln!(
-                "  round {}: {contestant:<12} p50 {} ms, p99 {} ms",
+                "  round {}: {system:<12} p50 {} ms, p99 {} ms",
                 round + 1,
                 number(millis(0.5)),
                 number(millis(0.99))

@@ -158,7 +158,7 @@ pub async fn from_scratch(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             round + 1,
             number(idle[round]),
             number(loaded[round]),
-            number(beside[round]),
+            number(during[round]),
             number(alone[round])
         );
     }

@@ -56,7 +56,7 @@ enum RemoteState {
 
 /// Publishes in one region while the other, which mirrors the stream, is healthy, paused or unreachable.
 pub async fn remote_offline(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let turns = if lab.quick { 1 } else { 7 };
+    let rounds = if lab.quick { 1 } else { 7 };
     let regions = Regions::start(lab).await?;
     regions.create().await?;
     regions.mirror().await?;
@@ -64,7 +64,7 @@ pub async fn remote_offline(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let pause = |paused| regions.us.nodes().iter().for_each(|node| node.process().pause(paused));
     // Latencies indexed as [healthy, stopped, cut].
     let (mut p50, mut p99) = ([const { Vec::new() }; 3], [const { Vec::new() }; 3]);
-    for round in 0..turns {
+    for round in 0..rounds {
         for place in 0..3 {
             let which = (round + place) % 3;
             let other = [RemoteState::Healthy, RemoteState::Stopped, RemoteState::Cut][which];
@@ -80,7 +80,7 @@ pub async fn remote_offline(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             tokio::time::sleep(lab.warmup).await;
         }
     }
-    let mut rows = rows_of(lab, name, turns);
+    let mut rows = rows_of(lab, name, rounds);
     for (which, other) in [(1, "stopped"), (2, "cut")] {
         for (what, times, bar) in [("p50", &p50, 1.05), ("p99", &p99, 1.25)] {
             let against = Some(Baseline {
@@ -163,9 +163,10 @@ pub async fn promote(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 
 /// Measures the CPU time of two linked regions with many idle streams.
 pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let (streams, settle, window) = match lab.quick {
-        true => (50, Duration::from_secs(2), Duration::from_secs(3)),
-        false => (1_000, Duration::from_secs(20), Duration::from_secs(30)),
+    let (streams, settle, window) = if lab.quick {
+        (50, Duration::from_secs(2), Duration::from_secs(3))
+    } else {
+        (1_000, Duration::from_secs(20), Duration::from_secs(30))
     };
     let regions = Regions::start(lab).await?;
     create_streams(&regions.eu.client().await?, streams).await?;

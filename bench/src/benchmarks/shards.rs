@@ -35,7 +35,7 @@ pub async fn sharing(lab: &Lab, name: &str) -> Result<Vec<Row>> {
                 "  round {}: {:>5} shards {:>12} msg/s",
                 round + 1,
                 load.shards,
-                number(turn.rate)
+                number(result.rate)
             );
             rates[which].push(result.rate);
             for (what, value) in load.conditions().into_iter().filter(|(what, _)| what != "shards") {
