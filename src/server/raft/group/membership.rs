@@ -293,17 +293,17 @@ impl Group {
     pub(crate) fn update_follower_progress(&self) {
         let report = self.report();
         let others = report.replicas.iter().filter(|other| other.replica != self.replica);
-        let standing = others.map(|other| {
-            let standing = FollowerProgress {
+        let progress = others.map(|other| {
+            let progress = FollowerProgress {
                 matched: other.matched.map_or(0, LogIndex::get),
                 lag_bytes: other.log_lag.bytes,
                 // A new leader does not know a follower's progress yet, and must not report it as behind.
                 is_behind: !other.keeps_up() && (other.matched.is_some() || other.is_receiving_snapshot),
             };
-            (other.replica, standing)
+            (other.replica, progress)
         });
         self.hold
-            .set_followers(report.status.is_leader.then(|| standing.collect()));
+            .set_followers(report.status.is_leader.then(|| progress.collect()));
     }
 
     /// Returns whether this replica is the leader and a quorum has responded within `age`. A single voter is always a

@@ -301,7 +301,7 @@ mod tests {
             let hints = hold.hints_for(id);
             (hints.needed_after, hints.lag_bytes, hints.is_behind)
         };
-        let standing = |matched, lacks_bytes| FollowerProgress {
+        let progress = |matched, lacks_bytes| FollowerProgress {
             matched,
             lag_bytes: lacks_bytes,
             is_behind: lacks_bytes > 0,
@@ -312,7 +312,7 @@ mod tests {
             unknown,
             "a new leader does not know which replicas are behind"
         );
-        let others = [(id(2), standing(90, 0)), (id(3), standing(40, 7 * MIB))];
+        let others = [(id(2), progress(90, 0)), (id(3), progress(40, 7 * MIB))];
         hold.set_followers(Some(others.into()));
         assert_eq!(hints(id(2)), (Some(40), 0, false));
         assert_eq!(hints(id(3)), (Some(40), 7 * MIB, true));

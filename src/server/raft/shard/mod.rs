@@ -244,11 +244,11 @@ impl ShardHandle {
         self.target.store(target.map_or(0, GroupId::get), Ordering::Release);
     }
 
-    /// Returns the group that has adopted or will adopt the shard, unless that group is `asked`.
-    pub fn moved_to(&self, asked: GroupId) -> Option<GroupId> {
+    /// Returns the group that has adopted or will adopt the shard, unless it is `group` itself.
+    pub fn moved_to(&self, group: GroupId) -> Option<GroupId> {
         let target = self.target();
         let owner = self.group();
-        target.or(Some(owner)).filter(|next| *next != asked)
+        target.or(Some(owner)).filter(|next| *next != group)
     }
 
     /// Detaches the handle after the shard's local data was removed, and sends its readers to another replica. The

@@ -104,8 +104,8 @@ impl pb::peer_server::Peer for PeerServer {
         request: Request<Streaming<pb::SnapshotFrame>>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let permit = self.permit()?;
-        let answers = self.receive_snapshot(request.into_inner(), permit);
-        Ok(Response::new(Box::pin(answers)))
+        let responses = self.receive_snapshot(request.into_inner(), permit);
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
@@ -159,8 +159,8 @@ impl ServerInner {
             node = Some(called.node());
             let gone = |_| HandshakeError::Malformed("the connection closed");
             outbox.handshake(welcome).map_err(gone)?;
-            let answer = inbound.message().await.ok().flatten().and_then(|f| f.handshake);
-            let (peer, accepted) = called.proof(config, &self.peers.known_peers, answer)?;
+            let response = inbound.message().await.ok().flatten().and_then(|f| f.handshake);
+            let (peer, accepted) = called.proof(config, &self.peers.known_peers, response)?;
             self.peers.check_not_removed(peer.node)?;
             outbox.handshake(accepted).map_err(gone)?;
             Ok(peer)

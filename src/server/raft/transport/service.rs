@@ -201,14 +201,14 @@ fn millis(time: Duration) -> u64 {
 fn decode_response(node: NodeId, response: Option<pb::ServiceAnswer>) -> Result<Bytes, CallError> {
     match response.and_then(|a| a.result) {
         Some(pb::service_answer::Result::Payload(payload)) => Ok(payload),
-        Some(pb::service_answer::Result::Refusal(refusal)) => Err(CallError {
-            retry: match refusal.retry() {
+        Some(pb::service_answer::Result::Refusal(rejection)) => Err(CallError {
+            retry: match rejection.retry() {
                 pb::PeerRetry::DidNotHappen => RetryClass::DidNotHappen,
                 pb::PeerRetry::CannotWork => RetryClass::CannotWork,
                 // Assume the worst case for a value that this version does not know.
                 pb::PeerRetry::MayHaveHappened | pb::PeerRetry::Unspecified => RetryClass::MayHaveHappened,
             },
-            message: refusal.message,
+            message: rejection.message,
             rejected: true,
         }),
         None => Err(CallError::lost(format!(
@@ -240,8 +240,8 @@ impl Services {
                     RetryClass::CannotWork,
                 ),
             };
-            let refusal = CallFailure { message, retry };
-            return std::future::ready(encode_response(Err(refusal))).boxed();
+            let rejection = CallFailure { message, retry };
+            return std::future::ready(encode_response(Err(rejection))).boxed();
         };
         let work = service.call(from, method, payload);
         async move {

@@ -38,7 +38,7 @@ struct Sender {
     input: Option<mpsc::UnboundedSender<AppendEntriesRequest<Mainstem>>>,
     session: std::sync::Arc<Session>,
     frames: Frames,
-    answers: tokio::task::JoinHandle<Vec<Option<LogId>>>,
+    responses: tokio::task::JoinHandle<Vec<Option<LogId>>>,
     stream: u64,
 }
 
@@ -61,13 +61,13 @@ impl Sender {
             Some((request, requests))
         });
         let id = stream.id;
-        let answers = append(stream, false, request(0, 1, 0), requests.boxed());
-        let answers = answers.map(|answer| answer.unwrap().unwrap()).collect();
+        let responses = append(stream, false, request(0, 1, 0), requests.boxed());
+        let responses = responses.map(|response| response.unwrap().unwrap()).collect();
         let mut sender = Self {
             input: Some(input),
             session,
             frames,
-            answers: tokio::spawn(answers),
+            responses: tokio::spawn(responses),
             stream: id,
         };
         assert_eq!(sender.sent().await, (1, 0));
@@ -115,7 +115,7 @@ impl Sender {
     /// Ends the stream and returns the responses that were passed on to openraft.
     async fn end(self) -> Vec<Option<LogId>> {
         drop(self.input);
-        self.answers.await.unwrap()
+        self.responses.await.unwrap()
     }
 }
 
@@ -161,8 +161,8 @@ async fn commit_is_piggybacked_or_sent_after_hold() {
     sender.sent().await;
     assert!(begun.elapsed() < Duration::from_millis(3), "{:?}", begun.elapsed());
     sender.respond(2);
-    let answers = sender.end().await;
-    assert_eq!(answers, [1, 2, 2, 2].map(|index| Some(id(index))));
+    let responses = sender.end().await;
+    assert_eq!(responses, [1, 2, 2, 2].map(|index| Some(id(index))));
 }
 
 #[tokio::test(start_paused = true)]
