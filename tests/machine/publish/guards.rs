@@ -101,13 +101,13 @@ fn sealed_stream_rejects_all_changes() {
         ];
         let outcomes = replica.publish_items(50_000, more);
         let sealed = ItemOutcome::Rejected(PublishRejection::Sealed);
-        assert_eq!(responses[..2], [sealed.clone(), sealed.clone()]);
+        assert_eq!(outcomes[..2], [sealed.clone(), sealed.clone()]);
         let (ItemOutcome::Stored(before), ItemOutcome::Stored(again)) = (&first[0], &outcomes[2]) else {
-            panic!("{responses:?}");
+            panic!("{outcomes:?}");
         };
         assert!((before.first, before.last) == (again.first, again.last) && again.whole_duplicate);
-        assert!(matches!(&responses[3], ItemOutcome::AllDuplicates(known) if known.duplicates[0].original.is_some()));
-        assert_eq!(responses[4], sealed, "the batch contains a new message");
+        assert!(matches!(&outcomes[3], ItemOutcome::AllDuplicates(known) if known.duplicates[0].original.is_some()));
+        assert_eq!(outcomes[4], sealed, "the batch contains a new message");
         replica.restart();
     }
     assert_eq!(purge(&mut replica, pb::Purge::default()), Err(PurgeRejection::Sealed));
