@@ -224,7 +224,7 @@ fn quarantined_group_is_kept_and_read_only() {
     {
         let store = open(dir.path());
         append(store.log(), g(5), 0, 10, "kept").unwrap();
-        wait(|d| store.log().set_aside(g(5), d)).unwrap();
+        wait(|d| store.log().quarantine(g(5), d)).unwrap();
         assert!(matches!(
             append(store.log(), g(5), 10, 11, "no"),
             Err(StorageError::Quarantined(_))
@@ -244,7 +244,7 @@ fn cleared_group_starts_empty() {
     {
         let store = open(dir.path());
         let log = store.log();
-        wait(|d| log.own(g(5), ReplicaId::new(7), d)).unwrap();
+        wait(|d| log.set_owner(g(5), ReplicaId::new(7), d)).unwrap();
         append(log, g(5), 0, 200, "old").unwrap();
         append(log, g(6), 0, 3, "other").unwrap();
         wait(|d| log.save_vote(g(5), Bytes::from_static(b"vote"), d)).unwrap();
@@ -264,7 +264,7 @@ fn cleared_group_starts_empty() {
             (None, Some(ReplicaId::new(7)), None)
         );
         assert!(log.quarantined().is_empty() && log.groups() == [g(6)]);
-        wait(|d| log.own(g(5), ReplicaId::new(9), d)).unwrap();
+        wait(|d| log.set_owner(g(5), ReplicaId::new(9), d)).unwrap();
         // Another replica's log may begin anywhere.
         append(log, g(5), 300, 303, "new").unwrap();
     }

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use v1::publish_session_response::Frame;
 
 use super::api::{Api, Event, Failure};
-use super::batch::{self, Record};
+use super::batch;
 pub use super::messages::Shape;
 use super::messages::{message_of, random_codec, random_records, subjects};
 use super::{History, TIMEOUT};

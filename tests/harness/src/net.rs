@@ -261,7 +261,7 @@ impl Net {
         };
         let net = self.clone();
         let serving = serve(target, pid, Arc::default(), move |from, own| {
-            let who = net.who(from, own)?;
+            let who = net.owner_of(from, own)?;
             Some(Pair {
                 there: net.link(who, number).subscribe(),
                 back: net.link(number, who).subscribe(),

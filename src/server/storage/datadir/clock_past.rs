@@ -68,11 +68,11 @@ fn parse(text: &str) -> Result<Corrections, TextFault> {
             by_us,
         };
         match name {
-            "doubt" => past.doubt = Some(shift),
-            "shift" => past.shifts.push(shift),
+            "doubt" => past.suspected = Some(shift),
+            "shift" => past.own.push(shift),
             other => {
                 let node = other.strip_prefix("node-").and_then(|node| node.parse().ok());
-                past.others.entry(node.ok_or_else(bad)?).or_default().push(shift);
+                past.peers.entry(node.ok_or_else(bad)?).or_default().push(shift);
             }
         }
     }
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn round_trips_and_ignores_corrupt_file() {
         let dir = tempfile::tempdir().expect("a directory");
-        assert_eq!(load_past(dir.path()), Past::default());
+        assert_eq!(load_past(dir.path()), Corrections::default());
         let shift = |n| Correction {
             from_us: n,
             until_us: n + 1,
@@ -106,6 +106,6 @@ mod tests {
         let file = dir.path().join(NAME);
         let text = std::fs::read_to_string(&file).expect("there");
         std::fs::write(&file, text.replace("doubt 7", "doubt 8")).expect("written");
-        assert_eq!(load_past(dir.path()), Past::default());
+        assert_eq!(load_past(dir.path()), Corrections::default());
     }
 }

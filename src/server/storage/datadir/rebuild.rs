@@ -67,7 +67,7 @@ impl Rebuild {
             former_store_id: former.store_id,
             former_node: former.node_id,
             cluster_id,
-            quarantine_dir: format!("{ASIDE}{now_s}"),
+            quarantine_dir: format!("{QUARANTINE_PREFIX}{now_s}"),
             peers: peers
                 .map(|peer| peer.address.clone())
                 .filter(|address| !address.is_empty())

@@ -36,7 +36,7 @@ pub(crate) struct StagedFile {
 
 impl StagedFile {
     pub fn toc_name(&self) -> String {
-        format!("{}{NOTE_SUFFIX}", self.name)
+        format!("{}{TOC_SUFFIX}", self.name)
     }
 
     fn to_text(&self) -> String {
