@@ -67,8 +67,8 @@ impl Cli<'_> {
     pub fn fails(&self, code: i32, args: &[&str]) -> String {
         let out = self.run(args);
         let stderr = String::from_utf8(out.stderr).unwrap();
-        assert_eq!(out.status.code(), Some(code), "{args:?}: {said}");
-        assert!(said.starts_with("error: "), "{said}");
+        assert_eq!(out.status.code(), Some(code), "{args:?}: {stderr}");
+        assert!(stderr.starts_with("error: "), "{stderr}");
         stderr
     }
 
@@ -143,7 +143,7 @@ impl RunningCommand {
             let next = self.lines.recv_timeout(TIMEOUT.saturating_sub(started.elapsed()));
             match next {
                 Ok(line) => self.output.push(line),
-                Err(e) => panic!("{e}: {found} of {times} lines in {:#?}", self.said),
+                Err(e) => panic!("{e}: {found} of {times} lines in {:#?}", self.output),
             }
         }
     }
@@ -216,7 +216,7 @@ async fn subjects_accept_comma_separated_lists() {
     cli.ok(&["stream", "edit", "s", "--subjects", "orders.>, returns.>"]);
     assert_eq!(subjects(), serde_json::json!(["orders.>", "returns.>"]));
     let stderr = cli.fails(2, &["stream", "create", "t", "--subjects", "a,,b"]);
-    assert!(said.contains("empty subject"), "{said}");
+    assert!(stderr.contains("empty subject"), "{stderr}");
 }
 
 /// Overviews of all nodes and all streams need no names.
@@ -249,7 +249,7 @@ async fn node_and_stream_overviews() {
 
     // An operation on one shard must name it explicitly.
     let stderr = cli.fails(2, &["shard", "leader", "step-down", "orders"]);
-    assert!(said.contains("orders/0 to orders/1"), "{said}");
+    assert!(stderr.contains("orders/0 to orders/1"), "{stderr}");
 }
 
 #[tokio::test]
@@ -324,7 +324,7 @@ async fn published_data_round_trips_byte_for_byte() {
     );
 
     let stderr = String::from_utf8(cli.piped(&["pub", "pipe"], b"a\nb\nc").stderr).unwrap();
-    assert!(said.contains("acknowledged 3 messages"), "{said}");
+    assert!(stderr.contains("acknowledged 3 messages"), "{stderr}");
     assert_eq!(cli.text(&["sub", "pipe", "--raw", "--from", "last-2"]), "b\nc\n");
     assert_eq!(
         cli.text(&["sub", "pipe", "--raw", "--from", "2", "--count", "1"]),
@@ -339,7 +339,7 @@ async fn pub_enforces_expectations_and_message_ids() {
     cli.ok(&["stream", "create", "s"]);
     cli.ok(&["pub", "s", "one", "--expect-last-sequence", "0"]);
     let stderr = cli.fails(5, &["pub", "s", "two", "--expect-last-sequence", "0"]);
-    assert!(said.contains("the last sequence is 1"), "{said}");
+    assert!(stderr.contains("the last sequence is 1"), "{stderr}");
     cli.ok(&["pub", "s", "two", "--expect-last-subject-sequence", "1"]);
     cli.ok(&["pub", "s", "x", "--msg-id", "i", "--subject", "s.ids"]);
     let again = cli.run(&["pub", "s", "x", "--msg-id", "i", "--subject", "s.ids"]);
@@ -352,7 +352,7 @@ async fn pub_enforces_expectations_and_message_ids() {
     cli.fails(3, &["pub", "nowhere", "x"]);
     let file = cli.write("bad.jsonl", b"{\"payload\":\"good\"}\n{\"paylod\":\"bad\"}\n");
     let stderr = cli.fails(2, &["pub", "s", "--jsonl", "--file", &file, "-q"]);
-    assert!(said.contains("record 2") && said.contains("paylod"), "{said}");
+    assert!(stderr.contains("record 2") && stderr.contains("paylod"), "{stderr}");
     assert!(
         cli.text(&["sub", "s", "--raw", "--from", "last-1"]).contains("good"),
         "the valid record before it is stored"

@@ -145,7 +145,7 @@ async fn faults_cause_no_loss_duplication_or_reordering() {
     while let Some(batch) = reader.next_batch().await.unwrap() {
         let values = stored.entry(batch.shard).or_default();
         for (sequence, record) in &batch {
-            assert_eq!(sequence, of.len() as u64 + 1, "dense");
+            assert_eq!(sequence, values.len() as u64 + 1, "dense");
             values.push(std::str::from_utf8(record.payload).unwrap().parse().unwrap());
         }
     }
@@ -318,8 +318,8 @@ async fn expectations_and_message_ids_are_enforced() {
         .unwrap()
         .await
         .unwrap_err();
-    assert!(refused.is_expectation_failed());
-    assert_eq!((refused.actual, refused.retry), (Some(1), RetryClass::CannotWork));
+    assert!(error.is_expectation_failed());
+    assert_eq!((error.actual, error.retry), (Some(1), RetryClass::CannotWork));
     // Later messages are not affected.
     let once = message(2).with_message_id("once");
     let ack = publisher.publish(&once).await.unwrap().await.unwrap();

@@ -66,9 +66,10 @@ fn buffers(rng: &mut StdRng) -> Vec<String> {
         "--storage-blob-file",
         "1MiB",
     ];
-    match rng.random_bool(0.5) {
-        true => small.map(String::from).to_vec(),
-        false => Vec::new(),
+    if rng.random_bool(0.5) {
+        small.map(String::from).to_vec()
+    } else {
+        Vec::new()
     }
 }
 
@@ -166,13 +167,13 @@ async fn power_rounds() {
         node.launch();
         if let Err(status) = node.try_ready().await {
             panic!(
-                "SEED={seed} round {round}: no start after a power failure: {status}\n{accident}\n{}",
+                "SEED={seed} round {round}: no start after a power failure: {status}\n{crash_log}\n{}",
                 node.log()
             );
         }
         match verify(&node, &history).await {
             Ok(summary) => println!("round {round}/{rounds}: ready in {:?},{summary}", node.ready_in),
-            Err(wrong) => panic!("SEED={seed} round {round}: {wrong:#?}\n{accident}"),
+            Err(wrong) => panic!("SEED={seed} round {round}: {wrong:#?}\n{crash_log}"),
         }
         node.faults("audit");
     }

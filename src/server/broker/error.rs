@@ -196,9 +196,10 @@ impl PublishError {
         if let PublishError::Refused(refusal) = self {
             return refusal.retry();
         }
-        match matches!(self, PublishError::Undecided(_)) {
-            true => RetryClass::MayHaveHappened,
-            false => self.reason().retry,
+        if matches!(self, PublishError::Undecided(_)) {
+            RetryClass::MayHaveHappened
+        } else {
+            self.reason().retry
         }
     }
 

@@ -15,7 +15,7 @@ pub struct BrokerMetrics {
     stored: Counter,
     duplicate: Counter,
     /// Rejections by reason. The set of reasons is fixed, and each counter is created on first use.
-    refused: Mutex<HashMap<&'static str, Counter>>,
+    rejected: Mutex<HashMap<&'static str, Counter>>,
     published_messages: Counter,
     published_bytes: Counter,
     read_messages: Counter,
@@ -33,7 +33,7 @@ impl Default for BrokerMetrics {
         Self {
             stored: outcome("stored"),
             duplicate: outcome("duplicate"),
-            refused: Mutex::default(),
+            rejected: Mutex::default(),
             published_messages: counter!(names::BROKER_PUBLISHED_MESSAGES_TOTAL),
             published_bytes: counter!(names::BROKER_PUBLISHED_BYTES_TOTAL),
             read_messages: counter!(names::BROKER_READ_MESSAGES_TOTAL),
@@ -65,8 +65,8 @@ impl BrokerMetrics {
 
     /// Records a rejected publish. `reason` is one of the reasons in `docs/reference/errors.md`.
     pub fn record_rejection(&self, reason: &'static str) {
-        let mut refused = self.refused.lock();
-        let counter = refused
+        let mut rejected = self.rejected.lock();
+        let counter = rejected
             .entry(reason)
             .or_insert_with(|| counter!(names::BROKER_PUBLISHES_TOTAL, "outcome" => "refused", "reason" => reason));
         counter.increment(1);

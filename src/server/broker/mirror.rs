@@ -4,12 +4,15 @@
 use std::sync::Arc;
 
 use super::error::ReadError;
+use super::read::Replicas;
+use super::read::lookup::Lookups;
 use super::read::reader::{ShardReader, storage};
 use super::relay::codec::stamp_to_pb;
-use super::{Broker, ShardAccess, ShardSource};
+use super::router::Router;
+use super::{ShardAccess, ShardSource};
 use crate::machine::shard::known_ids;
 use crate::machine::{Epochs, GroupOutcome, MirrorOutcome};
-use crate::model::{Sequence, ShardId, StoredBatch};
+use crate::model::{Sequence, StoredBatch};
 use crate::raft::{Applied, Group, Positions, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
 
@@ -109,17 +112,33 @@ fn mirrored(batch: StoredBatch, deleted: Vec<u32>) -> pb::MirroredBatch {
     }
 }
 
-impl Broker {
+/// Reads and writes shards on behalf of mirrors and sources.
+pub struct Mirroring {
+    router: Arc<Router>,
+    replicas: Arc<Replicas>,
+    lookups: Lookups,
+}
+
+impl Mirroring {
+    pub(super) fn new(router: Arc<Router>, replicas: Arc<Replicas>) -> Self {
+        let lookups = replicas.lookups();
+        Self {
+            router,
+            replicas,
+            lookups,
+        }
+    }
+
     /// Returns a reader of stored batches that starts at `from`.
     pub fn chunk_reader(&self, access: &ShardAccess, from: Sequence) -> ChunkReader {
         ChunkReader {
-            reader: self.reader(access, from, None),
+            reader: self.replicas.reader(access, from, None),
         }
     }
 
     /// Waits until the shard's tail, as known to this node, reaches `tail`.
     pub async fn wait_for_tail(&self, access: &ShardAccess, tail: Sequence) {
-        let mut reader = self.reader(access, tail, None);
+        let mut reader = self.replicas.reader(access, tail, None);
         while reader.positions().tail < tail {
             reader.changed().await;
         }
@@ -150,10 +169,10 @@ impl Broker {
         shared: &ShardHandle,
         from: Sequence,
     ) -> Result<Vec<pb::DeletedRecords>, ReadError> {
-        let (state, shard) = (self.groups().state().clone(), shared.shard);
+        let (state, shard) = (self.router.groups.state().clone(), shared.shard);
         let found = tokio::task::spawn_blocking(move || state.deletions(shard, from, DELETED_MAX)).await;
         let found = found.map_err(|e| ReadError::Storage(e.to_string()))?.map_err(storage)?;
-        self.ensure_still_local(shared)?;
+        self.lookups.ensure_still_local(shared)?;
         let deleted = found.into_iter().map(|(base, offsets)| pb::DeletedRecords {
             base: base.get(),
             offsets,
@@ -177,7 +196,7 @@ impl Broker {
 
     /// Like [`known_ids`](Self::known_ids), but reads the local replica.
     pub(super) async fn known_ids_local(&self, shared: &ShardHandle) -> Result<pb::KnownIds, ReadError> {
-        let (state, shard) = (self.groups().state().clone(), shared.shard);
+        let (state, shard) = (self.router.groups.state().clone(), shared.shard);
         // Sample the positions first: everything they count is already stored.
         let at = shared.positions();
         let found = tokio::task::spawn_blocking(move || {
@@ -185,24 +204,17 @@ impl Broker {
             known_ids(&blocks, at.tail, at.ids_purged).map_err(|e| ReadError::Storage(e.to_string()))
         });
         let ids = found.await.map_err(|e| ReadError::Storage(e.to_string()))??;
-        self.ensure_still_local(shared)?;
+        self.lookups.ensure_still_local(shared)?;
         Ok(ids)
-    }
-
-    /// Returns the local replica of a shard if it is the leader and the shard is not moving.
-    pub fn local_leader(&self, shard: ShardId) -> Option<(Group, Arc<ShardHandle>)> {
-        let shared = self.groups().directory().get(shard)?;
-        let group = self.groups().get(shared.group()).filter(Group::is_leader)?;
-        shared.target().is_none().then_some((group, shared))
     }
 
     /// Proposes mirrored data from another cluster. The local replica must be the leader.
     pub async fn propose_mirror(&self, group: &Group, mirror: pb::Mirror) -> Result<PendingMirror, ProposeError> {
-        while self.router().waits_for_disk(group.id) {
+        while self.router.waits_for_disk(group.id) {
             tokio::time::sleep(super::router::DISK_POLL_INTERVAL).await;
         }
         let op = pb::group_command::Op::Mirror(mirror);
-        let pending = group.submit(self.view().feature_level(), op).await?;
+        let pending = group.submit(self.router.view.feature_level(), op).await?;
         Ok(PendingMirror(group.id, pending))
     }
 }

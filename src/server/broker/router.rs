@@ -72,7 +72,7 @@ pub(super) const DISK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 impl Router {
     /// Returns `true` if the group's leader is local and must not accept more entries until its disk has caught up.
     pub fn waits_for_disk(&self, group: GroupId) -> bool {
-        self.groups.is(group, Group::is_disk_backlogged) && matches!(self.route(group), Route::Here(_))
+        self.groups.check(group, Group::is_disk_backlogged) && matches!(self.route(group), Route::Local(_))
     }
 
     pub fn new(groups: Arc<Groups>, view: Arc<View>, peers: Option<Peers>) -> Self {
@@ -83,6 +83,11 @@ impl Router {
             hints: Mutex::default(),
             round_robin: AtomicUsize::new(0),
         }
+    }
+
+    /// Returns `true` if this node has no peers, in which case every replica is local and is the leader.
+    pub fn is_standalone(&self) -> bool {
+        self.peers.is_none()
     }
 
     /// Returns the node that hosts a replica.
@@ -112,7 +117,7 @@ impl Router {
             return local.map_or(Route::NoLeader, Route::Local);
         };
         if let Some(local) = local {
-            if local.leads() {
+            if local.is_leader() {
                 return Route::Local(local);
             }
             let known = *local.watch_leader().borrow();
@@ -217,9 +222,10 @@ impl Router {
             .unwrap_or_default();
         let mut lost: Vec<String> = lost.into_iter().map(|node| self.name(node)).collect();
         lost.sort_unstable();
-        let lost = match lost.is_empty() {
-            true => String::new(),
-            false => format!(" (unreachable: {})", lost.join(", ")),
+        let lost = if lost.is_empty() {
+            String::new()
+        } else {
+            format!(" (unreachable: {})", lost.join(", "))
         };
         match self.without_quorum(group) {
             Some(Reachability { live, needed, replicas }) => {
@@ -239,10 +245,10 @@ impl Router {
 
     /// Returns `true` if the local replica is a follower that has had no recent contact with a leader.
     pub fn is_leader_silent(&self, group: GroupId) -> bool {
-        let local = self.groups.serving(group).filter(|local| !local.leads());
+        let local = self.groups.serving(group).filter(|local| !local.is_leader());
         local.is_some_and(|local| {
-            let silent = QUORUM_TIMEOUT.max(local.heartbeat() * 4);
-            local.freshness().heard.is_some_and(|ago| ago >= silent)
+            let silent = QUORUM_TIMEOUT.max(local.heartbeat_interval() * 4);
+            local.freshness().last_contact.is_some_and(|ago| ago >= silent)
         })
     }
 
@@ -254,7 +260,7 @@ impl Router {
     pub fn without_quorum(&self, group: GroupId) -> Option<Reachability> {
         self.peers.as_ref()?;
         let Some(local) = self.groups.serving(group).filter(Group::is_leader) else {
-            return self.reachability(group).filter(|reach| !reach.is_quorum());
+            return self.reachability(group).filter(|reach| !reach.has_quorum());
         };
         // Called for each entry, so the common case consults only the local replica.
         let silence = local
@@ -262,9 +268,9 @@ impl Router {
             .filter(|silence| *silence >= DISCONNECTED_QUORUM_TIMEOUT)?;
         let reach = self.reachability(group)?;
         // Allow for the normal gap between heartbeats.
-        let silent = QUORUM_TIMEOUT.max(local.heartbeat() * 4);
+        let silent = QUORUM_TIMEOUT.max(local.heartbeat_interval() * 4);
         if silence >= silent {
-            let live = reach.live.min(local.answering(silent));
+            let live = reach.live.min(local.responsive_voters(silent));
             return Some(Reachability { live, ..reach });
         }
         (!reach.has_quorum()).then_some(reach)
@@ -283,7 +289,9 @@ impl Router {
         if target == Target::AnyReplica {
             all.extend(self.other_nodes(group).into_iter().filter(|node| Some(*node) != first));
             all.retain(|node| Some(*node) != own);
-            all.extend(own.filter(|_| self.groups.get(group).is_some()));
+            if self.groups.get(group).is_some() {
+                all.extend(own);
+            }
         }
         all
     }
@@ -351,8 +359,8 @@ impl Router {
                         )
                     }
                     Err(e) => {
-                        damaged += usize::from(e.refused && e.retry == RetryClass::CannotWork);
-                        *may_have_run |= e.refused || e.retry == RetryClass::MayHaveHappened;
+                        damaged += usize::from(e.rejected && e.retry == RetryClass::CannotWork);
+                        *may_have_run |= e.rejected || e.retry == RetryClass::MayHaveHappened;
                         last = e.message;
                         self.clear_leader_hint(group, node);
                     }

@@ -1,79 +1,93 @@
 //! Wildcards in `last_by_subject` and in expectations. Sequences are per shard, so a filter has a last message only if
 //! all matching subjects are in one shard.
 
-use super::Broker;
 use super::error::PublishError;
-use super::publish::validate::check_expectation;
+use super::publish::validate;
 use crate::control::view::StreamView;
 use crate::machine::shard::wildcard_filter;
 use crate::model::limits::PUBLISH_MESSAGES_MAX;
+use crate::model::partition::PartitionError;
 use crate::model::subject::Filter;
 use crate::wire::v1;
 
 /// The maximum number of wildcard subjects in one expectation: each is compared with every subject of its log entry.
 const EXPECTED_FILTERS_MAX: usize = 16;
 
-impl Broker {
-    /// Returns the index of the shard that stores every subject matched by the filter.
-    pub(super) fn shard_of_filter(&self, stream: &StreamView, filter: &Filter) -> Result<u32, String> {
-        let (name, text) = (&stream.spec.name, filter.as_str());
-        if self.view().feature_level() < 3 {
-            return Err(format!(
-                "the wildcard in {text:?} needs cluster version 3; `mainstem cluster info` lists the nodes to upgrade"
-            ));
-        }
-        let partitioning = &stream.partitioning;
-        if !partitioning.keeps_subject_together() {
-            return Err(format!(
-                "stream {name:?} is partitioned by key, so {text:?} has no single last message"
-            ));
-        }
-        if stream.shards.len() > 1 && !partitioning.keeps_matches_together(filter) {
-            return Err(format!(
-                "the subjects that match {text:?} can be in several shards of stream {name:?}, so they have no single last \
-                 message; use a stream with one shard, or partition it by subject tokens that are not wildcards in the filter"
-            ));
-        }
-        let slot = partitioning.slot(text, None).map_err(|error| error.to_string())?;
-        Ok(stream.map.shard(slot))
-    }
+/// The reason that a wildcard filter does not map to a single shard.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WildcardError {
+    #[error("the wildcard in {filter:?} needs cluster version 3; `mainstem cluster info` lists the nodes to upgrade")]
+    ClusterTooOld { filter: String },
+    #[error("stream {stream:?} is partitioned by key, so {filter:?} has no single last message")]
+    PartitionedByKey { stream: String, filter: String },
+    #[error(
+        "the subjects that match {filter:?} can be in several shards of stream {stream:?}, so they have no single last \
+         message; use a stream with one shard, or partition it by subject tokens that are not wildcards in the filter"
+    )]
+    SeveralShards { stream: String, filter: String },
+    #[error(transparent)]
+    Partition(#[from] PartitionError),
+}
 
-    /// Checks that an expectation, whose subjects may contain wildcards, can be evaluated by this shard of the stream.
-    pub fn check_expectation(
-        &self,
-        stream: &StreamView,
-        shard: u32,
-        expect: &v1::Expectation,
-    ) -> Result<(), PublishError> {
-        let expected = || expect.subject.iter().chain(&expect.subjects);
-        let filters: Vec<Filter> = expected().filter_map(|one| wildcard_filter(&one.subject)).collect();
-        if filters.is_empty() || expect.subjects.len() > PUBLISH_MESSAGES_MAX {
-            return check_expectation(stream, shard, expect);
-        }
-        if filters.len() > EXPECTED_FILTERS_MAX {
-            return Err(PublishError::BadExpectation(format!(
-                "{} expected subjects have wildcards; at most {EXPECTED_FILTERS_MAX} are allowed",
-                filters.len()
-            )));
-        }
-        for filter in &filters {
-            let (name, text) = (&stream.spec.name, filter.as_str());
-            if !stream.subjects.filters().iter().any(|own| own.overlaps(filter)) {
-                let why = format!("{text:?} matches no subject of stream {name:?}");
-                return Err(PublishError::BadExpectation(why));
-            }
-            let home = self.shard_of_filter(stream, filter);
-            let home = home.map_err(PublishError::BadExpectation)?;
-            if home != shard {
-                let why =
-                    format!("the subjects that match {text:?} are in shard {home}, but the batch is for shard {shard}");
-                return Err(PublishError::BadExpectation(why));
-            }
-        }
-        let is_literal = |one: &v1::SubjectExpectation| wildcard_filter(&one.subject).is_none();
-        let mut literals = expect.clone();
-        literals.subject = literals.subject.filter(is_literal);
-        literals.subjects.retain(is_literal);
-        check_expectation(stream, shard, &literals)
+/// Returns the index of the shard that stores every subject matched by the filter.
+pub(super) fn shard_of_filter(feature_level: u32, stream: &StreamView, filter: &Filter) -> Result<u32, WildcardError> {
+    let (name, text) = (&stream.spec.name, filter.as_str());
+    if feature_level < 3 {
+        return Err(WildcardError::ClusterTooOld {
+            filter: text.to_owned(),
+        });
     }
+    let partitioning = &stream.partitioning;
+    if !partitioning.keeps_subject_together() {
+        return Err(WildcardError::PartitionedByKey {
+            stream: name.clone(),
+            filter: text.to_owned(),
+        });
+    }
+    if stream.shards.len() > 1 && !partitioning.keeps_matches_together(filter) {
+        return Err(WildcardError::SeveralShards {
+            stream: name.clone(),
+            filter: text.to_owned(),
+        });
+    }
+    Ok(stream.map.shard(partitioning.slot(text, None)?))
+}
+
+/// Checks that an expectation, whose subjects may contain wildcards, can be evaluated by this shard of the stream.
+pub fn check_expectation(
+    feature_level: u32,
+    stream: &StreamView,
+    shard: u32,
+    expect: &v1::Expectation,
+) -> Result<(), PublishError> {
+    let expected = || expect.subject.iter().chain(&expect.subjects);
+    let filters: Vec<Filter> = expected().filter_map(|one| wildcard_filter(&one.subject)).collect();
+    if filters.is_empty() || expect.subjects.len() > PUBLISH_MESSAGES_MAX {
+        return validate::check_expectation(stream, shard, expect);
+    }
+    if filters.len() > EXPECTED_FILTERS_MAX {
+        return Err(PublishError::BadExpectation(format!(
+            "{} expected subjects have wildcards; at most {EXPECTED_FILTERS_MAX} are allowed",
+            filters.len()
+        )));
+    }
+    for filter in &filters {
+        let (name, text) = (&stream.spec.name, filter.as_str());
+        if !stream.subjects.filters().iter().any(|own| own.overlaps(filter)) {
+            let why = format!("{text:?} matches no subject of stream {name:?}");
+            return Err(PublishError::BadExpectation(why));
+        }
+        let home = shard_of_filter(feature_level, stream, filter);
+        let home = home.map_err(|error| PublishError::BadExpectation(error.to_string()))?;
+        if home != shard {
+            let why =
+                format!("the subjects that match {text:?} are in shard {home}, but the batch is for shard {shard}");
+            return Err(PublishError::BadExpectation(why));
+        }
+    }
+    let is_literal = |one: &v1::SubjectExpectation| wildcard_filter(&one.subject).is_none();
+    let mut literals = expect.clone();
+    literals.subject = literals.subject.filter(is_literal);
+    literals.subjects.retain(is_literal);
+    validate::check_expectation(stream, shard, &literals)
 }

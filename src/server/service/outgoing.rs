@@ -149,20 +149,20 @@ impl<T> Sender<T> {
     pub(super) async fn reserve(&self) -> Result<FramePermit, Disconnected> {
         let wait = async {
             until(&self.shared.taken, || self.has_capacity().then_some(())).await;
-            let mut own = self.share(SESSION_STEP).await;
+            let mut session = self.share(SESSION_STEP).await;
             if FrameSize::of(&self.memory) != FrameSize::Large {
-                own.merge(self.share(SESSION_BYTES - SESSION_STEP).await);
+                session.merge(self.share(SESSION_BYTES - SESSION_STEP).await);
             }
             let step = FrameSize::of(&self.memory);
             // `free` reports zero while others are waiting.
             if self.memory.free() >= step.bytes()
                 && let Some(node) = self.memory.try_acquire(step.bytes())
             {
-                return FramePermit { node, session: own };
+                return FramePermit { node, session };
             }
             FramePermit {
                 node: self.take(FrameSize::Minimal.bytes()).await,
-                session: own,
+                session,
             }
         };
         tokio::select! {
@@ -186,20 +186,17 @@ impl<T> Sender<T> {
     /// Resizes a permit to the actual size of the frame, which is usually smaller. A frame with a single large message
     /// waits for more memory.
     pub(super) async fn fit(&self, permit: FramePermit, bytes: usize) -> Result<FramePermit, Disconnected> {
-        let FramePermit {
-            mut node,
-            session: mut own,
-        } = permit;
+        let FramePermit { mut node, mut session } = permit;
         let size = u32::try_from(bytes).unwrap_or(u32::MAX).min(SESSION_BYTES);
-        let held = u32::try_from(own.num_permits()).unwrap_or(u32::MAX);
+        let held = u32::try_from(session.num_permits()).unwrap_or(u32::MAX);
         if size < held {
-            drop(own.split((held - size) as usize));
+            drop(session.split((held - size) as usize));
         } else if let Ok(more) = Arc::clone(&self.session_bytes).try_acquire_many_owned(size - held) {
-            own.merge(more);
+            session.merge(more);
         }
         if bytes <= node.bytes() {
             node.shrink_to(bytes);
-            return Ok(FramePermit { node, session: own });
+            return Ok(FramePermit { node, session });
         }
         // Hold no memory while waiting.
         drop(node);
@@ -214,7 +211,7 @@ impl<T> Sender<T> {
         let mut frame = Some((frame, permit));
         let try_push = || {
             let mut state = self.shared.state.lock();
-            if state.gone {
+            if state.is_disconnected {
                 return Some(Err(Disconnected));
             }
             if state.queue.len() >= QUEUED_FRAMES_MAX {
@@ -261,7 +258,10 @@ impl<T> Sender<T> {
 
     /// Waits until the client disconnects.
     pub(super) async fn closed(&self) {
-        until(&self.shared.gone, || self.shared.state.lock().gone.then_some(())).await;
+        until(&self.shared.disconnected, || {
+            self.shared.state.lock().is_disconnected.then_some(())
+        })
+        .await;
     }
 }
 
@@ -323,12 +323,12 @@ impl<T> Drop for Frames<T> {
     fn drop(&mut self) {
         let left = {
             let mut state = self.shared.state.lock();
-            state.gone = true;
+            state.is_disconnected = true;
             (std::mem::take(&mut state.queue), state.sending.take())
         };
         drop(left);
         self.shared.taken.notify_waiters();
-        self.shared.gone.notify_waiters();
+        self.shared.disconnected.notify_waiters();
     }
 }
 
@@ -383,8 +383,8 @@ mod tests {
             assert!(memory.used() > 0 && memory.used() <= most, "{bytes}: {}", memory.used());
             drop(from);
             assert_eq!(memory.used(), 0);
-            assert_eq!(to.room().await.err(), Some(Gone));
-            assert_eq!(to.send(9, None).await, Err(Gone));
+            assert_eq!(to.reserve().await.err(), Some(Disconnected));
+            assert_eq!(to.send(9, None).await, Err(Disconnected));
         }
     }
 
@@ -392,16 +392,16 @@ mod tests {
     async fn frames_shrink_then_wait_when_memory_is_scarce() {
         let memory = ByteBudget::new("test", 32 * MIB);
         let (to, _from) = open(&memory);
-        assert_eq!(to.room().await.expect("open").bytes(), Step::Large as u64);
+        assert_eq!(to.reserve().await.expect("open").bytes(), FrameSize::Large as u64);
         let half = memory.try_acquire(16 * MIB).expect("free");
         let small = to.reserve().await.expect("open");
-        assert_eq!(small.bytes(), Step::Small as u64);
+        assert_eq!(small.bytes(), FrameSize::Small as u64);
         let small = to.fit(small, 1_000).await.expect("open");
         to.send(1, Some(small)).await.expect("open");
-        assert!(to.room().now_or_never().is_none(), "only one frame may be in flight");
+        assert!(to.reserve().now_or_never().is_none(), "only one frame may be in flight");
         let (to, _from) = open(&memory);
         let most = memory.try_acquire(10 * MIB).expect("free");
-        assert_eq!(to.room().await.expect("open").bytes(), Step::Least as u64);
+        assert_eq!(to.reserve().await.expect("open").bytes(), FrameSize::Minimal as u64);
         let rest = memory.try_acquire(memory.free()).expect("free");
         let mut waiting = Box::pin(to.reserve());
         assert!(futures_util::poll!(&mut waiting).is_pending());

@@ -122,7 +122,7 @@ async fn reports_come_in_pages() {
                 assert!(page.groups.iter().any(|g| g.group_id == shard.group_id));
             }
             let total = page.summary.map(|summary| summary.shards);
-            assert_eq!(of_everything, (!page_only).then_some(7));
+            assert_eq!(total, (!page_only).then_some(7));
             assert_eq!(page.meta.is_some(), !page_only && seen.is_empty());
             seen.extend(page.shards);
             token = page.next_page_token;
@@ -288,7 +288,7 @@ fn json(node: &Node, line: &str) -> serde_json::Value {
 fn fails(node: &Node, code: i32, line: &str) -> String {
     let out = run(node, line);
     let stderr = String::from_utf8(out.stderr).unwrap();
-    assert_eq!(out.status.code(), Some(code), "{line}: {said}");
+    assert_eq!(out.status.code(), Some(code), "{line}: {stderr}");
     stderr
 }
 
@@ -329,18 +329,18 @@ async fn command_line_shows_cluster() {
 
     // Errors name the next step.
     let stderr = fails(&node, 1, "shard leader step-down ORDERS/0");
-    assert!(said.contains("next: "), "{said}");
+    assert!(stderr.contains("next: "), "{stderr}");
     let stderr = fails(&node, 3, "node drain nobody");
     assert!(
-        said.contains("alpha (#1)") && said.contains("mainstem cluster nodes"),
-        "{said}"
+        stderr.contains("alpha (#1)") && stderr.contains("mainstem cluster nodes"),
+        "{stderr}"
     );
     let stderr = fails(&node, 1, "node remove alpha --yes");
-    assert!(said.contains("mainstem cluster health"), "{said}");
+    assert!(stderr.contains("mainstem cluster health"), "{stderr}");
     let stderr = fails(&node, 1, "stream create MANY --replicas 3");
-    assert!(said.contains("mainstem cluster nodes"), "{said}");
+    assert!(stderr.contains("mainstem cluster nodes"), "{stderr}");
     let stderr = fails(&node, 1, "stream create HERE --placement zone=nowhere");
-    assert!(said.contains("mainstem cluster nodes"), "{said}");
+    assert!(stderr.contains("mainstem cluster nodes"), "{stderr}");
     fails(&node, 2, "shard leader step-down");
     fails(&node, 2, "stream create x --placement nowhere");
     fails(&node, 2, "cluster balance");
@@ -349,7 +349,7 @@ async fn command_line_shows_cluster() {
         10,
         "cluster health --exit-when-healthy --nodes 2 --within 1s --interval 100ms",
     );
-    assert!(said.contains("not healthy"), "{said}");
+    assert!(stderr.contains("not healthy"), "{stderr}");
 }
 
 /// An alarm alone makes the cluster unhealthy.
@@ -357,7 +357,7 @@ async fn command_line_shows_cluster() {
 async fn health_reports_alarms_with_exit_code_10() {
     let node = Node::start(Options::plain().flag("--storage-min-free", "1TiB")).await;
     let stderr = fails(&node, 10, "cluster health");
-    assert!(said.contains("not healthy"), "{said}");
+    assert!(stderr.contains("not healthy"), "{stderr}");
     let out = String::from_utf8(run(&node, "cluster health").stdout).unwrap();
     assert!(out.starts_with("unhealthy: ") && out.contains("disk_low"), "{out}");
     let report = client(&node).await.cluster_report(None, Vec::new()).await.unwrap();

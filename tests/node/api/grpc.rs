@@ -112,10 +112,10 @@ async fn reflection_includes_error_detail_types() {
         let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
         assert!(
             matches!(
-                &answer.message_response,
+                &response.message_response,
                 Some(MessageResponse::FileDescriptorResponse(_))
             ),
-            "{symbol}: {answer:?}"
+            "{symbol}: {response:?}"
         );
     }
 }
@@ -305,7 +305,7 @@ async fn oversized_frame_ends_session_with_error() {
     let mut acks = 0;
     let end = loop {
         match responses.message().await {
-            Ok(Some(response)) => acks += usize::from(matches!(answer.frame, Some(Out::Ack(_)))),
+            Ok(Some(response)) => acks += usize::from(matches!(response.frame, Some(Out::Ack(_)))),
             Ok(None) => panic!("the session ended without an error"),
             Err(status) => break Failure::from(status),
         }

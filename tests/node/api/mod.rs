@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! Tests of the gRPC API.
 
 pub(super) mod admin;
 pub(super) mod admission;

@@ -44,7 +44,7 @@ async fn resumed_producer_sees_in_flight_batch() {
         batch: batch("A").into(),
         ..v1::PublishBatch::default()
     };
-    assert!(first.send(under_way).await);
+    assert!(first.send(in_flight).await);
     until("A is proposed", async || node.metric(ENTRIES).await > entries).await;
     drop(first);
     let mut second = open(&api, 1).await.unwrap();
@@ -58,7 +58,7 @@ async fn resumed_producer_sees_in_flight_batch() {
     // A different batch with a used sequence is rejected, not acknowledged.
     let error = second.ask(2, batch("B")).await.unwrap_err();
     assert_eq!(
-        (refused.reason.as_str(), refused.retry.as_str()),
+        (error.reason.as_str(), error.retry.as_str()),
         ("PRODUCER_SEQUENCE_REUSED", "cannot_work")
     );
     let again = second.ask(2, batch("A")).await.unwrap();
@@ -112,7 +112,7 @@ async fn batches_after_rejected_first_batch_are_out_of_order() {
     let mut session = open(&api, 1).await.unwrap();
     let error = session.ask(2, batch("long ago")).await.unwrap_err();
     assert_eq!(
-        (refused.reason.as_str(), refused.retry.as_str()),
+        (error.reason.as_str(), error.retry.as_str()),
         ("UNKNOWN_PRODUCER", "may_have_happened")
     );
     assert_eq!(payloads(&api).await, ["in order"; 6]);
@@ -130,7 +130,7 @@ async fn fenced_epoch_cannot_reopen() {
     second.ask(1, batch("second")).await.unwrap();
     let error = open(&api, 1).await.err().expect("a higher epoch is known");
     assert_eq!(
-        (refused.reason.as_str(), refused.retry.as_str()),
+        (error.reason.as_str(), error.retry.as_str()),
         ("PRODUCER_FENCED", "cannot_work")
     );
     let third = open(&api, 2).await.unwrap();
@@ -163,14 +163,14 @@ async fn ack_is_repeated_after_stream_change() {
     let again = session.ask(1, batch("a longer one")).await.unwrap();
     assert_eq!((again.first, again.duplicate), (Some(1), true));
     let error = session.ask(1, batch("another longer one")).await.unwrap_err();
-    assert_eq!(refused.reason, "PRODUCER_SEQUENCE_REUSED");
+    assert_eq!(error.reason, "PRODUCER_SEQUENCE_REUSED");
     let error = session.ask(2, batch("another longer one")).await.unwrap_err();
-    assert_eq!(refused.reason, "MESSAGE_TOO_LARGE");
+    assert_eq!(error.reason, "MESSAGE_TOO_LARGE");
     session.ask(3, batch("short")).await.unwrap();
     // A permanently rejected batch has consumed its sequence, even if the stream would now accept it.
     api.streams().update_stream(edit(1_000)).await.unwrap();
     let error = session.ask(2, batch("another longer one")).await.unwrap_err();
-    assert_eq!(refused.reason, "PRODUCER_SEQUENCE_REUSED");
+    assert_eq!(error.reason, "PRODUCER_SEQUENCE_REUSED");
     assert_eq!(payloads(&api).await, ["a longer one", "short"]);
 }
 

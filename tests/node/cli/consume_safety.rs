@@ -14,7 +14,7 @@ async fn reading_without_acks_creates_no_dead_letters() {
     cli.ok(&["consumer", "create", "s", "c", "--max-deliver", "1"]);
     cli.piped(&["pub", "s", "-q"], b"a\nb\n");
     let stderr = cli.fails(2, &["consume", "s", "c", "--follow", "-n", "2"]);
-    assert!(said.contains("dead letters"), "{said}");
+    assert!(stderr.contains("dead letters"), "{stderr}");
     assert_eq!(cli.text(&["consume", "s", "c", "--raw"]), "a\nb\n");
     assert_eq!(cli.text(&["consume", "s", "c", "--raw", "--ack"]), "a\nb\n");
 }

@@ -36,16 +36,16 @@ async fn tighter_limits_report_removed_messages() {
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
     cli.piped(&["pub", "s", "-q"], "x\n".repeat(1_000).as_bytes());
-    assert_eq!(cli.said("stream edit s --max-messages 1000 --max-age 7days"), "");
+    assert_eq!(cli.stderr_of("stream edit s --max-messages 1000 --max-age 7days"), "");
     assert_eq!(
-        cli.said("stream edit s --max-messages 5 --discard new"),
+        cli.stderr_of("stream edit s --max-messages 5 --discard new"),
         "",
         "existing messages are kept"
     );
     let stderr = cli.stderr_of("stream edit s --discard old");
     assert!(
-        said.contains("the new limits remove about 995 of 1,000 messages from stream s"),
-        "{said}"
+        stderr.contains("the new limits remove about 995 of 1,000 messages from stream s"),
+        "{stderr}"
     );
 
     for name in ["bytes", "silent", "old"] {
@@ -53,12 +53,12 @@ async fn tighter_limits_report_removed_messages() {
         cli.piped(&["pub", name, "-q"], "x\n".repeat(100).as_bytes());
     }
     let stderr = cli.stderr_of("stream edit bytes --max-bytes 100");
-    assert!(said.contains("of 100 messages from stream bytes"), "{said}");
-    assert_eq!(cli.said("stream edit silent --max-messages 5 --yes"), "");
+    assert!(stderr.contains("of 100 messages from stream bytes"), "{stderr}");
+    assert_eq!(cli.stderr_of("stream edit silent --max-messages 5 --yes"), "");
     tokio::time::sleep(Duration::from_secs(3)).await;
     cli.piped(&["pub", "old", "-q"], b"new");
     let stderr = cli.stderr_of("stream edit old --max-age 3s");
-    assert!(said.contains("about 100 of 101 messages"), "{said}");
+    assert!(stderr.contains("about 100 of 101 messages"), "{stderr}");
 }
 
 #[tokio::test]
@@ -76,10 +76,10 @@ async fn terminal_prompts_before_limits_remove_messages() {
             .output()
             .unwrap();
         let stderr = String::from_utf8(out.stderr).unwrap();
-        assert_eq!(out.status.code(), Some(code), "{said}");
+        assert_eq!(out.status.code(), Some(code), "{stderr}");
         assert!(
-            said.contains("remove about 1 of 3 messages") && said.contains("[y/N]"),
-            "{said}"
+            stderr.contains("remove about 1 of 3 messages") && stderr.contains("[y/N]"),
+            "{stderr}"
         );
         let info = cli.text(&["stream", "info", "s"]);
         let limit = info.lines().find_map(|line| line.strip_prefix("max messages")).unwrap();
@@ -124,12 +124,12 @@ async fn suggested_resharding_steps_work() {
     assert_eq!(before.len(), 40, "the IDs have expired");
 
     let stderr = cli.fails(2, &["stream", "edit", "CP", "--shards", "3"]);
-    assert!(said.contains("the number of shards is fixed"), "{said}");
+    assert!(stderr.contains("the number of shards is fixed"), "{stderr}");
     let steps: Vec<&str> = stderr
         .lines()
         .filter_map(|line| line.strip_prefix("    mainstem "))
         .collect();
-    assert_eq!(steps.len(), 5, "{said}");
+    assert_eq!(steps.len(), 5, "{stderr}");
     for step in steps {
         // There is no terminal for a confirmation.
         let step = step.replace("stream rm", "stream rm --yes");
@@ -155,10 +155,13 @@ async fn suggested_resharding_steps_work() {
     // The steps would turn a work queue into a plain stream, so they are not suggested.
     cli.text(&["stream", "create", "jobs", "--retention", "work-queue"]);
     let stderr = cli.fails(2, &["stream", "edit", "jobs", "--partitions", "3"]);
-    assert!(said.contains("--source jobs") && !said.contains("stream rm"), "{said}");
+    assert!(
+        stderr.contains("--source jobs") && !stderr.contains("stream rm"),
+        "{stderr}"
+    );
     cli.text(&["stream", "create", "last", "--max-per-subject", "2"]);
     let stderr = cli.fails(2, &["stream", "edit", "last", "--shards", "3"]);
-    assert!(said.contains("--max-per-subject 2"), "{said}");
+    assert!(stderr.contains("--max-per-subject 2"), "{stderr}");
     let stderr = cli.fails(2, &["stream", "edit", "last", "--retention", "interest"]);
-    assert!(said.contains("--retention is fixed"), "{said}");
+    assert!(stderr.contains("--retention is fixed"), "{stderr}");
 }

@@ -66,18 +66,18 @@ async fn nats_kv_commands_are_accepted() {
         ],
         [&json!(5), &Value::Null, &json!(120_000_000), &json!(true)]
     );
-    assert_eq!(node.says("kv put b a.x -5"), "1\n");
-    assert_eq!(node.says("kv update b a.x -6 1"), "2\n");
-    assert_eq!(node.says("kv put b other v --ttl 1h"), "3\n");
-    assert_eq!(node.says("kv get b a.x --raw"), "-6");
-    assert_eq!(node.says("kv get b a.x --revision 1"), "-5");
+    assert_eq!(node.cli_output("kv put b a.x -5"), "1\n");
+    assert_eq!(node.cli_output("kv update b a.x -6 1"), "2\n");
+    assert_eq!(node.cli_output("kv put b other v --ttl 1h"), "3\n");
+    assert_eq!(node.cli_output("kv get b a.x --raw"), "-6");
+    assert_eq!(node.cli_output("kv get b a.x --revision 1"), "-5");
     assert!(
-        node.says("kv get b a.x --revision 3")
+        node.cli_output("kv get b a.x --revision 3")
             .contains("no value for a.x at revision 3")
     );
     assert_eq!(json_of(&node, "kv get b other")["ttl_us"], 3_600_000_000u64);
     assert_eq!(json_of(&node, "kv get b a.x")["ttl_us"], Value::Null);
-    assert_eq!(node.says("kv keys b"), "a.x\nother\n");
+    assert_eq!(node.cli_output("kv keys b"), "a.x\nother\n");
     assert_eq!(json_of(&node, "kv ls b a.*"), json!(["a.x"]));
     assert_eq!(json_of(&node, "kv ls"), json!(["b"]));
     node.cli_output("kv purge b other -f");
@@ -93,7 +93,7 @@ async fn nats_kv_commands_are_accepted() {
         (&json!("-6"), &json!({"caught_up": true}))
     );
 
-    assert!(node.says("kv compact b").ends_with(": 1\n"));
+    assert!(node.cli_output("kv compact b").ends_with(": 1\n"));
     assert_eq!(json_of(&node, "kv info b")["revisions"], 2);
 }
 
@@ -105,6 +105,9 @@ async fn put_reads_the_standard_input() {
     let mut put = put.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     put.stdin.take().unwrap().write_all(b"piped\n").unwrap();
     assert!(put.wait().unwrap().success());
-    assert_eq!(node.says("kv get b k"), "piped\n");
-    assert!(node.says("kv put b k").contains("warning: the standard input is empty"));
+    assert_eq!(node.cli_output("kv get b k"), "piped\n");
+    assert!(
+        node.cli_output("kv put b k")
+            .contains("warning: the standard input is empty")
+    );
 }

@@ -68,12 +68,12 @@ async fn import_stops_at_invalid_record() {
             ("{\"payload\":\n".to_owned(), "invalid JSON message"),
         ] {
             let stderr = cli.publish_error(2, &[&stream, "--jsonl"], rows(&bad).as_bytes());
-            assert!(said.contains("record 4500: ") && said.contains(why), "{said}");
+            assert!(stderr.contains("record 4500: ") && stderr.contains(why), "{stderr}");
             assert!(
-                said.contains("the earlier records are stored; this record and all later ones are not"),
-                "{said}"
+                stderr.contains("the earlier records are stored; this record and all later ones are not"),
+                "{stderr}"
             );
-            assert!(said.contains("--from-record 4500"), "{said}");
+            assert!(stderr.contains("--from-record 4500"), "{stderr}");
             assert!(cli.lines(&stream) == numbers(1..4_500), "{why}");
             let rest = cli.write("rest", rows(&row(4_500, &format!("{stream}.x"), "N")).as_bytes());
             cli.ok(&["pub", &stream, "--jsonl", "--file", &rest, "--from-record", "4500"]);
@@ -94,8 +94,11 @@ async fn full_stream_stores_prefix_and_names_next_record() {
         &["few", "--from-record", "301"],
         numbers(1..3_001).join("\n").as_bytes(),
     );
-    assert!(said.contains("record 1001: ") && said.contains("STREAM_FULL"), "{said}");
-    assert!(said.contains("the earlier records are stored"), "{said}");
+    assert!(
+        stderr.contains("record 1001: ") && stderr.contains("STREAM_FULL"),
+        "{stderr}"
+    );
+    assert!(stderr.contains("the earlier records are stored"), "{stderr}");
     assert!(cli.lines("few") == numbers(1..1_001));
 }
 
@@ -127,8 +130,8 @@ async fn options_apply_to_json_lines_and_duplicates_are_reported() {
     let one = [&["pub", "s", "{\"payload\":1}"], &options[..]].concat();
     let stderr = String::from_utf8(cli.run(&one).stderr).unwrap();
     assert!(
-        said.contains("duplicate: not stored; the message with this id is sequence 1"),
-        "{said}"
+        stderr.contains("duplicate: not stored; the message with this id is sequence 1"),
+        "{stderr}"
     );
     let out = cli.text(&["sub", "s", "--jsonl"]);
     let stored: Vec<serde_json::Value> = out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -148,7 +151,7 @@ async fn options_apply_to_json_lines_and_duplicates_are_reported() {
     assert_eq!(cli.lines("s").len(), 2);
     // The suggested ID includes the input's name, so that another import gets different IDs.
     let stderr = cli.publish_error(2, &["s", "--msg-id", "x"], b"a");
-    assert!(said.contains("--msg-id 'input-{n}'"), "{said}");
+    assert!(stderr.contains("--msg-id 'input-{n}'"), "{stderr}");
 }
 
 #[tokio::test]
@@ -158,14 +161,14 @@ async fn utf_16_input_is_not_split_bytewise() {
     cli.ok(&["stream", "create", "s"]);
     let wide = |text: &str| -> Vec<u8> { text.encode_utf16().flat_map(u16::to_le_bytes).collect() };
     let stderr = cli.publish_error(2, &["s"], &wide("\u{feff}a\r\nb\r\n"));
-    assert!(said.contains("UTF-16") && said.contains("iconv"), "{said}");
+    assert!(stderr.contains("UTF-16") && stderr.contains("iconv"), "{stderr}");
     cli.piped(
         &["pub", "s", "--jsonl"],
         &wide("\u{feff}{\"payload\":\"é\"}\r{\"payload\":2}"),
     );
     assert_eq!(cli.text(&["sub", "s", "--raw"]), "é\n2\n");
     let stderr = cli.publish_error(2, &["s"], &wide("a,b\n1,2\n"));
-    assert!(said.contains("UTF-16") && said.contains("iconv"), "{said}");
+    assert!(stderr.contains("UTF-16") && stderr.contains("iconv"), "{stderr}");
 }
 
 #[tokio::test]
@@ -175,11 +178,11 @@ async fn carriage_return_line_endings_are_detected() {
     cli.ok(&["stream", "create", "s"]);
     let stderr = cli.publish_error(2, &["s"], b"a\rb\rc\r");
     assert!(
-        said.contains("classic Mac") && said.contains("--delimiter '\\r' "),
-        "{said}"
+        stderr.contains("classic Mac") && stderr.contains("--delimiter '\\r' "),
+        "{stderr}"
     );
     let stderr = cli.publish_error(2, &["s", "--record-separator", "blank-line"], b"a\rb\r\rc\r");
-    assert!(said.contains("--delimiter '\\r\\r' "), "{said}");
+    assert!(stderr.contains("--delimiter '\\r\\r' "), "{stderr}");
     cli.piped(&["pub", "s", "--delimiter", "\\r"], b"a\rb\rc\r");
     assert_eq!(cli.text(&["sub", "s", "--raw"]), "a\nb\nc\n");
 }
@@ -196,12 +199,15 @@ async fn advice_after_partial_import_creates_no_duplicates() {
         let subject = format!("{stream}.{{n}}");
         let args = [&[stream, "--subject", &subject][..], ids].concat();
         let stderr = cli.publish_error(4, &args, input.as_bytes());
-        assert!(said.contains("STREAM_FULL") && said.contains("free space"), "{said}");
+        assert!(
+            stderr.contains("STREAM_FULL") && stderr.contains("free space"),
+            "{stderr}"
+        );
         if ids.is_empty() {
-            assert!(said.contains("would store them twice"), "{said}");
+            assert!(stderr.contains("would store them twice"), "{stderr}");
             continue;
         }
-        assert!(said.contains("with the same message ids"), "{said}");
+        assert!(stderr.contains("with the same message ids"), "{stderr}");
         cli.ok(&["stream", "edit", stream, "--max-messages", "none"]);
         cli.piped(&[&["pub"][..], &args].concat(), input.as_bytes());
         assert!(cli.lines(stream) == numbers(1..2_001), "each once");
@@ -211,7 +217,7 @@ async fn advice_after_partial_import_creates_no_duplicates() {
 fn wait_for_exit(mut child: Child) -> (Option<i32>, String) {
     let started = Instant::now();
     while child.try_wait().unwrap().is_none() {
-        assert!(begun.elapsed() < harness::TIMEOUT, "the command did not exit");
+        assert!(started.elapsed() < harness::TIMEOUT, "the command did not exit");
         std::thread::sleep(Duration::from_millis(10));
     }
     let Output { status, stderr, .. } = child.wait_with_output().unwrap();
@@ -254,7 +260,7 @@ async fn interrupted_import_reports_resume_point() {
         input.write_all(b"1\n2\n3\n").unwrap();
         let started = Instant::now();
         while cli.lines(stream).len() < 3 {
-            assert!(begun.elapsed() < harness::TIMEOUT);
+            assert!(started.elapsed() < harness::TIMEOUT);
         }
         // Either hold the input open, or write to it until the command exits.
         let writer = std::thread::spawn(move || {
@@ -272,14 +278,14 @@ async fn interrupted_import_reports_resume_point() {
         signal(&child, number);
         let (ended, stderr) = wait_for_exit(child);
         drop(writer.join().unwrap());
-        assert_eq!(ended, Some(code), "{said}");
+        assert_eq!(ended, Some(code), "{stderr}");
         let stored = cli.lines(stream).len();
         let next = stored + 1;
         assert!(
-            said.contains(&format!("the records before {next} are stored; the others are not")),
-            "{stored}: {said}"
+            stderr.contains(&format!("the records before {next} are stored; the others are not")),
+            "{stored}: {stderr}"
         );
-        assert!(said.contains(&format!("--from-record {next}")), "{said}");
+        assert!(stderr.contains(&format!("--from-record {next}")), "{stderr}");
     }
 }
 
@@ -295,15 +301,15 @@ async fn retry_limit_applies_when_message_ids_are_full() {
         &["s", "--msg-id", "a-{n}", "--retry-for", "3s"],
         numbers(1..101).join("\n").as_bytes(),
     );
-    assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
     assert!(
-        said.contains("no progress within --retry-for 3s") && said.contains("MESSAGE_IDS_FULL"),
-        "{said}"
+        stderr.contains("no progress within --retry-for 3s") && stderr.contains("MESSAGE_IDS_FULL"),
+        "{stderr}"
     );
     // The first batch may have been smaller than the ID limit, and the second too large for the rest.
     let next = cli.lines("s").len() + 1;
     let advice = format!("--from-record {next} and the same message ids");
-    assert!(next <= 11 && said.contains(&advice), "{next}: {said}");
+    assert!(next <= 11 && stderr.contains(&advice), "{next}: {stderr}");
 }
 
 #[tokio::test]
@@ -313,12 +319,12 @@ async fn unusual_input_is_reported() {
     cli.ok(&["stream", "create", "s"]);
     let out = cli.piped(&["pub", "s", "--from-record", "5000"], b"a\nb\n");
     let stderr = String::from_utf8(out.stderr).unwrap();
-    assert!(said.contains("the input has only 2 records"), "{said}");
+    assert!(stderr.contains("the input has only 2 records"), "{stderr}");
     cli.ok(&["stream", "create", "small", "--max-message-size", "10"]);
     let stderr = cli.fails(2, &["pub", "small", "12345678", "--subject", "small"]);
     assert!(
-        said.contains("the size includes the subject, key, message id and headers"),
-        "{said}"
+        stderr.contains("the size includes the subject, key, message id and headers"),
+        "{stderr}"
     );
     cli.ok(&["pub", "s", "x", "-H", "a= b", "-H", "c: d"]);
     let message: serde_json::Value = serde_json::from_str(&cli.text(&["sub", "s", "--jsonl"])).unwrap();
@@ -328,5 +334,5 @@ async fn unusual_input_is_reported() {
         serde_json::json!([header("a", " b"), header("c", "d")])
     );
     let stderr = cli.fails(1, &["stream", "create", "other", "--subjects", "s.>"]);
-    assert!(said.contains("  next: publish to the existing stream"), "{said}");
+    assert!(stderr.contains("  next: publish to the existing stream"), "{stderr}");
 }

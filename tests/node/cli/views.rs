@@ -67,7 +67,7 @@ async fn pages_show_every_message_of_every_shard_once() {
         .map(|l| serde_json::from_str::<Value>(l).unwrap()["time_us"].as_u64());
     assert_eq!(first["time_us"].as_u64(), earliest.min().unwrap());
     let stderr = cli.fails(3, &["stream", "get", "s", "39"]);
-    assert!(said.contains("shard 0 of 4"), "{said}");
+    assert!(stderr.contains("shard 0 of 4"), "{stderr}");
 }
 
 /// Without a start position, the newest N matching messages across all shards are shown.
@@ -109,15 +109,21 @@ async fn impossible_queries_are_explained() {
         let out = cli.run(&line.split(' ').collect::<Vec<_>>());
         let stderr = String::from_utf8(out.stderr).unwrap();
         assert!(
-            said.contains("no subject of stream s can match t.*; its subjects are s, s.>"),
-            "{line}: {said}"
+            stderr.contains("no subject of stream s can match t.*; its subjects are s, s.>"),
+            "{line}: {stderr}"
         );
     }
     let stderr = cli.fails(3, &["stream", "get", "s", "--at", "2999-01-01"]);
-    assert!(said.contains("no message at or after 2999-01-01T00:00:00"), "{said}");
+    assert!(
+        stderr.contains("no message at or after 2999-01-01T00:00:00"),
+        "{stderr}"
+    );
     cli.ok(&["stream", "purge", "s", "--yes"]);
     let stderr = cli.fails(3, &["stream", "get", "s", "1"]);
-    assert!(said.contains("shard 0 is empty, and its next sequence is 2"), "{said}");
+    assert!(
+        stderr.contains("shard 0 is empty, and its next sequence is 2"),
+        "{stderr}"
+    );
 }
 
 #[tokio::test]
@@ -127,10 +133,10 @@ async fn start_beyond_tail_is_reported_and_skips_nothing() {
     cli.ok(&["stream", "create", "s"]);
     cli.piped(&["pub", "s"], b"one\ntwo\nthree");
     let stderr = cli.fails(3, &["sub", "s", "--from", "5000"]);
-    assert!(said.contains("shard 0 ends with sequence 3"), "{said}");
+    assert!(stderr.contains("shard 0 ends with sequence 3"), "{stderr}");
     let view = cli.run(&["stream", "view", "s", "--from", "5000"]);
     let stderr = String::from_utf8(view.stderr).unwrap();
-    assert!(said.contains("shard 0 ends with sequence 3"), "{said}");
+    assert!(stderr.contains("shard 0 ends with sequence 3"), "{stderr}");
     assert!(
         cli.ok(&["sub", "s", "--from", "4"]).is_empty(),
         "starting at the tail is valid"
@@ -201,10 +207,10 @@ async fn destructive_commands_need_yes_without_terminal() {
         let words: Vec<&str> = line.split(' ').collect();
         let stderr = cli.fails(2, &words);
         assert!(
-            said.contains("nothing was changed") && said.contains("--yes"),
-            "{line}: {said}"
+            stderr.contains("nothing was changed") && stderr.contains("--yes"),
+            "{line}: {stderr}"
         );
-        assert!(!line.starts_with("node") || said.contains("alpha (#1)"), "{said}");
+        assert!(!line.starts_with("node") || stderr.contains("alpha (#1)"), "{stderr}");
     }
     assert_eq!(cli.text(&["sub", "s", "--raw"]), "kept\n");
 }
@@ -288,8 +294,8 @@ async fn commands_tolerate_bad_home_and_closed_stdout() {
             .unwrap();
         let stderr = String::from_utf8(out.stderr).unwrap();
         assert!(
-            out.status.success() && !said.contains("panic"),
-            "{line}: {:?} {said}",
+            out.status.success() && !stderr.contains("panic"),
+            "{line}: {:?} {stderr}",
             out.status
         );
     }

@@ -54,8 +54,8 @@ async fn the_python_example_works() {
         .arg(format!("{EXAMPLE}/example.py"))
         .arg(node.client_addr()))
     .unwrap();
-    println!("{said}");
-    assert!(said.contains("read 2010 messages back"), "{said}");
+    println!("{stdout}");
+    assert!(stdout.contains("read 2010 messages back"), "{stdout}");
 }
 
 /// The example's session returns every message once with its sequence, even if the stream starts in the middle of a

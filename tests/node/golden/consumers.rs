@@ -208,7 +208,7 @@ async fn consumers_of_earlier_version_resume() {
                 _ => 2 * MESSAGES,
             };
             let done = state.acknowledged + letters.len() as u64;
-            assert_eq!(counts.len() as u64, wanted - done, "{consumer}: {figures:?}");
+            assert_eq!(counts.len() as u64, wanted - done, "{consumer}: {state:?}");
             let dead: BTreeSet<_> = letters
                 .iter()
                 .map(|letter| letter.message.as_ref().unwrap().sequence)

@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! Compatibility with data directories written by released versions.
 
 pub(super) mod consumers;
 pub(super) mod data;

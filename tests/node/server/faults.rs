@@ -12,7 +12,7 @@ use tonic::Code;
 
 use crate::harness::api::{Api, Event, Failure, Read};
 use crate::harness::damage::flip_blob_bit;
-use crate::harness::load::{Load, Manner, Shape};
+use crate::harness::load::{Load, Pacing, Shape};
 use crate::harness::{self, History, Node, Options, until};
 
 fn message(subject: &str, payload: Vec<u8>) -> v1::Message {
@@ -34,7 +34,7 @@ fn payload(n: u64, size: usize) -> Vec<u8> {
 /// Publishes payload `n` to stream `s`, and asserts that it gets sequence `n`.
 async fn publish(api: &Api, n: u64, size: usize) -> Result<(), Failure> {
     let response = api.publish("s", vec![message("s", payload(n, size))]).await?;
-    assert_eq!(answer.acks[0].sequence, n);
+    assert_eq!(response.acks[0].sequence, n);
     Ok(())
 }
 
@@ -114,7 +114,7 @@ async fn full_disk_rejects_publishes_serves_reads_and_recovers() {
         assert_eq!(
             reported,
             (Code::ResourceExhausted, "DISK_LOW", "did_not_happen"),
-            "{refusal:?}"
+            "{error:?}"
         );
         assert!(n > 0);
         // Sessions are rejected too, while reads still work.
@@ -134,7 +134,7 @@ async fn full_disk_rejects_publishes_serves_reads_and_recovers() {
         while !has_alarm(&api.info().await.unwrap(), "disk_low") {
             n += u64::from(publish(&api, n + 1, SIZE).await.is_ok());
             attempts += 1;
-            assert!(looks < 1_000, "no alarm: {}", node.faults("stats"));
+            assert!(attempts < 1_000, "no alarm: {}", node.faults("stats"));
         }
         // Publishing resumes when space is available. The second round ends with a restart.
         node.faults("space unlimited");
@@ -359,7 +359,7 @@ async fn standalone_node_withholds_corrupt_data() {
         }
     }
     // In rare cases the flipped bit is in padding that is never read.
-    assert!(refused <= 1, "{refused} of {COUNT} are withheld for one bit");
+    assert!(rejected <= 1, "{rejected} of {COUNT} are withheld for one bit");
     if rejected == 1 {
         let failure = api.read_all("s").await.unwrap_err();
         assert_eq!((failure.code, failure.reason.as_str()), (Code::DataLoss, "DAMAGED"));
@@ -368,9 +368,9 @@ async fn standalone_node_withholds_corrupt_data() {
             (failure.reason.as_str(), failure.retry.as_str()),
             ("DAMAGED", "cannot_work")
         );
-        assert!(alarmed(&api.info().await.unwrap(), "damaged"));
+        assert!(has_alarm(&api.info().await.unwrap(), "damaged"));
     }
-    assert!(node.runs());
+    assert!(node.is_running());
 }
 
 /// The behavior of a node that has a corrupt file.
@@ -501,7 +501,7 @@ async fn corruption_of_any_file_is_detected_or_harmless() {
             "{kind}: {} stopped, {} withheld, {} intact",
             count(Verdict::Stopped),
             count(Verdict::Withheld),
-            count(Verdict::Unhurt)
+            count(Verdict::Intact)
         );
     }
     assert!(
@@ -515,7 +515,7 @@ async fn corruption_of_any_file_is_detected_or_harmless() {
         let verdicts = table
             .get(must)
             .unwrap_or_else(|| panic!("no {must} among {:?}", table.keys()));
-        assert!(verdicts.iter().any(|v| *v != Verdict::Unhurt), "{must}: {verdicts:?}");
+        assert!(verdicts.iter().any(|v| *v != Verdict::Intact), "{must}: {verdicts:?}");
     }
 }
 
@@ -727,7 +727,7 @@ async fn restart_with_wrong_clock_expires_nothing() {
         shard.floor == shard.tail && shard.tail == last + 1
     })
     .await;
-    assert!(!alarmed(&api.info().await.unwrap(), "clock_jump"));
+    assert!(!has_alarm(&api.info().await.unwrap(), "clock_jump"));
 }
 
 /// After a month of downtime, the node does not trust the clock until an operator accepts it. Messages from before the
@@ -828,7 +828,7 @@ async fn sigterm_under_load_says_go_away_and_keeps_everything() {
         assert_eq!(tally.unknown_there, 0, "every stored batch was acknowledged: {tally:?}");
         // A session stops reading shortly after `go_away`. A slow producer may still fill its window while it processes
         // the acks queued before that frame. The server never reads those batches.
-        let window = Manner::default().window as u64;
+        let window = Pacing::default().window as u64;
         assert!(
             tally.unknown_absent <= window,
             "at most one window is unread: {tally:?}"

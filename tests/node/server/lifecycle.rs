@@ -98,7 +98,7 @@ impl Engine for TestEngine {
         async {}.boxed()
     }
 
-    fn close(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn close(&self) -> BoxFuture<'_, Result<(), mainstem::node::CloseError>> {
         self.closed.store(true, Ordering::SeqCst);
         async { Ok(()) }.boxed()
     }

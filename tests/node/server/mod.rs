@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! Tests of the server process: configuration, lifecycle, metrics and fault handling.
 
 pub(super) mod config_file;
 pub(super) mod faults;

@@ -36,7 +36,7 @@ async fn sighup_reloads_certificates_without_stopping() {
         .flag("--tls-cert", &path("cert.pem"))
         .flag("--tls-key", &path("key.pem"));
     let mut node = Node::start(options).await;
-    assert!(shows(&node, &before).await);
+    assert!(presents_certificate(&node, &before).await);
     write_certificate(&after, dir.path());
     for signal in [libc::SIGUSR1, libc::SIGUSR2, libc::SIGALRM, libc::SIGHUP] {
         node.signal(signal);
@@ -45,7 +45,7 @@ async fn sighup_reloads_certificates_without_stopping() {
         presents_certificate(&node, &after).await
     })
     .await;
-    assert!(!shows(&node, &before).await);
+    assert!(!presents_certificate(&node, &before).await);
 
     // A plaintext client gets an error in its own protocol.
     let address = node.client_addr();
@@ -64,8 +64,8 @@ async fn sighup_reloads_certificates_without_stopping() {
     let mut response = String::new();
     browser.read_to_string(&mut response).await.unwrap();
     assert!(
-        answer.starts_with("HTTP/1.1 400") && answer.contains("this port speaks TLS"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 400") && response.contains("this port speaks TLS"),
+        "{response}"
     );
     until("it is logged", async || {
         node.has_logged(&["the client speaks no TLS", "127.0.0.1"])

@@ -51,10 +51,12 @@ where
         let may_age_out = token.run_until_cancelled(catch_up()).await == Some(true);
         due.retain(|shard| may_age_out || has_due_timer(shard, &expiry));
         for shard in due {
-            let Some(group) = leader_if_due(&broker, &shard, &expiry).filter(|_| has_current_revision(&broker, &shard))
-            else {
+            let Some(group) = leader_if_due(&broker, &shard, &expiry) else {
                 continue;
             };
+            if !has_current_revision(&broker, &shard) {
+                continue;
+            }
             // Propose one entry at a time, so that expiry does not starve publishes, and repeat until nothing is due.
             broker.metrics.expiry_runs.increment(1);
             let level = broker.view.feature_level();
@@ -76,7 +78,7 @@ fn leader_if_due(broker: &Broker, shard: &ShardHandle, expiry: &Expiry) -> Optio
         || is_over(at.due.producers, at.producer_idle_us);
     let is_due = is_due && shard.target().is_none();
     let group = is_due.then(|| broker.groups.get(shard.group())).flatten();
-    group.filter(|group| group.leads_quorum(QUORUM_SILENCE_LIMIT))
+    group.filter(|group| group.has_quorum(QUORUM_SILENCE_LIMIT))
 }
 
 /// Returns `true` if a TTL or a scheduled message is due.

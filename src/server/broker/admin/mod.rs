@@ -1,4 +1,4 @@
-//! DESCRIBE THIS MODULE.
+//! Deletion of messages: purges on request, and expiry in the background.
 
 pub(super) mod expiry;
 pub(super) mod purge;

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::base::RetryClass;
+use crate::broker::ShardAccess;
 use crate::broker::error::PublishError;
 use crate::broker::relay::{CallResult, encoded, malformed, rejected};
-use crate::broker::router::Route;
-use crate::broker::{Broker, ShardAccess};
+use crate::broker::router::{Route, Router};
 use crate::machine::{GroupOutcome, PurgeRejection};
 use crate::model::{GroupId, ShardId};
 use crate::raft::transport::{CallFailure, PeerMethod};
@@ -24,7 +24,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time to wait for one purge entry. After that, its outcome is unknown.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Broker {
+/// Purges shards.
+pub struct Purger {
+    pub(in crate::broker) router: Arc<Router>,
+}
+
+impl Purger {
     /// Purges a shard and returns the number of messages removed. A large purge takes several log entries.
     pub async fn purge_at_leader(&self, access: &ShardAccess, purge: pb::Purge) -> Result<u64, PublishError> {
         let shard = access.place.shard;
@@ -32,12 +37,15 @@ impl Broker {
         let mut next = Some(purge);
         while let Some(purge) = next {
             let done = self.purge_once(shard, access.place.group, purge).await;
-            let done = done.map_err(|error| match is_started {
-                false => error,
-                true => ProposeError::Unknown {
-                    group: access.place.group,
+            let done = done.map_err(|error| {
+                if is_started {
+                    ProposeError::Unknown {
+                        group: access.place.group,
+                    }
+                    .into()
+                } else {
+                    error
                 }
-                .into(),
             })?;
             is_started = true;
             purged += done.messages;
@@ -60,9 +68,9 @@ impl Broker {
                 return Err(PublishError::Removed);
             }
             // The shard may be moving to another group.
-            group = self.view().owner_of(shard).unwrap_or(known);
+            group = self.router.view.owner_of(shard).unwrap_or(known);
             let unknown = || PublishError::from(ProposeError::Unknown { group });
-            let reply = match (self.router().route(group), &self.router().peers) {
+            let reply = match (self.router.route(group), &self.router.peers) {
                 (Route::Local(replica), _) => {
                     let purged = tokio::time::timeout(ENTRY_TIMEOUT, self.purge_local(&replica, purge.clone()));
                     match purged.await.map_err(|_| unknown())? {
@@ -75,21 +83,21 @@ impl Broker {
                     let call = pb::RelayPurge {
                         group_id: group.get(),
                         purge: Some(purge.clone()),
-                        feature_level: self.view().feature_level(),
+                        feature_level: self.router.view.feature_level(),
                     };
                     let payload = call.encode_to_vec().into();
                     match peers.call(node, PeerMethod::Purge, payload, ENTRY_TIMEOUT).await {
                         Ok(answer) => {
                             let reply = pb::RelayPurged::decode(answer).ok().and_then(|a| a.result);
                             if let Some(Reply::Elsewhere(elsewhere)) = &reply {
-                                self.router().learn_leader(group, node, elsewhere);
+                                self.router.learn_leader(group, node, elsewhere);
                             }
                             Some(reply.ok_or_else(unknown)?)
                         }
                         // Do not retry: a second purge would also remove the messages published in between.
                         Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),
                         Err(_) => {
-                            self.router().clear_leader_hint(group, node);
+                            self.router.clear_leader_hint(group, node);
                             None
                         }
                     }
@@ -112,7 +120,7 @@ impl Broker {
 
     /// Returns `true` if the shard's stream exists and this cluster is its writer.
     fn is_written_here(&self, shard: ShardId) -> bool {
-        let stream = self.view().stream_of(shard);
+        let stream = self.router.view.stream_of(shard);
         stream.is_some_and(|stream| {
             stream.state != crate::wire::v1::StreamState::Removed && stream.written_elsewhere().is_none()
         })
@@ -121,7 +129,7 @@ impl Broker {
     /// Proposes one purge entry to the local replica.
     async fn purge_local(&self, group: &Group, purge: pb::Purge) -> Result<Reply, CallFailure> {
         let op = pb::group_command::Op::Purge(purge);
-        let outcome = group.execute(self.view().feature_level(), op).await;
+        let outcome = group.execute(self.router.view.feature_level(), op).await;
         match outcome.map(|(_, applied)| applied) {
             Ok(Applied::Command(GroupOutcome::Purged(Ok(done)))) => Ok(Reply::Done(pb::RelayPurgeDone {
                 messages: done.messages,
@@ -132,7 +140,7 @@ impl Broker {
                 Err(rejected(format!("the shard has just been moved to {to}")))
             }
             Ok(Applied::Command(_) | Applied::Done) => Ok(Reply::Denied(pb::RelayPurgeDenied::Removed.into())),
-            Err(ProposeError::NotLeader { .. }) => Ok(Reply::Elsewhere(self.router().redirect(group.id))),
+            Err(ProposeError::NotLeader { .. }) => Ok(Reply::Elsewhere(self.router.redirect(group.id))),
             Err(e) => Err(CallFailure {
                 message: e.to_string(),
                 retry: e.retry_class(),
@@ -165,14 +173,14 @@ fn rejection_to_pb(refusal: &PurgeRejection) -> Reply {
 }
 
 /// Serves a forwarded purge: proposes one entry if this node leads the group.
-pub(crate) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
+pub(crate) async fn serve(purger: Arc<Purger>, payload: Bytes) -> CallResult {
     let call = pb::RelayPurge::decode(payload).map_err(malformed)?;
     let purge = call.purge.ok_or_else(|| malformed("the purge is missing"))?;
-    broker.view().learn_level(call.feature_level);
+    purger.router.view.learn_level(call.feature_level);
     let id = GroupId::new(call.group_id);
-    let reply = match broker.groups().get(id).filter(Group::is_leader) {
-        Some(group) => broker.purge_here(&group, purge).await?,
-        None => Reply::Elsewhere(broker.router().elsewhere(id)),
+    let reply = match purger.router.groups.get(id).filter(Group::is_leader) {
+        Some(group) => purger.purge_local(&group, purge).await?,
+        None => Reply::Elsewhere(purger.router.redirect(id)),
     };
     encoded(&pb::RelayPurged { result: Some(reply) })
 }

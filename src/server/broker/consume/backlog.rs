@@ -8,9 +8,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::broker::ShardSource;
 use crate::broker::error::ReadError;
+use crate::broker::read::Replicas;
 use crate::broker::read::reader::{FILL_BYTES, ShardReader, Step};
-use crate::broker::{Broker, ShardSource};
 use crate::machine::{ConsumerStatus, FilterIndex};
 use crate::model::{Filter, FilterSet, Sequence};
 use crate::raft::{Group, Positions, ShardHandle};
@@ -87,130 +88,128 @@ fn union(mut ranges: Vec<Range<u64>>) -> Vec<(Sequence, Sequence)> {
     joined
 }
 
-impl Broker {
-    /// Fills in the backlog of each consumer in a report. The backlog stays unset if the shard cannot be read.
-    pub(super) async fn report_backlogs(
-        &self,
-        group: &Group,
-        shard: &Arc<ShardHandle>,
-        all: &mut [pb::ConsumerFigures],
-    ) {
-        let (statuses, reports): (Vec<_>, Vec<_>) = all
-            .iter_mut()
-            .filter_map(|figures| Some((shard.consumer(figures.consumer.as_ref()?.id)?, figures.shard.as_mut()?)))
-            .unzip();
-        let limit = ScanLimit {
-            time: REPORT_TIME_LIMIT,
-            matches: u64::MAX,
-        };
-        let statuses: Vec<&ConsumerStatus> = statuses.iter().map(Arc::as_ref).collect();
-        let backlogs = self.backlogs(group, shard, &statuses, limit).await;
-        for (report, backlog) in reports.into_iter().zip(backlogs.unwrap_or_default()) {
-            report.backlog = Some(backlog.messages);
-            report.backlog_is_upper_bound = backlog.is_upper_bound;
-        }
+/// Fills in the backlog of each consumer in a report. The backlog stays unset if the shard cannot be read.
+pub(super) async fn report_backlogs(
+    replicas: &Replicas,
+    group: &Group,
+    shard: &Arc<ShardHandle>,
+    all: &mut [pb::ConsumerFigures],
+) {
+    let (statuses, reports): (Vec<_>, Vec<_>) = all
+        .iter_mut()
+        .filter_map(|report| Some((shard.consumer(report.consumer.as_ref()?.id)?, report.shard.as_mut()?)))
+        .unzip();
+    let limit = ScanLimit {
+        time: REPORT_TIME_LIMIT,
+        matches: u64::MAX,
+    };
+    let statuses: Vec<&ConsumerStatus> = statuses.iter().map(Arc::as_ref).collect();
+    let backlogs = backlogs(replicas, group, shard, &statuses, limit).await;
+    for (report, backlog) in reports.into_iter().zip(backlogs.unwrap_or_default()) {
+        report.backlog = Some(backlog.messages);
+        report.backlog_is_upper_bound = backlog.is_upper_bound;
     }
+}
 
-    /// Returns the backlog of each consumer. Deleted messages and scheduled messages that are not yet due do not count.
-    pub(super) async fn backlogs(
-        &self,
-        group: &Group,
-        shard: &Arc<ShardHandle>,
-        consumers: &[&ConsumerStatus],
-        limit: ScanLimit,
-    ) -> Result<Vec<Backlog>, ReadError> {
-        let at = shard.positions();
-        let is_dense = at.messages == at.tail.since(at.floor) && !at.has_schedules;
-        let mut counter_ids: BTreeMap<&[String], usize> = BTreeMap::new();
-        let (mut index, mut counters) = (FilterIndex::default(), Vec::<Counter>::new());
-        // For each consumer: its undelivered ranges, the unclaimed one last, and its counter if they have to be scanned.
-        let mut plans = Vec::new();
-        for status in consumers {
-            let unclaimed = first_unclaimed(shard, status, &at).get()..at.tail.get();
-            let retained = |range: Range<u64>| range.start.max(at.floor.get())..range.end.max(at.floor.get());
-            let ranges: Vec<_> = status
-                .returned_unused
+/// Returns the backlog of each consumer. Deleted messages and scheduled messages that are not yet due do not count.
+pub(super) async fn backlogs(
+    replicas: &Replicas,
+    group: &Group,
+    shard: &Arc<ShardHandle>,
+    consumers: &[&ConsumerStatus],
+    limit: ScanLimit,
+) -> Result<Vec<Backlog>, ReadError> {
+    let at = shard.positions();
+    let is_dense = at.messages == at.tail.since(at.floor) && !at.has_schedules;
+    let mut counter_ids: BTreeMap<&[String], usize> = BTreeMap::new();
+    let (mut index, mut counters) = (FilterIndex::default(), Vec::<Counter>::new());
+    // For each consumer: its undelivered ranges, the unclaimed one last, and its counter if they have to be scanned.
+    let mut plans = Vec::new();
+    for status in consumers {
+        let unclaimed = first_unclaimed(shard, status, &at).get()..at.tail.get();
+        let retained = |range: Range<u64>| range.start.max(at.floor.get())..range.end.max(at.floor.get());
+        let ranges: Vec<_> = status
+            .returned_unused
+            .iter()
+            .cloned()
+            .map(retained)
+            .chain([unclaimed])
+            .collect();
+        let filters = status.filters();
+        if filters.is_empty() && is_dense {
+            plans.push((ranges, None));
+            continue;
+        }
+        let id = *counter_ids.entry(filters).or_insert_with(|| {
+            let texts = filters
                 .iter()
-                .cloned()
-                .map(retained)
-                .chain([unclaimed])
-                .collect();
-            let filters = status.filters();
-            if filters.is_empty() && is_dense {
-                plans.push((ranges, None));
-                continue;
+                .map(String::as_str)
+                .chain(filters.is_empty().then_some(">"));
+            for filter in texts.filter_map(|text| Filter::parse(text).ok()) {
+                index.insert(&filter, counters.len() as u64);
             }
-            let id = *counter_ids.entry(filters).or_insert_with(|| {
-                let texts = filters
-                    .iter()
-                    .map(String::as_str)
-                    .chain(filters.is_empty().then_some(">"));
-                for filter in texts.filter_map(|text| Filter::parse(text).ok()) {
-                    index.insert(&filter, counters.len() as u64);
-                }
-                counters.push(Counter::default());
-                counters.len() - 1
-            });
-            let ends = ranges.iter().flat_map(|range| [range.start, range.end]);
-            counters[id].checkpoints.extend(ends);
-            plans.push((ranges, Some(id)));
-        }
-        for counter in &mut counters {
-            counter.checkpoints.sort_unstable_by(|a, b| b.cmp(a));
-        }
-
-        let scanned = plans.iter().filter(|(_, counter)| counter.is_some());
-        let ranges = union(scanned.flat_map(|(ranges, _)| ranges.clone()).collect());
-        // With a single set of filters, the reader can skip ahead by the subject index.
-        let only = counter_ids
-            .keys()
-            .next()
-            .filter(|only| counters.len() == 1 && !only.is_empty());
-        let filters = only.and_then(|filters| FilterSet::parse(filters.iter()).ok());
-        let source = ShardSource::Local {
-            shared: shard.clone(),
-            group: group.clone(),
-        };
-        let mut reader = ShardReader::new(self, source, at.tail, filters).skip_scheduled();
-        reader.read_ranges(&ranges);
-        let end = ranges.last().map_or(Sequence::FIRST, |(_, end)| *end);
-        let (started, mut found, mut first_match, mut unscanned) = (Instant::now(), 0, u64::MAX, u64::MAX);
-        while reader.next() < end && found < limit.matches {
-            if started.elapsed() >= limit.time {
-                unscanned = reader.next().get();
-                break;
-            }
-            match reader.step(limit.matches - found, FILL_BYTES as u64).await? {
-                Step::Deliver(delivery) => {
-                    found += delivery.messages;
-                    delivery.visit(|sequence, record| {
-                        first_match = first_match.min(sequence.get());
-                        index.matching(record.subject, &mut |ids| {
-                            ids.iter().for_each(|id| counters[*id as usize].add(sequence.get()));
-                        });
-                    })?;
-                }
-                Step::Skipped | Step::Truncated { .. } => {}
-                Step::AtTail(_) => break,
-            }
-            tokio::task::consume_budget().await;
-        }
-
-        let backlog = |(status, (ranges, counter)): (&&ConsumerStatus, &(Vec<Range<u64>>, Option<usize>))| {
-            let assumed = |range: &Range<u64>| length(&(range.start.max(unscanned)..range.end));
-            let count = |range: &Range<u64>| match counter {
-                Some(id) if !range.is_empty() => counters[*id].matches_in(range) + assumed(range),
-                Some(_) | None => length(range),
-            };
-            let listed: u64 = status.returned_unused.iter().map(length).sum();
-            let unlisted = status.new_messages.saturating_sub(listed);
-            let before_first = |range: &Range<u64>| length(&(range.start..range.end.min(first_match)));
-            Backlog {
-                messages: (unlisted + ranges.iter().map(count).sum::<u64>()).min(at.messages),
-                is_upper_bound: counter.is_some() && ranges.iter().any(|range| assumed(range) > 0),
-                before_first_match: counter.map_or(0, |_| ranges.iter().map(before_first).sum()),
-            }
-        };
-        Ok(consumers.iter().zip(&plans).map(backlog).collect())
+            counters.push(Counter::default());
+            counters.len() - 1
+        });
+        let ends = ranges.iter().flat_map(|range| [range.start, range.end]);
+        counters[id].checkpoints.extend(ends);
+        plans.push((ranges, Some(id)));
     }
+    for counter in &mut counters {
+        counter.checkpoints.sort_unstable_by(|a, b| b.cmp(a));
+    }
+
+    let scanned = plans.iter().filter(|(_, counter)| counter.is_some());
+    let ranges = union(scanned.flat_map(|(ranges, _)| ranges.clone()).collect());
+    // With a single set of filters, the reader can skip ahead by the subject index.
+    let only = counter_ids
+        .keys()
+        .next()
+        .filter(|only| counters.len() == 1 && !only.is_empty());
+    let filters = only.and_then(|filters| FilterSet::parse(filters.iter()).ok());
+    let source = ShardSource::Local {
+        shared: shard.clone(),
+        group: group.clone(),
+    };
+    let mut reader = ShardReader::new(replicas, source, at.tail, filters).skip_scheduled();
+    reader.read_ranges(&ranges);
+    let end = ranges.last().map_or(Sequence::FIRST, |(_, end)| *end);
+    let (started, mut found, mut first_match, mut unscanned) = (Instant::now(), 0, u64::MAX, u64::MAX);
+    while reader.next() < end && found < limit.matches {
+        if started.elapsed() >= limit.time {
+            unscanned = reader.next().get();
+            break;
+        }
+        match reader.step(limit.matches - found, FILL_BYTES as u64).await? {
+            Step::Deliver(delivery) => {
+                found += delivery.messages;
+                delivery.visit(|sequence, record| {
+                    first_match = first_match.min(sequence.get());
+                    index.matching(record.subject, &mut |ids| {
+                        ids.iter().for_each(|id| counters[*id as usize].add(sequence.get()));
+                    });
+                })?;
+            }
+            Step::Skipped | Step::Truncated { .. } => {}
+            Step::AtTail(_) => break,
+        }
+        tokio::task::consume_budget().await;
+    }
+
+    let backlog = |(status, (ranges, counter)): (&&ConsumerStatus, &(Vec<Range<u64>>, Option<usize>))| {
+        let assumed = |range: &Range<u64>| length(&(range.start.max(unscanned)..range.end));
+        let count = |range: &Range<u64>| match counter {
+            Some(id) if !range.is_empty() => counters[*id].matches_in(range) + assumed(range),
+            Some(_) | None => length(range),
+        };
+        let listed: u64 = status.returned_unused.iter().map(length).sum();
+        let unlisted = status.new_messages.saturating_sub(listed);
+        let before_first = |range: &Range<u64>| length(&(range.start..range.end.min(first_match)));
+        Backlog {
+            messages: (unlisted + ranges.iter().map(count).sum::<u64>()).min(at.messages),
+            is_upper_bound: counter.is_some() && ranges.iter().any(|range| assumed(range) > 0),
+            before_first_match: counter.map_or(0, |_| ranges.iter().map(before_first).sum()),
+        }
+    };
+    Ok(consumers.iter().zip(&plans).map(backlog).collect())
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
-use crate::broker::Broker;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
@@ -31,22 +31,25 @@ impl Changes {
     pub fn prune(&self) {
         self.0.lock().retain(|_, sender| !sender.is_closed());
     }
-}
 
-impl Broker {
     /// Waits until the consumer of a long poll changes, the leader changes, or the poll times out.
-    pub(super) async fn wait_for_change(&self, group: &Group, shared: &ShardHandle, look: &pb::RelayConsumerLook) {
+    pub async fn wait(
+        &self,
+        group: &Group,
+        shared: &ShardHandle,
+        look: &pb::RelayConsumerLook,
+        stop: CancellationToken,
+    ) {
         let (&[id], &[revision], 1..) = (&look.ids[..], &look.revisions[..], look.wait_us) else {
             return;
         };
-        let (mut changed, mut leader) = (self.dispatchers.changes.subscribe(id), group.watch_leader());
+        let (mut changed, mut leader) = (self.subscribe(id), group.watch_leader());
         if shared
             .consumer(id)
             .is_none_or(|status| status.consumer.revision >= revision)
         {
             return;
         }
-        let stop = self.tasks.token();
         tokio::select! {
             _ = changed.changed() => {}
             _ = leader.changed() => {}

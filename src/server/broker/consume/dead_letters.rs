@@ -1,41 +1,37 @@
 //! Lists dead letters beyond those that a shard's leader keeps in memory.
 
-use crate::broker::Broker;
 use crate::machine::{Claimed, DEAD_LETTERS_SHOWN, dead_letters_of};
-use crate::raft::ShardHandle;
 use crate::raft::transport::CallFailure;
+use crate::raft::{Groups, ShardHandle};
 use crate::wire::internal as pb;
 
 use super::rejected;
 
-impl Broker {
-    /// Reads the dead letters for `found` from storage if the in-memory list may be incomplete.
-    pub(super) async fn load_dead_letters(
-        &self,
-        shared: &ShardHandle,
-        look: &pb::RelayConsumerLook,
-        found: &mut pb::RelayConsumers,
-    ) -> Result<(), CallFailure> {
-        let id = found.consumers.first().and_then(|figures| figures.consumer.as_ref());
-        let status = id.and_then(|consumer| shared.consumer(consumer.id));
-        let Some(status) =
-            status.filter(|status| look.dead_from > 0 && status.dead_letters.len() >= DEAD_LETTERS_SHOWN)
-        else {
-            return Ok(());
-        };
-        let (state, shard, from) = (self.groups().state().clone(), shared.shard, look.dead_from);
-        let read = tokio::task::spawn_blocking(move || {
-            let parts = state.consumers(shard).map_err(|error| error.to_string())?;
-            let id = status.consumer.id;
-            let own = parts.iter().filter(|((consumer, _), _)| *consumer == id);
-            let own = own.map(|((_, part), record)| (*part, record.as_ref()));
-            dead_letters_of(id, own, from).map_err(|error| error.to_string())
-        });
-        let letters = read
-            .await
-            .map_err(|error| rejected(error.to_string()))?
-            .map_err(rejected)?;
-        found.dead = Claimed::to_numbers(&letters);
-        Ok(())
-    }
+/// Reads the dead letters for `found` from storage if the in-memory list may be incomplete.
+pub(super) async fn load(
+    groups: &Groups,
+    shared: &ShardHandle,
+    look: &pb::RelayConsumerLook,
+    found: &mut pb::RelayConsumers,
+) -> Result<(), CallFailure> {
+    let id = found.consumers.first().and_then(|figures| figures.consumer.as_ref());
+    let status = id.and_then(|consumer| shared.consumer(consumer.id));
+    let Some(status) = status.filter(|status| look.dead_from > 0 && status.dead_letters.len() >= DEAD_LETTERS_SHOWN)
+    else {
+        return Ok(());
+    };
+    let (state, shard, from) = (groups.state().clone(), shared.shard, look.dead_from);
+    let read = tokio::task::spawn_blocking(move || {
+        let parts = state.consumers(shard).map_err(|error| error.to_string())?;
+        let id = status.consumer.id;
+        let own = parts.iter().filter(|((consumer, _), _)| *consumer == id);
+        let own = own.map(|((_, part), record)| (*part, record.as_ref()));
+        dead_letters_of(id, own, from).map_err(|error| error.to_string())
+    });
+    let letters = read
+        .await
+        .map_err(|error| rejected(error.to_string()))?
+        .map_err(rejected)?;
+    found.dead = Claimed::to_numbers(&letters);
+    Ok(())
 }

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::Consumers;
 use super::backlog::first_unclaimed;
 use super::keys::KeyReader;
 use super::matches::Matches;
 use super::priorities::{Load, Priorities};
 use super::supply::{Pace, RECHECK_INTERVAL, Supply};
 use crate::base::clock::Clock;
-use crate::broker::Broker;
 use crate::control::view::View;
 use crate::machine::{AckTimes, Claimed, Consumed, ConsumerStatus, GroupOutcome};
 use crate::model::{Term, TimeUs};
@@ -65,7 +65,7 @@ pub(super) struct Dispatcher {
     pub consumer: u64,
     pub clock: Clock,
     pub view: Arc<View>,
-    pub broker: Weak<Broker>,
+    pub consumers: Weak<Consumers>,
     /// Reads message keys for a keyed consumer. Created on first use.
     pub keys: Option<KeyReader>,
     pub matches: Matches,
@@ -132,7 +132,7 @@ impl Dispatcher {
                 return;
             }
             let status = self.shared.consumer(self.consumer);
-            let Some(status) = status.filter(|_| !self.shared.positions().closed) else {
+            let (Some(status), false) = (status, self.shared.positions().closed) else {
                 respond_all(std::mem::take(&mut waiting), || CallOutcome::NoConsumer);
                 if !proposed.is_empty() {
                     let (calls, outcome) = next_outcome(&mut proposed).await;
@@ -195,15 +195,16 @@ impl Dispatcher {
     /// replaced without knowing it.
     fn leads(&self, term: Term) -> bool {
         let is_here = self.group.is_leader() && self.term() == term && self.shared.group() == self.group.id;
-        let broker = self.broker.upgrade();
-        is_here && broker.is_some_and(|broker| broker.router().without_quorum(self.group.id).is_none())
+        let consumers = self.consumers.upgrade();
+        is_here && consumers.is_some_and(|consumers| consumers.router.without_quorum(self.group.id).is_none())
     }
 
     /// Returns the pipeline depth. It is 1 if a claim depends on the result of the previous claim.
     fn in_flight_max(&self, status: &ConsumerStatus) -> usize {
-        match self.is_simple(status) && !status.is_exclusive() {
-            true => ENTRIES_IN_FLIGHT,
-            false => 1,
+        if self.is_simple(status) && !status.is_exclusive() {
+            ENTRIES_IN_FLIGHT
+        } else {
+            1
         }
     }
 
@@ -259,7 +260,7 @@ impl Dispatcher {
             call.consume.standing = None;
             let unspent = std::mem::take(&mut call.consume.unspent);
             if let Some(rate) = &mut self.pace.rate {
-                rate.give_back(unspent);
+                rate.refund(unspent);
             }
         }
     }
@@ -274,9 +275,10 @@ impl Dispatcher {
         let behind = supply.until.get().saturating_sub(supply.first.get());
         let new = if status.has_capacity { behind } else { 0 };
         let redeliverable = if supply.is_due { status.pending } else { 0 };
-        let mut available = match supply.has_any {
-            true => (new + redeliverable).saturating_sub(supply.claimed),
-            false => 0,
+        let mut available = if supply.has_any {
+            (new + redeliverable).saturating_sub(supply.claimed)
+        } else {
+            0
         };
         if available == 0 && supply.has_in_flight {
             // The size of the in-flight publishes is unknown, so one session claims them.
@@ -330,10 +332,10 @@ impl Dispatcher {
             }
             if let Some(claim) = &mut call.consume.claim {
                 // `allowed` counts matching messages, but a claim counts sequences.
-                let unmatched = supply
-                    .backlog
-                    .filter(|_| allowed > 0)
-                    .map_or(0, |backlog| backlog.before_first_match);
+                let unmatched = match supply.backlog {
+                    Some(backlog) if allowed > 0 => backlog.before_first_match,
+                    Some(_) | None => 0,
+                };
                 claim.max = claim.max.min(allowed.saturating_add(unmatched));
                 if claim.max > 0 && !is_repeated && !status.is_exclusive() {
                     claim.max = claim
@@ -365,9 +367,10 @@ impl Dispatcher {
         }
         // Only the first shard elects the holder. The other shards follow the generation in the claim.
         let is_open = claim.generation == 0 && self.is_free(status);
-        match is_open && !self.priorities.is_next(claim.session, now) {
-            true => 0,
-            false => u64::MAX,
+        if is_open && !self.priorities.is_next(claim.session, now) {
+            0
+        } else {
+            u64::MAX
         }
     }
 
@@ -426,12 +429,12 @@ impl Dispatcher {
             return;
         }
         let ends = waiting.iter().filter(|call| may_end(call));
-        let wait = ends.map(|call| call.until.saturating_duration_since(now)).min();
+        let wait = ends.map(|call| call.deadline.saturating_duration_since(now)).min();
         let wait = wait.unwrap_or(supply.recheck_after).min(supply.recheck_after);
         let expects_match = self.expects_match();
         tokio::select! {
             () = self.matches.new_messages(&self.shared, supply.tail) => {}
-            () = self.shared.coming.after(supply.proposed), if expects_match => {}
+            () = self.shared.in_flight.wait_after(supply.proposed), if expects_match => {}
             Some(call) = self.calls.recv() => self.enqueue(call, waiting),
             () = tokio::time::sleep(wait) => {}
             () = self.stop.cancelled() => {}
@@ -458,9 +461,10 @@ impl Dispatcher {
             takes_over &= claim.session == 0 || claim.generation != 0;
         }
         let unmatched = self.unmatched();
-        let (keys, deferred_keys) = match claims.is_empty() {
-            true => (None, None),
-            false => self.read_keys(unmatched, supply.until).await,
+        let (keys, deferred_keys) = if claims.is_empty() {
+            (None, None)
+        } else {
+            self.read_keys(unmatched, supply.until).await
         };
         let now = self.now();
         let consume = pb::Consume {
@@ -468,9 +472,10 @@ impl Dispatcher {
             unmatched,
             deferred_keys,
             silent_sessions: self.silent_sessions(now),
-            until: match self.pace.is_replaying() {
-                true => supply.until.get(),
-                false => 0,
+            until: if self.pace.is_replaying() {
+                supply.until.get()
+            } else {
+                0
             },
             shard_id: self.shared.shard.get(),
             consumer: self.consumer,
@@ -522,24 +527,20 @@ impl Dispatcher {
             return;
         }
         self.holder = holder;
-        if let (Some(broker), Some(client)) = (self.broker.upgrade(), self.priorities.client(holder)) {
+        if let (Some(consumers), Some(client)) = (self.consumers.upgrade(), self.priorities.client(holder)) {
             let holder = (holder, client.to_owned());
-            broker
-                .dispatchers
-                .known
-                .note_holder(self.shared.shard, self.consumer, holder);
+            consumers.stats.record_holder(self.shared.shard, self.consumer, holder);
         }
     }
 
     fn record_ack_times(&self, times: &AckTimes) {
         if !times.counts().is_empty()
-            && let Some(broker) = self.broker.upgrade()
+            && let Some(consumers) = self.consumers.upgrade()
         {
-            broker.metrics().acknowledged(times);
-            broker
-                .dispatchers
-                .known
-                .note_times(self.shared.shard, self.consumer, times);
+            consumers.metrics.record_acks(times);
+            consumers
+                .stats
+                .record_ack_times(self.shared.shard, self.consumer, times);
         }
     }
 
@@ -562,7 +563,7 @@ impl Dispatcher {
             }
             // A session's claim is numbered, and its result is final even if it is empty.
             let may_wait = call.consume.claim.is_some_and(|claim| claim.session == 0);
-            if has_claim && claimed.is_empty() && call.until > now && may_wait {
+            if has_claim && claimed.is_empty() && call.deadline > now && may_wait {
                 // The acks are committed. Keep waiting for messages.
                 call.consume.settled.clear();
                 waiting.push_back(call);
@@ -573,7 +574,7 @@ impl Dispatcher {
                 settled,
                 isolate,
                 revision: consumed.revision,
-                bytes: allowed.filter(|_| !claimed.is_empty()),
+                bytes: if claimed.is_empty() { None } else { allowed },
                 ..self.response(!claimed.is_empty())
             };
             let _ = call.reply.send(CallOutcome::Consumed(answer));

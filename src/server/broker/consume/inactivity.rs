@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::broker::Broker;
+use super::Consumers;
 use crate::model::ShardId;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
@@ -12,41 +12,41 @@ use crate::wire::internal as pb;
 /// A leader that has had no response from a quorum for this long cannot tell whether a consumer is in use.
 const QUORUM_SILENCE_LIMIT: Duration = Duration::from_secs(1);
 
-impl Broker {
+impl Consumers {
     /// Returns the time since a consumer's last request, or since its last ack wait, nak delay or pause ended. The
     /// timer restarts when this node becomes the leader or resumes from a process pause, because earlier requests are
     /// unknown.
     pub(super) fn unused_for(&self, group: &Group, shared: &ShardHandle, consumer: u64) -> Duration {
-        let last = self.dispatchers.last_used.lock().get(&consumer).copied();
-        let since = self.clock().last_pause();
+        let last = self.last_used.lock().get(&consumer).copied();
+        let since = self.clock.last_pause();
         let last = last.max(since).max(Some(group.watch_leader().borrow().at));
         let since_request = last.map_or(Duration::ZERO, |last| last.elapsed());
         let Some(until) = shared.consumer(consumer).and_then(|status| status.in_use_until()) else {
             return since_request;
         };
         since_request.min(Duration::from_micros(
-            self.clock().window_us().saturating_sub(until.get()),
+            self.clock.window_us().saturating_sub(until.get()),
         ))
     }
 
     /// Returns the consumers of locally led shards that have exceeded their inactivity timeout.
     pub fn unused_consumers(&self) -> Vec<(ShardId, pb::ConsumerRecord)> {
-        self.dispatchers.stats.prune(self.groups().directory());
-        self.dispatchers.changes.prune();
+        self.stats.prune(self.groups.directory());
+        self.changes.prune();
         let mut unused = Vec::new();
         let mut known = HashSet::new();
-        for shared in self.groups().directory().all() {
-            let group = self.groups().get(shared.group());
+        for shared in self.groups.directory().all() {
+            let group = self.groups.get(shared.group());
             let Some(group) = group.filter(Group::is_leader) else {
                 continue;
             };
-            let has_quorum = group.leads_quorum(QUORUM_SILENCE_LIMIT);
+            let has_quorum = group.has_quorum(QUORUM_SILENCE_LIMIT);
             for status in shared.consumers() {
                 let inactive = status.consumer.spec.as_ref().and_then(|spec| spec.inactive_us);
                 let Some(inactive) = inactive else { continue };
                 let id = status.consumer.id;
                 known.insert(id);
-                let mut used = self.dispatchers.last_used.lock();
+                let mut used = self.last_used.lock();
                 // A newly seen consumer counts as used.
                 let last = used.entry(id).or_insert_with(Instant::now);
                 if shared.positions().closed || !has_quorum {
@@ -60,13 +60,13 @@ impl Broker {
                 }
             }
         }
-        self.dispatchers.last_used.lock().retain(|id, _| known.contains(id));
+        self.last_used.lock().retain(|id, _| known.contains(id));
         unused
     }
 
     /// Returns the locally led shards that have consumers.
     pub fn shards_with_consumers(&self) -> Vec<ShardId> {
-        let mut shards: Vec<_> = self.groups().directory().all().iter().map(|s| s.shard).collect();
+        let mut shards: Vec<_> = self.groups.directory().all().iter().map(|s| s.shard).collect();
         shards.retain(|shard| {
             self.confirmed_local_leader(*shard)
                 .is_some_and(|shared| !shared.consumers().is_empty())
@@ -90,7 +90,7 @@ impl Broker {
     }
 
     fn confirmed_local_leader(&self, shard: ShardId) -> Option<Arc<ShardHandle>> {
-        let (group, shared) = self.local_leader(shard)?;
-        group.leads_quorum(QUORUM_SILENCE_LIMIT).then_some(shared)
+        let (group, shared) = self.replicas.local_leader(shard)?;
+        group.has_quorum(QUORUM_SILENCE_LIMIT).then_some(shared)
     }
 }

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
+use super::Consumers;
 use super::dispatcher::{Dispatcher, READ_RETRY_DELAY};
+use crate::broker::ShardSource;
 use crate::broker::error::ReadError;
 use crate::broker::read::reader::{ShardReader, Step};
-use crate::broker::{Broker, ShardSource};
 use crate::control::view::StreamView;
 use crate::machine::ConsumerStatus;
 use crate::model::Sequence;
@@ -32,12 +33,18 @@ pub(super) struct KeyReader {
 
 impl KeyReader {
     /// Returns `None` if the stream is not in this node's view yet.
-    pub fn new(broker: &Broker, shared: &Arc<ShardHandle>, group: &Group, consumer: &ConsumerStatus) -> Option<Self> {
-        let stream = broker.view().stream_of(shared.shard)?;
+    pub fn new(
+        consumers: &Consumers,
+        shared: &Arc<ShardHandle>,
+        group: &Group,
+        consumer: &ConsumerStatus,
+    ) -> Option<Self> {
+        let stream = consumers.view.stream_of(shared.shard)?;
         let spec = consumer.consumer.spec.as_ref()?;
-        let filters = match spec.filters.is_empty() {
-            true => None,
-            false => Some(FilterSet::parse(&spec.filters).ok()?),
+        let filters = if spec.filters.is_empty() {
+            None
+        } else {
+            Some(FilterSet::parse(&spec.filters).ok()?)
         };
         let source = ShardSource::Local {
             shared: shared.clone(),
@@ -45,7 +52,8 @@ impl KeyReader {
         };
         Some(Self {
             stream,
-            reader: ShardReader::new(broker, source, Sequence::new(consumer.next), filters).skip_scheduled(),
+            reader: ShardReader::new(&consumers.replicas, source, Sequence::new(consumer.next), filters)
+                .skip_scheduled(),
         })
     }
 
@@ -95,7 +103,7 @@ impl Dispatcher {
             deferred = self.read_keys_between(&status, from, Sequence::new(status.next)).await;
         }
         let next = unmatched.map_or(status.next, |unmatched| unmatched.upto);
-        if status.has_room && next < until.get() {
+        if status.has_capacity && next < until.get() {
             new = self.read_keys_between(&status, next, until).await;
         }
         (new, deferred)
@@ -103,8 +111,8 @@ impl Dispatcher {
 
     async fn read_keys_between(&mut self, status: &ConsumerStatus, from: u64, until: Sequence) -> Option<pb::Keys> {
         if self.keys.is_none() {
-            let broker = self.broker.upgrade()?;
-            self.keys = KeyReader::new(&broker, &self.shared, &self.group, status);
+            let consumers = self.consumers.upgrade()?;
+            self.keys = KeyReader::new(&consumers, &self.shared, &self.group, status);
         }
         let from = from.max(self.shared.positions().floor.get());
         let read = match &mut self.keys {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::backlog::{Backlog, ScanLimit, first_unclaimed};
+use super::backlog::{Backlog, ScanLimit, backlogs, first_unclaimed};
 use super::dispatcher::Dispatcher;
 use crate::machine::ConsumerStatus;
 use crate::machine::consumer::filters_of;
@@ -111,9 +111,8 @@ impl Dispatcher {
             time: COUNT_TIME_LIMIT,
             matches: threshold.saturating_add(COUNT_MARGIN),
         };
-        let broker = self.broker.upgrade()?;
-        let backlog = broker
-            .backlogs(&self.group, &self.shared, &[status], limit)
+        let consumers = self.consumers.upgrade()?;
+        let backlog = backlogs(&consumers.replicas, &self.group, &self.shared, &[status], limit)
             .await
             .ok()?
             .pop()?;

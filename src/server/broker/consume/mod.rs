@@ -17,7 +17,7 @@ mod stats;
 mod supply;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -35,36 +35,72 @@ use self::priorities::Priorities;
 use self::report::consumer_reports;
 use self::stats::ConsumerStats;
 use self::supply::Pace;
+use super::ShardAccess;
 use super::error::ReadError;
+use super::metrics::BrokerMetrics;
+use super::read::Replicas;
 use super::relay::{CallResult, encoded, malformed, rejected};
-use super::router::{READ_RETRY_DELAY, Reply, Target};
-use super::{Broker, ShardAccess};
+use super::router::{READ_RETRY_DELAY, Reply, Router, Target};
 use crate::base::RetryClass;
+use crate::base::clock::Clock;
+use crate::base::tasks::Tasks;
+use crate::control::view::View;
 use crate::machine::GroupOutcome;
 use crate::machine::shard::ConsumerConflict;
-use crate::model::{GroupId, ShardId};
+use crate::model::{GroupId, ShardId, micros};
 use crate::raft::transport::{CallFailure, PeerMethod};
-use crate::raft::{Applied, Group, ProposeError, ShardHandle};
+use crate::raft::{Applied, Group, Groups, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
 use pb::relay_consumer::What;
-use pb::relay_consumer_answer::Result as Answered;
+use pb::relay_consumer_answer::Result as ConsumerResponse;
 
 /// Time to wait for a leader, in addition to the time that the request may wait for messages.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Consumer state that this node keeps for the shards that it leads.
-#[derive(Default)]
-pub(super) struct Dispatchers {
-    open: Mutex<HashMap<(ShardId, u64), mpsc::Sender<Call>>>,
+/// Executes consumer requests, and keeps the in-memory consumer state of the shards that this node leads.
+pub struct Consumers {
+    this: Weak<Self>,
+    view: Arc<View>,
+    groups: Arc<Groups>,
+    router: Arc<Router>,
+    replicas: Arc<Replicas>,
+    clock: Clock,
+    tasks: Tasks,
+    metrics: Arc<BrokerMetrics>,
+    /// The call queue of each running dispatcher, by shard and consumer.
+    dispatchers: Mutex<HashMap<(ShardId, u64), mpsc::Sender<Call>>>,
     /// Time of the last request to each consumer. Pruned to the consumers that have an inactivity timeout.
     last_used: Mutex<BTreeMap<u64, Instant>>,
     stats: ConsumerStats,
     changes: Changes,
 }
 
-impl Broker {
+impl Consumers {
+    pub(super) fn new(
+        router: Arc<Router>,
+        replicas: Arc<Replicas>,
+        clock: Clock,
+        tasks: Tasks,
+        metrics: Arc<BrokerMetrics>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            view: router.view.clone(),
+            groups: router.groups.clone(),
+            router,
+            replicas,
+            clock,
+            tasks,
+            metrics,
+            dispatchers: Mutex::default(),
+            last_used: Mutex::default(),
+            stats: ConsumerStats::default(),
+            changes: Changes::default(),
+        })
+    }
+
     /// Executes a consumer request on the shard's leader, with retries. The request may be executed more than once.
-    pub async fn consumer_request(&self, access: &ShardAccess, request: What) -> Result<Answered, ReadError> {
+    pub async fn consumer_request(&self, access: &ShardAccess, request: What) -> Result<ConsumerResponse, ReadError> {
         let wait = match &request {
             What::Consume(consume) => Duration::from_micros(consume.wait_us),
             What::Look(look) => Duration::from_micros(look.wait_us),
@@ -82,47 +118,49 @@ impl Broker {
             What::Look(_) => false,
         };
         let mut may_have_applied = false;
-        let failed = |error: ReadError, may_have_applied: bool| match may_have_applied {
-            true => ReadError::Unknown(error.to_string()),
-            false => error,
+        let failed = |error: ReadError, may_have_applied: bool| {
+            if may_have_applied {
+                ReadError::Unknown(error.to_string())
+            } else {
+                error
+            }
         };
         loop {
-            let group = self.view().owner_of(shard).unwrap_or(access.place.group);
+            let group = self.view.owner_of(shard).unwrap_or(access.place.group);
             let call = pb::RelayConsumer {
                 group_id: group.get(),
                 shard_id: shard.get(),
                 what: Some(request.clone()),
             };
             let left = (LEADER_TIMEOUT + wait).saturating_sub(started.elapsed());
-            let leads = self.groups().get(group).is_some_and(|group| group.leads());
+            let leads = self.groups.get(group).is_some_and(|group| group.is_leader());
             let mut may_have_run = false;
-            let response = match leads {
+            let response = if leads {
                 // A leader without a quorum never responds.
-                true => match tokio::time::timeout(left, self.serve_consumer_request(call)).await {
+                match tokio::time::timeout(left, self.serve_consumer_request(call)).await {
                     Ok(answered) => answered.map_err(|failure| ReadError::Unreachable(failure.message)),
                     Err(_) => Err(ReadError::Unreachable(format!("{group} does not respond"))),
-                },
-                false => {
-                    self.forward_consumer_request(group, call, left, &mut may_have_run)
-                        .await
                 }
+            } else {
+                self.forward_consumer_request(group, call, left, &mut may_have_run)
+                    .await
             };
             may_have_applied |= is_change && (may_have_run || response.is_err());
             match response {
-                Ok(Answered::Elsewhere(_)) if left.is_zero() => {
+                Ok(ConsumerResponse::Elsewhere(_)) if left.is_zero() => {
                     let error = ReadError::Unreachable(format!("{group} has no leader"));
                     return Err(failed(error, may_have_applied));
                 }
                 Err(error) if left.is_zero() => return Err(failed(error, may_have_applied)),
-                Ok(Answered::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
+                Ok(ConsumerResponse::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
                 // The count would omit dead letters that an earlier attempt already settled.
-                Ok(Answered::Consumed(consumed))
+                Ok(ConsumerResponse::Consumed(consumed))
                     if may_have_applied && consumed.settled < dead_letter_count(&request) =>
                 {
                     return Err(ReadError::Unknown("the leader's first response was lost".into()));
                 }
                 // The first attempt may have succeeded before the conflicting change.
-                Ok(Answered::Set(set))
+                Ok(ConsumerResponse::Set(set))
                     if may_have_applied
                         && matches!(set.conflict, Some(pb::relay_consumer_set::Conflict::Revision(_))) =>
                 {
@@ -139,14 +177,14 @@ impl Broker {
         call: pb::RelayConsumer,
         left: Duration,
         may_have_run: &mut bool,
-    ) -> Result<Answered, ReadError> {
+    ) -> Result<ConsumerResponse, ReadError> {
         let parse = |answer: Bytes| match pb::RelayConsumerAnswer::decode(answer).ok().and_then(|a| a.result) {
-            Some(Answered::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+            Some(ConsumerResponse::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
             Some(answer) => Reply::Served(answer),
             None => Reply::Malformed,
         };
         let payload = call.encode_to_vec().into();
-        let asked = self.router().call_tracked(
+        let response = self.router.call_tracked(
             (group, Target::Leader),
             PeerMethod::Consumer,
             payload,
@@ -154,16 +192,16 @@ impl Broker {
             parse,
             may_have_run,
         );
-        asked.await
+        response.await
     }
 
     /// Serves a consumer request if this node leads the shard, and returns a redirect otherwise.
-    async fn serve_consumer_request(&self, call: pb::RelayConsumer) -> Result<Answered, CallFailure> {
+    async fn serve_consumer_request(&self, call: pb::RelayConsumer) -> Result<ConsumerResponse, CallFailure> {
         let id = GroupId::new(call.group_id);
-        let elsewhere = || Ok(Answered::Elsewhere(self.router().redirect(id)));
+        let elsewhere = || Ok(ConsumerResponse::Elsewhere(self.router.redirect(id)));
         let what = call.what.ok_or_else(|| malformed("the request is empty"))?;
-        let group = self.groups().get(id).filter(Group::is_leader);
-        let shared = self.groups().directory().get(ShardId::new(call.shard_id));
+        let group = self.groups.get(id).filter(Group::is_leader);
+        let shared = self.groups.directory().get(ShardId::new(call.shard_id));
         let (Some(group), Some(shared)) = (group, shared) else {
             return elsewhere();
         };
@@ -171,38 +209,38 @@ impl Broker {
             return elsewhere();
         }
         if let What::Look(look) = &what {
-            self.wait_for_change(&group, &shared, look).await;
+            self.changes.wait(&group, &shared, look, self.tasks.token()).await;
         }
         let response = match what {
             What::Consume(consume) => self.claim(group, shared, consume).await,
             What::Look(look) => match group.read_barrier().await {
                 // The stream was removed, and a new stream may have taken its name.
-                Ok(()) if shared.positions().closed => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
+                Ok(()) if shared.positions().closed => Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {})),
                 // The shard moved during the poll, and its consumers moved with it.
                 Ok(()) if shared.group() != id || shared.target().is_some() => return elsewhere(),
                 Ok(()) if look.wait_us > 0 && look.ids.iter().any(|id| shared.consumer(*id).is_none()) => {
-                    Ok(Answered::NoConsumer(pb::RelayNoConsumer {}))
+                    Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {}))
                 }
                 Ok(()) => {
                     let mut found = consumer_reports(&shared, &look);
-                    self.load_dead_letters(&shared, &look, &mut found).await?;
-                    for figures in &mut found.consumers {
-                        self.dispatchers.stats.fill_report(&shared, figures);
-                        let id = figures.consumer.as_ref().map_or(0, |consumer| consumer.id);
+                    dead_letters::load(&self.groups, &shared, &look, &mut found).await?;
+                    for report in &mut found.consumers {
+                        self.stats.fill_report(&shared, report);
+                        let id = report.consumer.as_ref().map_or(0, |consumer| consumer.id);
                         let unused = self.unused_for(&group, &shared, id);
-                        figures.unused_us = u64::try_from(unused.as_micros()).unwrap_or(u64::MAX);
+                        report.unused_us = micros(unused);
                     }
                     if look.count_backlog {
-                        self.report_backlogs(&group, &shared, &mut found.consumers).await;
+                        backlog::report_backlogs(&self.replicas, &group, &shared, &mut found.consumers).await;
                     }
-                    Ok(Answered::Consumers(found))
+                    Ok(ConsumerResponse::Consumers(found))
                 }
                 Err(_) => return elsewhere(),
             },
             What::Set(set) => {
                 let consumer = set.consumer.as_ref().map_or(0, |consumer| consumer.id);
                 // Creating, editing and resetting a consumer all count as use.
-                self.dispatchers.last_used.lock().insert(consumer, Instant::now());
+                self.last_used.lock().insert(consumer, Instant::now());
                 self.change_consumer(&group, consumer, pb::group_command::Op::SetConsumer(set))
                     .await
             }
@@ -226,21 +264,21 @@ impl Broker {
         group: &Group,
         consumer: u64,
         op: pb::group_command::Op,
-    ) -> Result<Answered, ProposeError> {
-        let (_, applied) = group.execute(self.view().feature_level(), op).await?;
-        self.dispatchers.changes.notify(consumer);
+    ) -> Result<ConsumerResponse, ProposeError> {
+        let (_, applied) = group.execute(self.view.feature_level(), op).await?;
+        self.changes.notify(consumer);
         let not_here = ProposeError::NotLeader {
             group: group.id,
             leader: None,
         };
         match applied {
-            Applied::Command(GroupOutcome::ConsumerSet(set)) => Ok(Answered::Set(pb::RelayConsumerSet {
+            Applied::Command(GroupOutcome::ConsumerSet(set)) => Ok(ConsumerResponse::Set(pb::RelayConsumerSet {
                 conflict: set.err().map(conflict_to_pb),
             })),
             Applied::Command(GroupOutcome::ConsumerRemoved { existed }) => {
-                Ok(Answered::Removed(pb::RelayConsumerRemoved { existed }))
+                Ok(ConsumerResponse::Removed(pb::RelayConsumerRemoved { existed }))
             }
-            Applied::Command(GroupOutcome::NoShard) => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
+            Applied::Command(GroupOutcome::NoShard) => Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {})),
             // The shard has moved.
             Applied::Command(_) | Applied::Done => Err(not_here),
         }
@@ -251,7 +289,7 @@ impl Broker {
         group: Group,
         shared: Arc<ShardHandle>,
         consume: pb::RelayConsume,
-    ) -> Result<Answered, ProposeError> {
+    ) -> Result<ConsumerResponse, ProposeError> {
         let id = group.id;
         let (reply, answer) = oneshot::channel();
         let call = Call {
@@ -266,8 +304,8 @@ impl Broker {
         let dispatcher = self.dispatcher(group, shared, call.consume.consumer);
         dispatcher.try_send(call).map_err(|_| not_here())?;
         match answer.await {
-            Ok(CallOutcome::Consumed(consumed)) => Ok(Answered::Consumed(consumed)),
-            Ok(CallOutcome::NoConsumer) => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
+            Ok(CallOutcome::Consumed(consumed)) => Ok(ConsumerResponse::Consumed(consumed)),
+            Ok(CallOutcome::NoConsumer) => Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {})),
             Ok(CallOutcome::NotLeader) | Err(_) => Err(not_here()),
             Ok(CallOutcome::Unknown) => Err(ProposeError::Unknown { group: id }),
         }
@@ -275,8 +313,8 @@ impl Broker {
 
     fn dispatcher(&self, group: Group, shared: Arc<ShardHandle>, consumer: u64) -> mpsc::Sender<Call> {
         let key = (shared.shard, consumer);
-        self.dispatchers.last_used.lock().insert(consumer, Instant::now());
-        let mut open = self.dispatchers.open.lock();
+        self.last_used.lock().insert(consumer, Instant::now());
+        let mut open = self.dispatchers.lock();
         if let Some(dispatcher) = open.get(&key).filter(|dispatcher| !dispatcher.is_closed()) {
             return dispatcher.clone();
         }
@@ -289,9 +327,9 @@ impl Broker {
             group,
             shared,
             consumer,
-            clock: self.clock().clone(),
-            view: self.view().clone(),
-            broker: self.this.clone(),
+            clock: self.clock.clone(),
+            view: self.view.clone(),
+            consumers: self.this.clone(),
             keys: None,
             matches: Matches::default(),
             pace: Pace::default(),
@@ -311,10 +349,10 @@ impl Broker {
 }
 
 /// Serves a consumer request forwarded by another node.
-pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
+pub(super) async fn serve(consumers: Arc<Consumers>, payload: Bytes) -> CallResult {
     let call = pb::RelayConsumer::decode(payload).map_err(malformed)?;
-    let response = broker
-        .answer_consumer(call)
+    let response = consumers
+        .serve_consumer_request(call)
         .await
         .map_err(|failure| match failure.retry {
             // Consumer requests are safe to retry.

@@ -73,19 +73,19 @@ impl Priorities {
             standing: pb::Standing::default(),
             claims: 0,
         });
-        state.at = now;
-        state.takes = standing.credit.saturating_add(claim.max);
+        state.last_call = now;
+        state.credit = standing.credit.saturating_add(claim.max);
         state.standing = standing.clone();
         if self.sessions.len() > 1 {
             self.sessions
-                .retain(|_, known| now.saturating_duration_since(known.at) <= SESSION_TIMEOUT);
+                .retain(|_, known| now.saturating_duration_since(known.last_call) <= SESSION_TIMEOUT);
         }
     }
 
     /// Deducts claimed messages from a session's credit.
     pub fn record_claim(&mut self, session: u64, count: u64) {
         if let Some(known) = self.sessions.get_mut(&session) {
-            known.takes = known.takes.saturating_sub(count);
+            known.credit = known.credit.saturating_sub(count);
         }
     }
 
@@ -134,9 +134,10 @@ impl Priorities {
         let goes_first = |other: &SessionState| {
             other.standing.priority < own.standing.priority && other.is_waiting(now) && other.wants(load) > 0
         };
-        match self.sessions.values().any(goes_first) {
-            true => 0,
-            false => own.wants(load),
+        if self.sessions.values().any(goes_first) {
+            0
+        } else {
+            own.wants(load)
         }
     }
 
@@ -163,7 +164,10 @@ impl Priorities {
                 unserved += u64::from(known.claims == 0);
             }
         }
-        let Some(own) = self.sessions.get_mut(&session).filter(|_| peers > 0) else {
+        if peers == 0 {
+            return u64::MAX;
+        }
+        let Some(own) = self.sessions.get_mut(&session) else {
             return u64::MAX;
         };
         let share = match own.claims {
@@ -223,23 +227,26 @@ mod tests {
     #[test]
     fn lower_priority_waits_while_higher_has_credit() {
         let (mut ranks, now) = (Priorities::default(), Instant::now());
-        ranks.note(&call(1, 5, priority(0)), now);
-        assert!(!ranks.matter());
-        ranks.note(&call(2, 5, priority(3)), now);
-        assert!(ranks.matter());
-        assert_eq!((ranks.allow(1, STOCK, now), ranks.allow(2, STOCK, now)), (u64::MAX, 0));
-        ranks.got(1, 4);
-        assert_eq!(ranks.allow(2, STOCK, now), 0);
-        ranks.got(1, 1);
+        ranks.record_call(&call(1, 5, priority(0)), now);
+        assert!(!ranks.has_priorities());
+        ranks.record_call(&call(2, 5, priority(3)), now);
+        assert!(ranks.has_priorities());
         assert_eq!(
-            ranks.allow(2, STOCK, now),
+            (ranks.allowance(1, LOAD, now), ranks.allowance(2, LOAD, now)),
+            (u64::MAX, 0)
+        );
+        ranks.record_claim(1, 4);
+        assert_eq!(ranks.allowance(2, LOAD, now), 0);
+        ranks.record_claim(1, 1);
+        assert_eq!(
+            ranks.allowance(2, LOAD, now),
             u64::MAX,
             "the first session has no credit left"
         );
-        ranks.note(&call(1, 1, priority(0)), now);
-        assert_eq!(ranks.allow(2, STOCK, now), 0);
+        ranks.record_call(&call(1, 1, priority(0)), now);
+        assert_eq!(ranks.allowance(2, LOAD, now), 0);
         assert_eq!(
-            ranks.allow(2, STOCK, now + 2 * FRESH),
+            ranks.allowance(2, LOAD, now + 2 * ACTIVE_TIMEOUT),
             u64::MAX,
             "the first session timed out"
         );
@@ -248,28 +255,28 @@ mod tests {
             session: 1,
             ..pb::Settled::default()
         };
-        ranks.note(
+        ranks.record_call(
             &pb::RelayConsume {
                 settled: vec![ended],
                 ..pb::RelayConsume::default()
             },
             now,
         );
-        assert_eq!(ranks.allow(2, STOCK, now), u64::MAX, "the first one has ended");
+        assert_eq!(ranks.allowance(2, LOAD, now), u64::MAX, "the first one has ended");
     }
 
     #[test]
     fn idle_sessions_share_a_burst() {
         let (mut ranks, now) = (Priorities::default(), Instant::now());
-        ranks.note(&call(1, 100, priority(0)), now);
+        ranks.record_call(&call(1, 100, priority(0)), now);
         assert_eq!(
-            ranks.share(1, 40, STOCK, now),
+            ranks.share(1, 40, LOAD, now),
             u64::MAX,
             "a single session is not limited"
         );
-        (2..=4).for_each(|session| ranks.note(&call(session, 100, priority(0)), now));
+        (2..=4).for_each(|session| ranks.record_call(&call(session, 100, priority(0)), now));
         for (session, available) in [(1, 40), (2, 30), (3, 20), (4, 10)] {
-            assert_eq!(ranks.share(session, available, STOCK, now), 10);
+            assert_eq!(ranks.share(session, available, LOAD, now), 10);
         }
         let (mut available, mut claims) = (1_000_u64, 0);
         while available > 0 {
@@ -288,8 +295,8 @@ mod tests {
             ..pb::Standing::default()
         };
         let mut allowed = |min_behind, min_ack_pending| {
-            ranks.note(&call(1, 5, helper(min_behind, min_ack_pending)), now);
-            ranks.allow(1, LOAD, now)
+            ranks.record_call(&call(1, 5, helper(min_behind, min_ack_pending)), now);
+            ranks.allowance(1, LOAD, now)
         };
         assert_eq!(allowed(101, 0), 0);
         assert_eq!(allowed(100, 0), 1);
@@ -302,12 +309,12 @@ mod tests {
     fn exclusive_consumer_goes_to_longest_waiting_session() {
         let (mut ranks, now) = (Priorities::default(), Instant::now());
         let later = now + Duration::from_secs(1);
-        ranks.note(&call(1, 5, priority(0)), now);
-        ranks.note(&call(2, 5, priority(0)), later);
+        ranks.record_call(&call(1, 5, priority(0)), now);
+        ranks.record_call(&call(2, 5, priority(0)), later);
         assert!(ranks.is_next(1, later) && !ranks.is_next(2, later));
-        ranks.note(&call(3, 5, priority(1)), now);
+        ranks.record_call(&call(3, 5, priority(1)), now);
         assert!(!ranks.is_next(3, later));
-        ranks.note(&call(1, 0, priority(0)), later);
+        ranks.record_call(&call(1, 0, priority(0)), later);
         assert!(ranks.is_next(2, later), "the first session has no credit");
     }
 }

@@ -79,7 +79,7 @@ mod tests {
             let part = rate.take(2) as i64;
             let used = [part / 2, part + 100];
             for used in used {
-                rate.give_back(part - used);
+                rate.refund(part - used);
                 sent += used;
             }
         }
@@ -93,7 +93,7 @@ mod tests {
         let held = rate.as_mut().expect("there is a limit");
         assert_eq!(held.pause(now), None);
         let part = held.take(1) as i64;
-        held.give_back(part - 1_000);
+        held.refund(part - 1_000);
         let pause = held.pause(now).expect("the share was exceeded").as_secs_f64();
         assert!((9.0..11.0).contains(&pause), "{pause} s");
         RateLimiter::set_limit(&mut rate, 1e6, now);

@@ -4,9 +4,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::Consumers;
+use crate::broker::ShardSource;
 use crate::broker::error::ReadError;
 use crate::broker::read::reader::{ShardReader, Step};
-use crate::broker::{Broker, ShardSource};
 use crate::machine::ConsumerStatus;
 use crate::model::subject::FilterSet;
 use crate::model::{Sequence, TimeUs};
@@ -29,15 +30,16 @@ pub(super) struct Replay {
 impl Replay {
     /// Starts the replay at the consumer's position.
     pub async fn new(
-        broker: &Broker,
+        consumers: &Consumers,
         shared: &Arc<ShardHandle>,
         group: &Group,
         consumer: &ConsumerStatus,
     ) -> Result<Self, ReadError> {
         let spec = consumer.consumer.spec.clone().unwrap_or_default();
-        let filters = match spec.filters.is_empty() {
-            true => None,
-            false => FilterSet::parse(&spec.filters).ok(),
+        let filters = if spec.filters.is_empty() {
+            None
+        } else {
+            FilterSet::parse(&spec.filters).ok()
         };
         let source = || ShardSource::Local {
             shared: shared.clone(),
@@ -47,17 +49,17 @@ impl Replay {
         let mut last = None;
         if consumer.delivered > 0 && consumer.next > 1 {
             let before = Sequence::new(consumer.next - 1);
-            let mut reader = ShardReader::new(broker, source(), before, None);
+            let mut reader = ShardReader::new(&consumers.replicas, source(), before, None);
             reader.read_range(before, next);
             if let Step::Deliver(delivery) = reader.step(1, READ_BYTES_MAX).await? {
                 // Count the time since the last delivery. Otherwise a client that calls only occasionally would wait
                 // forever.
-                let idle_us = broker.clock().window_us().saturating_sub(consumer.advanced.get());
+                let idle_us = consumers.clock.window_us().saturating_sub(consumer.advanced.get());
                 last = Some((Instant::now(), delivery.append_time.plus_us(idle_us)));
             }
         }
         Ok(Self {
-            reader: ShardReader::new(broker, source(), next, filters),
+            reader: ShardReader::new(&consumers.replicas, source(), next, filters),
             until: next,
             ahead: None,
             last,
@@ -100,9 +102,10 @@ fn due(last: Option<(Instant, TimeUs)>, time: TimeUs, now: Instant) -> Instant {
     let due = last.map_or(now, |(at, before)| {
         at + Duration::from_micros(time.get().saturating_sub(before.get()))
     });
-    match now.saturating_duration_since(due) > CATCH_UP_LIMIT {
-        true => now,
-        false => due,
+    if now.saturating_duration_since(due) > CATCH_UP_LIMIT {
+        now
+    } else {
+        due
     }
 }
 

@@ -28,7 +28,8 @@ pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLoo
         found.retain(|status| status.name() == look.name);
         found
     };
-    let dead = found.first().filter(|_| look.dead_from > 0 && !look.name.is_empty());
+    let wants_dead_letters = look.dead_from > 0 && !look.name.is_empty();
+    let dead = if wants_dead_letters { found.first() } else { None };
     let reasons = dead
         .into_iter()
         .flat_map(|status| status.reasons.range(look.dead_from..));

@@ -51,7 +51,7 @@ impl ConsumerStats {
             times: AckTimes::default(),
             previous: AckTimes::default(),
         });
-        entry.pass_time(now);
+        entry.rotate(now);
         change(entry);
     }
 
@@ -80,12 +80,12 @@ impl ConsumerStats {
         let (Some(known), Some(shard)) = (known.get_mut(&(shared.shard, id)), &mut figures.shard) else {
             return;
         };
-        known.pass_time(Instant::now());
+        known.rotate(Instant::now());
         let holder = shared.consumer(id).map_or(0, |status| status.holder.0);
         if holder != 0 && known.holder.0 == holder {
             shard.holder.clone_from(&known.holder.1);
         }
-        let mut times = known.before.clone();
+        let mut times = known.previous.clone();
         times.merge(&known.times);
         shard.ack_times = times.counts().to_vec();
     }

@@ -64,7 +64,7 @@ impl Dispatcher {
     }
 
     pub(super) async fn supply(&mut self, status: &ConsumerStatus) -> Supply {
-        let proposed = self.shared.coming.begun();
+        let proposed = self.shared.in_flight.started();
         let at = self.shared.positions();
         let (tail, first) = (at.tail, self.first_candidate(status, &at));
         let counted = self.counted_backlog(status, &at).await;
@@ -86,7 +86,7 @@ impl Dispatcher {
         let is_coming = self.is_simple(status)
             && status.takes_new(time)
             && self.expects_match()
-            && self.shared.coming.has_after(self.publishes_at_last_claim);
+            && self.shared.in_flight.has_after(self.publishes_at_last_claim);
         // Do not wait for a deadline that has already passed.
         let waiting = status.next_time.filter(|next| *next > time);
         let waiting = waiting.map(|next| Duration::from_micros(next.get() - time.get()));
@@ -135,14 +135,14 @@ impl Dispatcher {
         if !is_wanted || self.pace.replay.as_ref().is_some_and(|(of, _)| *of != revision) {
             self.pace.replay = None;
         }
-        let (true, Some(broker)) = (is_wanted, self.broker.upgrade()) else {
+        let (true, Some(consumers)) = (is_wanted, self.consumers.upgrade()) else {
             return Ok(None);
         };
         let mut replay = match self.pace.replay.take() {
             Some((_, replay)) => replay,
-            None => Replay::new(&broker, &self.shared, &self.group, status).await?,
+            None => Replay::new(&consumers, &self.shared, &self.group, status).await?,
         };
-        let polled = replay.look(Sequence::new(status.next), now).await?;
+        let polled = replay.poll(Sequence::new(status.next), now).await?;
         self.pace.replay = Some((revision, replay));
         Ok(Some(polled))
     }

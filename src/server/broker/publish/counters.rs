@@ -25,8 +25,7 @@ pub(crate) fn check_increment(stream: &StreamView, record: &RecordView<'_>) -> R
         };
     }
     let mut increments = record.headers.into_iter().filter(|(header, _)| *header == INCREMENT);
-    let only = increments.next().filter(|_| increments.next().is_none());
-    let Some((_, value)) = only else {
+    let (Some((_, value)), None) = (increments.next(), increments.next()) else {
         let why = format!(
             "stream {name:?} is a counter stream: each message needs exactly one {INCREMENT} header with the amount \
              to add"
@@ -38,11 +37,12 @@ pub(crate) fn check_increment(stream: &StreamView, record: &RecordView<'_>) -> R
         let why = format!("the header {INCREMENT} is {value:?}, which is not a 64-bit integer");
         return Err(bad(why));
     }
-    match record.payload.is_empty() {
-        true => Ok(()),
-        false => Err(bad(
+    if record.payload.is_empty() {
+        Ok(())
+    } else {
+        Err(bad(
             "a counter increment must have an empty payload, because the server stores the total there".into(),
-        )),
+        ))
     }
 }
 
@@ -50,11 +50,12 @@ pub(crate) fn check_increment(stream: &StreamView, record: &RecordView<'_>) -> R
 pub(crate) fn check_size_with_totals(stream: &StreamView, batch: &Bytes) -> Result<(), PublishError> {
     let header = BatchHeader::peek(batch).map_err(|error| PublishError::BadBatch(error.to_string()))?;
     let bytes = header.body_bytes as usize + header.count as usize * TOTAL_BYTES_MAX + 1_024;
-    match stream.spec.counters && bytes > BATCH_BYTES_MAX {
-        true => Err(PublishError::BadBatch(
+    if stream.spec.counters && bytes > BATCH_BYTES_MAX {
+        Err(PublishError::BadBatch(
             "it would exceed the size limit with the counter totals added; send smaller batches".into(),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

@@ -47,9 +47,10 @@ pub(crate) fn forwarded_outcome(
             let outcomes = outcomes.outcomes.into_iter();
             let outcomes: Vec<Outcome> = outcomes.map(|o| outcome_from_pb(group, o)).collect();
             // A node that has lost or is transferring leadership may not know the new leader, so try other nodes too.
-            match outcomes.iter().all(indicates_no_leader) {
-                true => router.clear_leader_hint(group, node),
-                false => router.set_leader_hint(group, node),
+            if outcomes.iter().all(indicates_no_leader) {
+                router.clear_leader_hint(group, node)
+            } else {
+                router.set_leader_hint(group, node)
             }
             // The leader may split the batches across entries, so some may have been stored before a shard move.
             EntryOutcome::Each(outcomes)

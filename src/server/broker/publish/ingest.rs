@@ -151,7 +151,7 @@ pub struct Ingest {
 
 impl Ingest {
     /// Creates the mailbox and its worker. The caller must spawn the returned future.
-    pub(crate) fn new(
+    pub(in crate::broker) fn new(
         shard: ShardId,
         group: GroupId,
         router: Arc<Router>,

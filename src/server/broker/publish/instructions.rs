@@ -113,13 +113,13 @@ impl InstructionsBuilder {
         let ttls = self.ttls.into_iter();
         let ttls: Vec<_> = ttls.map(|(ttl_us, runs)| pb::TimeToLive { ttl_us, runs }).collect();
         let waits = self.waits.into_iter();
-        let mut asked = pb::Instructions {
+        let mut instructions = pb::Instructions {
             ttls,
             schedules: waits.map(|(wait, runs)| wait.with(runs)).collect(),
             ..pb::Instructions::default()
         };
-        self.rollups.fill(&mut asked);
-        (asked != pb::Instructions::default()).then_some(asked)
+        self.rollups.fill(&mut instructions);
+        (instructions != pb::Instructions::default()).then_some(instructions)
     }
 }
 
@@ -132,16 +132,17 @@ pub fn for_accepted_batch(stream: &StreamView, batch: &Bytes, has_schedules: boo
         return None;
     }
     let view = BatchView::trusted(batch.clone()).ok()?;
-    let mut asked = InstructionsBuilder::default();
+    let mut builder = InstructionsBuilder::default();
     for record in view.records().map_while(Result::ok) {
         let default_ttl = delete_marker_ttl(stream, record.headers);
         if default_ttl.is_none() && !may_ask(record.headers) {
             continue;
         }
         let ttl = ttl_of(&record).ok().flatten().or(default_ttl);
-        let ttl = ttl.filter(|_| stream.spec.allow_ttl);
+        let ttl = if stream.spec.allow_ttl { ttl } else { None };
         let wait = parse_schedule(stream, &record, record.subject).ok().flatten();
-        asked.push(ttl, wait.filter(|_| has_schedules), record.position);
+        let wait = if has_schedules { wait } else { None };
+        builder.push(ttl, wait, record.position);
     }
-    asked.instructions()
+    builder.instructions()
 }

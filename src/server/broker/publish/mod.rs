@@ -1,13 +1,129 @@
-//! DESCRIBE THIS MODULE.
+//! The publish path: validation, admission, and the per-shard workers that propose or forward batches.
 
 pub mod buckets;
 pub mod counters;
-pub(super) mod forward;
+mod forward;
 pub mod ingest;
 pub mod instructions;
 pub(super) mod resume;
-pub(super) mod rollup;
-pub(super) mod schedules;
+mod rollup;
+mod schedules;
 pub mod transform;
 pub mod validate;
-pub(super) mod worker;
+mod worker;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use self::ingest::{Ingest, Item};
+use super::ShardAccess;
+use super::error::PublishError;
+use super::metrics::BrokerMetrics;
+use super::read::Replicas;
+use super::router::Router;
+use crate::base::alarms::{AlarmKind, Alarms};
+use crate::base::budget::ByteBudget;
+use crate::base::clock::Clock;
+use crate::base::tasks::Tasks;
+use crate::model::{GroupId, ShardId};
+use crate::storage::{Space, Store};
+
+/// Time that a leader with a full disk keeps accepting publishes while it waits for a leadership transfer.
+const FULL_DISK_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Admits publishes and queues them for their shards.
+pub struct Publishes {
+    pub(super) router: Arc<Router>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) store: Arc<Store>,
+    pub(super) clock: Clock,
+    pub(super) alarms: Alarms,
+    pub(super) tasks: Tasks,
+    /// Memory that batches hold from their arrival until their ack.
+    pub(super) memory: ByteBudget,
+    pub(super) metrics: Arc<BrokerMetrics>,
+    pub(super) ingests: Mutex<HashMap<ShardId, Ingest>>,
+}
+
+impl Publishes {
+    /// Rejects publishes if the disk is almost full or local data is corrupt.
+    ///
+    /// Disk space matters only on the leader: a forwarded publish is not stored here, and the leader runs its own
+    /// check. A node with corrupt data still accepts publishes for groups that have other replicas, because it is
+    /// rebuilt from them.
+    pub fn admit(&self, group: GroupId) -> Result<(), PublishError> {
+        let space = self.store.space();
+        if space.low && (self.router.is_standalone() || self.leads_on_full_disk(group, &space)) {
+            let error = PublishError::DiskLow {
+                free: space.free,
+                needed: space.needed,
+            };
+            // Raise the alarm first, so that a client that receives this error also sees the alarm.
+            self.alarms.raise(AlarmKind::DiskLow, error.to_string());
+            return Err(error);
+        }
+        if let Some(damage) = self.store.first_damage()
+            && self.router.other_nodes(group).is_empty()
+        {
+            return Err(PublishError::Damaged(damage.what));
+        }
+        if let Some(poison) = self.store.poisoned().borrow().as_ref() {
+            // This node is about to stop. If there are other replicas, the client can retry on another node.
+            return Err(if self.router.other_nodes(group).is_empty() {
+                PublishError::Damaged(poison.to_string())
+            } else {
+                PublishError::Stopping
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if this node leads `group` and must reject publishes for lack of disk space. While a leadership
+    /// transfer is still possible, the leader keeps accepting publishes and uses the reserved space.
+    fn leads_on_full_disk(&self, group: GroupId, space: &Space) -> bool {
+        let leads = self.router.groups.get(group).is_some_and(|group| group.is_leader());
+        let has_reserve = space.free > self.store.options().min_free_bytes / 2;
+        let awaits_transfer =
+            has_reserve && space.low_for < FULL_DISK_TRANSFER_TIMEOUT && !self.router.other_nodes(group).is_empty();
+        leads && !awaits_transfer
+    }
+
+    /// Submits a validated batch to its shard. The outcome is always sent to the item's reply channel.
+    pub fn submit(&self, access: &ShardAccess, item: Item) {
+        self.ingest(access).submit(item);
+    }
+
+    /// Returns the publish queue of a shard, whether its leader is local or remote.
+    pub fn ingest(&self, access: &ShardAccess) -> Ingest {
+        self.ingest_of(access.place.shard, access.place.group)
+    }
+
+    pub(super) fn ingest_of(&self, shard: ShardId, group: GroupId) -> Ingest {
+        let mut ingests = self.ingests.lock();
+        match ingests.get(&shard) {
+            Some(ingest) if !ingest.is_closed() => ingest.clone(),
+            Some(_) | None => {
+                let (ingest, task) = Ingest::new(
+                    shard,
+                    group,
+                    self.router.clone(),
+                    self.clock.clone(),
+                    self.metrics.clone(),
+                    self.tasks.token(),
+                );
+                self.tasks.spawn(format!("ingest {shard}"), task);
+                // Dropping a mailbox stops its worker. Keep local shards: this node may lead a shard that is not in its
+                // view yet.
+                if ingests.len().is_power_of_two() {
+                    let is_here = |shard| self.router.groups.directory().get(shard).is_some();
+                    ingests.retain(|shard, _| self.router.view.owner_of(*shard).is_some() || is_here(*shard));
+                }
+                ingests.insert(shard, ingest.clone());
+                ingest
+            }
+        }
+    }
+}

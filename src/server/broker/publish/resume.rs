@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use super::Publishes;
 use super::ingest::{BatchOptions, Item, Outcome, QUERY_SEQUENCE, ReplyTo};
 use crate::base::RetryClass;
-use crate::broker::Broker;
 use crate::broker::error::PublishError;
 use crate::control::view::StreamView;
 use crate::machine::{ItemOutcome, PublishRejection};
@@ -30,7 +30,7 @@ pub struct UsedSequences {
     pub unanswered: Vec<u32>,
 }
 
-impl Broker {
+impl Publishes {
     /// Returns the sequences that a producer has used in `epoch`.
     ///
     /// On return, every batch that the producer had in flight on this node or at the shard leaders has been decided.
@@ -42,11 +42,11 @@ impl Broker {
         epoch: u64,
         allow_partial: bool,
     ) -> Result<UsedSequences, PublishError> {
-        let shards = self.shards_of(stream, &[])?;
+        let shards = self.replicas.shards_of(stream, &[])?;
         let (channel, mut responses) = mpsc::channel(shards.len().max(1));
         let submitted = Instant::now();
         for (access, tag) in shards.iter().zip(0..) {
-            let permit = self.publish_memory().try_acquire(0);
+            let permit = self.memory.try_acquire(0);
             let item = Item {
                 batch: Bytes::new(),
                 digest: None,

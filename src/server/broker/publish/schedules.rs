@@ -123,12 +123,13 @@ pub(crate) fn check_schedule(
             .map_err(|error| bad(error.to_string()))
     };
     let (here, there) = (shard(own)?, shard(target)?);
-    match here == there {
-        true => Ok(()),
-        false => Err(bad(format!(
+    if here == there {
+        Ok(())
+    } else {
+        Err(bad(format!(
             "subject {own:?} is in shard {here} and {target:?} is in shard {there}, but a scheduled message must be \
              delivered in the shard that stores it; omit {TARGET}, use a stream with one shard, or partition by a \
              token or key that both subjects share"
-        ))),
+        )))
     }
 }

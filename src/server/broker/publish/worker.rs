@@ -48,15 +48,15 @@ use self::linger::Linger;
 use self::unknown_outcomes::UnknownOutcomes;
 use super::forward::{EntryOutcome, call_failed, forwarded_outcome, wait_for_route};
 use super::ingest::{ClosedProducers, Item, ReplyTo, is_query};
-use crate::base::RetryClass;
 use crate::base::budget::BytePermit;
 use crate::base::clock::Clock;
 use crate::base::mailbox::Receiver;
+use crate::base::{Backoff, RetryClass};
 use crate::broker::error::PublishError;
 use crate::broker::metrics::BrokerMetrics;
 use crate::broker::router::{DISK_POLL_INTERVAL, Route, Router};
 use crate::machine::GroupOutcome;
-use crate::model::{GroupId, NodeId, ShardId};
+use crate::model::{GroupId, NodeId, ShardId, micros};
 use crate::raft::transport::Peers;
 use crate::raft::{Applied, Group, InFlightGuard, Pending, ProposeError};
 use crate::wire::internal as pb;
@@ -103,8 +103,10 @@ impl PendingBatch {
     /// Returns the producer stamp of a batch that a client sent to this node, or `None` for forwarded batches and
     /// queries.
     fn stamp(&self) -> Option<&pb::ProducerStamp> {
-        let stamp = self.item.producer.as_ref();
-        stamp.filter(|_| !self.relayed && !self.is_query)
+        if self.relayed || self.is_query {
+            return None;
+        }
+        self.item.producer.as_ref()
     }
 
     /// Returns `true` if no caller is waiting for the batch and no attempt can have stored it.
@@ -116,8 +118,7 @@ impl PendingBatch {
     /// See [`pb::RelayPublish::within_us`].
     fn within_us(&self) -> u64 {
         let left = |until: std::time::Instant| until.saturating_duration_since(std::time::Instant::now());
-        let micros = |until| u64::try_from(left(until).as_micros()).unwrap_or(u64::MAX);
-        self.deadline.map_or(0, |until| micros(until).max(1))
+        self.deadline.map_or(0, |until| micros(left(until)).max(1))
     }
 
     fn producer(&self) -> Option<(u64, u64)> {
@@ -190,7 +191,7 @@ pub(crate) struct Worker {
     resume: Option<Instant>,
     /// Nothing is sent until this group has adopted the shard.
     target: Option<GroupId>,
-    retry_delay: Duration,
+    backoff: Backoff,
     /// Number of consecutive checks that found the leader or quorum unreachable.
     failed_checks: u32,
     unknown_outcomes: UnknownOutcomes,
@@ -220,7 +221,7 @@ impl Worker {
             retries: VecDeque::new(),
             resume: None,
             target: None,
-            retry_delay: RETRY_DELAY_MIN,
+            backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
             failed_checks: 0,
             unknown_outcomes: UnknownOutcomes::default(),
             linger: Linger::default(),
@@ -333,7 +334,9 @@ impl Worker {
             Route::Local(replica) => self.propose(&replica, waiting).await,
             Route::Remote(node) => {
                 let own = self.reject_forwarded(waiting);
-                if let Some(peers) = self.router.peers.clone().filter(|_| !own.is_empty()) {
+                if !own.is_empty()
+                    && let Some(peers) = self.router.peers.clone()
+                {
                     self.relay(&peers, node, group, own).await;
                 }
             }
@@ -373,7 +376,7 @@ impl Worker {
     async fn propose(&mut self, replica: &Group, mut waiting: Vec<PendingBatch>) {
         let items = self.items_of(&mut waiting);
         self.metrics
-            .entry(items.len(), items.iter().map(|i| i.batch.len()).sum());
+            .record_entry(items.len(), items.iter().map(|i| i.batch.len()).sum());
         self.clock.settled().await;
         let here = self.router.groups.directory().get(self.shard);
         let remembered = here.as_ref().map_or(0, |shared| shared.positions().duplicate_window_us);
@@ -403,7 +406,7 @@ impl Worker {
                 was_sent: true,
                 since: Instant::now(),
                 batches: waiting,
-                _in_flight: here.map(|shared| shared.coming.begin()),
+                _in_flight: here.map(|shared| shared.in_flight.begin()),
             }),
             Err(e) => self.enqueue_send_failure(waiting, replica.id, e.into()),
         }
@@ -425,13 +428,14 @@ impl Worker {
         let method = crate::raft::transport::PeerMethod::Publish;
         let sending = peers.begin_call(node, method, payload, RELAY_TIMEOUT);
         let router = self.router.clone();
-        let timeout = match router.is_apart(node) {
-            true => DISCONNECTED_SEND_TIMEOUT,
-            false => SEND_TIMEOUT,
+        let timeout = if router.is_disconnected(node) {
+            DISCONNECTED_SEND_TIMEOUT
+        } else {
+            SEND_TIMEOUT
         };
         match tokio::time::timeout(timeout, sending).await {
             Ok(Ok(call)) => {
-                let answer = async move { forwarded_outcome(&router, node, group, call.answer().await) };
+                let answer = async move { forwarded_outcome(&router, node, group, call.response().await) };
                 self.in_flight.push_back(InFlight {
                     group,
                     to: Some(node),
@@ -480,7 +484,7 @@ impl Worker {
             }
             EntryOutcome::NoResponse(error) => {
                 for mut waiting in waiting {
-                    waiting.astray = true;
+                    waiting.may_be_in_transit = true;
                     self.handle_outcome(waiting, Err(error.clone()));
                 }
             }
@@ -498,11 +502,7 @@ impl Worker {
             let pause = match self.target {
                 Some(target) if target != self.group() => ADOPTION_TIMEOUT,
                 Some(_) => Duration::ZERO,
-                None => {
-                    let pause = self.retry_delay;
-                    self.retry_delay = (pause * 2).min(RETRY_DELAY_MAX);
-                    pause
-                }
+                None => self.backoff.next_delay(),
             };
             self.resume = Some(Instant::now() + pause);
         }
@@ -511,9 +511,9 @@ impl Worker {
     /// Returns the error for a shard that its group does not have: it was either moved or removed.
     fn missing_shard_error(&self) -> PublishError {
         let view = &self.router.view;
-        match view.owner_of(self.shard).filter(|_| view.is_in_use(self.shard)) {
-            Some(to) => PublishError::Moved { to },
-            None => PublishError::Removed,
+        match view.owner_of(self.shard) {
+            Some(to) if view.is_in_use(self.shard) => PublishError::Moved { to },
+            Some(_) | None => PublishError::Removed,
         }
     }
 }
@@ -538,7 +538,7 @@ async fn next_outcome(in_flight: &mut VecDeque<InFlight>) -> (Vec<PendingBatch>,
         Sent::Remote(answer) => answer.await,
     };
     match in_flight.pop_front() {
-        Some(front) => (front.waiting, front.group, answer),
+        Some(front) => (front.batches, front.group, answer),
         None => (Vec::new(), GroupId::META, answer),
     }
 }

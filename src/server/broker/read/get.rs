@@ -4,18 +4,20 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::lookup::Lookups;
 use super::lookup::{Consistency, replica_unavailable};
 use super::reader::{Delivery, OwnedRecord, ShardReader, Step};
+use super::replicas::Replicas;
 use crate::broker::error::ReadError;
 use crate::broker::router::{READ_RETRY_DELAY, READ_TIMEOUT};
-use crate::broker::{Broker, ShardAccess, ShardSource};
+use crate::broker::{ShardAccess, ShardSource};
 use crate::control::view::StreamView;
 use crate::machine::port::ViewError;
 use crate::model::batch::BatchView;
 use crate::model::subject::FilterSet;
 use crate::model::{Sequence, ShardId, StoredBatch, TimeUs};
 use crate::raft::{Positions, ShardHandle};
-use crate::storage::{Lookups, StateDb};
+use crate::storage::{self, StateDb};
 use crate::wire::internal as pb;
 
 /// Maximum number of attempts to find a message while concurrent deletions remove the candidates.
@@ -52,7 +54,7 @@ type StoredMessage = (Sequence, TimeUs, OwnedRecord);
 /// On `None`, the caller falls back to the slow path, which finds the message or reports the exact error, and records
 /// any corruption.
 fn find(
-    (state, lookups): (&StateDb, &mut Lookups<'_>),
+    (state, lookups): (&StateDb, &mut storage::Lookups<'_>),
     (shard, at): (ShardId, &Positions),
     wanted: &MessageSelector,
 ) -> Option<StoredMessage> {
@@ -93,7 +95,18 @@ pub(crate) fn message_in(
     Ok(record.map(|record| (sequence, batch.append_time, OwnedRecord::of(&record))))
 }
 
-impl Broker {
+/// Reads individual messages.
+pub struct PointReads {
+    replicas: Arc<Replicas>,
+    lookups: Lookups,
+}
+
+impl PointReads {
+    pub(in crate::broker) fn new(replicas: Arc<Replicas>) -> Self {
+        let lookups = replicas.lookups();
+        Self { replicas, lookups }
+    }
+
     /// Reads one message from a shard.
     pub async fn get(
         &self,
@@ -120,11 +133,13 @@ impl Broker {
     ) -> Result<Vec<Result<FoundMessage, ReadError>>, ReadError> {
         let started = Instant::now();
         loop {
-            let ready = self.ready(access, consistency).await?;
+            let ready = self.replicas.ready(access, consistency).await?;
             let found = self.get_ready(stream, &ready, &wanted, bytes_max, consistency).await;
             let lost_replica = match &found {
-                Ok(all) => all.iter().any(|found| matches!(found, Err(ReadError::Left))),
-                Err(error) => matches!(error, ReadError::Left),
+                Ok(all) => all
+                    .iter()
+                    .any(|found| matches!(found, Err(ReadError::ReplicaUnavailable))),
+                Err(error) => matches!(error, ReadError::ReplicaUnavailable),
             };
             if !lost_replica || !wait_for_retry(started).await {
                 return found;
@@ -174,7 +189,7 @@ impl Broker {
         wanted: &Arc<[MessageSelector]>,
         bytes_max: usize,
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
-        let (state, wanted) = (self.groups().state().clone(), wanted.clone());
+        let (state, wanted) = (self.lookups.groups.state().clone(), wanted.clone());
         let (shard, at) = (shared.shard, shared.positions());
         let found = tokio::task::spawn_blocking(move || {
             let (mut lookups, mut bytes) = (state.lookups(shard), 0);
@@ -186,7 +201,7 @@ impl Broker {
             found.collect()
         });
         let found = found.await.map_err(|error| ReadError::Storage(error.to_string()))?;
-        self.ensure_still_local(shared)?;
+        self.lookups.ensure_still_local(shared)?;
         Ok(found)
     }
 
@@ -223,7 +238,7 @@ impl Broker {
         let at = access.positions();
         if sequence < at.floor || sequence >= at.tail {
             if let ShardSource::Local { shared, .. } = &access.source {
-                self.ensure_still_local(shared)?;
+                self.lookups.ensure_still_local(shared)?;
             }
             return Err(ReadError::NotRetained {
                 sequence,
@@ -238,9 +253,10 @@ impl Broker {
         }
         // The message may have been trimmed during the read.
         let Positions { floor, tail, .. } = access.positions();
-        Err(match sequence < floor {
-            true => ReadError::NotRetained { sequence, floor, tail },
-            false => ReadError::Deleted(sequence),
+        Err(if sequence < floor {
+            ReadError::NotRetained { sequence, floor, tail }
+        } else {
+            ReadError::Deleted(sequence)
         })
     }
 
@@ -255,12 +271,12 @@ impl Broker {
         // The message may be deleted between the two lookups, in which case another message is now the last.
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let last = match &access.source {
-                ShardSource::Local { shared, .. } => self.last_by_subject_local(shared, subject).await?,
+                ShardSource::Local { shared, .. } => self.lookups.last_by_subject_local(shared, subject).await?,
                 ShardSource::Remote(remote) => {
                     let what = pb::relay_lookup::What::LastBySubject(subject.to_owned());
                     let last = remote.look_up(what).await?.map(Sequence::new);
                     // The message may be beyond the last known tail.
-                    last.inspect(|sequence| remote.reaches(*sequence))
+                    last.inspect(|sequence| remote.advance_tail_past(*sequence))
                 }
             };
             let sequence = last.ok_or_else(none)?;
@@ -289,7 +305,7 @@ impl Broker {
                 stream.spec.name
             ))
         };
-        let from = self.first_at(access, time).await?.ok_or_else(none)?;
+        let from = self.lookups.first_at(access, time).await?.ok_or_else(none)?;
         self.next_message(access, from, None, consistency)
             .await?
             .ok_or_else(none)
@@ -304,6 +320,7 @@ impl Broker {
         consistency: Consistency,
     ) -> Result<Option<FoundMessage>, ReadError> {
         let reader = self
+            .replicas
             .reader(access, from, filter)
             .with_consistency(consistency)
             .share_read_ahead(READ_AHEAD_DIVISOR);
@@ -320,7 +337,11 @@ impl Broker {
     async fn next_of(&self, mut reader: ShardReader) -> Result<Option<StoredMessage>, ReadError> {
         let (shard, mut attempts) = (reader.shard(), 0);
         loop {
-            match reader.step(1, 1).await.map_err(|e| self.record_damage(shard, e))? {
+            match reader
+                .step(1, 1)
+                .await
+                .map_err(|e| self.replicas.record_damage(shard, e))?
+            {
                 Step::Deliver(delivery) => {
                     let append_time = delivery.append_time;
                     if let Some((sequence, record)) = first(&delivery)? {

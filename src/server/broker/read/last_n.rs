@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use super::lookup::Lookups;
 use super::reader::damaged;
 use crate::broker::error::ReadError;
-use crate::broker::{Broker, ShardAccess, ShardSource};
+use crate::broker::{ShardAccess, ShardSource};
 use crate::machine::port::{ShardView, ViewError};
 use crate::model::{Sequence, ShardId};
 use crate::raft::{Positions, ShardHandle};
@@ -15,7 +16,7 @@ use crate::wire::internal as pb;
 /// Time limit for the scan. Messages that it does not reach are assumed not to be deleted.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Broker {
+impl Lookups {
     /// Returns the sequence of the `n`th message from the end, or the floor if the shard has fewer messages.
     pub(crate) async fn last(&self, access: &ShardAccess, n: u64) -> Result<Sequence, ReadError> {
         let at = access.positions();
@@ -25,7 +26,7 @@ impl Broker {
         let found = match &access.source {
             ShardSource::Local { shared, .. } => self.last_local(shared, n).await?,
             // Nodes of cluster version 1 do not support this request.
-            ShardSource::Remote(_) if self.view().feature_level() < 2 => Sequence::new(at.tail.get().saturating_sub(n)),
+            ShardSource::Remote(_) if self.view.feature_level() < 2 => Sequence::new(at.tail.get().saturating_sub(n)),
             ShardSource::Remote(remote) => {
                 let found = remote.look_up(pb::relay_lookup::What::Last(n)).await?;
                 found.map_or(at.floor, Sequence::new)
@@ -40,7 +41,7 @@ impl Broker {
         if let Some(known) = start_from_positions(&at, n) {
             return Ok(known);
         }
-        let (state, shard) = (self.groups().state().clone(), shared.shard);
+        let (state, shard) = (self.groups.state().clone(), shared.shard);
         let found = tokio::task::spawn_blocking(move || scan_backwards(&state, shard, at.tail, n, SCAN_TIMEOUT))
             .await
             .map_err(|e| ReadError::Storage(e.to_string()))?

@@ -1,8 +1,11 @@
-//! DESCRIBE THIS MODULE.
+//! The read path: replica selection, read barriers, sequential readers and point reads.
 
 pub mod get;
-pub(super) mod last_n;
+mod last_n;
 pub mod lookup;
 pub mod reader;
 pub(super) mod remote;
+mod replicas;
 pub mod subjects;
+
+pub use replicas::Replicas;

@@ -24,12 +24,13 @@ use source::Source;
 use watch::Watch;
 
 pub use delivery::{Delivery, OwnedRecord};
-pub(crate) use watch::expired_marker;
+pub(in crate::broker) use watch::expired_marker;
 
 use super::lookup::{Consistency, replica_unavailable};
 use super::remote::DeletionVersion;
+use super::replicas::Replicas;
 use crate::broker::error::ReadError;
-use crate::broker::{Broker, ShardAccess, ShardSource};
+use crate::broker::{ShardAccess, ShardSource};
 use crate::control::view::ShardPlace;
 use crate::model::subject::FilterSet;
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch};
@@ -115,7 +116,7 @@ impl From<Selected> for Prefetched {
 pub struct ShardReader {
     source: Source,
     /// Used to find another replica if the current one is removed from this node.
-    broker: Weak<Broker>,
+    replicas: Weak<Replicas>,
     positions: Receiver<Positions>,
     /// Next sequence to examine.
     next: Sequence,
@@ -152,11 +153,11 @@ pub struct ShardReader {
 
 impl ShardReader {
     /// Creates a reader at `next`. Without filters, it delivers every message.
-    pub(crate) fn new(broker: &Broker, source: ShardSource, next: Sequence, filters: Option<FilterSet>) -> Self {
-        let (source, positions) = Source::of(source, broker.groups());
+    pub(crate) fn new(replicas: &Replicas, source: ShardSource, next: Sequence, filters: Option<FilterSet>) -> Self {
+        let (source, positions) = Source::of(source, &replicas.groups);
         Self {
             source,
-            broker: broker.this.clone(),
+            replicas: replicas.this.clone(),
             positions,
             next,
             unverified_epoch: None,
@@ -266,14 +267,14 @@ impl ShardReader {
     /// Returns `true` if the local replica was removed or is lagging, so that new messages would arrive late or never.
     fn needs_other_replica(&self) -> bool {
         match &self.source {
-            Source::Local { shared, groups } => !groups.holds(shared.group()) || self.is_lagging(shared.group()),
+            Source::Local { shared, groups } => !groups.is_serving(shared.group()) || self.is_lagging(shared.group()),
             Source::Remote(_) => false,
         }
     }
 
     fn is_lagging(&self, group: GroupId) -> bool {
-        let broker = || self.broker.upgrade();
-        self.consistency == Consistency::Linearizable && broker().is_some_and(|broker| broker.is_behind(group))
+        let replicas = || self.replicas.upgrade();
+        self.consistency == Consistency::Linearizable && replicas().is_some_and(|replicas| replicas.is_lagging(group))
     }
 
     /// Returns the next sequence to examine.
@@ -296,8 +297,8 @@ impl ShardReader {
     /// Returns the progress of each source of this stream, and a tail that covers all sourced messages.
     pub(crate) fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
         match &self.source {
-            Source::Local { shared, .. } => shared.gathered_below(),
-            Source::Remote(remote) => remote.gathered(),
+            Source::Local { shared, .. } => shared.source_positions_and_tail(),
+            Source::Remote(remote) => remote.source_progress(),
         }
     }
 
@@ -339,9 +340,10 @@ impl ShardReader {
         at.tail = at.tail.min(self.until);
         if self.next >= at.tail {
             // A replica that was just removed would never wake this reader.
-            return match self.needs_other_replica() {
-                true => Ok(Step::Skipped),
-                false => Ok(Step::AtTail(at.tail)),
+            return if self.needs_other_replica() {
+                Ok(Step::Skipped)
+            } else {
+                Ok(Step::AtTail(at.tail))
             };
         }
         if let Source::Remote(remote) = &self.source
@@ -478,11 +480,13 @@ impl ShardReader {
 
     /// Switches to the best available replica. The position does not change.
     pub async fn switch_replica(&mut self) -> Result<(), ReadError> {
-        let broker = self.broker.upgrade().ok_or_else(replica_unavailable)?;
-        let source = broker.source_now(self.source.shard()).ok_or_else(replica_unavailable)?;
+        let replicas = self.replicas.upgrade().ok_or_else(replica_unavailable)?;
+        let source = replicas
+            .current_source(self.source.shard())
+            .ok_or_else(replica_unavailable)?;
         // Ensure that the new replica has everything the old one had, and that its tail is known before it is reported.
-        let source = broker.ready_at(source, self.consistency).await?;
-        (self.source, self.positions) = Source::of(source, broker.groups());
+        let source = replicas.ready_at(source, self.consistency).await?;
+        (self.source, self.positions) = Source::of(source, &replicas.groups);
         self.drop_read_ahead();
         if let Source::Remote(remote) = &self.source {
             // Fetch the epochs, which a cursor needs.
@@ -516,7 +520,7 @@ impl ShardReader {
         match (&self.source, &ahead.holes) {
             (_, Some(holes)) => Ok(Some(holes.clone())),
             (Source::Local { shared, groups }, None) => {
-                let holes = groups.state().deleted_of(shared.shard, ahead.batch.base);
+                let holes = groups.state().deleted_offsets(shared.shard, ahead.batch.base);
                 holes.map_err(damaged)
             }
             (Source::Remote(_), None) => Ok(Some(Vec::new())),

@@ -16,7 +16,7 @@ use crate::broker::error::ReadError;
 use crate::broker::relay::codec::{positions_from_pb, positions_to_pb};
 use crate::broker::router::{READ_RETRY_DELAY, READ_TIMEOUT, Reply, Router, Target};
 use crate::machine::Epochs;
-use crate::model::{GroupId, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
+use crate::model::{GroupId, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs, micros};
 use crate::raft::transport::PeerMethod;
 use crate::raft::{Freshness, Positions};
 use crate::wire::internal as pb;
@@ -76,7 +76,7 @@ pub(crate) fn has_advanced(at: &Positions, known: &Positions) -> bool {
 }
 
 impl RemoteShard {
-    pub(crate) fn new(shard: ShardId, group: GroupId, router: Arc<Router>) -> Arc<Self> {
+    pub(in crate::broker) fn new(shard: ShardId, group: GroupId, router: Arc<Router>) -> Arc<Self> {
         Arc::new(Self {
             shard,
             fallback_group: group,
@@ -171,7 +171,7 @@ impl RemoteShard {
             known: None,
             wait_us: 0,
         };
-        let answer = router.ask(
+        let answer = router.call(
             group,
             Target::AnyReplica,
             PeerMethod::Positions,
@@ -191,9 +191,10 @@ impl RemoteShard {
             let floor = known.floor.max(at.floor);
             let last_deletion = known.last_deletion.max(at.last_deletion);
             let ids_purged = known.ids_purged.max(at.ids_purged);
-            let (newest, removed) = match at.tail >= known.tail {
-                true => (*at, at.removed),
-                false => (*known, known.removed || at.removed),
+            let (newest, removed) = if at.tail >= known.tail {
+                (*at, at.removed)
+            } else {
+                (*known, known.removed || at.removed)
             };
             *known = Positions {
                 floor,
@@ -273,7 +274,7 @@ impl RemoteShard {
         let payload = call.encode_to_vec().into();
         let answer = self
             .router
-            .ask(
+            .call(
                 group,
                 Target::AnyReplica,
                 PeerMethod::Fetch,
@@ -333,7 +334,7 @@ impl RemoteShard {
         };
         let payload = call.encode_to_vec().into();
         self.router
-            .ask(
+            .call(
                 group,
                 Target::AnyReplica,
                 PeerMethod::Lookup,
@@ -412,14 +413,14 @@ pub(crate) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token
                 group_id: group.get(),
                 shard_id: remote.shard.get(),
                 known: (!is_first).then(|| positions_to_pb(&remote.positions())),
-                wait_us: u64::try_from(wait.as_micros()).unwrap_or(0),
+                wait_us: micros(wait),
             };
             (group, call)
         }) else {
             return;
         };
         let payload = call.encode_to_vec().into();
-        let request = router.ask(
+        let request = router.call(
             group,
             Target::AnyReplica,
             PeerMethod::Positions,
@@ -437,7 +438,7 @@ pub(crate) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token
         match answer {
             Ok((at, fresh)) => {
                 if let Some(remote) = remote.upgrade() {
-                    remote.watched(&at, fresh);
+                    remote.on_watch_response(&at, fresh);
                 }
             }
             Err(e) => {

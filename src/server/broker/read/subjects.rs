@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::lookup::Lookups;
 use super::reader::{damaged, storage};
 use crate::broker::error::ReadError;
-use crate::broker::{Broker, ShardAccess, ShardSource};
+use crate::broker::{ShardAccess, ShardSource};
 use crate::machine::shard::{last_of_subject_now, messages_of_subject};
 use crate::model::Sequence;
 use crate::model::subject::FilterSet;
@@ -24,7 +25,7 @@ pub struct SubjectPage {
     pub upto: Option<String>,
 }
 
-impl Broker {
+impl Lookups {
     /// Returns up to `max` subjects that sort after `after` and match any of the filters.
     pub async fn subjects(
         &self,
@@ -33,15 +34,15 @@ impl Broker {
         after: &str,
         max: u32,
     ) -> Result<SubjectPage, ReadError> {
-        let asked = pb::RelaySubjects {
+        let request = pb::RelaySubjects {
             filters: filters.to_vec(),
             after: after.to_owned(),
             max,
         };
         let mut page = match &access.source {
-            ShardSource::Local { shared, .. } => self.subjects_local(shared, asked).await?,
+            ShardSource::Local { shared, .. } => self.subjects_local(shared, request).await?,
             ShardSource::Remote(remote) => {
-                let found = remote.find(pb::relay_lookup::What::Subjects(asked)).await?;
+                let found = remote.find(pb::relay_lookup::What::Subjects(request)).await?;
                 SubjectPage {
                     subjects: found.subjects,
                     upto: found.subjects_upto,
@@ -58,15 +59,17 @@ impl Broker {
     pub(crate) async fn subjects_local(
         &self,
         shared: &Arc<ShardHandle>,
-        asked: pb::RelaySubjects,
+        request: pb::RelaySubjects,
     ) -> Result<SubjectPage, ReadError> {
-        let filters = FilterSet::parse(&asked.filters)
-            .ok()
-            .filter(|_| !asked.filters.is_empty());
-        let (state, shard, at) = (self.groups().state().clone(), shared.shard, shared.positions());
+        let filters = if request.filters.is_empty() {
+            None
+        } else {
+            FilterSet::parse(&request.filters).ok()
+        };
+        let (state, shard, at) = (self.groups.state().clone(), shared.shard, shared.positions());
         let until = Instant::now() + PAGE_TIMEOUT;
         let count = move || {
-            let found = state.subjects(shard, filters.as_ref(), &asked.after, (asked.max as usize, until));
+            let found = state.subjects(shard, filters.as_ref(), &request.after, (request.max as usize, until));
             let (names, mut upto) = found.map_err(storage)?;
             // If nothing was deleted, skip the lookups of deletion lists.
             let is_dense = at.messages == at.tail.since(at.floor);

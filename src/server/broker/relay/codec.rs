@@ -441,7 +441,7 @@ mod tests {
             }),
         ];
         for outcome in stored.into_iter().chain(refusals.map(ItemOutcome::Rejected)) {
-            assert_eq!(there_and_back(&Ok(outcome.clone())).expect("an outcome"), outcome);
+            assert_eq!(round_trip(&Ok(outcome.clone())).expect("an outcome"), outcome);
         }
         let failures: [PublishError; 11] = [
             ProposeError::NotLeader {

@@ -23,7 +23,7 @@ use super::read::remote::{POLL_INTERVAL_MAX, has_advanced};
 use super::{Broker, consume};
 use crate::base::RetryClass;
 use crate::model::limits::ENTRY_ITEMS_MAX;
-use crate::model::{GroupId, LogIndex, NodeId, Revision, Sequence, ShardId, TimeUs};
+use crate::model::{GroupId, LogIndex, NodeId, Revision, Sequence, ShardId, TimeUs, micros};
 use crate::raft::transport::{CallFailure, PeerMethod, PeerService};
 use crate::raft::{BarrierError, Group, Groups, ProposeError, ShardHandle};
 use crate::storage::StateDb;
@@ -59,13 +59,18 @@ struct LocalShard {
     shared: Arc<ShardHandle>,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the replica of {0} was removed from this node")]
+struct ReplicaRemoved(GroupId);
+
 impl LocalShard {
     /// Fails if the replica has been removed from this node, in which case the data just read may be incomplete. Call
     /// this after reading.
-    fn ensure_still_local(&self, groups: &Groups) -> Result<(), String> {
-        match groups.is_serving(self.shared.group()) {
-            true => Ok(()),
-            false => Err(format!("the replica of {} was removed from this node", self.group.id)),
+    fn ensure_still_local(&self, groups: &Groups) -> Result<(), ReplicaRemoved> {
+        if groups.is_serving(self.shared.group()) {
+            Ok(())
+        } else {
+            Err(ReplicaRemoved(self.group.id))
         }
     }
 }
@@ -91,9 +96,10 @@ fn read_failure(e: &ReadError) -> CallFailure {
     let is_damaged = matches!(e, ReadError::Damaged(_));
     CallFailure {
         message: e.to_string(),
-        retry: match is_damaged {
-            true => RetryClass::CannotWork,
-            false => RetryClass::DidNotHappen,
+        retry: if is_damaged {
+            RetryClass::CannotWork
+        } else {
+            RetryClass::DidNotHappen
         },
     }
 }
@@ -142,9 +148,9 @@ impl PeerService for Relay {
         } else if method == PeerMethod::Lookup {
             look_up(broker, payload).boxed()
         } else if method == PeerMethod::Purge {
-            purge::serve(broker, payload).boxed()
+            purge::serve(broker.purger.clone(), payload).boxed()
         } else if method == PeerMethod::Consumer {
-            consume::serve(broker, payload).boxed()
+            consume::serve(broker.consumers.clone(), payload).boxed()
         } else {
             std::future::ready(Err(malformed("the method belongs to another service"))).boxed()
         }
@@ -159,8 +165,8 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
         Err(e) => return std::future::ready(Err(malformed(e))).boxed(),
     };
     let (shard, group) = (ShardId::new(call.shard_id), GroupId::new(call.group_id));
-    if !broker.groups().get(group).is_some_and(|g| g.leads()) {
-        let elsewhere = pb::relay_published::Result::Elsewhere(broker.router().elsewhere(group));
+    if !broker.groups().get(group).is_some_and(|g| g.is_leader()) {
+        let elsewhere = pb::relay_published::Result::Elsewhere(broker.router.redirect(group));
         let answer = pb::RelayPublished {
             result: Some(elsewhere),
         };
@@ -173,7 +179,7 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
     broker.view().learn_level(call.feature_level);
     let count = call.items.len();
     let bytes = call.items.iter().map(|item| item.batch.len()).sum();
-    let permit = broker.admit(group).and_then(|()| {
+    let permit = broker.publishes.admit(group).and_then(|()| {
         let permit = broker.publish_memory().try_acquire(bytes);
         permit.ok_or(PublishError::Overloaded {
             what: "memory for publishes",
@@ -187,7 +193,7 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
         }
     };
     let (tx, mut replies) = mpsc::channel::<(u64, Outcome)>(count.max(1));
-    let ingest = broker.ingest_of(shard, group);
+    let ingest = broker.publishes.ingest_of(shard, group);
     let mut within = call.within_us.into_iter();
     for (item, tag) in call.items.into_iter().zip(0..) {
         let within = within.next().filter(|us| *us > 0).map(Duration::from_micros);
@@ -195,7 +201,7 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
             break;
         };
         let wishes = BatchOptions::from_item(&item);
-        ingest.closed(item.closed);
+        ingest.mark_closed(item.closed);
         ingest.submit(Item {
             options: wishes,
             batch: item.batch,
@@ -259,7 +265,7 @@ async fn positions(broker: Arc<Broker>, payload: Bytes) -> CallResult {
         })
     };
     let Some(here) = local_shard(&broker, call.group_id, call.shard_id)? else {
-        let elsewhere = broker.router().redirect(GroupId::new(call.group_id));
+        let elsewhere = broker.router.redirect(GroupId::new(call.group_id));
         return answer(pb::relay_watched::Result::Elsewhere(elsewhere), None);
     };
     let (node, groups) = (broker.node(), broker.groups().clone());
@@ -277,21 +283,20 @@ async fn positions(broker: Arc<Broker>, payload: Bytes) -> CallResult {
                 } else {
                     wait.min(POLL_INTERVAL_MAX)
                 },
-                watch.wait_for(|at| has_advanced(at, &known) || here.stays(&groups).is_err()),
+                watch.wait_for(|at| has_advanced(at, &known) || here.ensure_still_local(&groups).is_err()),
             )
             .await;
             here.shared.positions()
         }
     };
-    here.stays(&groups).map_err(rejected)?;
+    here.ensure_still_local(&groups)
+        .map_err(|error| rejected(error.to_string()))?;
     let fresh = here.group.freshness();
     let fresh = pb::RelayFreshness {
         node_id: node.get(),
-        heard_ago_us: fresh
-            .heard
-            .map(|ago| u64::try_from(ago.as_micros()).unwrap_or(u64::MAX)),
+        heard_ago_us: fresh.last_contact.map(micros),
         unapplied_entries: fresh.unapplied,
-        lacks_bytes: fresh.lacks_bytes,
+        lacks_bytes: fresh.lag_bytes,
     };
     answer(pb::relay_watched::Result::Positions(positions_to_pb(&at)), Some(fresh))
 }
@@ -300,7 +305,7 @@ async fn barrier(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     let call = pb::RelayBarrier::decode(payload).map_err(malformed)?;
     let id = GroupId::new(call.group_id);
     let elsewhere = || {
-        let result = pb::relay_barred::Result::Elsewhere(broker.router().elsewhere(id));
+        let result = pb::relay_barred::Result::Elsewhere(broker.router.redirect(id));
         encoded(&pb::RelayBarred { result: Some(result) })
     };
     let Some(group) = broker.groups().serving(id) else {
@@ -319,7 +324,7 @@ async fn barrier(broker: Arc<Broker>, payload: Bytes) -> CallResult {
         }
         Err(BarrierError::NotLeader { .. }) => elsewhere(),
         Err(e @ (BarrierError::NoQuorum { .. } | BarrierError::Stopped { .. })) => {
-            Err(rejected(broker.router().unconfirmed(id, &e)))
+            Err(rejected(broker.router.describe_barrier_error(id, &e)))
         }
     }
 }
@@ -336,7 +341,8 @@ async fn wait_caught_up(
         return Err(behind());
     }
     let mut watch = here.shared.watch();
-    let reached = watch.wait_for(|at| (at.tail >= tail && at.gone() >= gone && at.ids_purged >= purged) || at.removed);
+    let reached = watch
+        .wait_for(|at| (at.tail >= tail && at.removed_messages() >= gone && at.ids_purged >= purged) || at.removed);
     match tokio::time::timeout(CATCH_UP_TIMEOUT, reached).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(_)) | Err(_) => Err(behind()),
@@ -346,7 +352,7 @@ async fn wait_caught_up(
 async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit) -> CallResult {
     let call = pb::RelayFetch::decode(payload).map_err(malformed)?;
     let Some(here) = local_shard(&broker, call.group_id, call.shard_id)? else {
-        let elsewhere = broker.router().redirect(GroupId::new(call.group_id));
+        let elsewhere = broker.router.redirect(GroupId::new(call.group_id));
         let result = pb::relay_fetched::Result::Elsewhere(elsewhere);
         return encoded(&pb::RelayFetched { result: Some(result) });
     };
@@ -357,16 +363,17 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit
     let bytes_max = usize::try_from(call.bytes_max).map_or(FILL_BYTES, |n| n.clamp(1, FILL_BYTES));
     let read = tokio::task::spawn_blocking(move || {
         let before = here.shared.positions();
-        let (gone, had_schedules) = (before.gone(), before.has_schedules);
+        let (gone, had_schedules) = (before.removed_messages(), before.has_schedules);
         let batches = read_local(&here.shared, groups.state(), from, bytes_max)?;
-        here.stays(&groups).map_err(ReadError::Unreachable)?;
+        here.ensure_still_local(&groups)
+            .map_err(|error| ReadError::Unreachable(error.to_string()))?;
         if here.shared.positions().removed {
             return Err(ReadError::Removed);
         }
         // If a message is reported as deleted, its replacement must be below the reported tail.
         groups.directory().wait_for_apply(here.shared.shard);
         let (epochs, below) = here.shared.epochs();
-        let (gathered, gathered_at) = here.shared.gathered_below();
+        let (gathered, gathered_at) = here.shared.source_positions_and_tail();
         let result = pb::relay_fetched::Result::Batches(pb::RelayBatches {
             batches,
             gone: Some(gone),
@@ -431,7 +438,7 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     let call = pb::RelayLookup::decode(payload).map_err(malformed)?;
     let answer = |result| encoded(&pb::RelayLookedUp { result: Some(result) });
     let Some(here) = local_shard(&broker, call.group_id, call.shard_id)? else {
-        let elsewhere = broker.router().redirect(GroupId::new(call.group_id));
+        let elsewhere = broker.router.redirect(GroupId::new(call.group_id));
         return answer(pb::relay_looked_up::Result::Elsewhere(elsewhere));
     };
     let what = call.what.ok_or_else(|| malformed("the lookup is empty"))?;
@@ -443,7 +450,7 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     wait_caught_up(&here, call.applied, Sequence::new(call.tail), (call.gone, purged)).await?;
     let shared = &here.shared;
     if let pb::relay_lookup::What::DeletedFrom(from) = what {
-        let deleted = broker.deleted_local(shared, Sequence::new(from)).await;
+        let deleted = broker.mirroring.deleted_local(shared, Sequence::new(from)).await;
         let deleted = deleted.map_err(|e| read_failure(&e))?;
         return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
             deleted,
@@ -451,14 +458,18 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
         }));
     }
     if let pb::relay_lookup::What::KnownIds(_) = what {
-        let ids = broker.known_ids_local(shared).await.map_err(|e| read_failure(&e))?;
+        let ids = broker
+            .mirroring
+            .known_ids_local(shared)
+            .await
+            .map_err(|e| read_failure(&e))?;
         return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
             ids: Some(ids),
             ..pb::RelayFound::default()
         }));
     }
     if let pb::relay_lookup::What::Subjects(asked) = what {
-        let page = broker.subjects_local(shared, asked).await;
+        let page = broker.lookups.subjects_local(shared, asked).await;
         let page = page.map_err(|e| read_failure(&e))?;
         return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
             subjects: page.subjects,
@@ -468,16 +479,24 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     }
     let number = match what {
         pb::relay_lookup::What::FirstAtUs(time) => broker
+            .lookups
             .first_at_local(shared, TimeUs::new(time))
             .await
             .map(|found| found.map(Sequence::get)),
         pb::relay_lookup::What::LastBySubject(subject) => broker
+            .lookups
             .last_by_subject_local(shared, &subject)
             .await
             .map(|found| found.map(Sequence::get)),
-        pb::relay_lookup::What::Last(n) => broker.last_local(shared, n).await.map(|found| Some(found.get())),
+        pb::relay_lookup::What::Last(n) => broker
+            .lookups
+            .last_local(shared, n)
+            .await
+            .map(|found| Some(found.get())),
         pb::relay_lookup::What::Producer(producer) => {
-            broker.producer_sequence_local(shared, producer.producer_id, producer.epoch)
+            broker
+                .lookups
+                .producer_sequence_local(shared, producer.producer_id, producer.epoch)
         }
         pb::relay_lookup::What::DeletedFrom(_)
         | pb::relay_lookup::What::Subjects(_)

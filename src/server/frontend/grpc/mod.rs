@@ -1,5 +1,6 @@
 //! The gRPC frontend. Translates requests into calls to [`Service`], and results into responses and statuses.
 
+mod context;
 mod status;
 pub mod transport_errors;
 
@@ -11,6 +12,10 @@ use tonic::codec::CompressionEncoding;
 use tonic::service::Interceptor;
 use tonic::{Request, Response, Status, Streaming};
 
+pub use self::context::timeout_of;
+pub use self::status::grpc_code;
+
+use self::context::context_of;
 use crate::base::budget::{BytePermit, ResponsePermit};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::service::{Input, Service, ServiceError};
@@ -49,15 +54,15 @@ fn response_with_permit<T>(message: T, memory: Option<BytePermit>) -> Response<T
     response
 }
 
-/// Implements a gRPC service by forwarding the listed methods to the [`Service`] methods of the same name. Any other
+/// Implements a gRPC service by forwarding each listed `handler.method` to that handler of [`Service`]. Any other
 /// methods follow the list.
 macro_rules! grpc {
-    ($service:ident { $($call:ident: $request:ident -> $response:ident;)* } $($other:tt)*) => {
+    ($service:ident { $($handler:ident.$call:ident: $request:ident -> $response:ident;)* } $($other:tt)*) => {
         #[tonic::async_trait]
         impl $service for Grpc {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
-                    Ok(Response::new(self.0.$call(request.into_inner()).await?))
+                    Ok(Response::new(self.0.$handler.$call(&context_of(&request), request.into_inner()).await?))
                 }
             )*
             $($other)*
@@ -76,7 +81,7 @@ macro_rules! stream_service {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
                     let is_from_client = !request.metadata().contains_key(crate::wire::PASSED_ON_HEADER);
-                    let mut response = self.0.$call(request.into_inner()).await?;
+                    let mut response = self.0.streams.$call(&context_of(&request), request.into_inner()).await?;
                     if is_from_client {
                         for spec in response.$streams.iter_mut().filter_map(|stream| stream.spec.as_mut()) {
                             spec.duplicate_ids_max = Some(crate::wire::spec::ids_max(spec));
@@ -90,7 +95,7 @@ macro_rules! stream_service {
                 &self,
                 request: Request<v1::PurgeStreamRequest>,
             ) -> Result<Response<v1::PurgeStreamResponse>, Status> {
-                Ok(Response::new(self.0.purge_stream(request.into_inner()).await?))
+                Ok(Response::new(self.0.streams.purge_stream(&context_of(&request), request.into_inner()).await?))
             }
         }
     };
@@ -106,16 +111,16 @@ stream_service! {
 }
 
 grpc!(ClusterService {
-    get_cluster: GetClusterRequest -> GetClusterResponse;
-    list_nodes: ListNodesRequest -> ListNodesResponse;
-    get_report: GetReportRequest -> GetReportResponse;
-    step_down: StepDownRequest -> StepDownResponse;
-    move_replica: MoveReplicaRequest -> MoveReplicaResponse;
-    drain_node: DrainNodeRequest -> DrainNodeResponse;
-    undrain_node: UndrainNodeRequest -> UndrainNodeResponse;
-    remove_node: RemoveNodeRequest -> RemoveNodeResponse;
-    update_settings: UpdateSettingsRequest -> UpdateSettingsResponse;
-    plan: PlanRequest -> PlanResponse;
+    cluster.get_cluster: GetClusterRequest -> GetClusterResponse;
+    cluster.list_nodes: ListNodesRequest -> ListNodesResponse;
+    cluster.get_report: GetReportRequest -> GetReportResponse;
+    cluster.step_down: StepDownRequest -> StepDownResponse;
+    cluster.move_replica: MoveReplicaRequest -> MoveReplicaResponse;
+    cluster.drain_node: DrainNodeRequest -> DrainNodeResponse;
+    cluster.undrain_node: UndrainNodeRequest -> UndrainNodeResponse;
+    cluster.remove_node: RemoveNodeRequest -> RemoveNodeResponse;
+    cluster.update_settings: UpdateSettingsRequest -> UpdateSettingsResponse;
+    cluster.plan: PlanRequest -> PlanResponse;
 }
     type WatchEventsStream = Frames<v1::ClusterEvent>;
 
@@ -123,23 +128,23 @@ grpc!(ClusterService {
         &self,
         request: Request<v1::WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
-        Ok(frames(self.0.watch_events(request.get_ref())?))
+        Ok(frames(self.0.cluster.watch_events(context_of(&request), request.get_ref())?))
     }
 );
 
 grpc!(GatewayService {
-    set_remote: SetRemoteRequest -> SetRemoteResponse;
-    remove_remote: RemoveRemoteRequest -> RemoveRemoteResponse;
-    list_remotes: ListRemotesRequest -> ListRemotesResponse;
-    create_mirror: CreateMirrorRequest -> CreateMirrorResponse;
-    list_mirrors: ListMirrorsRequest -> ListMirrorsResponse;
-    promote_mirror: PromoteMirrorRequest -> PromoteMirrorResponse;
-    rejoin_mirror: RejoinMirrorRequest -> RejoinMirrorResponse;
-    detach_mirror: DetachMirrorRequest -> DetachMirrorResponse;
+    links.set_remote: SetRemoteRequest -> SetRemoteResponse;
+    links.remove_remote: RemoveRemoteRequest -> RemoveRemoteResponse;
+    links.list_remotes: ListRemotesRequest -> ListRemotesResponse;
+    mirrors.create_mirror: CreateMirrorRequest -> CreateMirrorResponse;
+    mirrors.list_mirrors: ListMirrorsRequest -> ListMirrorsResponse;
+    mirrors.promote_mirror: PromoteMirrorRequest -> PromoteMirrorResponse;
+    mirrors.rejoin_mirror: RejoinMirrorRequest -> RejoinMirrorResponse;
+    mirrors.detach_mirror: DetachMirrorRequest -> DetachMirrorResponse;
 });
 
 grpc!(PublishService {
-    publish: PublishRequest -> PublishResponse;
+    publish.publish: PublishRequest -> PublishResponse;
 }
     type PublishSessionStream = Frames<v1::PublishSessionResponse>;
 
@@ -147,25 +152,25 @@ grpc!(PublishService {
         &self,
         request: Request<Streaming<v1::PublishSessionRequest>>,
     ) -> Result<Response<Self::PublishSessionStream>, Status> {
-        Ok(frames(self.0.publish_session(input(request))?))
+        Ok(frames(self.0.publish.publish_session(context_of(&request), input(request))?))
     }
 );
 
 grpc!(ReadService {
-    list_subjects: ListSubjectsRequest -> ListSubjectsResponse;
+    read.list_subjects: ListSubjectsRequest -> ListSubjectsResponse;
 }
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let (response, memory) = self.0.get(request.into_inner()).await?;
+        let (response, memory) = self.0.read.get(&context_of(&request), request.into_inner()).await?;
         Ok(response_with_permit(response, Some(memory)))
     }
 
     async fn get_many(&self, request: Request<v1::GetManyRequest>) -> Result<Response<v1::GetManyResponse>, Status> {
-        let (response, memory) = self.0.get_many(request.into_inner()).await?;
+        let (response, memory) = self.0.read.get_many(&context_of(&request), request.into_inner()).await?;
         Ok(response_with_permit(response, Some(memory)))
     }
 
     async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<v1::FetchResponse>, Status> {
-        let (response, memory) = self.0.fetch(request.into_inner()).await?;
+        let (response, memory) = self.0.read.fetch(&context_of(&request), request.into_inner()).await?;
         Ok(response_with_permit(response, memory))
     }
 
@@ -175,23 +180,23 @@ grpc!(ReadService {
         &self,
         request: Request<Streaming<v1::ReadSessionRequest>>,
     ) -> Result<Response<Self::ReadSessionStream>, Status> {
-        Ok(frames(self.0.read_session(input(request))?))
+        Ok(frames(self.0.read.read_session(context_of(&request), input(request))?))
     }
 );
 
 grpc!(ConsumerService {
-    create_consumer: CreateConsumerRequest -> CreateConsumerResponse;
-    get_consumer: GetConsumerRequest -> GetConsumerResponse;
-    list_consumers: ListConsumersRequest -> ListConsumersResponse;
-    update_consumer: UpdateConsumerRequest -> UpdateConsumerResponse;
-    delete_consumer: DeleteConsumerRequest -> DeleteConsumerResponse;
-    reset_consumer: ResetConsumerRequest -> ResetConsumerResponse;
-    release_consumer: ReleaseConsumerRequest -> ReleaseConsumerResponse;
-    list_dead_letters: ListDeadLettersRequest -> ListDeadLettersResponse;
-    settle_dead_letters: SettleDeadLettersRequest -> SettleDeadLettersResponse;
+    consumers.create_consumer: CreateConsumerRequest -> CreateConsumerResponse;
+    consumers.get_consumer: GetConsumerRequest -> GetConsumerResponse;
+    consumers.list_consumers: ListConsumersRequest -> ListConsumersResponse;
+    consumers.update_consumer: UpdateConsumerRequest -> UpdateConsumerResponse;
+    consumers.delete_consumer: DeleteConsumerRequest -> DeleteConsumerResponse;
+    consumers.reset_consumer: ResetConsumerRequest -> ResetConsumerResponse;
+    consumers.release_consumer: ReleaseConsumerRequest -> ReleaseConsumerResponse;
+    dead_letters.list_dead_letters: ListDeadLettersRequest -> ListDeadLettersResponse;
+    dead_letters.settle_dead_letters: SettleDeadLettersRequest -> SettleDeadLettersResponse;
 }
     async fn consume(&self, request: Request<v1::ConsumeRequest>) -> Result<Response<v1::ConsumeResponse>, Status> {
-        let (response, memory) = self.0.consume(request.into_inner()).await?;
+        let (response, memory) = self.0.delivery.consume(&context_of(&request), request.into_inner()).await?;
         Ok(response_with_permit(response, memory))
     }
 
@@ -201,7 +206,7 @@ grpc!(ConsumerService {
         &self,
         request: Request<Streaming<v1::ConsumeSessionRequest>>,
     ) -> Result<Response<Self::ConsumeSessionStream>, Status> {
-        Ok(frames(self.0.consume_session(input(request))?))
+        Ok(frames(self.0.delivery.consume_session(context_of(&request), input(request))?))
     }
 );
 
@@ -209,9 +214,9 @@ grpc!(ConsumerService {
 impl ServerService for Grpc {
     async fn get_server_info(
         &self,
-        _: Request<v1::GetServerInfoRequest>,
+        request: Request<v1::GetServerInfoRequest>,
     ) -> Result<Response<v1::GetServerInfoResponse>, Status> {
-        Ok(Response::new(self.0.server_info()))
+        Ok(Response::new(self.0.server_info(&context_of(&request))))
     }
 }
 
@@ -226,7 +231,7 @@ macro_rules! served {
                 .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX)
                 .accept_compressed(CompressionEncoding::Gzip)
                 .accept_compressed(CompressionEncoding::Deflate),
-            ForCluster($grpc.0.clone()),
+            ClusterIdCheck($grpc.0.clone()),
         )
     };
 }
@@ -252,12 +257,8 @@ struct ClusterIdCheck(Arc<Service>);
 
 impl Interceptor for ClusterIdCheck {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(wanted) = request.metadata().get(CLUSTER_ID_HEADER) {
-            // A node that does not know its cluster yet fails the request later with its own error.
-            let own = self.0.broker.view().cluster();
-            if let Some(own) = own.filter(|own| wanted.as_bytes() != own.cluster_id.as_bytes()) {
-                return Err(ServiceError::other_cluster(&own.cluster_name).into_status());
-            }
+        if let Some(expected) = request.metadata().get(CLUSTER_ID_HEADER) {
+            self.0.check_cluster_id(expected.as_bytes())?;
         }
         Ok(request)
     }

@@ -2,13 +2,19 @@
 
 use std::collections::HashMap;
 
-use tonic::Status;
+use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+use crate::base::reason;
 use crate::service::{ServiceError, VALUE_BYTES, truncate_message};
 
 /// Domain of every `google.rpc.ErrorInfo`.
 const DOMAIN: &str = "mainstem.dev";
+
+/// Converts the code of an error reason to the gRPC code with the same name and number.
+pub fn grpc_code(code: reason::Code) -> Code {
+    Code::from_i32(code as i32)
+}
 
 impl ServiceError {
     /// Converts the error to a gRPC status with `google.rpc.ErrorInfo`.
@@ -25,12 +31,61 @@ impl ServiceError {
             metadata.insert("cluster".to_owned(), cluster.into());
         }
         let details = ErrorDetails::with_error_info(self.reason.word, DOMAIN, metadata);
-        Status::with_error_details(self.reason.code, truncate_message(self.message), details)
+        Status::with_error_details(grpc_code(self.reason.code), truncate_message(self.message), details)
     }
 }
 
 impl From<ServiceError> for Status {
-    fn from(refusal: ServiceError) -> Self {
-        refusal.into_status()
+    fn from(error: ServiceError) -> Self {
+        error.into_status()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+    use tonic_types::StatusExt as _;
+
+    use crate::base::reason;
+    use crate::service::ServiceError;
+
+    #[test]
+    fn every_error_fits_in_client_trailer_limit() {
+        let long = |what: &str| format!("there is no {} here; try again", what.repeat(1 << 20));
+        for text in [long("a"), long(" "), long("é"), long("𝄞"), long("\n"), long("%7f")] {
+            let error = ServiceError {
+                leader: Some("a".repeat(1 << 20).into()),
+                actual: Some(u64::MAX),
+                ..ServiceError::new(reason::SUBJECT_EXPECTATION_UNSUPPORTED, text)
+            };
+            let frame = error.clone().into_frame(0, 1);
+            assert!(frame.message.len() < 5 << 10);
+            let status = error.into_status();
+            let mut headers = http::HeaderMap::new();
+            assert!(status.add_header(&mut headers).is_ok());
+            let size: usize = headers
+                .iter()
+                .map(|(name, value)| name.as_str().len() + value.len())
+                .sum();
+            assert!(size > 4 << 10 && size < 6 << 10, "{size}");
+            let decoded = tonic::Status::from_header_map(&headers).expect("a status");
+            assert_eq!(decoded.code(), Code::InvalidArgument);
+            let info = decoded.get_details_error_info().expect("the details");
+            assert_eq!(info.metadata["retry"], "cannot_work");
+            let message = decoded.message();
+            assert!(message.starts_with("there is no ") && message.ends_with(" here; try again"));
+            assert!(message.contains(" bytes left out] "));
+        }
+    }
+
+    #[test]
+    fn short_message_is_unchanged() {
+        let text = "a subject of a stream ".repeat(70);
+        assert_eq!(
+            ServiceError::new(reason::BAD_REQUEST, text.clone())
+                .into_status()
+                .message(),
+            text
+        );
     }
 }

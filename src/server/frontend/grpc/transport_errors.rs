@@ -53,10 +53,32 @@ impl ServiceError {
 fn reason_for_code(code: Code) -> Reason {
     Reason {
         word: code_name(code),
-        code,
+        code: from_grpc_code(code),
         retry: RetryClass::of_code(code),
         or: None,
         meaning: "",
+    }
+}
+
+fn from_grpc_code(code: Code) -> reason::Code {
+    match code {
+        // An error never has the code `Ok`.
+        Code::Ok | Code::Unknown => reason::Code::Unknown,
+        Code::Cancelled => reason::Code::Cancelled,
+        Code::InvalidArgument => reason::Code::InvalidArgument,
+        Code::DeadlineExceeded => reason::Code::DeadlineExceeded,
+        Code::NotFound => reason::Code::NotFound,
+        Code::AlreadyExists => reason::Code::AlreadyExists,
+        Code::PermissionDenied => reason::Code::PermissionDenied,
+        Code::ResourceExhausted => reason::Code::ResourceExhausted,
+        Code::FailedPrecondition => reason::Code::FailedPrecondition,
+        Code::Aborted => reason::Code::Aborted,
+        Code::OutOfRange => reason::Code::OutOfRange,
+        Code::Unimplemented => reason::Code::Unimplemented,
+        Code::Internal => reason::Code::Internal,
+        Code::Unavailable => reason::Code::Unavailable,
+        Code::DataLoss => reason::Code::DataLoss,
+        Code::Unauthenticated => reason::Code::Unauthenticated,
     }
 }
 

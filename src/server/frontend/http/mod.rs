@@ -128,7 +128,7 @@ impl Monitor {
     /// Returns the report for `/v1/status`.
     pub fn report(&self) -> Report {
         let inner = &*self.inner;
-        let (state, judgement) = (inner.clock.check(), inner.clock.judgement());
+        let (state, judgement) = (inner.clock.check(), inner.clock.verdict());
         let uptime_us = inner.clock.monotonic_us().saturating_sub(inner.started_monotonic_us);
         Report {
             version: env!("CARGO_PKG_VERSION"),
@@ -173,7 +173,7 @@ impl Monitor {
     pub fn metrics(&self) -> String {
         let state = self.inner.clock.check();
         metrics::gauge!(names::NODE_CLOCK_DISAGREEMENT_SECONDS).set(state.behind_us() as f64 / 1e6);
-        let off_us = -self.inner.clock.judgement().ahead_us();
+        let off_us = -self.inner.clock.verdict().ahead_us();
         metrics::gauge!(names::NODE_CLOCK_OFF_SECONDS).set(off_us as f64 / 1e6);
         metrics::gauge!(names::NODE_READY_STATE).set(if self.unready().is_none() { 1.0 } else { 0.0 });
         if let Some(data) = self.data() {
@@ -285,7 +285,7 @@ async fn not_found() -> Response {
 pub async fn bind(address: SocketAddr) -> std::io::Result<BoundedListener> {
     Ok(BoundedListener::bind(address, CONNECTIONS_MAX)
         .await?
-        .silence_max(IDLE_TIMEOUT))
+        .idle_timeout(IDLE_TIMEOUT))
 }
 
 /// Serves `routes` until `stop` completes, then finishes the requests in flight.

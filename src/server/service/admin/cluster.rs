@@ -8,12 +8,16 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::streams::check_request_id;
 use crate::base::reason;
+use crate::broker::Broker;
 use crate::broker::namespace_or_default;
+use crate::control::operations::Operations;
 use crate::control::operations::{DEFAULT_TIMEOUT, ReportQuery, TIMEOUT_MAX, Target};
 use crate::control::reports::Watcher;
 use crate::model::GroupId;
 use crate::model::limits::PAGE_SIZE_MAX;
-use crate::service::{Service, ServiceError, SessionKind, SessionStream, drained};
+use crate::service::RequestContext;
+use crate::service::admission::Admission;
+use crate::service::{ServiceError, SessionKind, SessionStream, drained};
 use crate::wire::{internal as pb, v1};
 
 const DEFAULT_PAGE_SIZE: u32 = PAGE_SIZE_MAX;
@@ -57,24 +61,26 @@ fn no_target() -> ServiceError {
 /// Compares the cluster state at each interval and sends the differences, until the client disconnects or the node
 /// stops.
 async fn watch(
-    service: Arc<Service>,
+    handler: Arc<ClusterHandler>,
+    context: RequestContext,
     interval: Duration,
     output: mpsc::Sender<Result<v1::ClusterEvent, ServiceError>>,
 ) {
-    let mut draining = service.draining.clone();
-    let mut changes = service.broker.view().watch();
-    let mut local = service.operations.groups().events();
+    tracing::debug!(principal = %context.principal, "opened an event stream");
+    let mut draining = handler.admission.draining.clone();
+    let mut changes = handler.broker.view().watch();
+    let mut local = handler.operations.groups().events();
     let mut watcher = Watcher::default();
     let poll = async {
-        service
+        handler
             .operations
             .events(&mut watcher, interval.min(DEFAULT_TIMEOUT))
             .await;
         let first = v1::ClusterEvent {
-            time_us: service.broker.clock().now_us(),
+            time_us: handler.broker.clock().now_us(),
             text: "watching".to_owned(),
             kind: Some(v1::cluster_event::Kind::Watching(v1::Watching {
-                revision: service.broker.view().cluster().map_or(0, |c| c.revision),
+                revision: handler.broker.view().cluster().map_or(0, |c| c.revision),
             })),
         };
         if output.send(Ok(first)).await.is_err() {
@@ -99,7 +105,7 @@ async fn watch(
             }
             changes.borrow_and_update();
             local = local.resubscribe();
-            for event in service
+            for event in handler
                 .operations
                 .events(&mut watcher, interval.min(DEFAULT_TIMEOUT))
                 .await
@@ -119,10 +125,18 @@ async fn watch(
     }
 }
 
-impl Service {
+/// Handles requests that inspect or manage the cluster.
+pub struct ClusterHandler {
+    pub(in crate::service) broker: Arc<Broker>,
+    pub(in crate::service) operations: Arc<Operations>,
+    pub(in crate::service) admission: Arc<Admission>,
+}
+
+impl ClusterHandler {
     /// Streams the cluster's events from now on.
     pub fn watch_events(
         self: &Arc<Self>,
+        context: RequestContext,
         request: &v1::WatchEventsRequest,
     ) -> Result<SessionStream<ReceiverStream<Result<v1::ClusterEvent, ServiceError>>>, ServiceError> {
         let interval = request.interval_us.map_or(DEFAULT_INTERVAL, Duration::from_micros);
@@ -134,31 +148,43 @@ impl Service {
                 interval.as_millis()
             )));
         }
-        let permit = self.open_session(SessionKind::Watch)?;
+        let permit = self.admission.open_session(&context, SessionKind::Watch)?;
         let (output, events) = mpsc::channel(EVENTS_MAX);
-        self.tasks.spawn("watch", watch(self.clone(), interval, output));
+        self.admission
+            .tasks
+            .spawn("watch", watch(self.clone(), context, interval, output));
         Ok(SessionStream {
             responses: ReceiverStream::new(events),
             _permit: permit,
         })
     }
-}
 
-impl Service {
-    pub async fn get_cluster(&self, _: v1::GetClusterRequest) -> Result<v1::GetClusterResponse, ServiceError> {
-        self.ensure_member()?;
+    pub async fn get_cluster(
+        &self,
+        context: &RequestContext,
+        _: v1::GetClusterRequest,
+    ) -> Result<v1::GetClusterResponse, ServiceError> {
+        self.admission.ensure_member(context)?;
         Ok(self.operations.cluster().await)
     }
 
-    pub async fn list_nodes(&self, request: v1::ListNodesRequest) -> Result<v1::ListNodesResponse, ServiceError> {
-        self.ensure_member()?;
+    pub async fn list_nodes(
+        &self,
+        context: &RequestContext,
+        request: v1::ListNodesRequest,
+    ) -> Result<v1::ListNodesResponse, ServiceError> {
+        self.admission.ensure_member(context)?;
         let timeout = timeout(request.patience_us)?;
         let nodes = self.operations.nodes(request.include_removed, timeout).await;
         Ok(v1::ListNodesResponse { nodes })
     }
 
-    pub async fn get_report(&self, request: v1::GetReportRequest) -> Result<v1::GetReportResponse, ServiceError> {
-        self.ensure_member()?;
+    pub async fn get_report(
+        &self,
+        context: &RequestContext,
+        request: v1::GetReportRequest,
+    ) -> Result<v1::GetReportResponse, ServiceError> {
+        self.admission.ensure_member(context)?;
         if request.stream.is_empty() && !request.shards.is_empty() {
             return Err(bad("shard indexes require a stream name"));
         }
@@ -171,7 +197,7 @@ impl Service {
                 n if n <= REQUESTED_PAGE_SIZE_MAX => n.min(PAGE_SIZE_MAX),
                 n => {
                     return Err(bad(format!(
-                        "page_size is 1 to {PAGE_SIZE_MAX} (0 means {PAGE}), not {n}"
+                        "page_size is 1 to {PAGE_SIZE_MAX} (0 means {DEFAULT_PAGE_SIZE}), not {n}"
                     )));
                 }
             } as usize,
@@ -183,8 +209,12 @@ impl Service {
         Ok(report)
     }
 
-    pub async fn step_down(&self, request: v1::StepDownRequest) -> Result<v1::StepDownResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
+    pub async fn step_down(
+        &self,
+        context: &RequestContext,
+        request: v1::StepDownRequest,
+    ) -> Result<v1::StepDownResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
         let target = match request.target.ok_or_else(no_target)? {
             v1::step_down_request::Target::Shard(shard) => Target::Shard(shard),
             v1::step_down_request::Target::GroupId(group) => Target::Group(GroupId::new(group)),
@@ -193,8 +223,12 @@ impl Service {
         done.map_err(ServiceError::from)
     }
 
-    pub async fn move_replica(&self, request: v1::MoveReplicaRequest) -> Result<v1::MoveReplicaResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
+    pub async fn move_replica(
+        &self,
+        context: &RequestContext,
+        request: v1::MoveReplicaRequest,
+    ) -> Result<v1::MoveReplicaResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
         let target = match request.target.ok_or_else(no_target)? {
             v1::move_replica_request::Target::Shard(shard) => Target::Shard(shard),
             v1::move_replica_request::Target::GroupId(group) => Target::Group(GroupId::new(group)),
@@ -214,8 +248,12 @@ impl Service {
         done.map_err(ServiceError::from)
     }
 
-    pub async fn drain_node(&self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
+    pub async fn drain_node(
+        &self,
+        context: &RequestContext,
+        request: v1::DrainNodeRequest,
+    ) -> Result<v1::DrainNodeResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
         require_node(&request.node)?;
         let id = check_request_id(request.request_id)?;
         let operations = &self.operations;
@@ -225,8 +263,12 @@ impl Service {
         })
     }
 
-    pub async fn undrain_node(&self, request: v1::UndrainNodeRequest) -> Result<v1::UndrainNodeResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
+    pub async fn undrain_node(
+        &self,
+        context: &RequestContext,
+        request: v1::UndrainNodeRequest,
+    ) -> Result<v1::UndrainNodeResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
         require_node(&request.node)?;
         let id = check_request_id(request.request_id)?;
         let node = self.operations.undrain_node(&request.node, id).await;
@@ -235,8 +277,12 @@ impl Service {
         })
     }
 
-    pub async fn remove_node(&self, request: v1::RemoveNodeRequest) -> Result<v1::RemoveNodeResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
+    pub async fn remove_node(
+        &self,
+        context: &RequestContext,
+        request: v1::RemoveNodeRequest,
+    ) -> Result<v1::RemoveNodeResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
         require_node(&request.node)?;
         let id = check_request_id(request.request_id)?;
         let node = self
@@ -250,9 +296,10 @@ impl Service {
 
     pub async fn update_settings(
         &self,
+        context: &RequestContext,
         request: v1::UpdateSettingsRequest,
     ) -> Result<v1::UpdateSettingsResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
+        self.admission.ensure_accepting_changes(context)?;
         let update = pb::UpdateSettings {
             meta_voters_max: request.meta_voters_max,
             replace_after_us: request.replace_after_us,
@@ -268,7 +315,7 @@ impl Service {
         })
     }
 
-    pub async fn plan(&self, _: v1::PlanRequest) -> Result<v1::PlanResponse, ServiceError> {
+    pub async fn plan(&self, _context: &RequestContext, _: v1::PlanRequest) -> Result<v1::PlanResponse, ServiceError> {
         Ok(self.operations.plan().await)
     }
 }

@@ -1,16 +1,26 @@
 //! Mirror administration: create, list, promote, rejoin and detach.
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::streams::StreamHandler;
 use super::streams::check_request_id;
 use crate::base::reason;
+use crate::broker::Broker;
 use crate::broker::namespace_or_default;
+use crate::control::Control;
 use crate::control::failover;
 use crate::control::mirrors::localize_sources;
+use crate::control::operations::Operations;
 use crate::control::view::StreamView;
-use crate::service::{Service, ServiceError};
+use crate::service::RequestContext;
+use crate::service::ServiceError;
+use crate::service::admission::Admission;
+use crate::service::consume::directory::ConsumerDirectory;
+use crate::service::resolver::StreamResolver;
+use crate::service::topology::Topology;
 use crate::wire::internal::CopyRole;
 use crate::wire::{internal as pb, spec, v1};
 
@@ -37,12 +47,25 @@ fn role_of(copy: &pb::StreamCopy) -> v1::MirrorRole {
     }
 }
 
-impl Service {
+/// Handles requests that manage mirrors.
+pub struct MirrorHandler {
+    pub(in crate::service) broker: Arc<Broker>,
+    pub(in crate::service) control: Arc<Control>,
+    pub(in crate::service) operations: Arc<Operations>,
+    pub(in crate::service) admission: Arc<Admission>,
+    pub(in crate::service) resolver: Arc<StreamResolver>,
+    pub(in crate::service) topology: Arc<Topology>,
+    pub(in crate::service) streams: Arc<StreamHandler>,
+    pub(in crate::service) directory: Arc<ConsumerDirectory>,
+}
+
+impl MirrorHandler {
     pub async fn create_mirror(
         &self,
+        context: &RequestContext,
         request: v1::CreateMirrorRequest,
     ) -> Result<v1::CreateMirrorResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
+        self.admission.ensure_accepting_changes(context)?;
         let request_id = check_request_id(request.request_id)?;
         let namespace = namespace_or_default(&request.namespace);
         let origin = self.operations.describe_in(&request.cluster, namespace, &request.name);
@@ -58,7 +81,7 @@ impl Service {
                 request.cluster
             )));
         };
-        let nodes = u32::try_from(self.nodes().len()).unwrap_or(u32::MAX).max(1);
+        let nodes = u32::try_from(self.topology.nodes().len()).unwrap_or(u32::MAX).max(1);
         let own = self.broker.view().cluster().unwrap_or_default().cluster_name;
         let wanted = v1::StreamSpec {
             replicas: match request.replicas {
@@ -77,12 +100,16 @@ impl Service {
             cluster: request.cluster.clone(),
             ..pb::StreamCopy::default()
         };
-        let created = self.control.create_mirror(wanted, origin.stream_id, copy, request_id);
+        let created = self
+            .control
+            .streams()
+            .create_mirror(wanted, origin.stream_id, copy, request_id);
         let (mut stream, existed) = created.await.map_err(ServiceError::from)?;
         if existed {
             let follow = |own: &pb::StreamCopy| failover::follow(own, &request.cluster);
             let changed = self
                 .control
+                .streams()
                 .change_copy(stream.id, follow)
                 .await
                 .map_err(ServiceError::from)?;
@@ -99,21 +126,24 @@ impl Service {
         })
     }
 
-    pub async fn list_mirrors(&self, request: v1::ListMirrorsRequest) -> Result<v1::ListMirrorsResponse, ServiceError> {
-        self.ensure_member()?;
+    pub async fn list_mirrors(
+        &self,
+        context: &RequestContext,
+        request: v1::ListMirrorsRequest,
+    ) -> Result<v1::ListMirrorsResponse, ServiceError> {
+        self.admission.ensure_member(context)?;
         let namespace = namespace_or_default(&request.namespace);
-        let copied = self.operations.copied().await;
+        let copied = self.operations.replication_status().await;
         let is_requested = |source: &v1::GatheredSource| {
             source.namespace == namespace && (request.name.is_empty() || source.name == request.name)
         };
-        let streams = match request.name.is_empty() {
-            true => {
-                let copies = self.broker.view().copies().into_iter();
-                let mut copies: Vec<_> = copies.filter(|stream| stream.spec.namespace == namespace).collect();
-                copies.sort_by_key(|stream| stream.spec.name.clone());
-                copies
-            }
-            false => vec![self.stream(namespace, &request.name).await?],
+        let streams = if request.name.is_empty() {
+            let copies = self.broker.view().copies().into_iter();
+            let mut copies: Vec<_> = copies.filter(|stream| stream.spec.namespace == namespace).collect();
+            copies.sort_by_key(|stream| stream.spec.name.clone());
+            copies
+        } else {
+            vec![self.resolver.stream(namespace, &request.name).await?]
         };
         Ok(v1::ListMirrorsResponse {
             mirrors: self.mirrors(&streams, copied.mirrored).await,
@@ -128,6 +158,7 @@ impl Service {
             shards.entry(shard.stream_id).or_default().extend(shard.shard);
         }
         let described = self
+            .streams
             .describe_all(&streams.iter().map(|s| &**s).collect::<Vec<_>>())
             .await;
         let mirrors = streams.iter().zip(described).map(|(stream, described)| {
@@ -139,9 +170,10 @@ impl Service {
                 known.unwrap_or_else(|| v1::MirrorShard {
                     index: shard.index,
                     tail: shard.tail,
-                    problem: match is_followed {
-                        true => "replication has not started: the shard's leader is unknown".into(),
-                        false => String::new(),
+                    problem: if is_followed {
+                        "replication has not started: the shard's leader is unknown".into()
+                    } else {
+                        String::new()
                     },
                     ..v1::MirrorShard::default()
                 })
@@ -161,40 +193,41 @@ impl Service {
     }
 
     async fn mirror(&self, stream: &Arc<StreamView>) -> v1::Mirror {
-        let followed = self.operations.copied().await.mirrored;
+        let followed = self.operations.replication_status().await.mirrored;
         let mirrors = self.mirrors(std::slice::from_ref(stream), followed).await;
         mirrors.into_iter().next().unwrap_or_default()
     }
 
     pub async fn promote_mirror(
         &self,
+        context: &RequestContext,
         request: v1::PromoteMirrorRequest,
     ) -> Result<v1::PromoteMirrorResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
-        let stream = self.stream(&request.namespace, &request.name).await?;
+        self.admission.ensure_accepting_changes(context)?;
+        let stream = self.resolver.stream(&request.namespace, &request.name).await?;
         let token = rand::random_range(1..=u64::MAX);
-        let cannot = |why: String| failed(format!("stream {:?} cannot be promoted: {why}", request.name));
+        let cannot = |why: &dyn Display| failed(format!("stream {:?} cannot be promoted: {why}", request.name));
         if !request.force
-            && let Some(copy) = stream.copy.as_ref().filter(|_| stream.written_elsewhere().is_some())
+            && stream.written_elsewhere().is_some()
+            && let Some(copy) = &stream.copy
         {
-            failover::request_promotion(copy, token).map_err(cannot)?;
+            failover::request_promotion(copy, token).map_err(|error| cannot(&error))?;
             self.wait_up_to_date(&stream).await?;
             let origin = &copy.cluster;
             let conflict = self.operations.retention_conflict(&stream, origin).await;
             let conflict = conflict.map_err(|why| {
-                cannot(format!(
+                cannot(&format!(
                     "its consumers cannot be compared with those in cluster {origin:?}: {why}. Try again, or use --force if \
                      that cluster is lost"
                 ))
             })?;
             if let Some(conflict) = conflict {
-                return Err(cannot(conflict));
+                return Err(cannot(&conflict));
             }
         }
-        if stream.spec.retention() == v1::RetentionPolicy::Interest && !self.has_consumers(&stream).await? {
+        if stream.spec.retention() == v1::RetentionPolicy::Interest && !self.directory.has_consumers(&stream).await? {
             return Err(cannot(
-                "it has interest retention and no consumers in this cluster, so every message would be deleted; create them first"
-                    .into(),
+                &"it has interest retention and no consumers in this cluster, so every message would be deleted; create them first",
             ));
         }
         // Other clusters may know epochs of this cluster that the rescue has lost.
@@ -203,19 +236,23 @@ impl Service {
         } else {
             EPOCHS_SKIPPED
         };
-        let decide = |own: &pb::StreamCopy| match request.force {
-            true => failover::force_promotion(own, token).map(|mut copy| {
-                copy.epoch.iter_mut().for_each(|epoch| epoch.number += skipped);
-                Some(copy)
-            }),
-            false => failover::request_promotion(own, token).map(Some),
+        let decide = |own: &pb::StreamCopy| {
+            if request.force {
+                failover::force_promotion(own, token).map(|mut copy| {
+                    copy.epoch.iter_mut().for_each(|epoch| epoch.number += skipped);
+                    Some(copy)
+                })
+            } else {
+                failover::request_promotion(own, token).map(Some)
+            }
         };
         let decided = self
             .control
+            .streams()
             .change_copy(stream.id, decide)
             .await
             .map_err(ServiceError::from)?;
-        decided.map_err(cannot)?;
+        decided.map_err(|error| cannot(&error))?;
         let stream = self.wait_promoted(&stream).await?;
         tracing::warn!(stream = %stream.spec.name, forced = request.force, "the stream is now written in this cluster");
         Ok(v1::PromoteMirrorResponse {
@@ -238,9 +275,10 @@ impl Service {
                 tokio::time::sleep(CATCH_UP_TIMEOUT / 20).await;
                 continue;
             }
-            let why = match late.problem.is_empty() {
-                true => format!("it is {} s behind", late.behind_us.unwrap_or_default() / 1_000_000),
-                false => late.problem,
+            let why = if late.problem.is_empty() {
+                format!("it is {} s behind", late.behind_us.unwrap_or_default() / 1_000_000)
+            } else {
+                late.problem
             };
             return Err(failed(format!(
                 "shard {} of stream {:?} is not up to date: {why}. Wait for it to catch up, or use force, which \
@@ -285,7 +323,7 @@ impl Service {
             let message = format!(
                 "the promotion did not take effect within {} s; it continues in the background, and `mainstem mirror \
                  status` shows its progress",
-                PROMOTION.as_secs()
+                PROMOTION_TIMEOUT.as_secs()
             );
             Err(ServiceError::new(reason::NOT_SETTLED, message))
         })
@@ -293,33 +331,40 @@ impl Service {
 
     pub async fn rejoin_mirror(
         &self,
+        context: &RequestContext,
         request: v1::RejoinMirrorRequest,
     ) -> Result<v1::RejoinMirrorResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
-        let cannot = |why: String| failed(format!("stream {:?} cannot rejoin: {why}", request.name));
+        self.admission.ensure_accepting_changes(context)?;
+        let cannot = |why: &dyn Display| failed(format!("stream {:?} cannot rejoin: {why}", request.name));
         self.control.catch_up().await.map_err(ServiceError::from)?;
-        let stream = self.stream(&request.namespace, &request.name).await?;
-        let stream = self.with_copy_settled(stream).await;
+        let stream = self.resolver.stream(&request.namespace, &request.name).await?;
+        let stream = self.resolver.with_copy_settled(stream).await;
         let own = stream.copy.clone().unwrap_or_default();
-        let next = failover::rejoin(&own).map_err(cannot)?;
+        let next = failover::rejoin(&own).map_err(|error| cannot(&error))?;
         if !stream.is_copy_settled() {
             return Err(cannot(
-                "some of its shards do not know yet that another cluster writes it: try again".into(),
+                &"some of its shards do not know yet that another cluster writes it: try again",
             ));
         }
         let compared = self.operations.compare_copies(&stream, &own.cluster);
-        let compared = compared.await.map_err(cannot)?;
+        let compared = compared.await.map_err(|error| cannot(&error))?;
         let own_messages = compared.iter().map(|(tail, common)| tail.since(*common)).sum();
         let aside_from = (0..).zip(&compared).filter(|(_, (tail, common))| tail > common);
         let aside_from = aside_from.map(|(shard, (_, common))| (shard, common.get())).collect();
         let (stream, aside) = match own_messages {
             0 => {
                 // The comparison is valid only if the copy has not changed since.
-                let changed = self.control.change_copy(stream.id, |now| match *now == own {
-                    true => Ok(Some(next.clone())),
-                    false => Err("it was changed concurrently: try again".to_owned()),
+                let changed = self.control.streams().change_copy(stream.id, |now| {
+                    if *now == own {
+                        Ok(Some(next.clone()))
+                    } else {
+                        Err("it was changed concurrently: try again")
+                    }
                 });
-                let changed = changed.await.map_err(ServiceError::from)?.map_err(cannot)?;
+                let changed = changed
+                    .await
+                    .map_err(ServiceError::from)?
+                    .map_err(|error| cannot(&error))?;
                 (changed.unwrap_or(stream), String::new())
             }
             _ => {
@@ -327,7 +372,11 @@ impl Service {
                 let name = |n: u64| format!("{}-aside-{n}", stream.spec.name);
                 let is_free = |n: &u64| view.stream(&stream.spec.namespace, &name(*n)).is_none();
                 let aside = (1..).find(is_free).map(name).unwrap_or_default();
-                let set = self.control.set_aside(&stream, aside.clone(), next).await;
+                let set = self
+                    .control
+                    .streams()
+                    .quarantine_stream(&stream, aside.clone(), next)
+                    .await;
                 (set.map_err(ServiceError::from)?, aside)
             }
         };
@@ -342,14 +391,16 @@ impl Service {
 
     pub async fn detach_mirror(
         &self,
+        context: &RequestContext,
         request: v1::DetachMirrorRequest,
     ) -> Result<v1::DetachMirrorResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
-        let stream = self.stream(&request.namespace, &request.name).await?;
+        self.admission.ensure_accepting_changes(context)?;
+        let stream = self.resolver.stream(&request.namespace, &request.name).await?;
         let token = rand::random_range(1..=u64::MAX);
         let detach = |own: &pb::StreamCopy| failover::detach(own, token).map(Some);
         let detached = self
             .control
+            .streams()
             .change_copy(stream.id, detach)
             .await
             .map_err(ServiceError::from)?;

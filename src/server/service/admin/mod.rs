@@ -1,8 +1,6 @@
-//! DESCRIBE THIS MODULE.
+//! Administration of streams, the cluster, links and mirrors.
 
-pub(super) mod buckets;
 pub(super) mod cluster;
 pub(super) mod mirrors;
 pub(super) mod remotes;
-pub(super) mod server_info;
 pub(super) mod streams;

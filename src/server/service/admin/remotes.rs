@@ -1,13 +1,28 @@
 //! Administration of links to other clusters.
 
+use std::sync::Arc;
+
 use super::streams::check_request_id;
 use crate::base::reason;
-use crate::service::{Service, ServiceError};
+use crate::control::operations::Operations;
+use crate::service::RequestContext;
+use crate::service::ServiceError;
+use crate::service::admission::Admission;
 use crate::wire::v1;
 
-impl Service {
-    pub async fn set_remote(&self, request: v1::SetRemoteRequest) -> Result<v1::SetRemoteResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
+/// Handles requests that manage links to other clusters.
+pub struct LinkHandler {
+    pub(in crate::service) operations: Arc<Operations>,
+    pub(in crate::service) admission: Arc<Admission>,
+}
+
+impl LinkHandler {
+    pub async fn set_remote(
+        &self,
+        context: &RequestContext,
+        request: v1::SetRemoteRequest,
+    ) -> Result<v1::SetRemoteResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
         let remote = request
             .remote
             .ok_or_else(|| ServiceError::new(reason::BAD_REQUEST, "specify the cluster to link"))?;
@@ -18,16 +33,21 @@ impl Service {
 
     pub async fn remove_remote(
         &self,
+        context: &RequestContext,
         request: v1::RemoveRemoteRequest,
     ) -> Result<v1::RemoveRemoteResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
+        self.admission.ensure_accepting_changes(context)?;
         let id = check_request_id(request.request_id)?;
         self.operations.remove_remote(request.name, id).await?;
         Ok(v1::RemoveRemoteResponse {})
     }
 
-    pub async fn list_remotes(&self, _: v1::ListRemotesRequest) -> Result<v1::ListRemotesResponse, ServiceError> {
-        self.ensure_member()?;
+    pub async fn list_remotes(
+        &self,
+        context: &RequestContext,
+        _: v1::ListRemotesRequest,
+    ) -> Result<v1::ListRemotesResponse, ServiceError> {
+        self.admission.ensure_member(context)?;
         Ok(self.operations.remotes().await)
     }
 }

@@ -7,16 +7,24 @@ use futures_util::future::try_join_all;
 use prost::{Message, length_delimiter_len};
 
 use crate::base::reason;
+use crate::broker::Broker;
+use crate::broker::Consistency;
 use crate::broker::error::PublishError;
-use crate::broker::read::lookup::Consistency;
+use crate::broker::publish::buckets::needs_marker_policy;
+use crate::broker::publish::buckets::set_marker_policy;
 use crate::broker::{ShardAccess, namespace_or_default};
+use crate::control::Control;
 use crate::control::PurgeUpto;
+use crate::control::operations::Operations;
 use crate::control::reports::ClusterState;
 use crate::control::view::StreamView;
 use crate::model::limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX, REQUEST_ID_BYTES_MAX};
 use crate::model::{GroupId, Sequence, StreamId};
+use crate::service::RequestContext;
+use crate::service::ServiceError;
+use crate::service::admission::Admission;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
-use crate::service::{Service, ServiceError};
+use crate::service::resolver::StreamResolver;
 use crate::wire::{spec, v1};
 
 const PAGE: u32 = PAGE_SIZE_DEFAULT;
@@ -24,7 +32,215 @@ const PAGE_MAX: u32 = PAGE_SIZE_MAX;
 /// Size of a page without its streams, which is mostly the next page token.
 const PAGE_OVERHEAD: usize = 1 << 10;
 
-impl Service {
+/// Handles requests that manage streams.
+pub struct StreamHandler {
+    pub(in crate::service) broker: Arc<Broker>,
+    pub(in crate::service) control: Arc<Control>,
+    pub(in crate::service) operations: Arc<Operations>,
+    pub(in crate::service) admission: Arc<Admission>,
+    pub(in crate::service) resolver: Arc<StreamResolver>,
+}
+
+impl StreamHandler {
+    pub async fn create_stream(
+        &self,
+        context: &RequestContext,
+        request: v1::CreateStreamRequest,
+    ) -> Result<v1::CreateStreamResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
+        let spec = request
+            .spec
+            .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "a stream needs a spec with at least a name"))?;
+        let spec = self.with_bucket_defaults(spec).await?;
+        let (stream, existed) = self
+            .control
+            .streams()
+            .create_stream(spec, check_request_id(request.request_id)?)
+            .await
+            .map_err(ServiceError::from)?;
+        Ok(v1::CreateStreamResponse {
+            stream: Some(self.describe(&stream).await),
+            existed,
+        })
+    }
+
+    pub async fn get_stream(
+        &self,
+        context: &RequestContext,
+        request: v1::GetStreamRequest,
+    ) -> Result<v1::GetStreamResponse, ServiceError> {
+        self.admission.ensure_member(context)?;
+        let stream = self
+            .control
+            .streams()
+            .find(namespace_or_default(&request.namespace), &request.name)
+            .await
+            .map_err(ServiceError::from)
+            .map_err(|error| {
+                self.resolver
+                    .with_cluster_hint(error, namespace_or_default(&request.namespace), &request.name)
+            })?;
+        Ok(v1::GetStreamResponse {
+            stream: Some(self.describe(&stream).await),
+        })
+    }
+
+    pub async fn list_streams(
+        &self,
+        context: &RequestContext,
+        request: v1::ListStreamsRequest,
+    ) -> Result<v1::ListStreamsResponse, ServiceError> {
+        self.admission.ensure_member(context)?;
+        let size = match request.page_size {
+            0 => PAGE,
+            n if n <= PAGE_MAX => n,
+            n => {
+                return Err(ServiceError::new(
+                    reason::BAD_REQUEST,
+                    format!("page_size is 1 to {PAGE_MAX} (0 means {PAGE}), not {n}"),
+                ));
+            }
+        } as usize;
+        let namespace = namespace_or_default(&request.namespace);
+        let view = self.broker.view();
+        if request.include_removed {
+            // Removed streams are not in the name index. There are few, so sort them together with the active streams.
+            let mut all: Vec<_> = view
+                .all_streams()
+                .into_iter()
+                .filter(|s| s.spec.namespace == namespace && s.spec.name.starts_with(&request.name_prefix))
+                .collect();
+            all.sort_by_key(|s| (s.spec.name.clone(), s.id));
+            let mut page: Vec<_> = all
+                .into_iter()
+                .skip_while(|s| !request.page_token.is_empty() && page_key(s) <= request.page_token)
+                .take(size + 1)
+                .collect();
+            return Ok(self.page(&mut page, size, page_key).await);
+        }
+        let after = (!request.page_token.is_empty()).then_some(request.page_token.as_str());
+        let mut page = view.list(namespace, &request.name_prefix, after, size + 1);
+        Ok(self.page(&mut page, size, |s| s.spec.name.clone()).await)
+    }
+
+    pub async fn update_stream(
+        &self,
+        context: &RequestContext,
+        request: v1::UpdateStreamRequest,
+    ) -> Result<v1::UpdateStreamResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
+        let spec = request
+            .spec
+            .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "an update needs a spec with the stream's name"))?;
+        let paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
+        let stream = self
+            .control
+            .streams()
+            .update_stream(
+                spec,
+                &paths,
+                (&request.stream_id, request.expected_revision),
+                check_request_id(request.request_id)?,
+            )
+            .await
+            .map_err(ServiceError::from)?;
+        Ok(v1::UpdateStreamResponse {
+            stream: Some(self.describe(&stream).await),
+        })
+    }
+
+    pub async fn delete_stream(
+        &self,
+        context: &RequestContext,
+        request: v1::DeleteStreamRequest,
+    ) -> Result<v1::DeleteStreamResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
+        let stream = self
+            .control
+            .streams()
+            .remove_stream(
+                namespace_or_default(&request.namespace),
+                &request.name,
+                request.grace_us,
+                (request.stream_id, request.expected_revision),
+                check_request_id(request.request_id)?,
+            )
+            .await
+            .map_err(ServiceError::from)?;
+        Ok(v1::DeleteStreamResponse {
+            stream: Some(self.describe(&stream).await),
+        })
+    }
+
+    pub async fn undelete_stream(
+        &self,
+        context: &RequestContext,
+        request: v1::UndeleteStreamRequest,
+    ) -> Result<v1::UndeleteStreamResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
+        if let Some(id) = &request.stream_id
+            && StreamId::parse(id).is_none()
+        {
+            return Err(ServiceError::new(
+                reason::BAD_REQUEST,
+                format!("{id:?} is not a stream id: expected 32 hex digits"),
+            ));
+        }
+        let stream = self
+            .control
+            .streams()
+            .undelete_stream(
+                namespace_or_default(&request.namespace),
+                &request.name,
+                request.stream_id,
+                check_request_id(request.request_id)?,
+            )
+            .await
+            .map_err(ServiceError::from)?;
+        Ok(v1::UndeleteStreamResponse {
+            stream: Some(self.describe(&stream).await),
+        })
+    }
+
+    pub async fn purge_stream(
+        &self,
+        context: &RequestContext,
+        request: v1::PurgeStreamRequest,
+    ) -> Result<v1::PurgeStreamResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
+        let upto = match request.upto {
+            None => PurgeUpto::Everything,
+            Some(v1::purge_stream_request::Upto::BeforeSequence(n)) => PurgeUpto::Before(Sequence::new(n)),
+            Some(v1::purge_stream_request::Upto::Keep(n)) => PurgeUpto::Keep(n),
+            Some(v1::purge_stream_request::Upto::OnlySequence(n)) => PurgeUpto::Only(Sequence::new(n)),
+        };
+        if matches!(upto, PurgeUpto::Only(_)) {
+            self.resolver.require_version_2("removing a single message")?;
+        }
+        let shards = self.shards_to_purge(&request).await?;
+        if matches!(upto, PurgeUpto::Only(_)) && (shards.len() != 1 || !request.filter.is_empty()) {
+            let what = "to remove a single message, specify exactly one shard and no filter";
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
+        }
+        let mut purged = 0;
+        for (done, (access, tail)) in shards.iter().enumerate() {
+            let shard = access.place.shard;
+            let purge = upto
+                .for_shard(shard, &request.filter, *tail)
+                .map_err(ServiceError::from)?;
+            let purging = self.broker.purger().purge_at_leader(access, purge);
+            let result = purging.await.map_err(|error| self.purge_error(access, error));
+            purged += result.map_err(|error| match done {
+                0 => error,
+                // A retry would also purge the messages published to the earlier shards since.
+                _ => error.partly_applied(),
+            })?;
+        }
+        Ok(v1::PurgeStreamResponse {
+            purged_messages: purged,
+        })
+    }
+
     /// Returns the shards to purge, each with its tail after a read barrier. The barrier detects a stale view of the
     /// stream's name. Messages after the tail are kept, however late the purge is applied.
     async fn shards_to_purge(
@@ -32,11 +248,11 @@ impl Service {
         request: &v1::PurgeStreamRequest,
     ) -> Result<Vec<(ShardAccess, Sequence)>, ServiceError> {
         let broker = &self.broker;
-        let pauses = broker.clock().standstills();
+        let pauses = broker.clock().pause_count();
         let mut retries = 0;
         let mut expected_id = request.stream_id.clone();
         loop {
-            let stream = self.stream(&request.namespace, &request.name).await?;
+            let stream = self.resolver.stream(&request.namespace, &request.name).await?;
             let id = stream.id.to_string();
             if !expected_id.is_empty() && expected_id != id {
                 let message = format!(
@@ -46,14 +262,14 @@ impl Service {
                 return Err(ServiceError::new(reason::STREAM_NOT_FOUND, message));
             }
             expected_id = id;
-            self.check_writes(&stream)?;
+            self.resolver.check_writes(&stream)?;
             let shards = broker.shards_of(&stream, &request.shards)?;
             let barriers = shards
                 .iter()
-                .map(|shard| broker.ready(shard, Consistency::Linearizable));
+                .map(|shard| broker.replicas().ready(shard, Consistency::Linearizable));
             match try_join_all(barriers).await {
                 // During the pause, the client may have repeated the purge on another node and then published.
-                Ok(_) if broker.clock().standstills() != pauses => {
+                Ok(_) if broker.clock().pause_count() != pauses => {
                     let message = "the node has just resumed from a pause; nothing was purged, try again";
                     return Err(ServiceError::new(reason::STOPPING, message));
                 }
@@ -64,7 +280,7 @@ impl Service {
                     };
                     return Ok(shards.into_iter().map(with_tail).collect());
                 }
-                Err(error) => self.refresh_view_or_fail(error.into(), &mut retries).await?,
+                Err(error) => self.resolver.refresh_view_or_fail(error.into(), &mut retries).await?,
             }
         }
     }
@@ -75,9 +291,9 @@ impl Service {
         if matches!(error, PublishError::Removed)
             && let Some(stream) = self.broker.view().stream_of(access.place.shard)
             && stream.state == v1::StreamState::Active
-            && let Err(refusal) = self.check_writes(&stream)
+            && let Err(error) = self.resolver.check_writes(&stream)
         {
-            return refusal;
+            return error;
         }
         error.into()
     }
@@ -102,9 +318,7 @@ impl Service {
             .collect();
         streams.iter().map(|s| stream_of(s, &cluster, &reports)).collect()
     }
-}
 
-impl Service {
     /// Builds a page of at most `size` streams that fits in one response. Sets the next page token if any of `found`
     /// are left over.
     async fn page(
@@ -122,6 +336,24 @@ impl Service {
             next_page_token: next_token(more, streams.len().checked_sub(1).and_then(|last| found.get(last)), key),
             streams,
         }
+    }
+
+    /// Completes the spec of a bucket that is about to be created. Other specs are returned unchanged.
+    async fn with_bucket_defaults(&self, mut spec: v1::StreamSpec) -> Result<v1::StreamSpec, ServiceError> {
+        if !needs_marker_policy(&spec) {
+            return Ok(spec);
+        }
+        let found = self
+            .control
+            .streams()
+            .find(namespace_or_default(&spec.namespace), &spec.name);
+        match found.await.map_err(ServiceError::from) {
+            Ok(stream) => set_marker_policy(&mut spec, Some(&stream)),
+            Err(error) if error.reason != reason::STREAM_NOT_FOUND => return Err(error),
+            Err(_) if self.broker.view().feature_level() >= 3 => set_marker_policy(&mut spec, None),
+            Err(_) => {}
+        }
+        Ok(spec)
     }
 }
 
@@ -204,185 +436,6 @@ fn replica_of(replica: &v1::ReplicaReport) -> v1::Replica {
         lag_us: replica.lag_us.unwrap_or(0),
         node_name: replica.node_name.clone(),
         learner: !replica.voter,
-    }
-}
-
-impl Service {
-    pub async fn create_stream(
-        &self,
-        request: v1::CreateStreamRequest,
-    ) -> Result<v1::CreateStreamResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
-        let spec = request
-            .spec
-            .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "a stream needs a spec with at least a name"))?;
-        let spec = self.with_bucket_defaults(spec).await?;
-        let (stream, existed) = self
-            .control
-            .create_stream(spec, check_request_id(request.request_id)?)
-            .await
-            .map_err(ServiceError::from)?;
-        Ok(v1::CreateStreamResponse {
-            stream: Some(self.describe(&stream).await),
-            existed,
-        })
-    }
-
-    pub async fn get_stream(&self, request: v1::GetStreamRequest) -> Result<v1::GetStreamResponse, ServiceError> {
-        self.ensure_member()?;
-        let stream = self
-            .control
-            .find(namespace_or_default(&request.namespace), &request.name)
-            .await
-            .map_err(ServiceError::from)
-            .map_err(|refusal| {
-                self.with_cluster_hint(refusal, namespace_or_default(&request.namespace), &request.name)
-            })?;
-        Ok(v1::GetStreamResponse {
-            stream: Some(self.describe(&stream).await),
-        })
-    }
-
-    pub async fn list_streams(&self, request: v1::ListStreamsRequest) -> Result<v1::ListStreamsResponse, ServiceError> {
-        self.ensure_member()?;
-        let size = match request.page_size {
-            0 => PAGE,
-            n if n <= PAGE_MAX => n,
-            n => {
-                return Err(ServiceError::new(
-                    reason::BAD_REQUEST,
-                    format!("page_size is 1 to {PAGE_MAX} (0 means {PAGE}), not {n}"),
-                ));
-            }
-        } as usize;
-        let namespace = namespace_or_default(&request.namespace);
-        let view = self.broker.view();
-        if request.include_removed {
-            // Removed streams are not in the name index. There are few, so sort them together with the active streams.
-            let mut all: Vec<_> = view
-                .all_streams()
-                .into_iter()
-                .filter(|s| s.spec.namespace == namespace && s.spec.name.starts_with(&request.name_prefix))
-                .collect();
-            all.sort_by_key(|s| (s.spec.name.clone(), s.id));
-            let mut page: Vec<_> = all
-                .into_iter()
-                .skip_while(|s| !request.page_token.is_empty() && page_key(s) <= request.page_token)
-                .take(size + 1)
-                .collect();
-            return Ok(self.page(&mut page, size, page_key).await);
-        }
-        let after = (!request.page_token.is_empty()).then_some(request.page_token.as_str());
-        let mut page = view.list(namespace, &request.name_prefix, after, size + 1);
-        Ok(self.page(&mut page, size, |s| s.spec.name.clone()).await)
-    }
-
-    pub async fn update_stream(
-        &self,
-        request: v1::UpdateStreamRequest,
-    ) -> Result<v1::UpdateStreamResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
-        let spec = request
-            .spec
-            .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "an update needs a spec with the stream's name"))?;
-        let paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
-        let stream = self
-            .control
-            .update_stream(
-                spec,
-                &paths,
-                (&request.stream_id, request.expected_revision),
-                check_request_id(request.request_id)?,
-            )
-            .await
-            .map_err(ServiceError::from)?;
-        Ok(v1::UpdateStreamResponse {
-            stream: Some(self.describe(&stream).await),
-        })
-    }
-
-    pub async fn delete_stream(
-        &self,
-        request: v1::DeleteStreamRequest,
-    ) -> Result<v1::DeleteStreamResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
-        let stream = self
-            .control
-            .remove_stream(
-                namespace_or_default(&request.namespace),
-                &request.name,
-                request.grace_us,
-                (request.stream_id, request.expected_revision),
-                check_request_id(request.request_id)?,
-            )
-            .await
-            .map_err(ServiceError::from)?;
-        Ok(v1::DeleteStreamResponse {
-            stream: Some(self.describe(&stream).await),
-        })
-    }
-
-    pub async fn undelete_stream(
-        &self,
-        request: v1::UndeleteStreamRequest,
-    ) -> Result<v1::UndeleteStreamResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
-        if let Some(id) = &request.stream_id
-            && StreamId::parse(id).is_none()
-        {
-            return Err(ServiceError::new(
-                reason::BAD_REQUEST,
-                format!("{id:?} is not a stream id: expected 32 hex digits"),
-            ));
-        }
-        let stream = self
-            .control
-            .undelete_stream(
-                namespace_or_default(&request.namespace),
-                &request.name,
-                request.stream_id,
-                check_request_id(request.request_id)?,
-            )
-            .await
-            .map_err(ServiceError::from)?;
-        Ok(v1::UndeleteStreamResponse {
-            stream: Some(self.describe(&stream).await),
-        })
-    }
-
-    pub async fn purge_stream(&self, request: v1::PurgeStreamRequest) -> Result<v1::PurgeStreamResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
-        let upto = match request.upto {
-            None => PurgeUpto::Everything,
-            Some(v1::purge_stream_request::Upto::BeforeSequence(n)) => PurgeUpto::Before(Sequence::new(n)),
-            Some(v1::purge_stream_request::Upto::Keep(n)) => PurgeUpto::Keep(n),
-            Some(v1::purge_stream_request::Upto::OnlySequence(n)) => PurgeUpto::Only(Sequence::new(n)),
-        };
-        if matches!(upto, PurgeUpto::Only(_)) {
-            self.require_version_2("removing a single message")?;
-        }
-        let shards = self.shards_to_purge(&request).await?;
-        if matches!(upto, PurgeUpto::Only(_)) && (shards.len() != 1 || !request.filter.is_empty()) {
-            let what = "to remove a single message, specify exactly one shard and no filter";
-            return Err(ServiceError::new(reason::BAD_REQUEST, what));
-        }
-        let mut purged = 0;
-        for (done, (access, tail)) in shards.iter().enumerate() {
-            let shard = access.place.shard;
-            let purge = upto
-                .for_shard(shard, &request.filter, *tail)
-                .map_err(ServiceError::from)?;
-            let purging = self.broker.purge_at_leader(access, purge);
-            let result = purging.await.map_err(|error| self.purge_error(access, error));
-            purged += result.map_err(|refusal| match done {
-                0 => refusal,
-                // A retry would also purge the messages published to the earlier shards since.
-                _ => refusal.half_done(),
-            })?;
-        }
-        Ok(v1::PurgeStreamResponse {
-            purged_messages: purged,
-        })
     }
 }
 

@@ -11,14 +11,14 @@ use crate::broker::error::ReadError;
 use crate::broker::read::reader::{Delivery, ShardReader, Step};
 use crate::broker::{Broker, ShardAccess};
 use crate::machine::Claimed;
-use crate::model::Sequence;
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
+use crate::model::{Sequence, micros};
 use crate::service::ServiceError;
 use crate::service::read::filters_of;
 use crate::wire::{internal as pb, v1};
 use pb::SettledKind;
 use pb::relay_consumer::What;
-use pb::relay_consumer_answer::Result as Answered;
+use pb::relay_consumer_answer::Result as ConsumerResponse;
 
 /// Initial and maximum number of sequences per claim of a filtered consumer. The window adapts to the match rate.
 const WINDOW_MIN: u64 = 1_024;
@@ -115,7 +115,10 @@ impl Claimer {
             }
         };
         let has_filters = filters.is_some();
-        let reader = broker.reader(&access, access.positions().tail, filters).but_waiting();
+        let reader = broker
+            .replicas()
+            .reader(&access, access.positions().tail, filters)
+            .skip_scheduled();
         Ok(Self {
             broker: broker.clone(),
             access,
@@ -173,20 +176,27 @@ impl Claimer {
             consumer: self.consumer,
             settled,
             claim,
-            wait_us: u64::try_from(wait.as_micros()).unwrap_or(u64::MAX),
+            wait_us: micros(wait),
         };
         self.failed_calls += 1;
-        let response = self.broker.ask_consumer(&self.access, What::Consume(consume)).await?;
+        let response = self
+            .broker
+            .consumers()
+            .consumer_request(&self.access, What::Consume(consume))
+            .await?;
         self.failed_calls = 0;
         match response {
-            Answered::Consumed(consumed) => {
+            ConsumerResponse::Consumed(consumed) => {
                 self.allowed = consumed.bytes.map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
                 self.claim_revision = if claims { consumed.revision } else { self.claim_revision };
                 self.last_response = consumed;
                 Ok(())
             }
-            Answered::NoConsumer(_) => Err(ClaimError::NoConsumer),
-            Answered::Elsewhere(_) | Answered::Set(_) | Answered::Removed(_) | Answered::Consumers(_) => {
+            ConsumerResponse::NoConsumer(_) => Err(ClaimError::NoConsumer),
+            ConsumerResponse::Elsewhere(_)
+            | ConsumerResponse::Set(_)
+            | ConsumerResponse::Removed(_)
+            | ConsumerResponse::Consumers(_) => {
                 Err(ReadError::Unreachable("another node sent an unexpected response".into()).into())
             }
         }
@@ -227,15 +237,18 @@ impl Claimer {
         let claim = pb::Claim {
             session: self.session,
             number,
-            max: match self.has_filters || self.reader.may_skip_scheduled() {
-                true => self.window.max(messages).min(WINDOW_MAX),
-                false => messages,
+            max: if self.has_filters || self.reader.may_skip_scheduled() {
+                self.window.max(messages).min(WINDOW_MAX)
+            } else {
+                messages
             },
             takes_over: false,
             generation,
         };
-        let first = self.unconfirmed_claim.filter(|_| self.session != 0);
-        let started = first.map_or_else(Instant::now, |(_, begun)| begun);
+        let started = match self.unconfirmed_claim {
+            Some((_, started)) if self.session != 0 => started,
+            Some(_) | None => Instant::now(),
+        };
         self.unconfirmed_claim = Some((generation, started));
         self.call(self.pending_reports(), Some(claim), wait).await?;
         self.unconfirmed_claim = None;
@@ -299,9 +312,10 @@ impl Claimer {
             of_calls: self.session == 0,
             // Acks and dead letters apply regardless of who holds the message, so they carry the revision to be ignored
             // after a reset.
-            revision: match matches!(kind, SettledKind::Done | SettledKind::Dead) {
-                true => self.claim_revision,
-                false => 0,
+            revision: if matches!(kind, SettledKind::Done | SettledKind::Dead) {
+                self.claim_revision
+            } else {
+                0
             },
             ..pb::Settled::default()
         }
@@ -374,7 +388,7 @@ impl Claimer {
             let step = match step {
                 Ok(step) => step,
                 Err(error) => {
-                    let error = self.broker.record_damage(self.reader.shard(), error);
+                    let error = self.broker.replicas().record_damage(self.reader.shard(), error);
                     if matches!(error, ReadError::Unreachable(_)) {
                         // Another replica has the messages too.
                         self.reader.switch_replica().await?;
@@ -390,14 +404,16 @@ impl Claimer {
                 Step::Deliver(delivery) => {
                     self.record_skipped(&ranges, next, &delivery.ranges());
                     self.advance(ranges.len(), next);
-                    self.window = match next < end {
-                        // Next time, claim twice the sequences that were needed.
-                        true if self.has_filters => self.window.min(next.since(run.first) * 2),
-                        // The reader is past the scheduled messages. Stop over-claiming: if this node failed, claimed
-                        // but unsent messages would count as delivered.
-                        true => 0,
-                        false => self.window,
-                    };
+                    if next < end {
+                        self.window = if self.has_filters {
+                            // Next time, claim twice the sequences that were needed.
+                            self.window.min(next.since(run.first) * 2)
+                        } else {
+                            // The reader is past the scheduled messages. Stop over-claiming: if this node failed, claimed
+                            // but unsent messages would count as delivered.
+                            0
+                        };
+                    }
                     let attempt = run.attempt;
                     if self.max_deliver > 0 && attempt > self.max_deliver {
                         let dead = delivery.ranges();

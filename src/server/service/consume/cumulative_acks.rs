@@ -38,7 +38,10 @@ impl SentMessages {
         let own = ack.sequence..ack.sequence.saturating_add(ack.count.max(1));
         let frame = self.take(own, u64::MAX).into_iter().map(|(_, frame)| frame).max();
         let is_done = matches!(ack.kind(), AckKind::Unspecified | AckKind::Done);
-        let Some(frame) = frame.filter(|_| is_done && [0, session].contains(&ack.session)) else {
+        if !is_done || ![0, session].contains(&ack.session) {
+            return Vec::new();
+        }
+        let Some(frame) = frame else {
             return Vec::new();
         };
         let earlier = self.take(0..ack.sequence, frame).into_iter();
@@ -88,19 +91,25 @@ mod tests {
     #[test]
     fn ack_covers_earlier_messages_except_returned_ones() {
         let mut sent = sent(&[(1, 4), (11, 15)]);
-        assert!(say(&mut sent, AckKind::InProgress, 1, SESSION).is_empty());
-        assert!(say(&mut sent, AckKind::Return, 2, SESSION).is_empty());
-        assert_eq!(say(&mut sent, AckKind::Done, 12, 0), [1, 3, 11]);
-        assert_eq!(say(&mut sent, AckKind::Done, 14, SESSION), [13]);
+        assert!(apply_ack(&mut sent, AckKind::InProgress, 1, SESSION).is_empty());
+        assert!(apply_ack(&mut sent, AckKind::Return, 2, SESSION).is_empty());
+        assert_eq!(apply_ack(&mut sent, AckKind::Done, 12, 0), [1, 3, 11]);
+        assert_eq!(apply_ack(&mut sent, AckKind::Done, 14, SESSION), [13]);
     }
 
     #[test]
     fn ack_does_not_cover_messages_sent_later() {
         let mut sent = sent(&[(5, 7), (2, 3), (8, 10)]);
-        assert!(say(&mut sent, AckKind::Done, 5, SESSION).is_empty(), "2 came later");
-        assert!(say(&mut sent, AckKind::Done, 7, SESSION).is_empty(), "it was not sent");
         assert!(
-            say(&mut sent, AckKind::Done, 9, 6).is_empty(),
+            apply_ack(&mut sent, AckKind::Done, 5, SESSION).is_empty(),
+            "2 came later"
+        );
+        assert!(
+            apply_ack(&mut sent, AckKind::Done, 7, SESSION).is_empty(),
+            "it was not sent"
+        );
+        assert!(
+            apply_ack(&mut sent, AckKind::Done, 9, 6).is_empty(),
             "the ack belongs to another session"
         );
     }

@@ -4,26 +4,31 @@
 //! normal retention, and its shard records that it is dead.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use prost::Message as _;
 
 use super::{ResolvedConsumer, unexpected};
 use crate::base::reason;
+use crate::broker::Broker;
+use crate::broker::Consistency;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::broker::read::get::MessageSelector;
-use crate::broker::read::lookup::Consistency;
 use crate::machine::Claimed;
 use crate::model::Sequence;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
+use crate::service::RequestContext;
+use crate::service::ServiceError;
+use crate::service::admission::Admission;
+use crate::service::consume::directory::ConsumerDirectory;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
 use crate::service::read::message_of;
-use crate::service::{Service, ServiceError};
 use crate::wire::internal as pb;
 use crate::wire::v1;
 use pb::SettledKind;
 use pb::relay_consumer::What;
-use pb::relay_consumer_answer::Result as Answered;
+use pb::relay_consumer_answer::Result as ConsumerResponse;
 
 const DEFAULT_PAGE_SIZE: u32 = 100;
 const PAGE_SIZE_MAX: u32 = 1_000;
@@ -31,43 +36,53 @@ const NAMED_MAX: usize = 100_000;
 /// Upper bound on the size of a dead letter without its message.
 const LETTER_OVERHEAD: usize = DEAD_REASON_BYTES_MAX + 64;
 
-impl Service {
+/// Handles requests for dead letters.
+pub struct DeadLetterHandler {
+    pub(in crate::service) broker: Arc<Broker>,
+    pub(in crate::service) admission: Arc<Admission>,
+    pub(in crate::service) directory: Arc<ConsumerDirectory>,
+}
+
+impl DeadLetterHandler {
     /// Returns one page of a shard's dead letters at or after `from`, with the reasons that clients gave.
     async fn dead_letters(
         &self,
-        known: &ResolvedConsumer,
+        resolved: &ResolvedConsumer,
         access: &ShardAccess,
         from: u64,
     ) -> Result<pb::RelayConsumers, ServiceError> {
         let look = pb::RelayConsumerLook {
-            name: known.spec().name,
+            name: resolved.spec().name,
             max: 1,
             dead_from: from.max(1),
             ..pb::RelayConsumerLook::default()
         };
-        self.query_consumers(access, look).await
+        self.directory.query_consumers(access, look).await
     }
 
     pub async fn list_dead_letters(
         &self,
+        context: &RequestContext,
         request: v1::ListDeadLettersRequest,
     ) -> Result<v1::ListDeadLettersResponse, ServiceError> {
-        self.ensure_member()?;
+        self.admission.ensure_member(context)?;
         let max = match request.max_messages {
             0 => DEFAULT_PAGE_SIZE,
             max if max <= PAGE_SIZE_MAX => max,
             max => {
-                let what = format!("max_messages must be 1 to {LETTERS_MAX} (0 means {LETTERS}), not {max}");
+                let what =
+                    format!("max_messages must be 1 to {PAGE_SIZE_MAX} (0 means {DEFAULT_PAGE_SIZE}), not {max}");
                 return Err(ServiceError::new(reason::BAD_REQUEST, what));
             }
         };
-        let known = self
+        let resolved = self
+            .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         let after = request.after.unwrap_or_default();
         let (mut response, mut bytes) = (v1::ListDeadLettersResponse::default(), 0);
-        let _memory = self.reserve_memory(RESPONSE_BYTES_MAX)?;
-        for access in known.shards.iter().skip(after.shard as usize) {
+        let _memory = self.admission.reserve_memory(RESPONSE_BYTES_MAX)?;
+        for access in resolved.shards.iter().skip(after.shard as usize) {
             let shard = access.place.index;
             let mut from = if shard == after.shard {
                 after.sequence.saturating_add(1)
@@ -75,7 +90,7 @@ impl Service {
                 1
             };
             loop {
-                let mut letters = self.dead_letters(&known, access, from).await?;
+                let mut letters = self.dead_letters(&resolved, access, from).await?;
                 let runs = Claimed::from_numbers(&letters.dead);
                 let sequences = runs.iter().flat_map(|run| {
                     let all = run.first.get().max(from)..run.first.get() + run.count;
@@ -86,9 +101,10 @@ impl Service {
                         return Ok(response);
                     }
                     let wanted = MessageSelector::Sequence(Sequence::new(sequence));
-                    let found = self
-                        .broker
-                        .get(&known.stream, access, wanted, Consistency::Linearizable);
+                    let found =
+                        self.broker
+                            .point_reads()
+                            .get(&resolved.stream, access, wanted, Consistency::Linearizable);
                     let message = match found.await {
                         Ok(found) => message_of(shard, found.sequence, found.append_time, found.record),
                         // The message is no longer retained.
@@ -104,7 +120,7 @@ impl Service {
                         retry_delay_us: None,
                         reason: letters.reasons.remove(&sequence).unwrap_or_default(),
                         // A filtered consumer claims a message once more than `max_deliver`, to check that it matches.
-                        attempt: match known.spec().max_deliver {
+                        attempt: match resolved.spec().max_deliver {
                             0 => attempt,
                             max => attempt.min(max),
                         },
@@ -123,24 +139,26 @@ impl Service {
 
     pub async fn settle_dead_letters(
         &self,
+        context: &RequestContext,
         request: v1::SettleDeadLettersRequest,
     ) -> Result<v1::SettleDeadLettersResponse, ServiceError> {
-        self.ensure_accepting_changes()?;
-        let known = self
+        self.admission.ensure_accepting_changes(context)?;
+        let resolved = self
+            .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         let mut settled = 0;
-        match self.settle_letters(&known, &request, &mut settled).await {
+        match self.settle_letters(&resolved, &request, &mut settled).await {
             Ok(()) => Ok(v1::SettleDeadLettersResponse { settled }),
-            Err(refusal) if settled > 0 => Err(refusal.half_done()),
-            Err(refusal) => Err(refusal),
+            Err(error) if settled > 0 => Err(error.partly_applied()),
+            Err(error) => Err(error),
         }
     }
 
     /// Replays or drops dead letters, and adds their number to `settled` even if a later step fails.
     async fn settle_letters(
         &self,
-        known: &ResolvedConsumer,
+        resolved: &ResolvedConsumer,
         request: &v1::SettleDeadLettersRequest,
         settled: &mut u64,
     ) -> Result<(), ServiceError> {
@@ -153,17 +171,19 @@ impl Service {
                 format!("at most {NAMED_MAX} dead letters can be listed in one request; list none to select all");
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
-        let kind = match request.drop {
-            true => SettledKind::Dropped,
-            false => SettledKind::Revived,
+        let kind = if request.drop {
+            SettledKind::Dropped
+        } else {
+            SettledKind::Revived
         };
-        for access in &known.shards {
+        for access in &resolved.shards {
             // Move only forward, so that replayed messages that become dead letters again are left alone.
             let mut from = 1;
             loop {
-                let ranges = match request.letters.is_empty() {
-                    true => Claimed::from_numbers(&self.dead_letters(known, access, from).await?.dead),
-                    false => Vec::new(),
+                let ranges = if request.letters.is_empty() {
+                    Claimed::from_numbers(&self.dead_letters(resolved, access, from).await?.dead)
+                } else {
+                    Vec::new()
                 };
                 from = ranges.last().map_or(from, |last| last.first.get() + last.count);
                 let mut ranges: Vec<u64> = ranges.iter().flat_map(|run| [run.first.get(), run.count]).collect();
@@ -172,7 +192,7 @@ impl Service {
                     break;
                 }
                 let consume = pb::RelayConsume {
-                    consumer: known.record.id,
+                    consumer: resolved.record.id,
                     settled: vec![pb::Settled {
                         kind: kind.into(),
                         ranges,
@@ -180,7 +200,12 @@ impl Service {
                     }],
                     ..pb::RelayConsume::default()
                 };
-                let Answered::Consumed(done) = self.broker.ask_consumer(access, What::Consume(consume)).await? else {
+                let ConsumerResponse::Consumed(done) = self
+                    .broker
+                    .consumers()
+                    .consumer_request(access, What::Consume(consume))
+                    .await?
+                else {
                     return Err(unexpected());
                 };
                 *settled += done.settled;

@@ -33,9 +33,10 @@ impl Credit {
     /// Returns the number of messages that the client accepts now.
     pub fn messages(&self) -> u64 {
         let left = self.left.lock();
-        match left.bytes == 0 || self.is_stopped() {
-            true => 0,
-            false => left.messages,
+        if left.bytes == 0 || self.is_stopped() {
+            0
+        } else {
+            left.messages
         }
     }
 

@@ -16,21 +16,23 @@ use tokio::sync::{Mutex, mpsc, watch};
 
 use self::isolation::Isolation;
 use self::shard_state::ShardState;
+use super::DeliveryHandler;
 use super::ResolvedConsumer;
 use super::claimer::{ClaimError, Claimer};
 use super::flow::{Confirmations, Credit};
 use super::unary::acks_by_shard;
 use crate::base::{RetryClass, reason};
 use crate::broker::error::ReadError;
+use crate::service::RequestContext;
 use crate::service::outgoing::{self, Frames, outgoing};
-use crate::service::{Input, Service, ServiceError, SessionKind};
+use crate::service::{Input, ServiceError, SessionKind};
 use crate::wire::internal as pb;
 use crate::wire::settled::{ENTRY_WEIGHT, weight};
 use crate::wire::v1::consume_session_request::Frame as In;
 use crate::wire::v1::consume_session_response::Frame as Out;
 use crate::wire::v1::{self, AckPolicy, ConsumerSharing};
 use pb::relay_consumer::What;
-use pb::relay_consumer_answer::Result as Answered;
+use pb::relay_consumer_answer::Result as ConsumerResponse;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying a shard that could not be served.
@@ -67,13 +69,14 @@ enum End {
 }
 
 impl From<ServiceError> for End {
-    fn from(refusal: ServiceError) -> Self {
-        End::Rejected(refusal)
+    fn from(error: ServiceError) -> Self {
+        End::Rejected(error)
     }
 }
 
 struct Session {
-    service: Arc<Service>,
+    handler: Arc<DeliveryHandler>,
+    context: RequestContext,
     consumer: ResolvedConsumer,
     spec: v1::ConsumerSpec,
     id: u64,
@@ -98,49 +101,59 @@ struct Session {
 /// Acks for one shard, with the ticket and the client's number of their frame.
 type ShardAcks = (Vec<pb::Settled>, u64, u64);
 
-impl Service {
+impl DeliveryHandler {
     /// Opens a consumer session.
     pub fn consume_session(
         self: &Arc<Self>,
+        context: RequestContext,
         input: Input<v1::ConsumeSessionRequest>,
     ) -> Result<Frames<SessionResponse>, ServiceError> {
-        let permit = self.open_session(SessionKind::Consume)?;
-        let (output, frames) = outgoing(self.read_memory.clone(), permit);
-        self.tasks.spawn("consume session", run(self.clone(), input, output));
+        let permit = self.admission.open_session(&context, SessionKind::Consume)?;
+        let (output, frames) = outgoing(self.admission.read_memory.clone(), permit);
+        self.admission
+            .tasks
+            .spawn("consume session", run(self.clone(), context, input, output));
         Ok(frames)
     }
 }
 
-async fn run(service: Arc<Service>, mut input: Input<v1::ConsumeSessionRequest>, output: Output) {
-    let (known, open) = match open::open(&service, &mut input).await {
+async fn run(
+    handler: Arc<DeliveryHandler>,
+    context: RequestContext,
+    mut input: Input<v1::ConsumeSessionRequest>,
+    output: Output,
+) {
+    let (resolved, open) = match open::open(&handler, &mut input).await {
         Ok(opened) => opened,
-        Err(End::Rejected(refusal)) => return output.send_last(Err(refusal)),
+        Err(End::Rejected(error)) => return output.send_last(Err(error)),
         Err(End::Closed | End::Disconnected | End::GoAway(_)) => return,
     };
     let session = Session {
         id: rand::random_range(1..=u64::MAX),
-        spec: known.spec(),
+        spec: resolved.spec(),
         standing: pb::Standing {
             priority: open.priority,
             min_behind: open.min_behind,
             min_ack_pending: open.min_ack_pending,
             credit: 0,
             client: match open.client.as_str() {
-                "" => format!("a client of {}", service.facts.node_name),
-                client => format!("{client}, at {}", service.facts.node_name),
+                "" => format!("a client of {}", handler.topology.node_info.node_name),
+                client => format!("{client}, at {}", handler.topology.node_info.node_name),
             },
         },
         credit: Credit::default(),
         confirmations: Confirmations::default(),
         generation: watch::Sender::new(0),
-        shard_states: known.shards.iter().map(|_| ShardState::default()).collect(),
-        isolation: Isolation::of(&known.spec()),
+        shard_states: resolved.shards.iter().map(|_| ShardState::default()).collect(),
+        isolation: Isolation::of(&resolved.spec()),
         go_away: watch::Sender::new(None),
         is_outdated: AtomicBool::new(false),
-        service,
-        consumer: known,
+        handler,
+        context,
+        consumer: resolved,
         output,
     };
+    tracing::debug!(principal = %session.context.principal, "opened a consumer session");
     session.credit.grant(open.credit.unwrap_or_default());
     let shards = session.consumer.shards.len();
     let claimers: Result<Vec<_>, _> = (0..shards)
@@ -148,7 +161,7 @@ async fn run(service: Arc<Service>, mut input: Input<v1::ConsumeSessionRequest>,
         .collect();
     let claimers = match claimers {
         Ok(claimers) => claimers,
-        Err(refusal) => return session.output.send_last(Err(refusal)),
+        Err(error) => return session.output.send_last(Err(error)),
     };
     session.run(&mut input, &claimers).await;
 }
@@ -168,13 +181,13 @@ impl Session {
                     self.confirmations.all().await;
                     return End::Closed;
                 }
-                Err(refusal) => return refusal.into(),
+                Err(error) => return error.into(),
             };
             match frame {
                 Some(In::Credit(credit)) => self.credit.grant(credit),
                 Some(In::Acks(acks)) => {
-                    if let Err(refusal) = self.handle_acks(acks, &senders).await {
-                        return refusal.into();
+                    if let Err(error) = self.handle_acks(acks, &senders).await {
+                        return error.into();
                     }
                 }
                 Some(In::Open(_)) => {
@@ -229,7 +242,7 @@ impl Session {
     fn mark_returned(&self, shard: usize, settled: &[pb::Settled]) {
         let is_returned = |settled: &pb::Settled| settled.kind() == pb::SettledKind::Returned;
         if self.spec.sharing() == ConsumerSharing::Keyed && settled.iter().any(is_returned) {
-            self.shard_states[shard].is_new.store(true, Ordering::Relaxed);
+            self.shard_states[shard].has_new_nak.store(true, Ordering::Relaxed);
         }
     }
 
@@ -280,19 +293,21 @@ impl Session {
                 ..pb::RelayConsume::default()
             };
             let is_unused = |settled: &pb::Settled| settled.kind() == pb::SettledKind::Unused;
-            let unused = match consume.settled.iter().any(is_unused) {
-                true => Some(self.shard_states[shard].unused.lock().await),
-                false => None,
+            let unused = if consume.settled.iter().any(is_unused) {
+                Some(self.shard_states[shard].unused.lock().await)
+            } else {
+                None
             };
             let mut failed_calls = 0;
             loop {
                 match self
-                    .service
+                    .handler
                     .broker
-                    .ask_consumer(access, What::Consume(consume.clone()))
+                    .consumers()
+                    .consumer_request(access, What::Consume(consume.clone()))
                     .await
                 {
-                    Ok(Answered::Consumed(consumed)) => {
+                    Ok(ConsumerResponse::Consumed(consumed)) => {
                         if consumed.revision > revision {
                             // A reset voids the acks. The client learns of it in its next session, or resends them
                             // there.
@@ -331,14 +346,14 @@ impl Session {
 
     /// Sends heartbeats and node address changes to the client, and ends the session if the client stalls.
     async fn send_heartbeats(&self) -> End {
-        let mut addresses = self.service.broker.view().watch_addresses();
+        let mut addresses = self.handler.broker.view().watch_addresses();
         loop {
             let frame = tokio::select! {
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => Out::Heartbeat(v1::ConsumeHeartbeat {
-                    time_us: self.service.broker.clock().now_us(),
+                    time_us: self.handler.broker.clock().now_us(),
                 }),
                 Ok(()) = addresses.changed() => Out::Nodes(v1::ServerNodes {
-                    nodes: self.service.nodes(),
+                    nodes: self.handler.topology.nodes(),
                 }),
             };
             let is_required = matches!(frame, Out::Nodes(_));
@@ -355,12 +370,12 @@ impl Session {
     }
 
     fn other_addresses(&self) -> Vec<String> {
-        self.service.other_addresses(&self.consumer.stream.shards)
+        self.handler.topology.other_addresses(&self.consumer.stream.shards)
     }
 
     fn claimer(&self, shard: usize) -> Result<Claimer, ServiceError> {
         let access = self.consumer.shards[shard].clone();
-        let claimer = Claimer::new(&self.service.broker, access, &self.consumer.record, self.id)?;
-        Ok(claimer.among(self.consumer.shards.len()))
+        let claimer = Claimer::new(&self.handler.broker, access, &self.consumer.record, self.id)?;
+        Ok(claimer.share_read_ahead(self.consumer.shards.len()))
     }
 }

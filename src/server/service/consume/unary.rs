@@ -8,6 +8,7 @@ use futures_util::future::{select_all, try_join_all};
 use prost::{Message, length_delimiter_len};
 use tokio::time::Instant;
 
+use super::DeliveryHandler;
 use super::claimer::{ClaimError, ClaimedBatch, Claimer, ack_wait};
 use super::{ResolvedConsumer, not_found};
 use crate::base::budget::BytePermit;
@@ -16,16 +17,18 @@ use crate::base::tasks::Tasks;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
+use crate::service::RequestContext;
+use crate::service::ServiceError;
+use crate::service::drained;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
 use crate::service::read::message_of;
-use crate::service::{Service, ServiceError};
 use crate::wire::consumer_spec::retry_delay_us;
 use crate::wire::internal as pb;
 use crate::wire::settled::{CALL_WEIGHT_MAX, weight};
 use crate::wire::v1::{self, AckKind, AckPolicy, ConsumerSharing};
 use pb::SettledKind;
 use pb::relay_consumer::What;
-use pb::relay_consumer_answer::Result as Answered;
+use pb::relay_consumer_answer::Result as ConsumerResponse;
 
 const MESSAGES_MAX: u32 = 1_000;
 const DEFAULT_BYTES: usize = 1 << 20;
@@ -145,9 +148,10 @@ struct Page {
 impl Page {
     fn left(&self) -> u64 {
         let is_over = self.claimed_at.is_some_and(|at| at.elapsed() >= self.fill_timeout);
-        match self.is_full || is_over {
-            true => 0,
-            false => (self.messages_max - self.deliveries.len()) as u64,
+        if self.is_full || is_over {
+            0
+        } else {
+            (self.messages_max - self.deliveries.len()) as u64
         }
     }
 
@@ -199,30 +203,31 @@ impl Drop for Claimers<'_> {
     }
 }
 
-impl Service {
+impl DeliveryHandler {
     /// Commits acks. They are durable when this returns.
-    async fn commit_acks(&self, known: &ResolvedConsumer, acks: Vec<v1::Ack>) -> Result<(), ServiceError> {
-        let settled = acks_by_shard(acks, known.shards.len())?;
+    async fn commit_acks(&self, resolved: &ResolvedConsumer, acks: Vec<v1::Ack>) -> Result<(), ServiceError> {
+        let settled = acks_by_shard(acks, resolved.shards.len())?;
         let calls = settled.into_iter().filter_map(|(shard, mut settled)| {
             // Restrict the return to unary claims. A retry could otherwise take the messages from a session that has
             // since received them with the same delivery count.
             let unused = settled.iter_mut().filter(|one| one.kind() == SettledKind::Unused);
             unused.for_each(|one| one.of_calls = one.session == 0);
-            let access = known.shards.get(shard as usize)?;
+            let access = resolved.shards.get(shard as usize)?;
             let consume = pb::RelayConsume {
-                consumer: known.record.id,
+                consumer: resolved.record.id,
                 settled,
                 ..pb::RelayConsume::default()
             };
             Some(
                 self.broker
-                    .ask_consumer(access, What::Consume(consume))
+                    .consumers()
+                    .consumer_request(access, What::Consume(consume))
                     .map_ok(move |answer| (shard, answer)),
             )
         });
         for (shard, response) in try_join_all(calls).await? {
-            if matches!(answer, Answered::NoConsumer(_)) {
-                return Err(known.shard_claim_error(shard, ClaimError::NoConsumer));
+            if matches!(response, ConsumerResponse::NoConsumer(_)) {
+                return Err(resolved.shard_claim_error(shard, ClaimError::NoConsumer));
             }
         }
         Ok(())
@@ -232,37 +237,39 @@ impl Service {
     /// sent.
     pub async fn consume(
         &self,
+        context: &RequestContext,
         request: v1::ConsumeRequest,
     ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), ServiceError> {
-        self.ensure_accepting()?;
+        self.admission.ensure_accepting(context)?;
         if request.max_messages > MESSAGES_MAX {
             let what = format!("max_messages must be 0 to {MESSAGES_MAX}, not {}", request.max_messages);
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
-        let known = self
+        let resolved = self
+            .directory
             .consumer(&request.namespace, &request.stream, &request.consumer)
             .await?;
-        let spec = known.spec();
+        let spec = resolved.spec();
         let is_for_sessions = matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed);
         if request.max_messages > 0 && is_for_sessions {
             let what = "an exclusive or keyed consumer delivers to sessions only";
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
         if request.max_messages > 0 {
-            self.check_current(&known.stream)?;
+            self.resolver.check_current(&resolved.stream)?;
         }
-        self.commit_acks(&known, request.acks).await?;
+        self.commit_acks(&resolved, request.acks).await?;
         if request.max_messages == 0 {
             return Ok((v1::ConsumeResponse::default(), None));
         }
-        let shards = known.shards.len();
+        let shards = resolved.shards.len();
         let claimer = |access: &ShardAccess| {
-            let claimer = Claimer::new(&self.broker, access.clone(), &known.record, 0);
-            claimer.map(|claimer| claimer.among(shards).decoding())
+            let claimer = Claimer::new(&self.broker, access.clone(), &resolved.record, 0);
+            claimer.map(|claimer| claimer.share_read_ahead(shards).decoding())
         };
         let mut claimers = Claimers {
-            all: known.shards.iter().map(claimer).collect::<Result<_, _>>()?,
-            tasks: &self.tasks,
+            all: resolved.shards.iter().map(claimer).collect::<Result<_, _>>()?,
+            tasks: &self.admission.tasks,
         };
         let claimers = &mut claimers.all;
         // Start at a random shard, for fairness.
@@ -286,40 +293,42 @@ impl Service {
         let mut memory;
         loop {
             // Reserve memory before claiming, because claimed messages that cannot be returned count as delivered.
-            memory = Some(self.reserve_memory(page.bytes_left)?);
+            memory = Some(self.admission.reserve_memory(page.bytes_left)?);
             let mut failed = None;
             for (claimer, delivered) in claimers.iter_mut().zip(&mut delivered) {
                 // A leaderless shard must not use up the ack wait of messages from other shards.
                 let used = page.claimed_at.map(|at| at.elapsed());
                 let left = used.map(|used| (ack_wait / 2).saturating_sub(used));
-                let filling = self.fill(&mut page, claimer, &known, delivered);
+                let filling = self.fill(&mut page, claimer, &resolved, delivered);
                 if let Ok(Err(error)) = tokio::time::timeout(left.unwrap_or(Duration::MAX), filling).await {
                     // If this fails too, the messages are redelivered after the ack wait.
                     let _ = claimer.give_back().await;
-                    failed = Some(known.shard_claim_error(claimer.access.place.index, error));
+                    failed = Some(resolved.shard_claim_error(claimer.access.place.index, error));
                 }
             }
-            if let Some(refusal) = failed.filter(|_| page.deliveries.is_empty()) {
-                return Err(refusal);
+            if page.deliveries.is_empty()
+                && let Some(error) = failed
+            {
+                return Err(error);
             }
             let left = until.saturating_duration_since(Instant::now());
-            let mut draining = self.draining.clone();
+            let mut draining = self.admission.draining.clone();
             if !page.deliveries.is_empty() || left.is_zero() || *draining.borrow() {
                 break;
             }
             drop(memory.take());
             let waits = claimers.iter_mut().map(|claimer| {
-                let (known, shard) = (&known, claimer.access.place.index);
+                let (resolved, shard) = (&resolved, claimer.access.place.index);
                 Box::pin(
                     claimer
                         .wait(left.min(POLL_TIMEOUT))
-                        .map_err(move |error| known.shard_claim_error(shard, error)),
+                        .map_err(move |error| resolved.shard_claim_error(shard, error)),
                 )
             });
             tokio::select! {
                 (waited, ..) = select_all(waits) => drop(waited?),
-                refusal = self.taken_over(&known.stream) => return Err(refusal),
-                () = super::super::drained(&mut draining) => {}
+                error = self.resolver.taken_over(&resolved.stream) => return Err(error),
+                () = drained(&mut draining) => {}
             }
         }
         if page.claimed_at.is_some_and(|at| at.elapsed() >= ack_wait) {
@@ -329,22 +338,22 @@ impl Service {
         let response = v1::ConsumeResponse {
             behind: claimers
                 .iter()
-                .map(|claimer| claimer.said.tail.saturating_sub(claimer.said.next))
+                .map(|claimer| claimer.last_response.tail.saturating_sub(claimer.last_response.next))
                 .sum(),
             deliveries: page.deliveries,
         };
         if let Some(memory) = &mut memory {
             let bytes = response.encoded_len();
-            if let Err(refusal) = self.resize_permit(memory, bytes) {
+            if let Err(error) = self.admission.resize_permit(memory, bytes) {
                 for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
                     // If this fails too, the messages are redelivered after the ack wait.
                     let _ = claimer.give_back_with(delivered).await;
                 }
-                return Err(refusal);
+                return Err(error);
             }
             self.broker
                 .metrics()
-                .read(response.deliveries.len() as u64, bytes as u64);
+                .record_read(response.deliveries.len() as u64, bytes as u64);
         }
         // Acknowledge last, because the request must not fail afterwards.
         for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
@@ -361,10 +370,10 @@ impl Service {
         &self,
         page: &mut Page,
         claimer: &mut Claimer,
-        known: &ResolvedConsumer,
+        resolved: &ResolvedConsumer,
         delivered: &mut Vec<u64>,
     ) -> Result<(), ClaimError> {
-        let spec = known.spec();
+        let spec = resolved.spec();
         // Limit the time, so that a busy shard without matches does not starve the others.
         let started = Instant::now();
         while page.left() > 0
@@ -372,7 +381,7 @@ impl Service {
             && !claimer.is_spent()
             && claimer.claim(page.left(), 0, Duration::ZERO).await?
         {
-            if claimer.last_response.revision < known.record.reset_revision {
+            if claimer.last_response.revision < resolved.record.reset_revision {
                 // The shard has not applied the reset yet. It would redeliver these messages afterwards, even if they
                 // were acknowledged.
                 return Err(ClaimError::NoConsumer);

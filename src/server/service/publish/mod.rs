@@ -1,9 +1,9 @@
 //! Unary publishes, and the entry point of publish sessions.
 
-pub(super) mod acks;
-pub(super) mod claims;
-pub(super) mod producer_usage;
-pub(super) mod session;
+mod acks;
+mod claims;
+mod producer_usage;
+mod session;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -13,56 +13,33 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Input, Service, ServiceError, SessionKind, SessionStream};
+use self::claims::Claims;
+use super::{Input, ServiceError, SessionKind, SessionStream};
 use crate::base::RetryClass;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
+use crate::broker::Broker;
 use crate::broker::error::PublishError;
 use crate::broker::publish::counters::increments;
 use crate::broker::publish::ingest::{BatchOptions, Ingest, Item, Outcome, ReplyTo, Reservation, work};
 use crate::broker::publish::transform::{slot_of, transform_batch, transform_expectation};
 use crate::broker::publish::validate::{check_subject, validate_batch};
+use crate::control::Control;
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
 use crate::model::Revision;
 use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordError, RecordFields};
 use crate::model::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
+use crate::service::RequestContext;
+use crate::service::admission::Admission;
+use crate::service::resolver::StreamResolver;
+use crate::service::topology::Topology;
 use crate::wire::{internal as pb, v1};
-use session;
 
 /// Maximum number of frames queued for one client.
 const QUEUED_FRAMES_MAX: usize = 64;
 /// Time allowed for a message to reach its shard, in microseconds.
 const TRANSIT_US_MAX: u64 = 10_000_000;
-
-impl Service {
-    /// Stores messages, and returns once a quorum has written them to disk.
-    pub async fn publish(&self, request: v1::PublishRequest) -> Result<v1::PublishResponse, ServiceError> {
-        let (received, mut retries) = (Instant::now(), 0);
-        loop {
-            self.ensure_accepting_changes()?;
-            match self.publish_messages(&request, received).await {
-                Ok(response) => return Ok(response),
-                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
-            }
-        }
-    }
-
-    /// Opens a publish session.
-    pub fn publish_session(
-        self: &Arc<Self>,
-        input: Input<v1::PublishSessionRequest>,
-    ) -> Result<SessionStream<ReceiverStream<Result<v1::PublishSessionResponse, ServiceError>>>, ServiceError> {
-        let permit = self.open_session(SessionKind::Publish)?;
-        let (tx, rx) = mpsc::channel(QUEUED_FRAMES_MAX);
-        let session = session::run(self.clone(), input, tx);
-        self.tasks.spawn("publish session", session);
-        Ok(SessionStream {
-            responses: ReceiverStream::new(rx),
-            _permit: permit,
-        })
-    }
-}
 
 /// The messages of a request that go to one shard, with their positions in the request.
 struct Part {
@@ -84,7 +61,49 @@ struct PreparedPart {
     ingest: Ingest,
 }
 
-impl Service {
+/// Handles unary publishes and publish sessions.
+pub struct PublishHandler {
+    pub(super) broker: Arc<Broker>,
+    pub(super) control: Arc<Control>,
+    pub(super) admission: Arc<Admission>,
+    pub(super) resolver: Arc<StreamResolver>,
+    pub(super) topology: Arc<Topology>,
+    pub(super) claims: Arc<Claims>,
+}
+
+impl PublishHandler {
+    /// Stores messages, and returns once a quorum has written them to disk.
+    pub async fn publish(
+        &self,
+        context: &RequestContext,
+        request: v1::PublishRequest,
+    ) -> Result<v1::PublishResponse, ServiceError> {
+        let (received, mut retries) = (Instant::now(), 0);
+        loop {
+            self.admission.ensure_accepting_changes(context)?;
+            match self.publish_messages(&request, received).await {
+                Ok(response) => return Ok(response),
+                Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
+            }
+        }
+    }
+
+    /// Opens a publish session.
+    pub fn publish_session(
+        self: &Arc<Self>,
+        context: RequestContext,
+        input: Input<v1::PublishSessionRequest>,
+    ) -> Result<SessionStream<ReceiverStream<Result<v1::PublishSessionResponse, ServiceError>>>, ServiceError> {
+        let permit = self.admission.open_session(&context, SessionKind::Publish)?;
+        let (tx, rx) = mpsc::channel(QUEUED_FRAMES_MAX);
+        let session = session::run(self.clone(), context, input, tx);
+        self.admission.tasks.spawn("publish session", session);
+        Ok(SessionStream {
+            responses: ReceiverStream::new(rx),
+            _permit: permit,
+        })
+    }
+
     async fn publish_messages(
         &self,
         request: &v1::PublishRequest,
@@ -109,26 +128,27 @@ impl Service {
         let stream = if request.stream.is_empty() {
             crate::model::subject::validate_subject(&first.subject)
                 .map_err(|e| ServiceError::new(reason::BAD_MESSAGE, e.to_string()))?;
-            let found = self.stream_by_subject(&request.namespace, &first.subject);
+            let found = self.resolver.stream_by_subject(&request.namespace, &first.subject);
             found.await?
         } else {
-            self.stream(&request.namespace, &request.stream).await?
+            self.resolver.stream(&request.namespace, &request.stream).await?
         };
         let stream = match stream.copy {
-            Some(_) => self.await_failover(&stream).await,
+            Some(_) => self.resolver.await_failover(&stream).await,
             None => stream,
         };
-        self.check_writes(&stream)?;
+        self.resolver.check_writes(&stream)?;
         // After this point, the shard's worker detects process pauses.
         let checked = Instant::now();
-        if self.broker.clock().stood_still_since(received) {
+        if self.broker.clock().paused_since(received) {
             let why = "the node has just resumed from a pause and rejects requests received before it: try again";
             return Err(ServiceError::new(reason::STOPPING, why));
         }
         let deadline = retry_deadline(&stream, request, received)?;
         let parts = split(&stream, &request.messages)?;
         if request.atomic || has_new_expectations(request.expect.as_ref()) {
-            self.require_version_2("an atomic publish, or one that expects several subjects")?;
+            self.resolver
+                .require_version_2("an atomic publish, or one that expects several subjects")?;
         }
         if request.atomic && parts.len() > 1 {
             let what = format!(
@@ -147,9 +167,9 @@ impl Service {
                 ),
             ));
         }
-        let counted = |refusal: ServiceError| {
-            broker.metrics().refused(refusal.reason.word);
-            refusal
+        let counted = |error: ServiceError| {
+            broker.metrics().record_rejection(error.reason.word);
+            error
         };
         let ready = self.prepare(&stream, parts, request.expect.as_ref()).map_err(counted)?;
         let (tx, mut rx) = mpsc::channel(ready.len());
@@ -184,15 +204,15 @@ impl Service {
         let subject = failures
             .iter()
             .find_map(|error| describe_failed_expectation(request.expect.as_ref()?, error));
-        if let Some(mut refusal) = combine_failures(failures, stored > 0) {
+        if let Some(mut error) = combine_failures(failures, stored > 0) {
             if let Some(text) = subject {
-                refusal.message = text;
+                error.message = text;
             }
-            return Err(refusal);
+            return Err(error);
         }
         let first = acks.first().and_then(|ack| stream.shards.get(ack.shard as usize));
         Ok(v1::PublishResponse {
-            leader: first.and_then(|place| self.other_leader_of(place)),
+            leader: first.and_then(|place| self.topology.other_leader_of(place)),
             stream_id: stream.id.to_string(),
             epoch: stream.epoch.get(),
             acks,
@@ -210,10 +230,10 @@ impl Service {
     ) -> Result<Vec<PreparedPart>, ServiceError> {
         let broker = &self.broker;
         let mut ready = Vec::with_capacity(parts.len());
-        let count = parts.iter().map(|part| part.places.len()).sum();
+        let count = parts.iter().map(|part| part.positions.len()).sum();
         for mut part in parts {
             let access = broker.shard(stream, part.shard)?;
-            broker.admit(access.place.group)?;
+            broker.publishes().admit(access.place.group)?;
             let batch = part
                 .builder
                 .build(Codec::None)
@@ -223,7 +243,7 @@ impl Service {
                 let record = fault
                     .records
                     .first()
-                    .and_then(|record| part.places.get(*record as usize));
+                    .and_then(|record| part.positions.get(*record as usize));
                 match record {
                     Some(place) => message_error(*place, count, fault.error),
                     None => fault.error.into(),
@@ -238,14 +258,14 @@ impl Service {
             let batch = transform_batch(stream, &batch)?.unwrap_or(batch);
             ready.push(PreparedPart {
                 permit: self.permit(batch.len())?,
-                ingest: broker.ingest(&access),
+                ingest: broker.publishes().ingest(&access),
                 increments: increments(stream, &batch),
                 work: work::of_records(&stream.spec, &batch, instructions.as_ref()),
                 batch,
                 instructions,
                 expect: expect.map(Cow::into_owned),
                 shard: part.shard,
-                positions: part.places,
+                positions: part.positions,
             });
         }
         Ok(ready)
@@ -264,7 +284,7 @@ impl Service {
         let slots: Vec<Reservation<'_>> = ingests.iter().map(Ingest::reserve).collect::<Result<_, _>>()?;
         let mut places = Vec::with_capacity(ready.len());
         for ((part, slot), tag) in ready.into_iter().zip(slots).zip(0..) {
-            places.push((part.shard, part.places));
+            places.push((part.shard, part.positions));
             slot.submit(Item {
                 batch: part.batch,
                 digest: None,
@@ -362,25 +382,25 @@ fn combine_failures(failures: Vec<PublishError>, stored: bool) -> Option<Service
         RetryClass::MayHaveHappened => 1,
         RetryClass::DidNotHappen => 2,
     })?;
-    let mut refusal = ServiceError::from(worst);
+    let mut error = ServiceError::from(worst);
     if stored {
-        refusal.message = format!("some of the messages were stored, but: {}", refusal.message);
-    } else if unknown && refusal.retry != RetryClass::MayHaveHappened {
-        refusal.message = format!("some of the messages may have been stored, but: {}", refusal.message);
+        error.message = format!("some of the messages were stored, but: {}", error.message);
+    } else if unknown && error.retry != RetryClass::MayHaveHappened {
+        error.message = format!("some of the messages may have been stored, but: {}", error.message);
     }
     if stored || unknown {
-        refusal.retry = RetryClass::MayHaveHappened;
+        error.retry = RetryClass::MayHaveHappened;
     }
-    Some(refusal)
+    Some(error)
 }
 
 /// Converts the error of one message, adding its position if the request has several.
 fn message_error(position: usize, count: usize, error: PublishError) -> ServiceError {
-    let mut refusal = ServiceError::from(error);
+    let mut error = ServiceError::from(error);
     if count > 1 {
-        refusal.message = format!("message {place}: {}", refusal.message);
+        error.message = format!("message {position}: {}", error.message);
     }
-    refusal
+    error
 }
 
 /// Groups messages by shard, in order.
@@ -408,7 +428,7 @@ fn split(stream: &StreamView, messages: &[v1::Message]) -> Result<Vec<Part>, Ser
             }
         };
         let Some(part) = parts.get_mut(index) else { continue };
-        part.places.push(place);
+        part.positions.push(place);
         part.builder
             .push(&RecordFields {
                 subject: &message.subject,
@@ -459,11 +479,11 @@ fn message_acks(shard: u32, places: &[usize], outcome: Outcome) -> Result<Vec<(u
             item.duplicates,
             item.totals,
         ),
-        ItemOutcome::Rejected(refusal) => {
-            let place = refusal.record().and_then(|record| places.get(record as usize));
+        ItemOutcome::Rejected(error) => {
+            let place = error.record().and_then(|record| places.get(record as usize));
             let place = place.and_then(|place| u32::try_from(*place).ok());
             return Err(PublishError::Refused(
-                place.map_or(refusal, |place| refusal.at_position(place)),
+                place.map_or(error, |place| error.at_position(place)),
             ));
         }
     };
@@ -524,9 +544,9 @@ mod tests {
         ];
         for (failures, stored, reason, retry) in cases {
             let text = format!("{failures:?} {stored}");
-            let refusal = combine_failures(failures, stored).expect("a failure");
-            assert_eq!((refusal.reason, refusal.retry), (reason, retry), "{text}");
+            let error = combine_failures(failures, stored).expect("a failure");
+            assert_eq!((error.reason, error.retry), (reason, retry), "{text}");
         }
-        assert!(refusal_of(Vec::new(), true).is_none());
+        assert!(combine_failures(Vec::new(), true).is_none());
     }
 }

@@ -33,7 +33,7 @@ impl ProducerUsage {
             {
                 return Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { expected: 1 }));
             }
-            Ok(ItemOutcome::Rejected(refusal)) => Some(refusal.retry()),
+            Ok(ItemOutcome::Rejected(error)) => Some(error.retry()),
             Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => None,
             Err(error) => Some(error.retry_class()),
         };
@@ -48,7 +48,7 @@ impl ProducerUsage {
 pub(crate) fn consumes_sequence(outcome: &Outcome) -> bool {
     match outcome {
         Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => true,
-        Ok(ItemOutcome::Rejected(refusal)) => refusal.retry() == RetryClass::CannotWork,
+        Ok(ItemOutcome::Rejected(error)) => error.retry() == RetryClass::CannotWork,
         Err(_) => false,
     }
 }
@@ -66,7 +66,7 @@ mod tests {
         let mut usage = ProducerUsage::new(is_new);
         let _ = usage.map_unknown_producer(3, before, true);
         match usage.map_unknown_producer(3, Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer)), true) {
-            Ok(ItemOutcome::Rejected(refusal)) => (refusal.reason(), refusal.retry()),
+            Ok(ItemOutcome::Rejected(error)) => (error.reason(), error.retry()),
             other => panic!("{other:?}"),
         }
     }
@@ -77,31 +77,31 @@ mod tests {
         const FORGOTTEN: (Reason, RetryClass) = (reason::UNKNOWN_PRODUCER, RetryClass::MayHaveHappened);
         let full = || Ok(ItemOutcome::Rejected(PublishRejection::TooManyProducers { max: 1 }));
         let group = GroupId::new(1);
-        assert_eq!(answer_after(true, full()), GAP);
-        assert_eq!(answer_after(true, Err(PublishError::Stopping)), GAP);
+        assert_eq!(error_after(true, full()), GAP);
+        assert_eq!(error_after(true, Err(PublishError::Stopping)), GAP);
         assert_eq!(
-            answer_after(false, full()),
+            error_after(false, full()),
             FORGOTTEN,
             "an earlier session may have stored it"
         );
         assert_eq!(
-            answer_after(true, Err(ProposeError::Unknown { group }.into())),
+            error_after(true, Err(ProposeError::Unknown { group }.into())),
             FORGOTTEN
         );
         assert_eq!(
-            answer_after(true, Ok(ItemOutcome::Refused(Refusal::BadBatch))),
+            error_after(true, Ok(ItemOutcome::Rejected(PublishRejection::BadBatch))),
             FORGOTTEN
         );
         let mut usage = ProducerUsage::new(true);
         let unknown = || Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer));
-        let is_kept = |outcome| matches!(outcome, Ok(ItemOutcome::Refused(Refusal::UnknownProducer)));
+        let is_kept = |outcome| matches!(outcome, Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer)));
         assert!(
-            is_kept(begun.weigh(0, unknown(), false)),
+            is_kept(usage.map_unknown_producer(0, unknown(), false)),
             "an earlier batch is still in flight"
         );
-        assert!(is_kept(begun.weigh(0, unknown(), true)));
+        assert!(is_kept(usage.map_unknown_producer(0, unknown(), true)));
         assert!(
-            !is_kept(begun.weigh(1, unknown(), true)),
+            !is_kept(usage.map_unknown_producer(1, unknown(), true)),
             "shards are tracked separately"
         );
     }

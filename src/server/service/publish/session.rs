@@ -13,6 +13,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use self::open::open;
+use super::PublishHandler;
 use super::acks::{for_duplicates, for_stored};
 use super::claims::Claim;
 use super::has_new_expectations;
@@ -29,7 +30,9 @@ use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
 use crate::model::batch::BatchHeader;
 use crate::model::limits::{BATCH_BYTES_MAX, SESSION_WINDOW_BATCHES_MAX};
-use crate::service::{Input, STALE_VIEW_REASONS, Service, ServiceError};
+use crate::service::RequestContext;
+use crate::service::resolver::STALE_VIEW_REASONS;
+use crate::service::{Input, ServiceError};
 use crate::wire::internal as pb;
 use crate::wire::v1;
 use crate::wire::v1::publish_session_request::Frame as In;
@@ -46,8 +49,13 @@ const GO_AWAY_GRACE_INTERVAL: Duration = Duration::from_millis(500);
 type Output = mpsc::Sender<Result<v1::PublishSessionResponse, ServiceError>>;
 
 /// Serves one session until either side ends it.
-pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionRequest>, output: Output) {
-    let mut session = match open(&service, &mut input).await {
+pub async fn run(
+    handler: Arc<PublishHandler>,
+    context: RequestContext,
+    mut input: Input<v1::PublishSessionRequest>,
+    output: Output,
+) {
+    let mut session = match open(&handler, context, &mut input).await {
         Ok(Some((session, opened))) => {
             if send(&output, Out::Opened(opened)).await.is_err() {
                 return;
@@ -55,26 +63,27 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
             session
         }
         Ok(None) => return,
-        Err(refusal) => {
+        Err(error) => {
             // Ignore the error if the client has disconnected.
-            let _ = output.send(Err(refusal)).await;
+            let _ = output.send(Err(error)).await;
             return;
         }
     };
+    tracing::debug!(principal = %session.context.principal, "opened a publish session");
     let (reply_tx, mut replies) = mpsc::channel(WINDOW_BATCHES);
-    let mut draining = service.draining.clone();
-    let mut addresses = service.broker.view().watch_addresses();
+    let mut draining = handler.admission.draining.clone();
+    let mut addresses = handler.broker.view().watch_addresses();
     let mut asked_to_leave = false;
     let mut deadline: Option<tokio::time::Instant> = None;
     let mut reading = true;
     let mut is_done = false;
     let mut broken = None;
-    let pauses = service.broker.clock().standstills();
+    let pauses = handler.broker.clock().pause_count();
     while reading || !session.in_flight.is_empty() {
         tokio::select! {
             biased;
             Some((tag, outcome)) = replies.recv() => {
-                if send(&output, session.answer(tag, outcome)).await.is_err() {
+                if send(&output, session.response_frame(tag, outcome)).await.is_err() {
                     return;
                 }
                 if let Some(leader) = session.new_leader.take() {
@@ -89,22 +98,22 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
                 deadline = Some(tokio::time::Instant::now() + GO_AWAY_GRACE_INTERVAL);
                 let away = v1::PublishGoAway {
                     reason: "the node is stopping".into(),
-                    addresses: service.other_addresses(&session.stream.shards),
+                    addresses: handler.topology.other_addresses(&session.stream.shards),
                 };
                 if send(&output, Out::GoAway(away)).await.is_err() {
                     return;
                 }
             }
             Ok(()) = addresses.changed() => {
-                if send(&output, Out::Nodes(v1::ServerNodes { nodes: service.nodes() })).await.is_err() {
+                if send(&output, Out::Nodes(v1::ServerNodes { nodes: handler.topology.nodes() })).await.is_err() {
                     return;
                 }
             }
             () = until(deadline), if reading => reading = false,
-            frame = service.next_frame(&session.stream, &mut input), if reading => match frame {
+            frame = handler.resolver.next_frame(&session.stream, &mut input), if reading => match frame {
                 // During the pause, the client may have resent the batch to another node, and its message IDs may have
                 // left the deduplication window.
-                Ok(Some(_)) if service.broker.clock().standstills() != pauses => {
+                Ok(Some(_)) if handler.broker.clock().pause_count() != pauses => {
                     let message = "the node has just resumed from a pause and rejects batches sent before it: open a new session";
                     let _ = output.send(Err(ServiceError::new(reason::STOPPING, message))).await;
                     return;
@@ -113,38 +122,38 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
                 Ok(Some(v1::PublishSessionRequest { frame: Some(In::Batch(batch)) })) => {
                     is_done = false;
                     let (shard, sequence) = (batch.shard, batch.producer_sequence);
-                    if let Err(refusal) = session.receive(batch, &reply_tx).await {
+                    if let Err(error) = session.receive(batch, &reply_tx).await {
                         // End the session, so that the client reconnects to the cluster that now writes the stream.
-                        if refusal.reason == reason::STREAM_IS_MIRROR {
-                            let _ = output.send(Err(refusal)).await;
+                        if error.reason == reason::STREAM_IS_MIRROR {
+                            let _ = output.send(Err(error)).await;
                             return;
                         }
-                        service.broker.metrics().refused(refusal.reason.word);
-                        let mut frame = refusal.into_frame(shard, sequence);
-                        frame.records = std::mem::take(&mut session.unfit);
+                        handler.broker.metrics().record_rejection(error.reason.word);
+                        let mut frame = error.into_frame(shard, sequence);
+                        frame.records = std::mem::take(&mut session.invalid_records);
                         if send(&output, Out::Error(frame)).await.is_err() {
                             return;
                         }
                     }
                 }
                 Ok(Some(v1::PublishSessionRequest { frame: Some(In::Open(_)) })) => {
-                    let refusal = ServiceError::new(reason::ALREADY_OPEN, "a session is opened once, by its first frame");
-                    let _ = output.send(Err(refusal)).await;
+                    let error = ServiceError::new(reason::ALREADY_OPEN, "a session is opened once, by its first frame");
+                    let _ = output.send(Err(error)).await;
                     return;
                 }
                 Ok(Some(v1::PublishSessionRequest { frame: None })) => {
-                    let refusal = ServiceError::new(
+                    let error = ServiceError::new(
                         reason::UNKNOWN_FRAME,
                         "the frame is neither `open` nor `batch`; this server may be older than the client",
                     );
-                    let _ = output.send(Err(refusal)).await;
+                    let _ = output.send(Err(error)).await;
                     return;
                 }
                 Ok(None) => reading = false,
                 // For example, an oversized frame. Respond to all earlier batches first.
-                Err(refusal) => {
+                Err(error) => {
                     reading = false;
-                    broken = Some(refusal);
+                    broken = Some(error);
                 }
             },
         }
@@ -152,9 +161,9 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
     if is_done {
         session.close();
     }
-    if let Some(refusal) = broken {
+    if let Some(error) = broken {
         // The client may have disconnected.
-        let _ = output.send(Err(refusal)).await;
+        let _ = output.send(Err(error)).await;
     }
 }
 
@@ -173,7 +182,8 @@ async fn send(output: &Output, frame: Out) -> Result<(), ()> {
 }
 
 struct Session {
-    service: Arc<Service>,
+    handler: Arc<PublishHandler>,
+    context: RequestContext,
     stream: Arc<StreamView>,
     producer: u64,
     epoch: u64,
@@ -208,7 +218,7 @@ impl Session {
     /// Catches up with the catalog if the view is known to be stale, or before a batch is first rejected because the
     /// stream was removed.
     async fn catch_up(&mut self) -> Result<(), ServiceError> {
-        let view = self.service.broker.view().clone();
+        let view = self.handler.broker.view().clone();
         let is_removed = || {
             let stream = view.stream_by_id(self.stream.id);
             stream.is_none_or(|stream| stream.state != v1::StreamState::Active)
@@ -216,7 +226,7 @@ impl Session {
         let was_removed = std::mem::replace(&mut self.is_removed, is_removed());
         if self.is_view_stale || (self.is_removed && !was_removed) {
             self.is_removed = was_removed;
-            self.service.control.catch_up().await?;
+            self.handler.control.catch_up().await?;
             self.is_removed = is_removed();
             self.is_view_stale = false;
         }
@@ -232,8 +242,8 @@ impl Session {
     ) -> Result<(), ServiceError> {
         self.received = Instant::now();
         self.catch_up().await?;
-        if let Some(stream) = self.service.broker.view().stream_by_id(self.stream.id) {
-            self.service.check_writes(&stream)?;
+        if let Some(stream) = self.handler.broker.view().stream_by_id(self.stream.id) {
+            self.handler.resolver.check_writes(&stream)?;
         }
         let Some(batch) = self.try_submit(batch, replies, false)? else {
             return Ok(());
@@ -261,36 +271,36 @@ impl Session {
             return Err(ServiceError::replaced());
         };
         let mut instructions = None;
-        let (refusal, digest) = match self.check(&batch) {
+        let (error, digest) = match self.check(&batch) {
             Ok(parsed) => {
                 instructions = parsed;
                 (None, None)
             }
-            Err(refusal) if !is_newest && STALE_VIEW_REASONS.contains(&refusal.reason) => return Ok(Some(batch)),
-            Err(refusal) if batch.divisible && !self.invalid_records.is_empty() => {
+            Err(error) if !is_newest && STALE_VIEW_REASONS.contains(&error.reason) => return Ok(Some(batch)),
+            Err(error) if batch.divisible && !self.invalid_records.is_empty() => {
                 let retry = RetryClass::DidNotHappen;
-                return Err(ServiceError { retry, ..refusal });
+                return Err(ServiceError { retry, ..error });
             }
-            Err(refusal) if refusal.retry == RetryClass::CannotWork && batch.producer_sequence > 0 => {
+            Err(error) if error.retry == RetryClass::CannotWork && batch.producer_sequence > 0 => {
                 let sent = std::mem::replace(&mut batch.batch, Bytes::new());
                 batch.expect = None;
                 // The batch may have been stored before the stream's settings changed. The digest lets the shard
                 // recognize it.
-                (Some(refusal), Some(machine::batch_digest(&sent)))
+                (Some(error), Some(machine::batch_digest(&sent)))
             }
-            Err(refusal) => return Err(refusal),
+            Err(error) => return Err(error),
         };
         let submitted = self.submit(batch, (digest, instructions), replies);
-        match (submitted, refusal) {
-            (Ok(tag), Some(refusal)) => {
-                self.placeholder_errors.insert(tag, refusal);
+        match (submitted, error) {
+            (Ok(tag), Some(error)) => {
+                self.placeholder_errors.insert(tag, error);
                 Ok(None)
             }
             (Ok(_), None) => Ok(None),
             // The sequence was not consumed, and an earlier attempt may be stored. Only the shard can decide, so the
             // client must retry.
             (Err(e), Some(_)) if e.retry == RetryClass::DidNotHappen => Err(e),
-            (Err(_), Some(refusal)) => Err(refusal),
+            (Err(_), Some(error)) => Err(error),
             (Err(e), None) => Err(e),
         }
     }
@@ -298,7 +308,7 @@ impl Session {
     fn check(&mut self, batch: &v1::PublishBatch) -> Result<Option<pb::Instructions>, ServiceError> {
         self.invalid_records.clear();
         self.transformed = None;
-        let broker = &self.service.broker;
+        let broker = &self.handler.broker;
         let bytes = batch.batch.len() as u64;
         if bytes > BATCH_BYTES_MAX as u64 {
             return Err(ServiceError::new(
@@ -328,19 +338,20 @@ impl Session {
         let has_several = BatchHeader::peek(&batch.batch).is_ok_and(|header| header.count > 1);
         let valid = validate_batch(&self.stream, batch.shard, batch.map_epoch, &batch.batch, broker.clock());
         let instructions = valid.map_err(|fault| {
-            let mut refusal = ServiceError::from(fault.error);
-            if let Some(first) = fault.records.first().filter(|_| has_several) {
-                refusal.message = format!("record {first}: {}", refusal.message);
+            let mut error = ServiceError::from(fault.error);
+            if has_several && let Some(first) = fault.records.first() {
+                error.message = format!("record {first}: {}", error.message);
                 self.invalid_records = fault.records;
             }
-            refusal
+            error
         })?;
         if let Some(place) = self.stream.shards.get(batch.shard as usize) {
-            broker.admit(place.group)?;
+            broker.publishes().admit(place.group)?;
         }
         if has_new_expectations(batch.expect.as_ref()) {
-            self.service
-                .needs_version_2("a publish that expects several subjects")?;
+            self.handler
+                .resolver
+                .require_version_2("a publish that expects several subjects")?;
         }
         let expect = batch.expect.as_ref();
         let expect = expect.map(|expect| transform_expectation(&self.stream, &batch.batch, expect));
@@ -354,12 +365,14 @@ impl Session {
                 "producer sequences start at 1 for each shard",
             ));
         }
-        let renamed =
-            transform_batch(&self.stream, &batch.batch).map_err(|error| match batch.divisible && has_several {
+        let renamed = transform_batch(&self.stream, &batch.batch).map_err(|error| {
+            if batch.divisible && has_several {
                 // The transform made the batch too large. Ask the client to split it.
-                true => PublishError::Refused(machine::PublishRejection::StreamFull),
-                false => error,
-            });
+                PublishError::Refused(machine::PublishRejection::StreamFull)
+            } else {
+                error
+            }
+        });
         let renamed = renamed?;
         let stored = renamed.as_ref().unwrap_or(&batch.batch);
         let is_too_much_work = || work::is_excessive(&self.stream.spec, stored, instructions.as_ref());
@@ -382,7 +395,7 @@ impl Session {
             batch.batch = renamed;
             batch.expect = expect;
         }
-        let broker = &self.service.broker;
+        let broker = &self.handler.broker;
         let bytes = batch.batch.len() as u64;
         let access = match self.shards.get(&batch.shard) {
             Some(access) => access.clone(),
@@ -410,7 +423,7 @@ impl Session {
         self.in_flight
             .insert(tag, (batch.shard, batch.producer_sequence, bytes));
         self.bytes_in_flight += bytes;
-        broker.submit(
+        broker.publishes().submit(
             &access,
             Item {
                 batch: batch.batch,
@@ -445,7 +458,7 @@ impl Session {
         }
         known.0 = term;
         let place = self.stream.shards.get(shard as usize);
-        if let Some(leader) = place.and_then(|place| self.service.leader_of(place))
+        if let Some(leader) = place.and_then(|place| self.handler.topology.leader_of(place))
             && leader.node_id != known.1
         {
             known.1 = leader.node_id;
@@ -463,14 +476,14 @@ impl Session {
                     epoch: self.epoch,
                     sequence,
                 };
-                self.service.broker.ingest(access).closed([stamp]);
+                self.handler.broker.publishes().ingest(access).mark_closed([stamp]);
             }
         }
     }
 
     /// Returns `true` if this node's view of the stream is at least at `revision`.
     fn knows(&self, revision: u64) -> bool {
-        let stream = self.service.broker.view().stream_by_id(self.stream.id);
+        let stream = self.handler.broker.view().stream_by_id(self.stream.id);
         stream.is_none_or(|stream| stream.revision.get() >= revision)
     }
 
@@ -494,25 +507,25 @@ impl Session {
                 return Out::Ack(for_duplicates(shard, producer_sequence, &item));
             }
             Ok(ItemOutcome::Rejected(machine)) => match (machine, placeholder_error) {
-                (machine::PublishRejection::BadBatch, Some(refusal)) => {
-                    return Out::Error(refusal.into_frame(shard, producer_sequence));
+                (machine::PublishRejection::BadBatch, Some(error)) => {
+                    return Out::Error(error.into_frame(shard, producer_sequence));
                 }
                 // The shard and the view agree that the stream is removed. A shard with a newer revision may have restored it.
-                (machine::PublishRejection::StreamChanged { revision }, Some(refusal))
-                    if refusal.reason == reason::STREAM_REMOVED && self.knows(revision) =>
+                (machine::PublishRejection::StreamChanged { revision }, Some(error))
+                    if error.reason == reason::STREAM_REMOVED && self.knows(revision) =>
                 {
-                    return Out::Error(refusal.into_frame(shard, producer_sequence));
+                    return Out::Error(error.into_frame(shard, producer_sequence));
                 }
                 // This batch passed validation, so the shard is repeating its result for an earlier batch with the same
                 // sequence.
                 (machine::PublishRejection::BadBatch, None) => {
-                    let refusal = ServiceError {
+                    let error = ServiceError {
                         message: "the producer sequence was already used by a rejected batch, and this batch was not \
                             stored: resend it with the next sequence"
                             .into(),
                         ..PublishError::Refused(machine::PublishRejection::ProducerSequenceReused).into()
                     };
-                    return Out::Error(refusal.into_frame(shard, producer_sequence));
+                    return Out::Error(error.into_frame(shard, producer_sequence));
                 }
                 (machine, _) => PublishError::Refused(machine),
             },

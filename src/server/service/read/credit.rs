@@ -81,8 +81,10 @@ impl Credit {
 
     /// Returns the time at which sending resumes even without more credit, if credit is being accumulated.
     pub(crate) fn coalescing_until(&self) -> Option<Instant> {
-        let gathered = self.coalesce_until.filter(|_| self.is_scarce && !self.is_used_up());
-        gathered.filter(|at| *at > Instant::now())
+        if !self.is_scarce || self.is_used_up() {
+            return None;
+        }
+        self.coalesce_until.filter(|at| *at > Instant::now())
     }
 }
 
@@ -99,11 +101,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn small_credits_are_coalesced() {
         let mut flow = Credit::new(credit(1_000));
-        assert!(of.may_send());
+        assert!(flow.may_send());
         flow.spend(1_000, 10);
         let (mut frames, mut given) = (0, 0);
         while given < 1_000 {
-            assert!(!of.may_send());
+            assert!(!flow.may_send());
             flow.grant(credit(1));
             given += 1;
             if flow.may_send() {
@@ -113,18 +115,18 @@ mod tests {
         }
         assert_eq!(frames, 4);
         flow.grant(credit(1));
-        assert!(!of.may_send());
+        assert!(!flow.may_send());
         tokio::time::sleep_until(flow.coalescing_until().expect("credit is being coalesced")).await;
-        assert!(of.may_send(), "one message is sent when no more credit comes");
+        assert!(flow.may_send(), "one message is sent when no more credit comes");
     }
 
     #[tokio::test(start_paused = true)]
     async fn single_message_credit_is_used_immediately() {
         let mut flow = Credit::new(credit(0));
         for _ in 0..3 {
-            assert!(of.is_used_up());
+            assert!(flow.is_used_up());
             flow.grant(credit(1));
-            assert!(of.may_send());
+            assert!(flow.may_send());
             flow.spend(1, 5);
         }
     }
@@ -134,8 +136,8 @@ mod tests {
         let mut flow = Credit::new(credit(1_000));
         flow.spend(1_000, 0);
         flow.grant(credit(5));
-        assert!(!of.may_send());
+        assert!(!flow.may_send());
         flow.close();
-        assert!(of.may_send());
+        assert!(flow.may_send());
     }
 }

@@ -6,16 +6,18 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
 
+use super::ReadHandler;
 use super::{consistency_of, filters_of, message_of};
 use crate::base::budget::BytePermit;
 use crate::base::{RetryClass, reason};
+use crate::broker::Consistency;
 use crate::broker::ShardAccess;
 use crate::broker::read::get::{FoundMessage, MessageSelector};
-use crate::broker::read::lookup::Consistency;
 use crate::control::view::StreamView;
 use crate::model::{Sequence, TimeUs};
+use crate::service::RequestContext;
+use crate::service::ServiceError;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
-use crate::service::{Service, ServiceError};
 use crate::wire::v1::{self, get_request::By, get_result};
 
 /// Memory that a read reserves before it knows the size of its result.
@@ -34,58 +36,72 @@ fn no_selector() -> ServiceError {
     ServiceError::new(reason::BAD_REQUEST, what)
 }
 
-impl Service {
+impl ReadHandler {
     /// Reads one message. Hold the returned permit until the response has been sent.
-    pub async fn get(&self, request: v1::GetRequest) -> Result<(v1::GetResponse, BytePermit), ServiceError> {
-        self.ensure_accepting()?;
-        let mut memory = self.reserve_memory(GET_BYTES)?;
+    pub async fn get(
+        &self,
+        context: &RequestContext,
+        request: v1::GetRequest,
+    ) -> Result<(v1::GetResponse, BytePermit), ServiceError> {
+        self.admission.ensure_accepting(context)?;
+        let mut memory = self.admission.reserve_memory(GET_BYTES)?;
         let mut retries = 0;
         let response = loop {
             match self.get_one(&request).await {
                 Ok(response) => break response,
-                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
+                Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
         };
         let bytes = response.encoded_len();
-        self.resize_permit(&mut memory, bytes)?;
-        self.broker.metrics().read(1, bytes as u64);
+        self.admission.resize_permit(&mut memory, bytes)?;
+        self.broker.metrics().record_read(1, bytes as u64);
         Ok((response, memory))
     }
 
     async fn get_one(&self, request: &v1::GetRequest) -> Result<v1::GetResponse, ServiceError> {
         let consistency = consistency_of(request.consistency)?;
         let stream = self
+            .resolver
             .stream_to_read(&request.namespace, &request.stream, consistency)
             .await?;
         let (access, wanted) = self.resolve_selector(&stream, request.by.as_ref().ok_or_else(no_selector)?)?;
-        let found = self.broker.get(&stream, &access, wanted, consistency).await;
-        let found = found.map_err(|error| self.broker.record_damage(access.place.shard, error))?;
+        let found = self
+            .broker
+            .point_reads()
+            .get(&stream, &access, wanted, consistency)
+            .await;
+        let found = found.map_err(|error| self.broker.replicas().record_damage(access.place.shard, error))?;
         let local = consistency == Consistency::Local;
         Ok(v1::GetResponse {
             message: Some(stored(found)),
             stream_id: stream.id.to_string(),
             epoch: stream.epoch.get(),
-            leader: self.other_leader_of(&access.place).filter(|_| !local),
-            freshness: self.freshness(&access).filter(|_| local),
+            leader: if local {
+                None
+            } else {
+                self.topology.other_leader_of(&access.place)
+            },
+            freshness: if local { self.topology.freshness(&access) } else { None },
         })
     }
 
     /// Reads several messages. Hold the returned permit until the response has been sent.
     pub async fn get_many(
         &self,
+        context: &RequestContext,
         request: v1::GetManyRequest,
     ) -> Result<(v1::GetManyResponse, BytePermit), ServiceError> {
-        self.ensure_accepting()?;
+        self.admission.ensure_accepting(context)?;
         if request.messages.is_empty() || request.messages.len() > GET_MANY_MAX {
             let what = format!("messages: 1 to {GET_MANY_MAX}, not {}", request.messages.len());
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
-        let mut memory = self.reserve_memory(GET_BYTES)?;
+        let mut memory = self.admission.reserve_memory(GET_BYTES)?;
         let mut retries = 0;
         let mut response = loop {
             match self.get_all(&request).await {
                 Ok(response) => break response,
-                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
+                Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
         };
         let mut left = RESPONSE_BYTES_MAX - RESPONSE_OVERHEAD;
@@ -99,14 +115,15 @@ impl Service {
         let fitting = fitting.count().max(1);
         response.results.truncate(fitting);
         let bytes = response.encoded_len();
-        self.resize_permit(&mut memory, bytes)?;
-        self.broker.metrics().read(fitting as u64, bytes as u64);
+        self.admission.resize_permit(&mut memory, bytes)?;
+        self.broker.metrics().record_read(fitting as u64, bytes as u64);
         Ok((response, memory))
     }
 
     async fn get_all(&self, request: &v1::GetManyRequest) -> Result<v1::GetManyResponse, ServiceError> {
         let consistency = consistency_of(request.consistency)?;
         let stream = self
+            .resolver
             .stream_to_read(&request.namespace, &request.stream, consistency)
             .await?;
         // Group the selectors by shard, with their positions in the response.
@@ -120,7 +137,7 @@ impl Service {
                     places.push(at);
                     all.push(wanted);
                 }
-                Err(refusal) => results[at] = missing(refusal)?,
+                Err(error) => results[at] = missing(error)?,
             }
         }
         // Avoid reading much more than fits in the response: give each shard a share of the size, and read the shards
@@ -130,10 +147,14 @@ impl Service {
         let shards = shards.into_iter().map(async |(access, places, wanted)| {
             let share = RESPONSE_BYTES_MAX / request.messages.len() * places.len();
             let (shard, wanted): (_, Arc<[MessageSelector]>) = (access.place.shard, wanted.into());
-            let found = self.broker.get_many(&stream, &access, wanted, share, consistency).await;
-            let found = found.map_err(|error| self.broker.record_damage(shard, error))?;
+            let found = self
+                .broker
+                .point_reads()
+                .get_many(&stream, &access, wanted, share, consistency)
+                .await;
+            let found = found.map_err(|error| self.broker.replicas().record_damage(shard, error))?;
             let results = places.into_iter().zip(found).map(|(at, found)| {
-                let found = found.map_err(|error| self.broker.record_damage(shard, error).into());
+                let found = found.map_err(|error| self.broker.replicas().record_damage(shard, error).into());
                 Ok((at, found.map(present).or_else(missing)?))
             });
             let results: Vec<_> = results.collect::<Result<_, ServiceError>>()?;
@@ -146,7 +167,7 @@ impl Service {
             && let Some(read) = shards.next().await
         {
             let (found, place) = read?;
-            leader = leader.or_else(|| self.other_leader_of(&place));
+            leader = leader.or_else(|| self.topology.other_leader_of(&place));
             for (at, result) in found {
                 bytes += result.encoded_len();
                 results[at] = result;
@@ -158,7 +179,11 @@ impl Service {
             results,
             stream_id: stream.id.to_string(),
             epoch: stream.epoch.get(),
-            leader: leader.filter(|_| consistency != Consistency::Local),
+            leader: if consistency == Consistency::Local {
+                None
+            } else {
+                leader
+            },
         })
     }
 
@@ -198,15 +223,15 @@ fn present(found: FoundMessage) -> v1::GetResult {
 }
 
 /// Converts a permanent error into a "missing" result. Any other error may be temporary, and fails the whole request.
-fn missing(refusal: ServiceError) -> Result<v1::GetResult, ServiceError> {
-    if refusal.retry != RetryClass::CannotWork {
-        return Err(refusal);
+fn missing(error: ServiceError) -> Result<v1::GetResult, ServiceError> {
+    if error.retry != RetryClass::CannotWork {
+        return Err(error);
     }
     Ok(v1::GetResult {
         result: Some(get_result::Result::Missing(v1::GetMissing {
-            reason: refusal.reason.word.to_owned(),
-            code: refusal.reason.code as i32,
-            message: refusal.message,
+            reason: error.reason.word.to_owned(),
+            code: error.reason.code as i32,
+            message: error.message,
         })),
     })
 }

@@ -1,10 +1,10 @@
 //! Paged reads (`Fetch`), start positions, and the entry point of read sessions.
 
-pub(super) mod credit;
-pub(super) mod get;
+mod credit;
+mod get;
 pub(super) mod session;
-pub(super) mod subjects;
-pub(super) mod tail_check;
+mod subjects;
+mod tail_check;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use prost::{Message, length_delimiter_len};
 use tokio::time::Instant;
 
 use super::outgoing::{Frames, RESPONSE_BYTES_MAX, outgoing};
-use super::{Input, Service, ServiceError, SessionKind};
+use super::{Input, ServiceError, SessionKind};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::ReadError;
@@ -25,8 +25,11 @@ use crate::control::view::{ShardPlace, StreamView};
 use crate::model::limits::READ_FILTERS_MAX;
 use crate::model::subject::FilterSet;
 use crate::model::{Cursor, Sequence, TimeUs};
+use crate::service::RequestContext;
+use crate::service::admission::Admission;
+use crate::service::resolver::StreamResolver;
+use crate::service::topology::Topology;
 use crate::wire::v1;
-use session;
 use tail_check::CONFIRMATION_AGE_LIMIT;
 
 const FETCH_MESSAGES: u32 = 100;
@@ -40,18 +43,27 @@ const FETCH_SCAN_LIMIT: Duration = Duration::from_secs(1);
 const PAGE_OVERHEAD: usize = 1 << 10;
 const SHARD_OVERHEAD: usize = 128;
 
-impl Service {
+/// Handles reads that keep no position on the server: sessions, pages, point reads and subject lists.
+pub struct ReadHandler {
+    pub(super) broker: Arc<Broker>,
+    pub(super) admission: Arc<Admission>,
+    pub(super) resolver: Arc<StreamResolver>,
+    pub(super) topology: Arc<Topology>,
+}
+
+impl ReadHandler {
     /// Reads a page of messages. Hold the returned permit until the response has been sent.
     pub async fn fetch(
         &self,
+        context: &RequestContext,
         request: v1::FetchRequest,
     ) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
-        self.ensure_accepting()?;
+        self.admission.ensure_accepting(context)?;
         let mut retries = 0;
         loop {
             match self.fetch_page(request.clone()).await {
                 Ok(page) => return Ok(page),
-                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
+                Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
         }
     }
@@ -59,13 +71,136 @@ impl Service {
     /// Opens a read session.
     pub fn read_session(
         self: &Arc<Self>,
+        context: RequestContext,
         input: Input<v1::ReadSessionRequest>,
     ) -> Result<Frames<Result<v1::ReadSessionResponse, ServiceError>>, ServiceError> {
-        let permit = self.open_session(SessionKind::Read)?;
-        let (output, frames) = outgoing(self.read_memory.clone(), permit);
-        let session = session::run(self.clone(), input, output);
-        self.tasks.spawn("read session", session);
+        let permit = self.admission.open_session(&context, SessionKind::Read)?;
+        let (output, frames) = outgoing(self.admission.read_memory.clone(), permit);
+        let session = session::run(self.clone(), context, input, output);
+        self.admission.tasks.spawn("read session", session);
         Ok(frames)
+    }
+
+    async fn fetch_page(
+        &self,
+        request: v1::FetchRequest,
+    ) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
+        let broker = &self.broker;
+        let messages_max = match request.max_messages {
+            0 => FETCH_MESSAGES,
+            n if n <= FETCH_MESSAGES_MAX => n,
+            n => {
+                return Err(ServiceError::new(
+                    reason::BAD_REQUEST,
+                    format!("max_messages is 1 to {FETCH_MESSAGES_MAX} (0 means {FETCH_MESSAGES}), not {n}"),
+                ));
+            }
+        };
+        let wait = Duration::from_micros(request.wait_us).min(FETCH_WAIT_LIMIT);
+        let filters = filters_of(&request.filters)?;
+        let consistency = consistency_of(request.consistency)?;
+        let stream = self
+            .resolver
+            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .await?;
+        let mut accesses = broker.shards_of(&stream, &request.shards)?;
+        let bytes_max = match request.max_bytes {
+            0 => FETCH_BYTES,
+            n => n as usize,
+        }
+        .min(RESPONSE_BYTES_MAX - PAGE_OVERHEAD - SHARD_OVERHEAD * accesses.len());
+        let turn = first_shard_of(request.start.as_ref());
+        let start = request.start.clone();
+        let starts = resolve_start(broker, &stream, &mut accesses, request.start, consistency).await?;
+        let confirmed = Instant::now();
+        let mut readers: Vec<(ShardPlace, ShardReader)> = accesses
+            .iter()
+            .zip(starts)
+            .map(|(access, next)| {
+                let reader = broker
+                    .replicas()
+                    .reader(access, next, filters.clone())
+                    .with_consistency(consistency);
+                let reader = reader.with_unverified_epoch(unverified_epoch(start.as_ref(), access, next));
+                (access.place, reader.share_read_ahead(accesses.len()).decoding())
+            })
+            .collect();
+        let first = readers.iter().position(|(place, _)| Some(place.index) == turn);
+        readers.rotate_left(first.unwrap_or(0));
+        // Reserve memory only while there is something to read, so that a waiting reader holds none.
+        let mut memory = None;
+        let deadline = Instant::now() + wait;
+        let mut page = Page::new(messages_max, bytes_max);
+        let mut caught_up;
+        loop {
+            if stream.removal.is_cancelled() {
+                return Err(ReadError::Removed.into());
+            }
+            if memory.is_none() && readers.iter().any(|(_, r)| r.has_more()) {
+                memory = Some(self.admission.reserve_memory(bytes_max)?);
+            }
+            page.fill(broker, &mut readers, Instant::now() + FETCH_SCAN_LIMIT)
+                .await?;
+            for (_, reader) in &mut readers {
+                reader.sync_tail().await;
+            }
+            caught_up = all_at_tail(&readers);
+            if !page.messages.is_empty() || !caught_up || Instant::now() >= deadline {
+                break;
+            }
+            memory = None;
+            for (_, reader) in &mut readers {
+                reader.drop_read_ahead();
+            }
+            let mut changes: FuturesUnordered<_> = readers.iter_mut().map(|(_, r)| r.changed()).collect();
+            let mut draining = self.admission.draining.clone();
+            tokio::select! {
+                _ = changes.next() => {}
+                () = stream.removal.cancelled() => {}
+                error = self.resolver.taken_over(&stream), if consistency == Consistency::Linearizable => return Err(error),
+                () = tokio::time::sleep_until(deadline) => break,
+                () = super::drained(&mut draining) => break,
+            }
+        }
+        if caught_up && consistency == Consistency::Linearizable && confirmed.elapsed() > CONFIRMATION_AGE_LIMIT {
+            // After a long wait, confirm the tail again before reporting it as the end.
+            let again = tokio::time::timeout(READ_TIMEOUT, self.confirm(&readers)).await;
+            caught_up = matches!(again, Ok(Ok(()))) && all_at_tail(&readers);
+        }
+        let cursor = Cursor {
+            stream: stream.id,
+            epoch: stream.epoch,
+            next: readers.iter().map(|(place, r)| (place.index, r.next())).collect(),
+            marks: readers.iter().map(|(_, r)| r.epoch_token()).collect(),
+        };
+        let read = page.messages.len() as u64;
+        let response = v1::FetchResponse {
+            messages: page.messages,
+            cursor: cursor.encode(),
+            caught_up,
+            stream_id: stream.id.to_string(),
+            epoch: stream.epoch.get(),
+            freshness: match consistency {
+                Consistency::Linearizable => Vec::new(),
+                Consistency::Local => {
+                    let accesses = readers.iter().filter_map(|(place, r)| r.access(*place).ok());
+                    accesses.filter_map(|a| self.topology.freshness(&a)).collect()
+                }
+            },
+            truncated: page.truncated,
+        };
+        if let Some(memory) = &mut memory {
+            let bytes = response.encoded_len();
+            self.admission.resize_permit(memory, bytes)?;
+            broker.metrics().record_read(read, bytes as u64);
+        }
+        Ok((response, memory))
+    }
+
+    /// Runs a read barrier on each replica that is being read.
+    async fn confirm(&self, readers: &[(ShardPlace, ShardReader)]) -> Result<(), ReadError> {
+        let accesses: Result<Vec<ShardAccess>, ReadError> = readers.iter().map(|(place, r)| r.access(*place)).collect();
+        self.broker.replicas().barriers(&accesses?).await
     }
 }
 
@@ -120,14 +255,14 @@ pub fn consistency_of(requested: i32) -> Result<Consistency, ServiceError> {
 
 /// Prepares the shards for reading, and resolves a start position to the first sequence in each.
 pub async fn resolve_start(
-    service: &Service,
+    broker: &Broker,
     stream: &StreamView,
     accesses: &mut [ShardAccess],
     start: Option<v1::StartPosition>,
     consistency: Consistency,
 ) -> Result<Vec<Sequence>, ServiceError> {
     use v1::start_position::At;
-    service.broker.all_ready(accesses, consistency).await?;
+    broker.replicas().all_ready(accesses, consistency).await?;
     let start = match start.and_then(|s| s.at) {
         None | Some(At::Beginning(_)) => Start::Beginning,
         Some(At::New(_)) => Start::New,
@@ -143,7 +278,7 @@ pub async fn resolve_start(
                 ))
                 .into());
             }
-            check_epochs(service, stream, accesses, &cursor).await?;
+            check_epochs(broker, stream, accesses, &cursor).await?;
             // A shard that is not in the cursor starts at its floor.
             return Ok(accesses
                 .iter()
@@ -159,10 +294,10 @@ pub async fn resolve_start(
     };
     let mut out = Vec::with_capacity(accesses.len());
     for access in accesses {
-        out.push(service.broker.start_of(access, start, consistency).await?);
+        out.push(broker.lookups().start_of(access, start, consistency).await?);
         // A cursor needs the epoch before its position, and a remote replica reports epochs only with a fetch.
         if stream.copy.is_some() {
-            service.broker.epochs_of(access).await?;
+            broker.mirroring().epochs_of(access).await?;
         }
     }
     Ok(out)
@@ -183,7 +318,7 @@ pub fn unverified_epoch(start: Option<&v1::StartPosition>, access: &ShardAccess,
 /// Rejects a cursor that is past the point at which another cluster was promoted. The reader would miss the messages
 /// that the new writer stored at those sequences.
 async fn check_epochs(
-    service: &Service,
+    broker: &Broker,
     stream: &StreamView,
     accesses: &[ShardAccess],
     cursor: &Cursor,
@@ -197,7 +332,7 @@ async fn check_epochs(
             continue;
         };
         let token = at.and_then(|at| cursor.marks.get(at)).copied().unwrap_or(0);
-        let epochs = service.broker.epochs_of(access).await?;
+        let epochs = broker.mirroring().epochs_of(access).await?;
         if !epochs.continues(*next, token) {
             return Err(ReadError::BadCursor(format!(
                 "its position {next} in shard {index} is after messages that this copy of stream {:?} does not have, \
@@ -208,141 +343,6 @@ async fn check_epochs(
         }
     }
     Ok(())
-}
-
-impl Service {
-    /// Reserves read memory for a response, or rejects the request.
-    pub(super) fn reserve_memory(&self, bytes: usize) -> Result<BytePermit, ServiceError> {
-        let permit = self.read_memory.try_acquire(bytes);
-        permit.ok_or_else(|| ReadError::NoMemory.into())
-    }
-
-    /// Resizes a permit to the actual size of the response.
-    pub(super) fn resize_permit(&self, memory: &mut BytePermit, bytes: usize) -> Result<(), ServiceError> {
-        match bytes.checked_sub(memory.bytes()) {
-            None => memory.shrink_to(bytes),
-            Some(more) => memory.merge(self.reserve_memory(more)?),
-        }
-        Ok(())
-    }
-
-    async fn fetch_page(
-        &self,
-        request: v1::FetchRequest,
-    ) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
-        let broker = &self.broker;
-        let messages_max = match request.max_messages {
-            0 => FETCH_MESSAGES,
-            n if n <= FETCH_MESSAGES_MAX => n,
-            n => {
-                return Err(ServiceError::new(
-                    reason::BAD_REQUEST,
-                    format!("max_messages is 1 to {FETCH_MESSAGES_MAX} (0 means {FETCH_MESSAGES}), not {n}"),
-                ));
-            }
-        };
-        let wait = Duration::from_micros(request.wait_us).min(FETCH_WAIT_LIMIT);
-        let filters = filters_of(&request.filters)?;
-        let consistency = consistency_of(request.consistency)?;
-        let stream = self
-            .stream_to_read(&request.namespace, &request.stream, consistency)
-            .await?;
-        let mut accesses = broker.shards_of(&stream, &request.shards)?;
-        let bytes_max = match request.max_bytes {
-            0 => FETCH_BYTES,
-            n => n as usize,
-        }
-        .min(RESPONSE_BYTES_MAX - PAGE_OVERHEAD - SHARD_OVERHEAD * accesses.len());
-        let turn = first_shard_of(request.start.as_ref());
-        let start = request.start.clone();
-        let starts = resolve_start(self, &stream, &mut accesses, request.start, consistency).await?;
-        let confirmed = Instant::now();
-        let mut readers: Vec<(ShardPlace, ShardReader)> = accesses
-            .iter()
-            .zip(starts)
-            .map(|(access, next)| {
-                let reader = broker.reader(access, next, filters.clone()).with(consistency);
-                let reader = reader.ahead(unverified_epoch(start.as_ref(), access, next));
-                (access.place, reader.among(accesses.len()).decoding())
-            })
-            .collect();
-        let first = readers.iter().position(|(place, _)| Some(place.index) == turn);
-        readers.rotate_left(first.unwrap_or(0));
-        // Reserve memory only while there is something to read, so that a waiting reader holds none.
-        let mut memory = None;
-        let deadline = Instant::now() + wait;
-        let mut page = Page::new(messages_max, bytes_max);
-        let mut caught_up;
-        loop {
-            if stream.removal.is_cancelled() {
-                return Err(ReadError::Removed.into());
-            }
-            if memory.is_none() && readers.iter().any(|(_, r)| r.has_more()) {
-                memory = Some(self.reserve_memory(bytes_max)?);
-            }
-            page.fill(broker, &mut readers, Instant::now() + FETCH_SCAN_LIMIT)
-                .await?;
-            for (_, reader) in &mut readers {
-                reader.sync_tail().await;
-            }
-            caught_up = all_at_tail(&readers);
-            if !page.messages.is_empty() || !caught_up || Instant::now() >= deadline {
-                break;
-            }
-            memory = None;
-            for (_, reader) in &mut readers {
-                reader.drop_read_ahead();
-            }
-            let mut changes: FuturesUnordered<_> = readers.iter_mut().map(|(_, r)| r.changed()).collect();
-            let mut draining = self.draining.clone();
-            tokio::select! {
-                _ = changes.next() => {}
-                () = stream.removal.cancelled() => {}
-                refusal = self.taken_over(&stream), if consistency == Consistency::Linearizable => return Err(refusal),
-                () = tokio::time::sleep_until(deadline) => break,
-                () = super::drained(&mut draining) => break,
-            }
-        }
-        if caught_up && consistency == Consistency::Linearizable && confirmed.elapsed() > CONFIRMATION_AGE_LIMIT {
-            // After a long wait, confirm the tail again before reporting it as the end.
-            let again = tokio::time::timeout(READ_TIMEOUT, self.confirm(&readers)).await;
-            caught_up = matches!(again, Ok(Ok(()))) && all_at_tail(&readers);
-        }
-        let cursor = Cursor {
-            stream: stream.id,
-            epoch: stream.epoch,
-            next: readers.iter().map(|(place, r)| (place.index, r.next())).collect(),
-            marks: readers.iter().map(|(_, r)| r.mark()).collect(),
-        };
-        let read = page.messages.len() as u64;
-        let response = v1::FetchResponse {
-            messages: page.messages,
-            cursor: cursor.encode(),
-            caught_up,
-            stream_id: stream.id.to_string(),
-            epoch: stream.epoch.get(),
-            freshness: match consistency {
-                Consistency::Linearizable => Vec::new(),
-                Consistency::Local => {
-                    let accesses = readers.iter().filter_map(|(place, r)| r.access(*place).ok());
-                    accesses.filter_map(|a| self.freshness(&a)).collect()
-                }
-            },
-            truncated: page.truncated,
-        };
-        if let Some(memory) = &mut memory {
-            let bytes = response.encoded_len();
-            self.resize_permit(memory, bytes)?;
-            broker.metrics().record_read(read, bytes as u64);
-        }
-        Ok((response, memory))
-    }
-
-    /// Runs a read barrier on each replica that is being read.
-    async fn confirm(&self, readers: &[(ShardPlace, ShardReader)]) -> Result<(), ReadError> {
-        let accesses: Result<Vec<ShardAccess>, ReadError> = readers.iter().map(|(place, r)| r.access(*place)).collect();
-        self.broker.barriers(&accesses?).await
-    }
 }
 
 fn all_at_tail(readers: &[(ShardPlace, ShardReader)]) -> bool {
@@ -413,14 +413,14 @@ impl Page {
             let left = (self.messages_max - self.messages.len()) as u64;
             let step = reader.step(left, self.bytes_left as u64).await;
             at_tail += 1;
-            match step.map_err(|e| broker.record_damage(reader.shard(), e))? {
+            match step.map_err(|e| broker.replicas().record_damage(reader.shard(), e))? {
                 Step::Deliver(delivery) => {
                     at_tail = 0;
                     let before = self.messages.len();
                     for (sequence, record) in delivery.records()? {
                         let message = message_of(place.index, sequence, delivery.append_time, record);
                         if !self.try_push(message) {
-                            reader.go_back(sequence);
+                            reader.seek(sequence);
                             break;
                         }
                     }
@@ -475,12 +475,12 @@ mod tests {
         let stream = broker.stream("", "s").expect("the stream");
         let access = broker.shard(&stream, 0).expect("its shard");
         let filters = filters_of(&["b".to_owned()]).ok().flatten();
-        let reader = broker.reader(&access, Sequence::FIRST, filters).scanning();
+        let reader = broker.replicas().reader(&access, Sequence::FIRST, filters).scanning();
         let mut readers = [(access.place, reader)];
         let mut page = Page::new(10, 1 << 20);
         assert!(page.fill(broker, &mut readers, Instant::now()).await.is_ok());
         let position = readers[0].1.next().get();
-        assert!(page.messages.is_empty() && stands > 1 && stands < 301, "{stands}");
+        assert!(page.messages.is_empty() && position > 1 && position < 301, "{position}");
         let later = Instant::now() + Duration::from_secs(60);
         assert!(page.fill(broker, &mut readers, later).await.is_ok());
         assert_eq!(page.messages[0].sequence, 301);

@@ -13,20 +13,22 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
 use tokio::time::Instant;
 
+use super::ReadHandler;
 use super::credit::Credit;
 use super::tail_check::TailCheck;
 use super::{consistency_of, filters_of, resolve_start, unverified_epoch};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
+use crate::broker::Consistency;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
-use crate::broker::read::lookup::Consistency;
 use crate::broker::read::reader::{Delivery, ShardReader, Step};
 use crate::control::view::{ShardPlace, StreamView};
 use crate::model::{Cursor, Sequence};
+use crate::service::RequestContext;
 use crate::service::outgoing;
 use crate::service::outgoing::{Disconnected, FramePermit};
-use crate::service::{Input, Service, ServiceError, unless_drained};
+use crate::service::{Input, ServiceError, unless_drained};
 use crate::wire::v1;
 use crate::wire::v1::read_session_request::Frame as In;
 use crate::wire::v1::read_session_response::Frame as Out;
@@ -35,13 +37,14 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of consecutive unconfirmed heartbeats after which the client is sent to another node.
 const UNCONFIRMED_MAX: u32 = 2;
 /// A session that waits this long for its client or for memory drops its read-ahead.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const STOPPING: &str = "the node is stopping";
 
 type Output = outgoing::Sender<Result<v1::ReadSessionResponse, ServiceError>>;
 
 struct Session {
-    service: Arc<Service>,
+    handler: Arc<ReadHandler>,
+    context: RequestContext,
     stream: Arc<StreamView>,
     consistency: Consistency,
     places: Vec<ShardPlace>,
@@ -69,24 +72,29 @@ enum End {
 }
 
 impl From<ServiceError> for End {
-    fn from(refusal: ServiceError) -> Self {
-        End::Rejected(Box::new(refusal))
+    fn from(error: ServiceError) -> Self {
+        End::Rejected(Box::new(error))
     }
 }
 
 /// Serves one session until either side ends it.
-pub async fn run(service: Arc<Service>, mut input: Input<v1::ReadSessionRequest>, output: Output) {
-    let (end, keep_open) = match open(&service, &mut input, &output).await {
+pub async fn run(
+    handler: Arc<ReadHandler>,
+    context: RequestContext,
+    mut input: Input<v1::ReadSessionRequest>,
+    output: Output,
+) {
+    let (end, keep_open) = match open(&handler, context, &mut input, &output).await {
         Ok(mut session) => (session.serve(&mut input, &output).await, session.keep_open),
         Err(end) => (end, false),
     };
     // The last frame is dropped if the client has disconnected.
     match end {
-        End::Done if keep_open => linger::until_closed(&service, &mut input, &output, None).await,
+        End::Done if keep_open => linger::until_closed(&handler, &mut input, &output, None).await,
         End::Done => {}
-        End::GoAway(away) if keep_open => linger::until_closed(&service, &mut input, &output, Some(away)).await,
+        End::GoAway(away) if keep_open => linger::until_closed(&handler, &mut input, &output, Some(away)).await,
         End::GoAway(away) => output.send_last(Ok(response(Out::GoAway(away)))),
-        End::Rejected(refusal) => output.send_last(Err(*refusal)),
+        End::Rejected(error) => output.send_last(Err(*error)),
     }
 }
 
@@ -105,7 +113,7 @@ async fn unless_stalled<T>(output: &Output, waited: impl Future<Output = Result<
         tokio::select! {
             biased;
             done = &mut waited => return done.map_err(|_| End::Done),
-            () = tokio::time::sleep(IDLE) => end_if_stalled(output)?,
+            () = tokio::time::sleep(IDLE_TIMEOUT) => end_if_stalled(output)?,
         }
     }
 }
@@ -121,14 +129,15 @@ fn end_if_stalled(output: &Output) -> Result<(), End> {
 }
 
 async fn open(
-    service: &Arc<Service>,
+    handler: &Arc<ReadHandler>,
+    context: RequestContext,
     input: &mut Input<v1::ReadSessionRequest>,
     output: &Output,
 ) -> Result<Session, End> {
     let first = match tokio::time::timeout(crate::service::OPEN_TIMEOUT, input.message()).await {
         Ok(Ok(Some(frame))) => frame,
         Ok(Ok(None)) => return Err(End::Done),
-        Ok(Err(refusal)) => return Err(refusal.into()),
+        Ok(Err(error)) => return Err(error.into()),
         Err(_) => {
             return Err(ServiceError::new(
                 reason::NO_OPEN,
@@ -144,34 +153,40 @@ async fn open(
     let consistency = consistency_of(open.consistency)?;
     let mut retries = 0;
     let (stream, accesses, starts) = loop {
-        let stream = service
+        let stream = handler
+            .resolver
             .stream_to_read(&open.namespace, &open.stream, consistency)
             .await?;
-        let mut accesses = service
+        let mut accesses = handler
             .broker
             .shards_of(&stream, &open.shards)
             .map_err(ServiceError::from)?;
-        match resolve_start(service, &stream, &mut accesses, open.start.clone(), consistency).await {
+        match resolve_start(&handler.broker, &stream, &mut accesses, open.start.clone(), consistency).await {
             Ok(starts) => break (stream, accesses, starts),
-            Err(refusal) => service.refresh_view_or_fail(refusal, &mut retries).await?,
+            Err(error) => handler.resolver.refresh_view_or_fail(error, &mut retries).await?,
         }
     };
     let readers: Vec<(u32, ShardReader)> = accesses
         .iter()
         .zip(&starts)
         .map(|(access, next)| {
-            let reader = service.broker.reader(access, *next, filters.clone()).with(consistency);
-            let mut reader = reader.ahead(unverified_epoch(open.start.as_ref(), access, *next));
+            let reader = handler
+                .broker
+                .replicas()
+                .reader(access, *next, filters.clone())
+                .with_consistency(consistency);
+            let mut reader = reader.with_unverified_epoch(unverified_epoch(open.start.as_ref(), access, *next));
             if let Some(watch) = &open.watch {
                 let end = snapshot_end(watch, open.start.as_ref(), access, *next);
                 reader = reader.watching(&stream, access.place, end, watch.history);
             }
-            (access.place.index, reader.among(accesses.len()))
+            (access.place.index, reader.share_read_ahead(accesses.len()))
         })
         .collect();
     let credit = open.credit.unwrap_or_default();
     let session = Session {
-        service: service.clone(),
+        handler: handler.clone(),
+        context,
         stream,
         consistency,
         places: accesses.iter().map(|access| access.place).collect(),
@@ -184,6 +199,7 @@ async fn open(
         last_sent: Instant::now(),
         ahead: None,
     };
+    tracing::debug!(principal = %session.context.principal, "opened a read session");
     let readers = session.readers.iter();
     let ends = readers
         .clone()
@@ -230,10 +246,10 @@ impl Session {
     }
 
     async fn try_serve(&mut self, input: &mut Input<v1::ReadSessionRequest>, output: &Output) -> Result<(), End> {
-        let mut draining = self.service.draining.clone();
+        let mut draining = self.handler.admission.draining.clone();
         let removal = self.stream.removal.clone();
-        let outdated = crate::service::regions::takeover_token(&self.stream, self.consistency);
-        let mut addresses = self.service.broker.view().watch_addresses();
+        let outdated = crate::service::resolver::takeover_token(&self.stream, self.consistency);
+        let mut addresses = self.handler.broker.view().watch_addresses();
         let mut reported_caught_up = false;
         let mut tail_check = TailCheck::new(self.consistency);
         loop {
@@ -257,7 +273,7 @@ impl Session {
             }
             if self.credit.may_send() && self.round(output).await? {
                 reported_caught_up = false;
-                let failed = tail_check.while_busy(HEARTBEAT_INTERVAL, &self.service, || self.accesses());
+                let failed = tail_check.while_busy(HEARTBEAT_INTERVAL, &self.handler.broker, || self.accesses());
                 self.leave_if_cut_off(failed)?;
                 // Pick up new credit and errors even while there is more to send.
                 self.drain_input(input)?;
@@ -266,7 +282,7 @@ impl Session {
             // "Caught up" must refer to the replica that will be read next, even if there is no credit to read it.
             self.find_replicas().await?;
             for (_, reader) in &mut self.readers {
-                reader.settle().await;
+                reader.sync_tail().await;
             }
             let caught_up = self.is_caught_up();
             if caught_up && !reported_caught_up {
@@ -280,7 +296,7 @@ impl Session {
                     }
                     continue;
                 }
-                tail_check.begin(&self.service, self.accesses());
+                tail_check.begin(&self.handler.broker, self.accesses());
             }
             if self.credit.is_used_up() && self.input_ended && !(caught_up && self.stop_at_tail) {
                 return Err(End::GoAway(v1::ReadGoAway {
@@ -305,7 +321,7 @@ impl Session {
                     if let Err(e) = result
                         && (self.stop_at_tail || matches!(e, ReadError::Removed))
                         // The reader switches to another replica.
-                        && !matches!(e, ReadError::Left)
+                        && !matches!(e, ReadError::ReplicaUnavailable)
                     {
                         return Err(ServiceError::from(e).into());
                     }
@@ -331,13 +347,13 @@ impl Session {
     /// Checks that the client and the leaders are still reachable, and sends the tails to the client.
     async fn send_heartbeat(&mut self, tail_check: &mut TailCheck, output: &Output) -> Result<(), End> {
         end_if_stalled(output)?;
-        let confirmed = tail_check.for_heartbeat(&self.service, self.accesses()).await;
+        let confirmed = tail_check.for_heartbeat(&self.handler.broker, self.accesses()).await;
         self.leave_if_cut_off(confirmed.map_err(ServiceError::from)?)?;
         // Skip the heartbeat if the queue is full. The next one checks for a stall again.
         if output.has_capacity() {
             let frame = v1::Heartbeat {
                 tails: self.tails(),
-                time_us: self.service.broker.clock().now_us(),
+                time_us: self.handler.broker.clock().now_us(),
                 freshness: self.freshness(),
             };
             send(output, Out::Heartbeat(frame)).await?;
@@ -347,9 +363,10 @@ impl Session {
     }
 
     fn leave_if_cut_off(&self, unconfirmed: u32) -> Result<(), End> {
-        match unconfirmed >= UNCONFIRMED_MAX && !self.other_addresses().is_empty() {
-            true => Err(self.go_away("this node cannot reach the leaders of the stream")),
-            false => Ok(()),
+        if unconfirmed >= UNCONFIRMED_MAX && !self.other_addresses().is_empty() {
+            Err(self.go_away("this node cannot reach the leaders of the stream"))
+        } else {
+            Ok(())
         }
     }
 
@@ -361,7 +378,7 @@ impl Session {
 
     async fn find_replicas(&mut self) -> Result<(), End> {
         for (_, reader) in &mut self.readers {
-            match unless_drained(&self.service.draining, reader.find_replica()).await {
+            match unless_drained(&self.handler.admission.draining, reader.find_replica()).await {
                 Some(Ok(())) => {}
                 Some(Err(e)) => return Err(self.failed(e)),
                 None => return Err(self.go_away(STOPPING)),
@@ -372,15 +389,16 @@ impl Session {
 
     /// Converts a read error. If the stream was removed, reports that instead, because it is the likely cause.
     fn failed(&self, e: ReadError) -> End {
-        let e = match self.stream.removal.is_cancelled() {
-            true => ReadError::Removed,
-            false => e,
+        let e = if self.stream.removal.is_cancelled() {
+            ReadError::Removed
+        } else {
+            e
         };
         ServiceError::from(e).into()
     }
 
     async fn send_nodes(&self, output: &Output) -> Result<(), End> {
-        let nodes = self.service.nodes();
+        let nodes = self.handler.topology.nodes();
         send(output, Out::Nodes(v1::ServerNodes { nodes })).await
     }
 
@@ -404,7 +422,10 @@ impl Session {
             Consistency::Linearizable => Vec::new(),
             Consistency::Local => {
                 let accesses = self.accesses().unwrap_or_default();
-                accesses.iter().filter_map(|a| self.service.freshness(a)).collect()
+                accesses
+                    .iter()
+                    .filter_map(|a| self.handler.topology.freshness(a))
+                    .collect()
             }
         }
     }
@@ -429,7 +450,7 @@ impl Session {
                 Ok(())
             }
             // For example, a malformed frame or a disconnect.
-            Err(refusal) => Err(refusal.into()),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -451,7 +472,7 @@ impl Session {
     }
 
     fn other_addresses(&self) -> Vec<String> {
-        self.service.other_addresses(&self.stream.shards)
+        self.handler.topology.other_addresses(&self.stream.shards)
     }
 
     fn go_away(&self, reason: &str) -> End {
@@ -464,14 +485,14 @@ impl Session {
 
     /// Reserves memory for a frame. Drops the read-ahead during a long wait.
     async fn reserve_frame(&mut self, output: &Output) -> Result<FramePermit, End> {
-        let mut draining = self.service.draining.clone();
-        let mut reserve = std::pin::pin!(output.room());
+        let mut draining = self.handler.admission.draining.clone();
+        let mut reserve = std::pin::pin!(output.reserve());
         loop {
             tokio::select! {
                 biased;
                 room = &mut reserve => return room.map_err(|_| End::Done),
                 () = crate::service::drained(&mut draining) => return Err(self.go_away(STOPPING)),
-                () = tokio::time::sleep(IDLE) => {
+                () = tokio::time::sleep(IDLE_TIMEOUT) => {
                     self.drop_read_ahead();
                     end_if_stalled(output)?;
                 }
@@ -481,7 +502,7 @@ impl Session {
 
     fn drop_read_ahead(&mut self) {
         for (_, reader) in &mut self.readers {
-            reader.forget_ahead();
+            reader.drop_read_ahead();
         }
         self.ahead = None;
     }
@@ -489,9 +510,9 @@ impl Session {
     /// Charges the read-ahead to the node's read memory, or drops it if that would leave less than half of the memory
     /// free.
     fn account_ahead(&mut self) {
-        let is_scarce = self.service.read_memory.free() < self.service.read_memory.limit() / 2;
+        let is_scarce = self.handler.admission.read_memory.free() < self.handler.admission.read_memory.limit() / 2;
         for (_, reader) in &mut self.readers {
-            reader.set_frugal(is_scarce);
+            reader.set_no_read_ahead(is_scarce);
         }
         let bytes: usize = self.readers.iter().map(|(_, r)| r.ahead_bytes()).sum();
         let held = self.ahead.as_ref().map_or(0, BytePermit::bytes);
@@ -502,7 +523,7 @@ impl Session {
                 permit.shrink_to(bytes);
             }
         } else {
-            let memory = &self.service.read_memory;
+            let memory = &self.handler.admission.read_memory;
             let more = (memory.free() >= memory.limit() / 2 + bytes - held)
                 .then(|| memory.try_acquire(bytes - held))
                 .flatten();
@@ -527,16 +548,16 @@ impl Session {
                 continue;
             }
             let permit = self.reserve_frame(output).await?;
-            let broker = self.service.broker.clone();
+            let broker = self.handler.broker.clone();
             let Some((shard, reader)) = self.readers.get_mut(at) else {
                 break;
             };
             let shard = *shard;
             let step = reader.step(self.credit.messages(), self.credit.bytes().min(permit.bytes()));
-            let step = match unless_drained(&self.service.draining, step).await {
+            let step = match unless_drained(&self.handler.admission.draining, step).await {
                 Some(Ok(step)) => step,
                 Some(Err(e)) => {
-                    let e = broker.record_damage(reader.shard(), e);
+                    let e = broker.replicas().record_damage(reader.shard(), e);
                     return Err(self.failed(e));
                 }
                 None => return Err(self.go_away(STOPPING)),
@@ -545,7 +566,9 @@ impl Session {
                 Step::Deliver(delivery) => {
                     moved = true;
                     self.credit.spend(delivery.messages, delivery.batch.len() as u64);
-                    broker.metrics().read(delivery.messages, delivery.batch.len() as u64);
+                    broker
+                        .metrics()
+                        .record_read(delivery.messages, delivery.batch.len() as u64);
                     let frame = response(Out::Batch(frame_of(shard, delivery, self.cursor())));
                     self.account_ahead();
                     let permit = unless_stalled(output, output.fit(permit, frame.encoded_len())).await?;
@@ -585,7 +608,7 @@ impl Session {
             stream: self.stream.id,
             epoch: self.stream.epoch,
             next: self.readers.iter().map(|(shard, r)| (*shard, r.next())).collect(),
-            marks: self.readers.iter().map(|(_, r)| r.mark()).collect(),
+            marks: self.readers.iter().map(|(_, r)| r.epoch_token()).collect(),
         }
         .encode()
     }

@@ -2,25 +2,28 @@
 
 use futures_util::future::try_join_all;
 
+use super::ReadHandler;
 use super::{consistency_of, filters_of};
 use crate::model::limits::PAGE_SIZE_MAX;
-use crate::service::{Service, ServiceError};
+use crate::service::RequestContext;
+use crate::service::ServiceError;
 use crate::wire::v1;
 
 /// Minimum number of subjects requested from each shard, regardless of the number of shards.
 const PER_SHARD_MIN: u32 = 16;
 
-impl Service {
+impl ReadHandler {
     pub async fn list_subjects(
         &self,
+        context: &RequestContext,
         request: v1::ListSubjectsRequest,
     ) -> Result<v1::ListSubjectsResponse, ServiceError> {
-        self.ensure_accepting()?;
+        self.admission.ensure_accepting(context)?;
         let mut retries = 0;
         loop {
             match self.page_of_subjects(request.clone()).await {
                 Ok(page) => return Ok(page),
-                Err(refusal) => self.refresh_view_or_fail(refusal, &mut retries).await?,
+                Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
         }
     }
@@ -35,19 +38,22 @@ impl Service {
             None => Vec::new(),
         };
         let stream = self
+            .resolver
             .stream_to_read(&request.namespace, &request.stream, consistency)
             .await?;
         let mut shards = self.broker.shards_of(&stream, &[])?;
-        self.broker.all_ready(&mut shards, consistency).await?;
+        self.broker.replicas().all_ready(&mut shards, consistency).await?;
         let max = match request.page_size {
             0 => PAGE_SIZE_MAX,
             size => size.min(PAGE_SIZE_MAX),
         };
         let count = u32::try_from(shards.len().max(1)).unwrap_or(u32::MAX);
         let per_shard = (2 * max / count).max(PER_SHARD_MIN).min(max);
-        let pages = shards
-            .iter()
-            .map(|access| self.broker.subjects(access, &filters, &request.after, per_shard));
+        let pages = shards.iter().map(|access| {
+            self.broker
+                .lookups()
+                .subjects(access, &filters, &request.after, per_shard)
+        });
         let pages = try_join_all(pages).await?;
         // The merged list is complete only up to the earliest end of any shard's page.
         let mut upto = pages.iter().filter_map(|page| page.upto.clone()).min();

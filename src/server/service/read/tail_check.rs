@@ -6,10 +6,9 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
-use crate::broker::ShardAccess;
+use crate::broker::Consistency;
 use crate::broker::error::ReadError;
-use crate::broker::read::lookup::Consistency;
-use crate::service::Service;
+use crate::broker::{Broker, ShardAccess};
 
 /// Minimum interval between two checks, for a reader that catches up repeatedly.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -74,9 +73,9 @@ impl TailCheck {
     }
 
     /// Starts a check unless one is in flight.
-    pub(crate) fn begin(&mut self, service: &Arc<Service>, accesses: Result<Vec<ShardAccess>, ReadError>) {
-        let service = service.clone();
-        self.start(async move { service.broker.barriers(&accesses?).await });
+    pub(crate) fn begin(&mut self, broker: &Arc<Broker>, accesses: Result<Vec<ShardAccess>, ReadError>) {
+        let broker = broker.clone();
+        self.start(async move { broker.replicas().barriers(&accesses?).await });
     }
 
     fn start(&mut self, leaders: impl Future<Output = Result<(), ReadError>> + Send + 'static) {
@@ -88,9 +87,10 @@ impl TailCheck {
             tokio::time::sleep_until(not_before).await;
             let started = tokio::time::Instant::now();
             leaders.await?;
-            match started.elapsed() <= CHECK_DURATION_LIMIT {
-                true => Ok(()),
-                false => Err(ReadError::ReplicaUnavailable),
+            if started.elapsed() <= CHECK_DURATION_LIMIT {
+                Ok(())
+            } else {
+                Err(ReadError::ReplicaUnavailable)
             }
         }));
     }
@@ -100,14 +100,14 @@ impl TailCheck {
     /// Local reads and standalone nodes need no check. Fails if the stream was removed.
     pub(crate) async fn for_heartbeat(
         &mut self,
-        service: &Arc<Service>,
+        broker: &Arc<Broker>,
         accesses: Result<Vec<ShardAccess>, ReadError>,
     ) -> Result<u32, ReadError> {
-        if self.consistency == Consistency::Local || service.broker.is_alone() {
+        if self.consistency == Consistency::Local || broker.is_standalone() {
             return Ok(0);
         }
         self.unconfirmed += 1;
-        self.begin(service, accesses);
+        self.begin(broker, accesses);
         // On timeout the check keeps running, and a late result still counts.
         match tokio::time::timeout(HEARTBEAT_CHECK_TIMEOUT, self.wait()).await {
             Ok(Err(e)) if matches!(e, ReadError::Removed) => Err(e),
@@ -122,12 +122,12 @@ impl TailCheck {
     pub(crate) fn while_busy(
         &mut self,
         every: Duration,
-        service: &Arc<Service>,
+        broker: &Arc<Broker>,
         accesses: impl FnOnce() -> Result<Vec<ShardAccess>, ReadError>,
     ) -> u32 {
         let is_due = self.in_flight.is_none() && self.ended.elapsed() >= every;
-        if is_due && self.consistency != Consistency::Local && !service.broker.is_alone() {
-            self.begin(service, accesses());
+        if is_due && self.consistency != Consistency::Local && !broker.is_standalone() {
+            self.begin(broker, accesses());
         }
         self.poll_result();
         self.failed
@@ -149,7 +149,7 @@ impl TailCheck {
             }
             Err(e) => {
                 // An unavailable replica is not a failure: the reader switches to another one before the next check.
-                let lost_replica = matches!(e, ReadError::Left);
+                let lost_replica = matches!(e, ReadError::ReplicaUnavailable);
                 let pause = if lost_replica { CHECK_INTERVAL_MIN } else { RETRY_DELAY };
                 self.failed += u32::from(!lost_replica);
                 self.not_before = tokio::time::Instant::now() + pause;
@@ -185,7 +185,7 @@ mod tests {
             Ok(())
         });
         assert!(
-            matches!(confirm.wait().await, Err(ReadError::Left)),
+            matches!(confirm.wait().await, Err(ReadError::ReplicaUnavailable)),
             "the check must be repeated"
         );
         assert!(!confirm.is_confirmed());

@@ -22,7 +22,7 @@ const ENTRIES_IN_FLIGHT: usize = 3;
 impl Worker {
     /// Returns `true` if the next entry has to wait for one that is in flight.
     pub(super) fn is_pipeline_full(&self) -> bool {
-        let batches = self.in_flight.iter().flat_map(|entry| &entry.waiting);
+        let batches = self.in_flight.iter().flat_map(|entry| &entry.batches);
         let work: u64 = batches.map(|waiting| u64::from(waiting.work)).sum();
         self.in_flight.len() >= ENTRIES_IN_FLIGHT || work >= u64::from(IN_FLIGHT_WORK_MAX)
     }
@@ -38,7 +38,7 @@ impl Worker {
             if waiting.is_abandoned() {
                 drop(waiting);
             } else if resumed.is_some_and(|at| at > waiting.submitted)
-                || waiting.until.is_some_and(|until| until <= std::time::Instant::now())
+                || waiting.deadline.is_some_and(|until| until <= std::time::Instant::now())
             {
                 // The process was paused, or the deadline has passed. The client may have resent the batch to another
                 // node, and its message IDs may have left the deduplication window.
@@ -70,8 +70,9 @@ fn body_of(item: &pb::PublishItem) -> usize {
     // An empty batch only consumes a producer sequence. All other batches have been validated.
     let body = BatchHeader::peek(&item.batch).map_or(0, |header| header.body_bytes as usize);
     let replaces = |asked: &pb::Instructions| !asked.replace_subject.is_empty() || !asked.replace_all.is_empty();
-    match item.instructions.as_ref().is_some_and(replaces) {
-        true => body.max(ROLLUP_BODY_BYTES),
-        false => body,
+    if item.instructions.as_ref().is_some_and(replaces) {
+        body.max(ROLLUP_BODY_BYTES)
+    } else {
+        body
     }
 }

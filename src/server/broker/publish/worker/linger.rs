@@ -48,7 +48,7 @@ mod tests {
         let (mut linger, now) = (Linger::default(), Instant::now());
         let mut waits_after = |batches, bytes| {
             linger.sent(batches, bytes, now);
-            assert_eq!(linger.waits_until(now + WAIT_MAX), None);
+            assert_eq!(linger.waits_until(now + LINGER_LIMIT), None);
             linger.waits_until(now).is_some()
         };
         assert!(!waits_after(1, 100));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, RETRY_DELAY_MIN, Worker};
+use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, Worker};
 use crate::base::RetryClass;
 use crate::broker::error::{PublishError, Reachability};
 use crate::broker::publish::ingest::{Outcome, send_outcome};
@@ -20,7 +20,7 @@ impl Worker {
             self.target = Some(*to);
         }
         if outcome.is_ok() && self.failed.is_empty() {
-            self.retry_delay = RETRY_DELAY_MIN;
+            self.backoff.reset();
         }
         if self.router.peers.is_none() || waiting.relayed {
             return self.complete(waiting, outcome);
@@ -183,15 +183,17 @@ fn finality(refusal: PublishRejection, may_be_in_transit: bool) -> Finality {
         | PublishRejection::SubjectFull { divisible: true, .. }
         | PublishRejection::RollupTooLarge { divisible: true, .. }
         | PublishRejection::CounterFull { divisible: true, .. }
-        | PublishRejection::IdsFull { .. } => match may_be_in_transit {
-            true => Finality::Provisional,
-            false => Finality::Final,
-        },
+        | PublishRejection::IdsFull { .. } => if may_be_in_transit {
+Finality::Provisional
+} else {
+Finality::Final
+},
         // A client that receives this error renumbers the batch.
-        PublishRejection::UnknownProducer => match may_be_in_transit {
-            true => Finality::Inconclusive,
-            false => Finality::Final,
-        },
+        PublishRejection::UnknownProducer => if may_be_in_transit {
+Finality::Inconclusive
+} else {
+Finality::Final
+},
         // These are also returned for the retry of a batch that was stored.
         PublishRejection::SourceAt { .. }
         | PublishRejection::Fenced { .. }
@@ -231,18 +233,24 @@ mod tests {
         ];
         for refusal in free {
             assert_eq!(refusal.retry(), RetryClass::DidNotHappen);
-            assert_eq!(weigh(refusal, false), Weight::Final);
-            assert_eq!(weigh(refusal, true), Weight::ForNow);
+            assert_eq!(finality(refusal, false), Finality::Final);
+            assert_eq!(finality(refusal, true), Finality::Provisional);
             let undecided = PublishError::Undecided(refusal);
             assert_eq!(
                 (undecided.retry_class(), undecided.reason()),
                 (RetryClass::MayHaveHappened, refusal.reason())
             );
         }
-        assert_eq!(weigh(Refusal::StreamChanged { revision: 1 }, false), Weight::ForNow);
-        assert_eq!(weigh(Refusal::UnknownProducer, true), Weight::None);
+        assert_eq!(
+            finality(PublishRejection::StreamChanged { revision: 1 }, false),
+            Finality::Provisional
+        );
+        assert_eq!(
+            finality(PublishRejection::UnknownProducer, true),
+            Finality::Inconclusive
+        );
         for used_up in [PublishRejection::BadBatch, PublishRejection::ProducerSequenceReused] {
-            assert_eq!(weigh(used_up, true), Weight::Final);
+            assert_eq!(finality(used_up, true), Finality::Final);
         }
     }
 }

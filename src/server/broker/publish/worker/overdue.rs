@@ -21,7 +21,7 @@ impl Worker {
                 // The local replica may have stopped, or may be stuck waiting for its disk.
                 None => self.router.without_quorum(group).is_some() || self.router.groups.serving(group).is_none(),
                 // A remote leader reports a lost quorum itself, unless its process is paused.
-                Some(node) => self.router.is_apart(node) || self.router.is_silent(group),
+                Some(node) => self.router.is_disconnected(node) || self.router.is_leader_silent(group),
             };
         let failed_checks = if lost { self.failed_checks + 1 } else { 0 };
         // Bound the wait even if the quorum is alive but its disks are slow.
@@ -39,10 +39,10 @@ impl Worker {
         while self.in_flight.front().is_some_and(is_over) {
             let Some(front) = self.in_flight.pop_front() else { break };
             if let Some(node) = front.to {
-                self.router.lost(group, node);
+                self.router.clear_leader_hint(group, node);
             }
-            for mut waiting in front.waiting {
-                waiting.uncertain |= front.left;
+            for mut waiting in front.batches {
+                waiting.uncertain |= front.was_sent;
                 self.reject(waiting);
             }
         }
@@ -66,7 +66,7 @@ impl Worker {
             .iter_mut()
             .filter(|f| f.since.elapsed() >= NO_QUORUM_TIMEOUT)
         {
-            late.extend(entry.take_out(|_| true));
+            late.extend(entry.detach_replies(|_| true));
         }
         let (queued, again): (VecDeque<_>, VecDeque<_>) =
             std::mem::take(&mut self.retries).into_iter().partition(is_late);
@@ -86,7 +86,7 @@ impl Worker {
         };
         let mut later = Vec::new();
         for entry in &mut self.in_flight {
-            later.extend(entry.take_out(is_later));
+            later.extend(entry.detach_replies(is_later));
         }
         for waiting in later {
             self.reject_blocked(waiting);
@@ -109,10 +109,10 @@ impl InFlight {
                 submitted: waiting.submitted,
                 reply: Some(reply),
                 relayed: waiting.relayed,
-                deadline: waiting.until,
+                deadline: waiting.deadline,
                 is_query: waiting.is_query,
                 uncertain: waiting.uncertain || self.was_sent,
-                may_be_in_transit: waiting.astray,
+                may_be_in_transit: waiting.may_be_in_transit,
                 work: 0,
             });
         }

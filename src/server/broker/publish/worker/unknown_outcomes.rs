@@ -119,28 +119,28 @@ mod tests {
         let mut given_up = UnknownOutcomes::default();
         assert!(given_up.add(&stamp(1, 1, 7)));
         assert!(!given_up.add(&stamp(1, 1, 8)));
-        assert!(given_up.is_behind(&stamp(1, 1, 8)));
-        assert!(given_up.is_behind(&stamp(1, 1, 9)));
+        assert!(given_up.is_blocked(&stamp(1, 1, 8)));
+        assert!(given_up.is_blocked(&stamp(1, 1, 9)));
         // Other producers, and a later epoch of this one, need not wait.
-        assert!(!given_up.is_behind(&stamp(2, 1, 9)));
-        assert!(!given_up.is_behind(&stamp(1, 2, 9)));
+        assert!(!given_up.is_blocked(&stamp(2, 1, 9)));
+        assert!(!given_up.is_blocked(&stamp(1, 2, 9)));
         // Resend the unknown batches in order.
-        assert!(!given_up.is_behind(&stamp(1, 1, 7)));
+        assert!(!given_up.is_blocked(&stamp(1, 1, 7)));
         assert!(given_up.take(&stamp(1, 1, 7)), "it may be stored");
-        assert!(!given_up.is_behind(&stamp(1, 1, 8)));
-        assert!(given_up.is_behind(&stamp(1, 1, 9)));
+        assert!(!given_up.is_blocked(&stamp(1, 1, 8)));
+        assert!(given_up.is_blocked(&stamp(1, 1, 9)));
         assert!(
             given_up.was_unknown(&stamp(1, 1, 8)),
             "it may be stored even though it is blocked"
         );
         assert!(!given_up.was_unknown(&stamp(1, 1, 9)) && !given_up.was_unknown(&stamp(2, 1, 8)));
         assert!(given_up.take(&stamp(1, 1, 8)));
-        assert!(!given_up.is_behind(&stamp(1, 1, 9)));
+        assert!(!given_up.is_blocked(&stamp(1, 1, 9)));
         assert!(!given_up.take(&stamp(1, 1, 9)), "it was never sent");
         // Resolving the first batch does not resolve the second.
-        given_up.answered(&stamp(1, 1, 7));
+        given_up.on_outcome(&stamp(1, 1, 7));
         assert!(given_up.take(&stamp(1, 1, 8)));
-        given_up.answered(&stamp(1, 1, 8));
+        given_up.on_outcome(&stamp(1, 1, 8));
         assert!(given_up.0.is_empty());
     }
 
@@ -153,9 +153,9 @@ mod tests {
         given_up.take(&stamp(1, 1, 8));
         assert!(given_up.add(&stamp(1, 1, 7)), "later in-flight batches fail with it");
         tokio::time::advance(RESEND_TIMEOUT / 2).await;
-        assert!(given_up.is_behind(&stamp(1, 1, 8)));
+        assert!(given_up.is_blocked(&stamp(1, 1, 8)));
         tokio::time::advance(RESEND_TIMEOUT / 2).await;
-        assert!(!given_up.is_behind(&stamp(1, 1, 8)));
+        assert!(!given_up.is_blocked(&stamp(1, 1, 8)));
         assert!(given_up.take(&stamp(1, 1, 8)), "the unknown outcome is remembered");
     }
 
@@ -163,8 +163,8 @@ mod tests {
     async fn resumed_producer_is_not_blocked() {
         let mut given_up = UnknownOutcomes::default();
         given_up.add(&stamp(1, 1, 7));
-        given_up.came_back((1, 1));
-        assert!(!given_up.is_behind(&stamp(1, 1, 8)));
+        given_up.on_resume((1, 1));
+        assert!(!given_up.is_blocked(&stamp(1, 1, 8)));
     }
 
     #[tokio::test(start_paused = true)]

@@ -23,9 +23,10 @@ impl ShardReader {
         };
         // After a jump, only a single message may be needed.
         let has_jumped = (self.filters.is_some() || self.is_in_snapshot()) && self.next != self.read_to;
-        let fill_bytes = match self.no_read_ahead || !is_kept || has_jumped {
-            true => FILL_BYTES_MIN,
-            false => self.fill_bytes,
+        let fill_bytes = if self.no_read_ahead || !is_kept || has_jumped {
+            FILL_BYTES_MIN
+        } else {
+            self.fill_bytes
         };
         match &self.source {
             Source::Local { shared, groups } => {
@@ -47,7 +48,7 @@ impl ShardReader {
                     self.ahead = batches.into_iter().map(Prefetched::from).collect();
                 }
                 let is_sequential = !self.no_read_ahead && !has_jumped && !self.ahead.is_empty();
-                if let Some(filters) = self.filters.as_ref().filter(|_| is_sequential) {
+                if is_sequential && let Some(filters) = &self.filters {
                     let rest = (self.end_of_ahead(), self.positions().tail);
                     self.scan
                         .prefetch((groups.state(), shared.shard), filters, rest, fill_bytes);

@@ -9,7 +9,7 @@ use crate::model::schedule::waits;
 
 /// Bytes that a frame needs to encode a record's position, which is below [`BATCH_RECORDS_MAX`].
 const POSITION_BYTES: usize = 3;
-const _: () = assert!(BATCH_RECORDS_MAX < 1 << (7 * PLACE_BYTES));
+const _: () = assert!(BATCH_RECORDS_MAX < 1 << (7 * POSITION_BYTES));
 
 impl ShardReader {
     /// Returns the part of a batch to deliver and the position after it, or `None` if no record qualifies.
@@ -27,9 +27,10 @@ impl ShardReader {
         let from = self.next;
         let end = batch.end().min(self.until);
         let wanted = end.since(from);
-        let size = match self.decoding {
-            true => BatchHeader::peek(&batch.batch).map_err(damaged)?.body_bytes as usize,
-            false => batch.batch.len() + POSITION_BYTES * batch.rejected.len(),
+        let size = if self.decoding {
+            BatchHeader::peek(&batch.batch).map_err(damaged)?.body_bytes as usize
+        } else {
+            batch.batch.len() + POSITION_BYTES * batch.rejected.len()
         };
         let may_skip = self.may_skip_scheduled();
         let is_whole =

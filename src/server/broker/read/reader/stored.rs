@@ -36,10 +36,11 @@ impl ShardReader {
             return Err(replica_unavailable());
         };
         let (epochs, below) = shared.epochs();
-        match self.needs_other_replica() {
+        if self.needs_other_replica() {
             // The data may be missing only from this replica.
-            true => Err(replica_unavailable()),
-            false => Ok((found, epochs, below)),
+            Err(replica_unavailable())
+        } else {
+            Ok((found, epochs, below))
         }
     }
 }

@@ -9,6 +9,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::base::{Alarms, ByteBudget, Clock, Tasks};
+use crate::broker::Broker;
 use crate::broker::read::get::MessageSelector;
 use crate::control::view::View;
 use crate::machine::{FEATURE_LEVEL, GroupOutcome};
@@ -19,7 +20,7 @@ use crate::storage::{Store, StoreOptions};
 use crate::wire::internal::{self as pb, group_command::Op};
 use crate::wire::v1;
 
-use mainstem_harness::retained::{ReceivedEvent, Retained};
+use mainstem_harness::retained::{self, ReceivedEvent, Retained};
 
 const GROUP: GroupId = GroupId::new(7);
 const SHARD: ShardId = ShardId::new(3);
@@ -134,7 +135,7 @@ impl TestBroker {
                 Ok((_, _, Applied::Command(outcome))) => return outcome,
                 Ok((_, _, Applied::Done)) => panic!("no outcome"),
                 // The replica has not been elected yet.
-                Err(e) => assert!(begun.elapsed() < Duration::from_secs(60), "{e}"),
+                Err(e) => assert!(started.elapsed() < Duration::from_secs(60), "{e}"),
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -202,7 +203,7 @@ impl TestBroker {
     fn reader(&self, filter: Option<&str>) -> (ShardReader, tokio::sync::watch::Sender<Positions>) {
         let access = self.broker.shard(&self.broker.stream("", "s").unwrap(), 0).unwrap();
         let filters = filter.map(|filter| FilterSet::parse(&[filter.to_owned()]).unwrap());
-        let mut reader = self.broker.reader(&access, Sequence::FIRST, filters);
+        let mut reader = self.broker.replicas().reader(&access, Sequence::FIRST, filters);
         let shown = tokio::sync::watch::Sender::new(self.positions());
         reader.positions = shown.subscribe();
         (reader, shown)
@@ -322,7 +323,10 @@ async fn get_many_stops_at_byte_limit() {
     ] {
         for (room, count) in [(0, 1), (9, 5), (1 << 20, 100)] {
             let wanted = vec![one.clone(); 100].into();
-            let found = lab.broker.get_many(&stream, &access, wanted, room, Consistency::Local);
+            let found = lab
+                .broker
+                .point_reads()
+                .get_many(&stream, &access, wanted, room, Consistency::Local);
             assert_eq!(found.await.unwrap().len(), count, "{one:?}");
         }
     }
@@ -342,7 +346,7 @@ async fn tail_sync_waits_for_concurrent_apply() {
     let (locked, is_locked) = tokio::sync::oneshot::channel();
     let (publish, published) = tokio::sync::oneshot::channel::<()>();
     let apply = tokio::task::spawn_blocking(move || {
-        let _applying = groups.directory().applying(SHARD);
+        let _applying = groups.directory().lock(SHARD);
         locked.send(()).unwrap();
         let _ = published.blocking_recv();
     });
@@ -405,7 +409,7 @@ async fn subject_index_skips_unmatched_batches() {
         let (mut reader, _shown) = lab.reader(Some(filter));
         let tail = reader.positions().tail;
         for stop in stops {
-            assert!(reader.leap(tail).await.unwrap().is_none());
+            assert!(reader.skip_to_next_match(tail).await.unwrap().is_none());
             assert_eq!(reader.next.get(), stop, "{filter}");
             reader.next = reader.next.plus(1).min(tail);
         }
@@ -432,7 +436,7 @@ async fn readers_match_reference_model() {
             .map(|(filter, credit)| (lab.reader(filter), filter, credit, 0, vec![]))
             .collect();
         for ((reader, _), ..) in &mut readers {
-            reader.ask_after = [0, 1, 2, usize::MAX][rng.random_range(0..4)];
+            reader.misses_before_index = [0, 1, 2, usize::MAX][rng.random_range(0..4)];
             reader.fill_bytes = [100, 1 << 20][rng.random_range(0..2)];
         }
         for time in 1..=250 {

@@ -195,16 +195,16 @@ impl ShardReader {
     /// Adds one page of the subject index to the plan.
     async fn extend_plan(&mut self, place: ShardPlace, after: &str) -> Result<(), ReadError> {
         self.find_replica().await?;
-        let broker = self.broker.upgrade().ok_or_else(replica_unavailable)?;
+        let lookups = self.replicas.upgrade().ok_or_else(replica_unavailable)?.lookups();
         let filters = self.filters.iter().flat_map(|filters| filters.filters());
         let filters: Vec<String> = filters.map(|filter| filter.as_str().to_owned()).collect();
         let access = self.access(place)?;
-        let page = broker.subjects(&access, &filters, after, PAGE_SUBJECTS).await?;
+        let page = lookups.subjects(&access, &filters, after, PAGE_SUBJECTS).await?;
         let next = self.next;
         // A value may be omitted for a replacement whose sequence is not yet below the published tail.
         self.skipped_deleted = true;
         if let (Source::Remote(remote), Some(last)) = (&self.source, page.subjects.iter().map(|s| s.last).max()) {
-            remote.reaches(Sequence::new(last));
+            remote.advance_tail_past(Sequence::new(last));
         }
         if let Some((_, plan)) = self.plan() {
             let wanted = next..plan.end;

@@ -13,6 +13,7 @@ use crate::broker::consume::{key_of, silence_timeout};
 use crate::broker::error::ReadError;
 use crate::broker::read::reader::Delivery;
 use crate::machine::consumer::ack_wait_us;
+use crate::model::micros;
 use crate::service::consume::claimer::{ClaimError, Claimer};
 use crate::service::consume::headers_only::without_payloads;
 use crate::service::read::session::frame_of;
@@ -43,7 +44,7 @@ impl Session {
             match end {
                 Ok(end) => return end,
                 Err(ClaimError::Read(_))
-                    if claimer.unheard >= FAILED_CALLS_MAX && !self.other_addresses().is_empty() =>
+                    if claimer.failed_calls >= FAILED_CALLS_MAX && !self.other_addresses().is_empty() =>
                 {
                     return End::GoAway(OUT_OF_REACH);
                 }
@@ -82,9 +83,10 @@ impl Session {
                     continue;
                 }
             }
-            let generation = match is_exclusive && shard > 0 {
-                true => self.wait_for_generation().await,
-                false => 0,
+            let generation = if is_exclusive && shard > 0 {
+                self.wait_for_generation().await
+            } else {
+                0
             };
             *credit = match self.keep_alive(claimer, self.credit.take(shards)).await? {
                 Ok(credit) => credit,
@@ -153,7 +155,7 @@ impl Session {
 
     /// Returns `true` if a shard at `revision` has yet to apply a reset or a pause that the first shard has applied.
     fn is_behind(&self, revision: u64) -> bool {
-        let (consumer, clock) = (&self.consumer.record, self.service.broker.clock());
+        let (consumer, clock) = (&self.consumer.record, self.handler.broker.clock());
         let is_paused = self.spec.paused_until_us.is_some_and(|until| clock.now_us() < until);
         revision < consumer.reset_revision || (is_paused && revision < consumer.revision)
     }
@@ -240,7 +242,7 @@ impl Session {
     /// Sends claimed messages within the credit, and returns the rest to the leader. Returns `false` if the client has
     /// disconnected.
     async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, ClaimError> {
-        let metrics = self.service.broker.metrics();
+        let metrics = self.handler.broker.metrics();
         let state = &self.shard_states[claimer.access.place.index as usize];
         while credit.messages > 0 && credit.bytes > 0 && !self.credit.is_stopped() {
             let Ok(permit) = self.output.reserve().await else {
@@ -249,9 +251,10 @@ impl Session {
             let Some(taken) = claimer.next(credit.messages, credit.bytes.min(permit.bytes())).await? else {
                 break;
             };
-            let delivery = match self.spec.headers_only {
-                true => without_payloads(taken.delivery)?,
-                false => taken.delivery,
+            let delivery = if self.spec.headers_only {
+                without_payloads(taken.delivery)?
+            } else {
+                taken.delivery
             };
             let (count, size, ranges) = (delivery.messages, delivery.batch.len() as u64, delivery.ranges());
             let mut batch = v1::ConsumeBatch {
@@ -265,7 +268,7 @@ impl Session {
                 return Ok(false);
             };
             let sending = state.sending.lock().await;
-            if claimer.is_overdue() || self.credit.is_stopped() || state.is_new.swap(false, Ordering::Relaxed) {
+            if claimer.is_overdue() || self.credit.is_stopped() || state.has_new_nak.swap(false, Ordering::Relaxed) {
                 for (from, to) in ranges.into_iter().rev() {
                     claimer.put_back(from, to, taken.attempt);
                 }
@@ -276,7 +279,7 @@ impl Session {
             credit.bytes = credit.bytes.saturating_sub(size);
             self.credit.spend_bytes(size);
             claimer.sent(size);
-            metrics.read(count, size);
+            metrics.record_read(count, size);
             if self.spec.ack() == AckPolicy::All {
                 state.sent.lock().add(&ranges);
             }
@@ -284,7 +287,7 @@ impl Session {
                 let ack_wait = Duration::from_micros(ack_wait_us(&self.spec, taken.attempt));
                 isolation.sent(claimer.access.place.index, &ranges, ack_wait);
             }
-            batch.age_us = u64::try_from(claimer.claimed_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+            batch.age_us = micros(claimer.claimed_at.elapsed());
             if self
                 .output
                 .send(Ok(response(Out::Batch(batch))), Some(permit))

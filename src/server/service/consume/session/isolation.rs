@@ -146,6 +146,9 @@ impl Isolation {
         let mut unsettled = self.unsettled.lock();
         unsettled.prune();
         let mut places = unsettled.messages.keys().copied();
-        places.next().filter(|_| places.next().is_none())
+        let (Some(sole), None) = (places.next(), places.next()) else {
+            return None;
+        };
+        Some(sole)
     }
 }

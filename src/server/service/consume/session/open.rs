@@ -1,15 +1,16 @@
 //! Opens a consumer session.
 
+use super::DeliveryHandler;
 use super::{End, In, ResolvedConsumer};
 use crate::base::reason;
-use crate::service::{Input, OPEN_TIMEOUT, Service, ServiceError};
+use crate::service::{Input, OPEN_TIMEOUT, ServiceError};
 use crate::wire::v1;
 
 /// Maximum length of the name that a client reports for itself.
 const CLIENT_NAME_BYTES_MAX: usize = 128;
 
 pub(super) async fn open(
-    service: &Service,
+    handler: &DeliveryHandler,
     input: &mut Input<v1::ConsumeSessionRequest>,
 ) -> Result<(ResolvedConsumer, v1::ConsumeOpen), End> {
     let no_open = |why: &str| End::Rejected(ServiceError::new(reason::NO_OPEN, why));
@@ -20,12 +21,15 @@ pub(super) async fn open(
     };
     if open.client.len() > CLIENT_NAME_BYTES_MAX {
         let what = format!(
-            "`client` has {} bytes; at most {CLIENT_BYTES} are allowed",
+            "`client` has {} bytes; at most {CLIENT_NAME_BYTES_MAX} are allowed",
             open.client.len()
         );
         return Err(End::Rejected(ServiceError::new(reason::BAD_REQUEST, what)));
     }
-    let known = service.consumer(&open.namespace, &open.stream, &open.consumer).await?;
-    service.check_current(&known.stream)?;
-    Ok((known, open))
+    let resolved = handler
+        .directory
+        .consumer(&open.namespace, &open.stream, &open.consumer)
+        .await?;
+    handler.resolver.check_current(&resolved.stream)?;
+    Ok((resolved, open))
 }

@@ -7,8 +7,9 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, timeout};
 
 use super::isolation::Isolation;
-use super::{Answered, CHANGED, End, Out, QUEUED_ACKS_MAX, Session, What, response};
+use super::{CHANGED, ConsumerResponse, End, Out, QUEUED_ACKS_MAX, Session, What, response};
 use crate::broker::error::ReadError;
+use crate::model::micros;
 use crate::service::consume::claimer::{ClaimError, Claimer};
 use crate::service::{Input, drained};
 use crate::wire::internal::{self as pb, SettledKind};
@@ -28,7 +29,7 @@ impl Session {
     pub(super) async fn run(&self, input: &mut Input<v1::ConsumeSessionRequest>, claimers: &[Mutex<Claimer>]) {
         let opened = v1::ConsumeOpened {
             stream_id: self.consumer.stream.id.to_string(),
-            consumer: Some(self.service.report_consumer(&self.consumer, false).await),
+            consumer: Some(self.handler.directory.report_consumer(&self.consumer, false).await),
             session: self.id,
         };
         if self.output.send(Ok(response(Out::Opened(opened))), None).await.is_err() {
@@ -52,8 +53,8 @@ impl Session {
         } else {
             release.await;
         }
-        if let End::Rejected(refusal) = end {
-            self.output.send_last(Err(refusal));
+        if let End::Rejected(error) = end {
+            self.output.send_last(Err(error));
         }
     }
 
@@ -74,7 +75,7 @@ impl Session {
     async fn serve_messages(&self, claimers: &[Mutex<Claimer>]) -> End {
         let delivering = claimers.iter().enumerate();
         let delivering = delivering.map(|(shard, claimer)| Box::pin(self.deliver(shard, claimer)));
-        let (mut draining, mut go_away) = (self.service.draining.clone(), self.go_away.subscribe());
+        let (mut draining, mut go_away) = (self.handler.admission.draining.clone(), self.go_away.subscribe());
         let sent_away = async { go_away.wait_for(Option::is_some).await.ok().and_then(|reason| *reason) };
         tokio::select! {
             (end, ..) = select_all(delivering) => end,
@@ -83,28 +84,29 @@ impl Session {
             Some(reason) = sent_away => End::GoAway(reason),
             () = drained(&mut draining) => End::GoAway("the node is stopping"),
             () = self.consumer.stream.removal.cancelled() => End::Rejected(ReadError::Removed.into()),
-            refusal = self.service.taken_over(&self.consumer.stream) => End::Rejected(refusal),
+            error = self.handler.resolver.taken_over(&self.consumer.stream) => End::Rejected(error),
         }
     }
 
     /// Returns when the consumer is changed or deleted. The first shard decides both.
     async fn watch_consumer(&self) -> End {
         let look = pb::RelayConsumerLook {
-            ids: vec![self.known.consumer.id],
-            revisions: vec![self.known.consumer.revision + 1],
-            wait_us: WATCH_TIMEOUT.as_micros() as u64,
+            ids: vec![self.consumer.record.id],
+            revisions: vec![self.consumer.record.revision + 1],
+            wait_us: micros(WATCH_TIMEOUT),
             ..pb::RelayConsumerLook::default()
         };
         loop {
             let next_poll = Instant::now() + WATCH_INTERVAL;
             match self
-                .service
+                .handler
                 .broker
-                .ask_consumer(&self.consumer.shards[0], What::Look(look.clone()))
+                .consumers()
+                .consumer_request(&self.consumer.shards[0], What::Look(look.clone()))
                 .await
             {
-                Ok(Answered::Consumers(found)) if found.missing.is_empty() => return End::GoAway(CHANGED),
-                Ok(Answered::NoConsumer(_)) => return self.consumer.claim_error(ClaimError::NoConsumer).into(),
+                Ok(ConsumerResponse::Consumers(found)) if found.missing.is_empty() => return End::GoAway(CHANGED),
+                Ok(ConsumerResponse::NoConsumer(_)) => return self.consumer.claim_error(ClaimError::NoConsumer).into(),
                 Ok(_) | Err(_) => tokio::time::sleep_until(next_poll).await,
             }
         }
@@ -157,11 +159,11 @@ impl Session {
         };
         // A client that was sent away did not fail because of a message.
         let was_sent_away = self.go_away.borrow().is_some();
-        let suspect = self
-            .isolation
-            .as_ref()
-            .filter(|_| !was_sent_away)
-            .and_then(Isolation::sole_message);
+        let suspect = if was_sent_away {
+            None
+        } else {
+            self.isolation.as_ref().and_then(Isolation::sole_message)
+        };
         let ended = claimers.iter().map(async |claimer| {
             let mut claimer = claimer.lock().await;
             let suspect = suspect.filter(|(shard, _)| *shard == claimer.access.place.index);

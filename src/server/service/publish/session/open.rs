@@ -4,25 +4,28 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::PublishHandler;
 use super::{In, Session, WINDOW_BATCHES, WINDOW_BYTES};
 use crate::base::reason;
 use crate::broker::UsedSequences;
 use crate::model::limits::BATCH_BYTES_MAX;
+use crate::service::RequestContext;
 use crate::service::publish::producer_usage::ProducerUsage;
-use crate::service::{Input, OPEN_TIMEOUT, Service, ServiceError};
+use crate::service::{Input, OPEN_TIMEOUT, ServiceError};
 use crate::wire::v1;
 
 /// Time that a new session waits to catch up with the catalog before it uses this node's current view.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(super) async fn open(
-    service: &Arc<Service>,
+    handler: &Arc<PublishHandler>,
+    context: RequestContext,
     input: &mut Input<v1::PublishSessionRequest>,
 ) -> Result<Option<(Session, v1::PublishOpened)>, ServiceError> {
     let first = match tokio::time::timeout(OPEN_TIMEOUT, input.message()).await {
         Ok(Ok(Some(frame))) => frame,
         Ok(Ok(None)) => return Ok(None),
-        Ok(Err(refusal)) => return Err(refusal),
+        Ok(Err(error)) => return Err(error),
         Err(_) => {
             return Err(ServiceError::new(
                 reason::NO_OPEN,
@@ -50,19 +53,20 @@ pub(super) async fn open(
     if open.producer_id.is_none() {
         // The stream may have just been removed and created again. A resuming producer learns that from the shards
         // instead.
-        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, service.control.catch_up()).await;
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, handler.control.catch_up()).await;
     }
     let mut retries = 0;
     let (stream, claim, last) = loop {
-        let stream = service
-            .decided(&service.stream(&open.namespace, &open.stream).await?)
+        let stream = handler
+            .resolver
+            .await_failover(&handler.resolver.stream(&open.namespace, &open.stream).await?)
             .await;
-        if let Err(refusal) = service.check_writes(&stream) {
-            service.look_again(refusal, &mut retries).await?;
+        if let Err(error) = handler.resolver.check_writes(&stream) {
+            handler.resolver.refresh_view_or_fail(error, &mut retries).await?;
             continue;
         }
         // Take over before the query, so that every batch of an earlier session is queued ahead of it.
-        let claim = service.claims.take_over((stream.id, producer, epoch));
+        let claim = handler.claims.take_over((stream.id, producer, epoch));
         if !open.some_shards {
             // Make the takeover permanent. This may be another process, which relies on the last sequence even if it
             // continues on another node.
@@ -71,21 +75,27 @@ pub(super) async fn open(
         if open.producer_id.is_none() {
             break (stream, claim, UsedSequences::default());
         }
-        let used = service
+        let used = handler
             .broker
+            .publishes()
             .producer_sequences(&stream, producer, epoch, open.some_shards);
         match used.await {
             Ok(last) => break (stream, claim, last),
-            Err(refusal) => service.look_again(refusal.into(), &mut retries).await?,
+            Err(error) => {
+                handler
+                    .resolver
+                    .refresh_view_or_fail(error.into(), &mut retries)
+                    .await?
+            }
         }
     };
     let leaders: Vec<_> = stream
         .shards
         .iter()
-        .filter_map(|place| service.leader_of(place))
+        .filter_map(|place| handler.topology.leader_of(place))
         .collect();
     let opened = v1::PublishOpened {
-        node_id: service.facts.node_id,
+        node_id: handler.topology.node_info.node_id,
         stream_id: stream.id.to_string(),
         epoch: stream.epoch.get(),
         spec: Some(stream.spec.clone()),
@@ -102,7 +112,8 @@ pub(super) async fn open(
         leaders: leaders.clone(),
     };
     let session = Session {
-        service: service.clone(),
+        handler: handler.clone(),
+        context,
         stream,
         producer,
         epoch,

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use super::ReadHandler;
 use super::{Out, Output, end_if_stalled, response};
-use crate::service::{Input, Service, drained};
+use crate::service::{Input, drained};
 use crate::wire::v1;
 
 /// The call ends after this long without a frame from the client.
@@ -16,7 +17,7 @@ const STOPPING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends `away` as the last frame, if there is one, and discards the client's frames until the client closes its side.
 pub(super) async fn until_closed(
-    service: &Service,
+    handler: &ReadHandler,
     input: &mut Input<v1::ReadSessionRequest>,
     output: &Output,
     away: Option<v1::ReadGoAway>,
@@ -31,14 +32,14 @@ pub(super) async fn until_closed(
         }
         while let Ok(Ok(Some(_))) = timeout(IDLE_TIMEOUT, input.message()).await {}
     };
-    let mut draining = service.draining.clone();
+    let mut draining = handler.admission.draining.clone();
     let stopping = async {
         drained(&mut draining).await;
         sleep(STOPPING_TIMEOUT).await;
     };
     let stalled = async {
         loop {
-            sleep(super::IDLE).await;
+            sleep(super::IDLE_TIMEOUT).await;
             if let Err(end) = end_if_stalled(output) {
                 return end;
             }
@@ -48,9 +49,9 @@ pub(super) async fn until_closed(
         () = closed => {}
         () = stopping => {}
         () = output.closed() => {}
-        end = stalled => if let super::End::Rejected(refusal) = end {
+        end = stalled => if let super::End::Rejected(error) = end {
             // Queued frames were dropped, so the call must not end as if it were complete.
-            return output.send_last(Err(*refusal));
+            return output.send_last(Err(*error));
         }
     }
     if let Some(frame) = unsent {

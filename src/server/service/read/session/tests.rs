@@ -18,7 +18,7 @@ async fn stalled_client_releases_memory_while_send_is_blocked() {
     assert!(futures_util::poll!(&mut other).is_pending());
     let end = tokio::time::timeout(outgoing::STALL_TIMEOUT * 2, send(&output, heartbeat())).await;
     assert!(
-        matches!(end, Ok(Err(End::Refused(_)))),
+        matches!(end, Ok(Err(End::Rejected(_)))),
         "the send must not block forever"
     );
     assert!(other.await.is_ok());

@@ -1,16 +1,34 @@
-//! Checks whether this cluster may serve or write a stream, and redirects clients to the cluster that does.
+//! Resolves stream names for requests. Catches up with the catalog if this node's view may be stale, and redirects clients
+//! to another cluster if this one may not serve or write the stream.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::{Input, Service, ServiceError};
-use crate::base::reason;
-use crate::broker::error::ReadError;
-use crate::broker::read::lookup::Consistency;
+use super::{Input, ServiceError};
+use crate::base::RetryClass;
+use crate::base::reason::{self, Reason};
+use crate::broker::Consistency;
+use crate::broker::error::{ReadError, StreamError};
+use crate::broker::{Broker, namespace_or_default};
+use crate::control::Control;
+use crate::control::operations::Operations;
 use crate::control::view::StreamView;
 use crate::wire::internal::CopyRole;
+
+/// Maximum number of times that a request looks up its stream again after a concurrent change.
+const VIEW_RETRIES_MAX: u32 = 3;
+
+/// Errors that may be caused by a stale view of the catalog. For example, a cursor may belong to a stream that has
+/// replaced the one in the view.
+pub(super) const STALE_VIEW_REASONS: [Reason; 5] = [
+    reason::HEADER_NOT_ALLOWED,
+    reason::SUBJECT_NOT_IN_STREAM,
+    reason::MESSAGE_TOO_LARGE,
+    reason::BAD_CURSOR,
+    reason::STREAM_IS_MIRROR,
+];
 
 /// Time that a publish waits for a planned region failover to finish before it is rejected.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,7 +49,7 @@ fn is_failing_over(stream: &StreamView) -> bool {
 fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), ServiceError> {
     let redirect = |message: String| {
         Err(ServiceError {
-            cluster: Some(cluster.into()).filter(|_| !cluster.is_empty()),
+            cluster: (!cluster.is_empty()).then(|| cluster.into()),
             ..ServiceError::new(reason::STREAM_IS_MIRROR, message)
         })
     };
@@ -59,10 +77,62 @@ pub(super) fn takeover_token(stream: &StreamView, consistency: Consistency) -> C
     }
 }
 
-impl Service {
+/// Looks up streams, and checks that this cluster may serve them.
+pub(super) struct StreamResolver {
+    pub broker: Arc<Broker>,
+    pub control: Arc<Control>,
+    pub operations: Arc<Operations>,
+}
+
+impl StreamResolver {
+    /// Looks up an active stream. Catches up with the catalog before it reports that the stream does not exist.
+    pub async fn stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, ServiceError> {
+        match self.broker.stream(namespace, name) {
+            Err(StreamError::NotFound { .. }) => self.control.catch_up().await?,
+            found => return Ok(found?),
+        }
+        let found = self.broker.stream(namespace, name).map_err(ServiceError::from);
+        found.map_err(|error| self.with_cluster_hint(error, namespace_or_default(namespace), name))
+    }
+
+    /// Like [`stream`](Self::stream), but finds the stream that accepts `subject`.
+    pub async fn stream_by_subject(&self, namespace: &str, subject: &str) -> Result<Arc<StreamView>, ServiceError> {
+        match self.broker.stream_by_subject(namespace, subject) {
+            Err(StreamError::NoStreamForSubject { .. }) => self.control.catch_up().await?,
+            found => return Ok(found?),
+        }
+        Ok(self.broker.stream_by_subject(namespace, subject)?)
+    }
+
+    /// Catches up with the catalog if the error may be caused by a stale view, so that the caller can retry. Otherwise
+    /// returns the error.
+    pub async fn refresh_view_or_fail(&self, error: ServiceError, retries: &mut u32) -> Result<(), ServiceError> {
+        let retries_max = match error.reason {
+            reason::STREAM_CHANGED | reason::STREAM_REMOVED => VIEW_RETRIES_MAX,
+            reason if STALE_VIEW_REASONS.contains(&reason) => 1,
+            _ => 0,
+        };
+        if error.retry == RetryClass::MayHaveHappened || *retries >= retries_max {
+            return Err(error);
+        }
+        *retries += 1;
+        Ok(self.control.catch_up().await?)
+    }
+
+    /// Rejects a request that needs cluster version 2 while older nodes, which would ignore part of it, are still
+    /// present.
+    pub fn require_version_2(&self, what: &str) -> Result<(), ServiceError> {
+        if self.broker.view().feature_level() >= 2 {
+            return Ok(());
+        }
+        let message =
+            format!("{what} needs every node to run this version; `mainstem cluster info` lists the nodes to upgrade");
+        Err(ServiceError::new(reason::NOT_READY, message))
+    }
+
     /// Rejects reads of a copy that another cluster has taken over. The error names that cluster, and clients retry
     /// there. Only local state is consulted, so a read never waits for another cluster.
-    pub(super) fn check_current(&self, stream: &StreamView) -> Result<(), ServiceError> {
+    pub fn check_current(&self, stream: &StreamView) -> Result<(), ServiceError> {
         let writer = stream.taken_over_by().map(str::to_owned);
         let Some(writer) = writer.or_else(|| self.operations.taken_over_by(stream)) else {
             return Ok(());
@@ -80,7 +150,7 @@ impl Service {
 
     /// Looks up a stream for a read. Only a read with local consistency, which accepts stale data, may use a copy that
     /// was taken over.
-    pub(super) async fn stream_to_read(
+    pub async fn stream_to_read(
         &self,
         namespace: &str,
         name: &str,
@@ -95,15 +165,15 @@ impl Service {
 
     /// Waits until another cluster takes over the stream, and returns the error from
     /// [`check_current`](Self::check_current).
-    pub(super) async fn taken_over(&self, stream: &StreamView) -> ServiceError {
+    pub async fn taken_over(&self, stream: &StreamView) -> ServiceError {
         let mut takeover = stream.takeover.clone();
         loop {
             takeover.cancelled().await;
             let Some(now) = self.broker.view().stream_by_id(stream.id) else {
                 return ReadError::Removed.into();
             };
-            if let Err(refusal) = self.check_current(&now) {
-                return refusal;
+            if let Err(error) = self.check_current(&now) {
+                return error;
             }
             // The copy has rejoined in the meantime.
             takeover = now.takeover.clone();
@@ -111,7 +181,7 @@ impl Service {
     }
 
     /// Rejects changes to the messages of a stream that this cluster does not write.
-    pub(super) fn check_writes(&self, stream: &StreamView) -> Result<(), ServiceError> {
+    pub fn check_writes(&self, stream: &StreamView) -> Result<(), ServiceError> {
         let name = &stream.spec.name;
         if let Some(copy) = stream.written_elsewhere() {
             return check_role(name, copy.role(), &copy.cluster);
@@ -124,7 +194,7 @@ impl Service {
 
     /// Returns the current view of a stream, after waiting briefly for a planned region failover to finish. A producer
     /// that was rejected earlier would have to poll for the result.
-    pub(super) async fn await_failover(&self, stream: &Arc<StreamView>) -> Arc<StreamView> {
+    pub async fn await_failover(&self, stream: &Arc<StreamView>) -> Arc<StreamView> {
         let view = self.broker.view();
         let decided = view.stream_when(stream.id, FAILOVER_TIMEOUT, |stream| !is_failing_over(stream));
         decided.await.unwrap_or_else(|| stream.clone())
@@ -132,14 +202,14 @@ impl Service {
 
     /// Waits until the stream's shards have applied its role from the catalog, or a timeout expires. In a region that
     /// has just started, the catalog may learn of a takeover before the shards have leaders.
-    pub(super) async fn with_copy_settled(&self, stream: Arc<StreamView>) -> Arc<StreamView> {
+    pub async fn with_copy_settled(&self, stream: Arc<StreamView>) -> Arc<StreamView> {
         let view = self.broker.view();
         let settled = view.stream_when(stream.id, SETTLE_TIMEOUT, StreamView::is_copy_settled);
         settled.await.unwrap_or(stream)
     }
 
     /// Returns the next frame of a publish session. Waits briefly first if the stream is failing over.
-    pub(super) async fn next_frame<T>(
+    pub async fn next_frame<T>(
         &self,
         stream: &Arc<StreamView>,
         input: &mut Input<T>,
@@ -149,27 +219,27 @@ impl Service {
     }
 
     /// Extends a "stream not found" error with the linked clusters that have a stream of that name.
-    pub(super) fn with_cluster_hint(&self, refusal: ServiceError, namespace: &str, name: &str) -> ServiceError {
-        if refusal.reason != reason::STREAM_NOT_FOUND {
-            return refusal;
+    pub fn with_cluster_hint(&self, error: ServiceError, namespace: &str, name: &str) -> ServiceError {
+        if error.reason != reason::STREAM_NOT_FOUND {
+            return error;
         }
         let found = self.operations.clusters_with(namespace, name);
         let message = match found.as_slice() {
-            [] => return refusal,
+            [] => return error,
             [one] => format!(
                 "{}; cluster {one:?} has a stream of that name: use --cluster {one}",
-                refusal.message
+                error.message
             ),
             several => format!(
                 "{}; these clusters have a stream of that name: {}. Select one with --cluster",
-                refusal.message,
+                error.message,
                 several.join(", ")
             ),
         };
         ServiceError {
             message,
             cluster: <[String; 1]>::try_from(found).ok().map(|[one]| one.into()),
-            ..refusal
+            ..error
         }
     }
 }

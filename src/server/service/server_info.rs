@@ -1,25 +1,13 @@
-//! Server information and feature checks.
+//! Information about the server and the features that it supports.
 
-use crate::base::reason;
 use crate::model::limits::LIMITS;
-use crate::service::{Service, ServiceError};
+use crate::service::{RequestContext, Service};
 use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, v1};
 
 impl Service {
-    /// Rejects a request that needs cluster version 2 while older nodes, which would ignore part of it, are still
-    /// present.
-    pub(crate) fn require_version_2(&self, what: &str) -> Result<(), ServiceError> {
-        if self.broker.view().feature_level() >= 2 {
-            return Ok(());
-        }
-        let message =
-            format!("{what} needs every node to run this version; `mainstem cluster info` lists the nodes to upgrade");
-        Err(ServiceError::new(reason::NOT_READY, message))
-    }
-
-    pub fn server_info(&self) -> v1::GetServerInfoResponse {
+    pub fn server_info(&self, _context: &RequestContext) -> v1::GetServerInfoResponse {
         let cluster = self.broker.view().cluster().unwrap_or_default();
-        let node = &self.node_info;
+        let node = &self.topology.node_info;
         v1::GetServerInfoResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: cluster.cluster_name,
@@ -31,8 +19,8 @@ impl Service {
             time_us: self.broker.clock().now_us(),
             features: FEATURES.iter().map(|f| (*f).to_owned()).collect(),
             limits: LIMITS.iter().map(|l| (l.name.to_owned(), l.value)).collect(),
-            alarms: self.alarms.names().into_iter().map(str::to_owned).collect(),
-            nodes: self.nodes(),
+            alarms: self.admission.alarms.names().into_iter().map(str::to_owned).collect(),
+            nodes: self.topology.nodes(),
             cluster_version: cluster.cluster_version.max(1),
         }
     }

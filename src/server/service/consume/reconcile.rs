@@ -1,4 +1,4 @@
-//! Deletes consumers on request or after inactivity, and reconciles consumers across a stream's shards.
+//! Deletes inactive consumers, and reconciles consumers across a stream's shards.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,69 +6,43 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
-use super::{query_by_name, unexpected};
-use crate::broker::ShardAccess;
-use crate::broker::error::ReadError;
+use super::query_by_name;
+use crate::broker::Broker;
 use crate::control::view::StreamView;
 use crate::model::ShardId;
-use crate::service::{Service, ServiceError};
+use crate::service::ServiceError;
+use crate::service::consume::directory::ConsumerDirectory;
 use crate::wire::internal as pb;
-use pb::relay_consumer::What;
-use pb::relay_consumer_answer::Result as Answered;
 
 /// Interval between checks for inactive ephemeral consumers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of checks between two reconciliations of each stream's consumers.
 const CHECKS_PER_RECONCILE: u32 = 6;
 
-impl Service {
-    /// Deletes a consumer. The first shard decides; any shard that misses the deletion finds out during reconciliation.
-    pub(super) async fn remove_consumer(&self, shards: &[ShardAccess], consumer: u64) -> Result<(), ServiceError> {
-        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
-        self.remove_from(first, consumer).await?;
-        for removed in join_all(others.iter().map(|access| self.remove_from(access, consumer))).await {
-            if let Err(refusal) = removed {
-                tracing::debug!(
-                    consumer,
-                    why = refusal.message,
-                    "failed to delete a consumer from a shard; will retry"
-                );
-            }
-        }
-        Ok(())
-    }
+/// The background task that deletes inactive consumers and repairs shards that missed a change.
+pub struct ConsumerReconciler {
+    pub(in crate::service) broker: Arc<Broker>,
+    pub(in crate::service) directory: Arc<ConsumerDirectory>,
+}
 
-    async fn remove_from(&self, access: &ShardAccess, consumer: u64) -> Result<(), ServiceError> {
-        let remove = pb::RemoveConsumer {
-            shard_id: access.place.shard.get(),
-            consumer,
-        };
-        match self.broker.ask_consumer(access, What::Remove(remove)).await? {
-            Answered::Removed(_) => Ok(()),
-            Answered::NoConsumer(_) => Err(ReadError::Removed.into()),
-            Answered::Elsewhere(_) | Answered::Consumed(_) | Answered::Set(_) | Answered::Consumers(_) => {
-                Err(unexpected())
-            }
-        }
-    }
-
+impl ConsumerReconciler {
     /// Deletes inactive consumers and reconciles shards periodically, until `token` is cancelled.
-    pub async fn remove_unused_consumers(self: Arc<Self>, token: CancellationToken) {
+    pub async fn run(self: Arc<Self>, token: CancellationToken) {
         let mut checks = 0;
         while token
             .run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL))
             .await
             .is_some()
         {
-            for (shard, consumer) in self.broker.unused_consumers() {
+            for (shard, consumer) in self.broker.consumers().unused_consumers() {
                 if let Some(stream) = self.broker.view().stream_of_first_shard(shard) {
                     self.remove_if_unused(&stream, &consumer).await;
                 }
             }
             checks += 1;
             if checks % CHECKS_PER_RECONCILE == 0 {
-                for shard in self.broker.shards_with_consumers() {
-                    self.compare(shard).await;
+                for shard in self.broker.consumers().shards_with_consumers() {
+                    self.reconcile_consumers(shard).await;
                 }
             }
         }
@@ -84,7 +58,7 @@ impl Service {
         let look = query_by_name(&spec.name);
         let started = Instant::now();
         let unused = shards.iter().map(async |access| {
-            let found = self.query_consumers(access, look.clone()).await?.consumers;
+            let found = self.directory.query_consumers(access, look.clone()).await?.consumers;
             // A shard that does not have the consumer yet has seen no client.
             let is_used = |figures: &pb::ConsumerFigures| {
                 let is_changed = |now: &pb::ConsumerRecord| now.id == consumer.id && now.revision > consumer.revision;
@@ -94,20 +68,20 @@ impl Service {
         });
         let is_unused = join_all(unused).await.into_iter().all(|unused| unused.unwrap_or(false));
         // The result is stale if this process was paused during the check.
-        let resumed = self.broker.clock().last_standstill();
+        let resumed = self.broker.clock().last_pause();
         if !is_unused || resumed.is_some_and(|at| at > started) {
             return;
         }
         let name = spec.name;
-        match self.remove_consumer(&shards, consumer.id).await {
+        match self.directory.remove_consumer(&shards, consumer.id).await {
             Ok(()) => tracing::info!(
                 stream = stream.spec.name,
                 consumer = name,
                 "deleted an inactive consumer"
             ),
-            Err(refusal) => tracing::debug!(
+            Err(error) => tracing::debug!(
                 consumer = name,
-                why = refusal.message,
+                why = error.message,
                 "failed to delete an inactive consumer; will retry"
             ),
         }
@@ -116,7 +90,7 @@ impl Service {
     /// Reconciles the consumers of a locally led shard. The first shard sends the others any create, change or reset
     /// that they missed. The other shards check whether their consumers still exist in the first.
     async fn reconcile_consumers(&self, shard: ShardId) {
-        let consumers = self.broker.consumers_of(shard);
+        let consumers = self.broker.consumers().consumers_of(shard);
         let Some(stream) = self.broker.view().stream_of(shard) else {
             return;
         };
@@ -132,10 +106,10 @@ impl Service {
         };
         if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
             // The first shard always gets a consumer before the others, so a missing one was deleted.
-            let found = self.query_consumers(first, look).await;
+            let found = self.directory.query_consumers(first, look).await;
             for id in found.map(|found| found.missing).unwrap_or_default() {
                 // A failure is retried in the next round.
-                let _ = self.remove_from(access, id).await;
+                let _ = self.directory.remove_from(access, id).await;
             }
             return;
         }
@@ -146,12 +120,12 @@ impl Service {
         // Update the shards concurrently, so that an unreachable one delays no other. Never write to the first shard,
         // which may have deleted a consumer since.
         let set = others.iter().map(async |access| {
-            let missing = self.query_consumers(access, look.clone()).await?.missing;
+            let missing = self.directory.query_consumers(access, look.clone()).await?.missing;
             for consumer in consumers.iter().filter(|consumer| missing.contains(&consumer.id)) {
                 // The consumer may have been deleted since.
-                if self.broker.has_consumer(shard, consumer) {
+                if self.broker.consumers().has_consumer(shard, consumer) {
                     // A failure is retried in the next round.
-                    let _ = self.set_in_shard(access, consumer).await;
+                    let _ = self.directory.set_in_shard(access, consumer).await;
                 }
             }
             Ok::<_, ServiceError>(())

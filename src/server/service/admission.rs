@@ -1,0 +1,183 @@
+//! Admission control: shutdown, cluster membership, the session limit and read memory.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+
+use futures_util::Stream;
+use tokio::sync::watch;
+
+use super::{RequestContext, ServiceError, ServiceLimits};
+use crate::base::alarms::Alarms;
+use crate::base::budget::{ByteBudget, BytePermit};
+use crate::base::clock::Clock;
+use crate::base::metric_names::API_OPEN_SESSIONS;
+use crate::base::reason;
+use crate::base::tasks::Tasks;
+use crate::broker::error::ReadError;
+
+/// Decides whether the node accepts a request, and holds the resources that requests and sessions share.
+pub(super) struct Admission {
+    clock: Clock,
+    pub alarms: Alarms,
+    /// The task group that runs the sessions.
+    pub tasks: Tasks,
+    /// Becomes `true` when the node starts shutting down and asks clients to disconnect.
+    pub draining: watch::Receiver<bool>,
+    /// Memory for messages that were read for clients and not yet sent.
+    pub read_memory: ByteBudget,
+    sessions: Arc<AtomicUsize>,
+    sessions_max: usize,
+}
+
+impl Admission {
+    pub fn new(
+        clock: Clock,
+        alarms: Alarms,
+        tasks: Tasks,
+        draining: watch::Receiver<bool>,
+        limits: ServiceLimits,
+    ) -> Self {
+        Self {
+            clock,
+            alarms,
+            tasks,
+            draining,
+            read_memory: limits.read_memory,
+            sessions: Arc::default(),
+            sessions_max: limits.sessions_max,
+        }
+    }
+
+    /// Rejects new requests if the node is shutting down or was removed from its cluster.
+    pub fn ensure_accepting(&self, context: &RequestContext) -> Result<(), ServiceError> {
+        if *self.draining.borrow() {
+            return Err(ServiceError::stopping());
+        }
+        self.ensure_member(context)
+    }
+
+    /// Like [`ensure_accepting`](Self::ensure_accepting), but also rejects changes right after a process pause. The
+    /// client may have retried on another node during the pause, and its request ID or message IDs may have left the
+    /// deduplication window.
+    pub fn ensure_accepting_changes(&self, context: &RequestContext) -> Result<(), ServiceError> {
+        self.ensure_accepting(context)?;
+        if self.clock.has_just_resumed() {
+            let message = "the node has just resumed from a pause; nothing was done, try again";
+            return Err(ServiceError::new(reason::STOPPING, message));
+        }
+        Ok(())
+    }
+
+    /// Fails if the node was removed from its cluster, because its data is stale.
+    pub fn ensure_member(&self, _context: &RequestContext) -> Result<(), ServiceError> {
+        let removed = self.alarms.removed();
+        removed.map_or(Ok(()), |alarm| Err(ServiceError::removed(alarm.reason)))
+    }
+
+    /// Admits a new session, unless the node has reached its session limit.
+    pub fn open_session(&self, context: &RequestContext, kind: SessionKind) -> Result<SessionPermit, ServiceError> {
+        self.ensure_accepting(context)?;
+        let open = metrics::gauge!(API_OPEN_SESSIONS, "kind" => kind.label());
+        open.increment(1.0);
+        let before = self.sessions.fetch_add(1, Ordering::AcqRel);
+        let permit = SessionPermit {
+            sessions: self.sessions.clone(),
+            open,
+        };
+        if before >= self.sessions_max {
+            return Err(ReadError::Overloaded { max: self.sessions_max }.into());
+        }
+        Ok(permit)
+    }
+
+    /// Reserves read memory for a response, or rejects the request.
+    pub fn reserve_memory(&self, bytes: usize) -> Result<BytePermit, ServiceError> {
+        let permit = self.read_memory.try_acquire(bytes);
+        permit.ok_or_else(|| ReadError::NoMemory.into())
+    }
+
+    /// Resizes a permit to the actual size of the response.
+    pub fn resize_permit(&self, memory: &mut BytePermit, bytes: usize) -> Result<(), ServiceError> {
+        match bytes.checked_sub(memory.bytes()) {
+            None => memory.shrink_to(bytes),
+            Some(more) => memory.merge(self.reserve_memory(more)?),
+        }
+        Ok(())
+    }
+}
+
+/// Waits until the node starts shutting down.
+pub async fn drained(draining: &mut watch::Receiver<bool>) {
+    // The sender lives as long as the node, so an error means that the node has already stopped.
+    let _ = draining.wait_for(|d| *d).await;
+}
+
+/// Runs `wait`, or returns `None` if the node starts shutting down first. Use it for operations that block while other
+/// nodes do not respond, for example after they have removed this node.
+pub(super) async fn unless_drained<T>(draining: &watch::Receiver<bool>, wait: impl Future<Output = T>) -> Option<T> {
+    let mut draining = draining.clone();
+    tokio::select! {
+        biased;
+        done = wait => Some(done),
+        () = drained(&mut draining) => None,
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SessionKind {
+    Publish,
+    Read,
+    Consume,
+    Watch,
+}
+
+impl SessionKind {
+    fn label(self) -> &'static str {
+        match self {
+            SessionKind::Publish => "publish",
+            SessionKind::Read => "read",
+            SessionKind::Consume => "consume",
+            SessionKind::Watch => "watch",
+        }
+    }
+}
+
+/// One of the node's limited session slots. Dropping it releases the slot.
+pub struct SessionPermit {
+    sessions: Arc<AtomicUsize>,
+    open: metrics::Gauge,
+}
+
+impl SessionPermit {
+    #[cfg(test)]
+    pub(super) fn for_test() -> Self {
+        Self {
+            sessions: Arc::new(AtomicUsize::new(1)),
+            open: metrics::Gauge::noop(),
+        }
+    }
+}
+
+impl Drop for SessionPermit {
+    fn drop(&mut self) {
+        self.sessions.fetch_sub(1, Ordering::AcqRel);
+        self.open.decrement(1.0);
+    }
+}
+
+/// The response stream of a session, together with its permit. A session counts as open until its client has received
+/// all frames.
+pub struct SessionStream<S> {
+    pub(super) responses: S,
+    pub(super) _permit: SessionPermit,
+}
+
+impl<S: Stream + Unpin> Stream for SessionStream<S> {
+    type Item = S::Item;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
+        Pin::new(&mut self.responses).poll_next(cx)
+    }
+}

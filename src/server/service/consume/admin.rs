@@ -1,0 +1,369 @@
+//! Consumer administration: create, describe, list, update, reset, release and delete.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+
+use super::start::check_start;
+use super::{ResolvedConsumer, query_by_name, shard_report, unexpected};
+use crate::base::reason;
+use crate::broker::Broker;
+use crate::control::Control;
+use crate::model::limits::PAGE_SIZE_MAX;
+use crate::service::RequestContext;
+use crate::service::ServiceError;
+use crate::service::admission::Admission;
+use crate::service::consume::directory::ConsumerDirectory;
+use crate::service::resolver::StreamResolver;
+use crate::wire::v1::{self, ConsumerSharing};
+use crate::wire::{consumer_spec, internal as pb};
+use pb::SettledKind;
+use pb::relay_consumer::What;
+use pb::relay_consumer_answer::Result as ConsumerResponse;
+use pb::relay_consumer_set::Conflict;
+
+/// Maximum number of retries when a create races with a change or deletion of the consumer.
+const CREATE_RETRIES_MAX: usize = 5;
+
+/// Handles requests that manage consumers.
+pub struct ConsumerHandler {
+    pub(in crate::service) broker: Arc<Broker>,
+    pub(in crate::service) control: Arc<Control>,
+    pub(in crate::service) admission: Arc<Admission>,
+    pub(in crate::service) resolver: Arc<StreamResolver>,
+    pub(in crate::service) directory: Arc<ConsumerDirectory>,
+}
+
+impl ConsumerHandler {
+    pub async fn create_consumer(
+        &self,
+        context: &RequestContext,
+        request: v1::CreateConsumerRequest,
+    ) -> Result<v1::CreateConsumerResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
+        self.resolver.require_version_2("a consumer")?;
+        let spec = request.spec.unwrap_or_default();
+        let spec =
+            consumer_spec::normalise(&spec).map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
+        let (stream, mut shards, found) = self
+            .directory
+            .query_first_shard((&spec.namespace, &spec.stream), query_by_name(&spec.name))
+            .await?;
+        check_start(&stream, &spec, None)?;
+        // Resolve the start position only for a new consumer.
+        let mut found = found.into_iter().next().and_then(|found| found.consumer);
+        let mut tries = 0..CREATE_RETRIES_MAX;
+        let (consumer, existed) = loop {
+            let existing = match found.take() {
+                Some(resolved) => resolved,
+                None => {
+                    let consumer = pb::ConsumerRecord {
+                        starts: self.directory.starts_of(&stream, &mut shards, &spec, None).await?,
+                        id: rand::random_range(1..=u64::MAX),
+                        revision: 1,
+                        reset_revision: 0,
+                        reset_start: None,
+                        created_starts: Vec::new(),
+                        spec: Some(spec.clone()),
+                        created_us: self.broker.clock().now_us(),
+                    };
+                    match self.directory.set_consumer(&shards, &consumer).await? {
+                        None => break (consumer, false),
+                        Some(Conflict::Exists(resolved)) => resolved,
+                        Some(conflict) => return Err(conflict_error(conflict)),
+                    }
+                }
+            };
+            let existing_spec = existing.spec.clone().unwrap_or_default();
+            if let Some(difference) = consumer_spec::difference(&existing_spec, &spec) {
+                let message = format!("consumer {:?} exists, and differs in {difference}", existing_spec.name);
+                return Err(ServiceError::new(reason::CONSUMER_DIFFERS, message));
+            }
+            // An earlier create may not have reached every shard.
+            match self.directory.set_consumer(&shards, &existing).await? {
+                None => break (existing, true),
+                // The consumer was changed or deleted concurrently.
+                Some(conflict) if tries.next().is_none() => return Err(conflict_error(conflict)),
+                Some(_) => {}
+            }
+        };
+        let resolved = ResolvedConsumer {
+            stream,
+            shards,
+            record: consumer,
+        };
+        Ok(v1::CreateConsumerResponse {
+            consumer: Some(self.directory.describe_consumer(&resolved).await),
+            existed,
+        })
+    }
+
+    pub async fn get_consumer(
+        &self,
+        context: &RequestContext,
+        request: v1::GetConsumerRequest,
+    ) -> Result<v1::GetConsumerResponse, ServiceError> {
+        self.admission.ensure_member(context)?;
+        let resolved = self
+            .directory
+            .consumer(&request.namespace, &request.stream, &request.name)
+            .await?;
+        Ok(v1::GetConsumerResponse {
+            consumer: Some(self.directory.describe_consumer(&resolved).await),
+        })
+    }
+
+    pub async fn list_consumers(
+        &self,
+        context: &RequestContext,
+        request: v1::ListConsumersRequest,
+    ) -> Result<v1::ListConsumersResponse, ServiceError> {
+        self.admission.ensure_member(context)?;
+        let max = match request.page_size {
+            0 => PAGE_SIZE_MAX,
+            size => size.min(PAGE_SIZE_MAX),
+        };
+        let look = pb::RelayConsumerLook {
+            after: request.after,
+            count_backlog: true,
+            max,
+            ..pb::RelayConsumerLook::default()
+        };
+        let (_, shards, first) = self
+            .directory
+            .query_first_shard((&request.namespace, &request.stream), look.clone())
+            .await?;
+        let pages = join_all(
+            shards
+                .iter()
+                .skip(1)
+                .map(|access| self.directory.query_consumers(access, look.clone())),
+        )
+        .await;
+        let others: Vec<_> = pages
+            .into_iter()
+            .map(|page| page.map(|page| page.consumers).unwrap_or_default())
+            .collect();
+        let next = match first.last().and_then(|last| last.consumer.as_ref()?.spec.as_ref()) {
+            Some(last) if first.len() >= max as usize => last.name.clone(),
+            Some(_) | None => String::new(),
+        };
+        let consumers = first.into_iter().map(|figures| {
+            let consumer = figures.consumer.clone().unwrap_or_default();
+            let of_others = others.iter().map(|page| {
+                let same = |other: &&pb::ConsumerFigures| other.consumer.as_ref().is_some_and(|c| c.id == consumer.id);
+                page.iter().find(same).cloned()
+            });
+            let figures = std::iter::once(Some(figures)).chain(of_others);
+            v1::Consumer {
+                shards: shards
+                    .iter()
+                    .zip(figures)
+                    .map(|(access, figures)| shard_report(access, figures))
+                    .collect(),
+                id: consumer.id,
+                revision: consumer.revision,
+                created_us: consumer.created_us,
+                reset_revision: consumer.reset_revision,
+                spec: consumer.spec,
+            }
+        });
+        Ok(v1::ListConsumersResponse {
+            consumers: consumers.collect(),
+            next,
+        })
+    }
+
+    pub async fn update_consumer(
+        &self,
+        context: &RequestContext,
+        request: v1::UpdateConsumerRequest,
+    ) -> Result<v1::UpdateConsumerResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
+        let wanted = request.spec.unwrap_or_default();
+        // The stream may have been removed, and created again.
+        self.control.catch_up().await?;
+        let mut resolved = self
+            .directory
+            .consumer(&wanted.namespace, &wanted.stream, &wanted.name)
+            .await?;
+        let now = resolved.record.revision;
+        if request.expected_revision.is_some_and(|expected| expected != now) {
+            return Err(conflict_error(Conflict::Revision(now)));
+        }
+        let spec = consumer_spec::apply_mask(&resolved.spec(), &wanted, &request.paths);
+        resolved.record.spec = Some(spec.map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?);
+        resolved.record.revision += 1;
+        if let Some(conflict) = self.directory.set_consumer(&resolved.shards, &resolved.record).await? {
+            return Err(conflict_error(conflict));
+        }
+        Ok(v1::UpdateConsumerResponse {
+            consumer: Some(self.directory.describe_consumer(&resolved).await),
+        })
+    }
+
+    pub async fn reset_consumer(
+        &self,
+        context: &RequestContext,
+        request: v1::ResetConsumerRequest,
+    ) -> Result<v1::ResetConsumerResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
+        self.control.catch_up().await?;
+        let mut resolved = self
+            .directory
+            .consumer(&request.namespace, &request.stream, &request.name)
+            .await?;
+        let now = resolved.record.revision;
+        if let Some(expected) = request.revision.filter(|meant| *meant != now) {
+            let is_repeated = resolved.record.reset_revision == expected.saturating_add(1);
+            if !is_repeated || resolved.record.reset_start != request.start {
+                return Err(conflict_error(Conflict::Revision(now)));
+            }
+            // This is a retry, and the first attempt may not have reached every shard.
+            return match self.directory.set_consumer(&resolved.shards, &resolved.record).await? {
+                Some(conflict) => Err(conflict_error(conflict)),
+                None => Ok(v1::ResetConsumerResponse {
+                    consumer: Some(self.directory.describe_consumer(&resolved).await),
+                }),
+            };
+        }
+        let spec = resolved.spec();
+        check_start(&resolved.stream, &spec, request.start.as_ref())?;
+        if resolved.record.created_starts.is_empty() {
+            resolved.record.created_starts = resolved.record.starts.clone();
+        }
+        let created = resolved.record.created_starts.clone();
+        resolved.record.reset_start = request.start.clone();
+        resolved.record.starts = if request.start.is_none() && !spec.last_per_subject && !created.is_empty() {
+            created
+        } else {
+            self.directory
+                .starts_of(&resolved.stream, &mut resolved.shards, &spec, request.start)
+                .await?
+        };
+        resolved.record.revision += 1;
+        resolved.record.reset_revision = resolved.record.revision;
+        if let Some(conflict) = self.directory.set_consumer(&resolved.shards, &resolved.record).await? {
+            return Err(conflict_error(conflict));
+        }
+        Ok(v1::ResetConsumerResponse {
+            consumer: Some(self.directory.describe_consumer(&resolved).await),
+        })
+    }
+
+    pub async fn delete_consumer(
+        &self,
+        context: &RequestContext,
+        request: v1::DeleteConsumerRequest,
+    ) -> Result<v1::DeleteConsumerResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
+        self.control.catch_up().await?;
+        let resolved = self
+            .directory
+            .consumer(&request.namespace, &request.stream, &request.name)
+            .await;
+        let resolved = match resolved {
+            Ok(resolved) if request.id != 0 && resolved.record.id != request.id => {
+                return Ok(v1::DeleteConsumerResponse {});
+            }
+            Err(error) if request.id != 0 && error.reason == reason::CONSUMER_NOT_FOUND => {
+                return Ok(v1::DeleteConsumerResponse {});
+            }
+            resolved => resolved?,
+        };
+        self.directory
+            .remove_consumer(&resolved.shards, resolved.record.id)
+            .await?;
+        Ok(v1::DeleteConsumerResponse {})
+    }
+
+    /// Releases an exclusive consumer from the session that holds it.
+    pub async fn release_consumer(
+        &self,
+        context: &RequestContext,
+        request: v1::ReleaseConsumerRequest,
+    ) -> Result<v1::ReleaseConsumerResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context)?;
+        let resolved = self
+            .directory
+            .consumer(&request.namespace, &request.stream, &request.name)
+            .await?;
+        if resolved.spec().sharing() != ConsumerSharing::Exclusive {
+            let what = "the consumer is not exclusive, so there is nothing to release";
+            return Err(ServiceError::new(reason::BAD_REQUEST, what));
+        }
+        let first = resolved.shards.first().ok_or_else(unexpected)?;
+        let consume = pb::RelayConsume {
+            consumer: resolved.record.id,
+            claim: Some(pb::Claim::default()),
+            ..pb::RelayConsume::default()
+        };
+        let ConsumerResponse::Consumed(current) = self
+            .broker
+            .consumers()
+            .consumer_request(first, What::Consume(consume))
+            .await?
+        else {
+            return Err(unexpected());
+        };
+        if current.holder == 0 {
+            return Ok(v1::ReleaseConsumerResponse::default());
+        }
+        let shards = self.directory.describe_consumer(&resolved).await.shards;
+        let settled = |kind: SettledKind| pb::Settled {
+            kind: kind.into(),
+            session: current.holder,
+            ..pb::Settled::default()
+        };
+        let consume = pb::RelayConsume {
+            consumer: resolved.record.id,
+            // The client has not returned its prefetched messages, so the session counts as lost.
+            settled: [SettledKind::Left, SettledKind::Ended].map(settled).into(),
+            ..pb::RelayConsume::default()
+        };
+        let release = |shard| {
+            self.broker
+                .consumers()
+                .consumer_request(shard, What::Consume(consume.clone()))
+        };
+        let ConsumerResponse::Consumed(_) = release(first).await? else {
+            return Err(unexpected());
+        };
+        // The release is now committed. In any shard that misses it, the next holder takes over.
+        join_all(resolved.shards.iter().skip(1).map(release)).await;
+        Ok(v1::ReleaseConsumerResponse {
+            holder: match shards.first() {
+                Some(shard) if !shard.holder.is_empty() => shard.holder.clone(),
+                Some(_) | None => format!("session {:016x}", current.holder),
+            },
+        })
+    }
+}
+
+fn conflict_error(conflict: Conflict) -> ServiceError {
+    match conflict {
+        Conflict::Exists(other) => {
+            let name = other.spec.unwrap_or_default().name;
+            let message = format!("consumer {name:?} exists with other settings");
+            ServiceError::new(reason::CONSUMER_DIFFERS, message)
+        }
+        Conflict::Revision(revision) => ServiceError {
+            actual: Some(revision),
+            ..ServiceError::new(
+                reason::REVISION_MISMATCH,
+                format!("the consumer has revision {revision} now"),
+            )
+        },
+        Conflict::Overlaps(other) => ServiceError::new(
+            reason::CONSUMERS_OVERLAP,
+            format!(
+                "consumer {other:?} receives some of these messages, but in a work queue each message has only \
+                one consumer"
+            ),
+        ),
+        Conflict::TooMany(_) => {
+            ServiceError::new(reason::LIMIT_REACHED, "the stream has reached its limit of consumers")
+        }
+        Conflict::Removed(_) => ServiceError::new(reason::CONSUMER_NOT_FOUND, "the consumer was deleted concurrently"),
+    }
+}

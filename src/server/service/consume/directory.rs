@@ -1,0 +1,353 @@
+//! Reads and writes the records of a consumer in all shards of its stream.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+
+use super::start::{check_start_time, check_within_tail};
+use super::{ResolvedConsumer, not_found, query_by_name, shard_report, unexpected};
+use crate::base::reason;
+use crate::broker::consume::key_of;
+use crate::broker::error::ReadError;
+use crate::broker::{Broker, Consistency, ShardAccess};
+use crate::control::view::StreamView;
+use crate::model::limits::PAGE_SIZE_MAX;
+use crate::service::ServiceError;
+use crate::service::read::resolve_start;
+use crate::service::resolver::StreamResolver;
+use crate::wire::{internal as pb, v1};
+use pb::relay_consumer::What;
+use pb::relay_consumer_answer::Result as ConsumerResponse;
+use pb::relay_consumer_set::Conflict;
+
+/// Maximum number of subjects per shard for a consumer that starts with the last message of each subject.
+const LAST_PER_SUBJECT_MAX: usize = 100_000;
+
+/// Returns the error for a change that is committed in the first shard but has not reached the `silent` shards.
+fn not_settled(silent: &[u32]) -> ServiceError {
+    let shards: Vec<String> = silent.iter().map(u32::to_string).collect();
+    let message = format!(
+        "the change is made, but shards {} have not responded: they receive it within a minute after they are back, \
+         or when you repeat it; until then, interest retention keeps no messages there for a new consumer",
+        shards.join(", ")
+    );
+    ServiceError::new(reason::NOT_SETTLED, message)
+}
+
+/// Looks up consumers, and applies changes to the first shard and then to the others.
+pub(in crate::service) struct ConsumerDirectory {
+    pub broker: Arc<Broker>,
+    pub resolver: Arc<StreamResolver>,
+}
+
+impl ConsumerDirectory {
+    pub async fn query_consumers(
+        &self,
+        access: &ShardAccess,
+        look: pb::RelayConsumerLook,
+    ) -> Result<pb::RelayConsumers, ServiceError> {
+        match self
+            .broker
+            .consumers()
+            .consumer_request(access, What::Look(look))
+            .await?
+        {
+            ConsumerResponse::Consumers(consumers) => Ok(consumers),
+            ConsumerResponse::NoConsumer(_) => Err(ReadError::Removed.into()),
+            ConsumerResponse::Elsewhere(_)
+            | ConsumerResponse::Consumed(_)
+            | ConsumerResponse::Set(_)
+            | ConsumerResponse::Removed(_) => Err(unexpected()),
+        }
+    }
+
+    /// Returns `true` if the stream has any consumer in this cluster.
+    pub async fn has_consumers(&self, stream: &StreamView) -> Result<bool, ServiceError> {
+        let shards = self.broker.shards_of(stream, &[0])?;
+        let look = pb::RelayConsumerLook {
+            max: 1,
+            ..pb::RelayConsumerLook::default()
+        };
+        let found = self
+            .query_consumers(shards.first().ok_or_else(unexpected)?, look)
+            .await?;
+        Ok(!found.consumers.is_empty())
+    }
+
+    /// Resolves a stream and queries its first shard for consumers. The query also proves that the stream has not been
+    /// removed.
+    pub async fn query_first_shard(
+        &self,
+        (namespace, stream): (&str, &str),
+        look: pb::RelayConsumerLook,
+    ) -> Result<(Arc<StreamView>, Vec<ShardAccess>, Vec<pb::ConsumerFigures>), ServiceError> {
+        let mut retries = 0;
+        loop {
+            let stream = self.resolver.stream(namespace, stream).await?;
+            let shards = self.broker.shards_of(&stream, &[])?;
+            match self
+                .query_consumers(shards.first().ok_or_else(unexpected)?, look.clone())
+                .await
+            {
+                Ok(found) => return Ok((stream, shards, found.consumers)),
+                Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
+            }
+        }
+    }
+
+    /// Looks up a consumer by name.
+    pub async fn consumer(&self, namespace: &str, stream: &str, name: &str) -> Result<ResolvedConsumer, ServiceError> {
+        let (stream, shards, found) = self.query_first_shard((namespace, stream), query_by_name(name)).await?;
+        // For an empty name, the shard would list its consumers instead.
+        if name.is_empty() {
+            return Err(not_found(&stream, name));
+        }
+        let found = found.into_iter().next().and_then(|found| found.consumer);
+        let consumer = found.ok_or_else(|| not_found(&stream, name))?;
+        Ok(ResolvedConsumer {
+            stream,
+            shards,
+            record: consumer,
+        })
+    }
+
+    /// Writes a consumer's record to one shard.
+    pub async fn set_in_shard(
+        &self,
+        access: &ShardAccess,
+        consumer: &pb::ConsumerRecord,
+    ) -> Result<Option<Conflict>, ServiceError> {
+        let spec = consumer.spec.clone().unwrap_or_default();
+        let next = consumer.starts.get(access.place.index as usize);
+        let next = next.copied().unwrap_or_default();
+        let (earlier, earlier_keys) = if spec.last_per_subject {
+            self.last_messages(access, &spec, next).await?
+        } else {
+            Default::default()
+        };
+        let mut consumer = consumer.clone();
+        if access.place.index > 0 {
+            consumer.starts.clear();
+            consumer.created_starts.clear();
+        }
+        let id = consumer.id;
+        let mut set = pb::SetConsumer {
+            shard_id: access.place.shard.get(),
+            consumer: Some(consumer),
+            next,
+            earlier,
+            earlier_keys,
+            replaces: 0,
+        };
+        loop {
+            let conflict = match self
+                .broker
+                .consumers()
+                .consumer_request(access, What::Set(set.clone()))
+                .await?
+            {
+                ConsumerResponse::Set(set) => set.conflict,
+                ConsumerResponse::NoConsumer(_) => return Err(ReadError::Removed.into()),
+                ConsumerResponse::Elsewhere(_)
+                | ConsumerResponse::Consumed(_)
+                | ConsumerResponse::Removed(_)
+                | ConsumerResponse::Consumers(_) => {
+                    return Err(unexpected());
+                }
+            };
+            let other = match conflict {
+                Some(Conflict::Exists(other)) if access.place.index > 0 => other,
+                conflict @ (Some(_) | None) => return Ok(conflict),
+            };
+            // This shard has another consumer with the same name. The first shard has seen both and kept at most one,
+            // so check which.
+            if self.is_removed(access, id).await? {
+                return Ok(Some(Conflict::Removed(true)));
+            }
+            set.replaces = other.id;
+        }
+    }
+
+    /// Returns `true` if the first shard of this shard's stream does not have the consumer.
+    async fn is_removed(&self, access: &ShardAccess, id: u64) -> Result<bool, ServiceError> {
+        let stream = self.broker.view().stream_of(access.place.shard);
+        let first = self.broker.shards_of(&*stream.ok_or_else(unexpected)?, &[0])?;
+        let look = pb::RelayConsumerLook {
+            ids: vec![id],
+            ..pb::RelayConsumerLook::default()
+        };
+        let found = self
+            .query_consumers(first.first().ok_or_else(unexpected)?, look)
+            .await?;
+        Ok(found.missing.contains(&id))
+    }
+
+    /// Writes a consumer's record to all shards. The first shard decides whether the change is valid. It also stores
+    /// the start positions for the other shards, so that an unreachable shard can be updated later.
+    pub async fn set_consumer(
+        &self,
+        shards: &[ShardAccess],
+        consumer: &pb::ConsumerRecord,
+    ) -> Result<Option<Conflict>, ServiceError> {
+        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
+        if let Some(conflict) = self.set_in_shard(first, consumer).await? {
+            return Ok(Some(conflict));
+        }
+        let others = others.iter().map(async |access| {
+            let set = self.set_in_shard(access, consumer).await;
+            set.map_err(|_| access.place.index)
+        });
+        let (mut conflict, mut silent) = (None, Vec::new());
+        for result in join_all(others).await {
+            match result {
+                // The only possible conflict here is a deletion after the first shard was updated.
+                Ok(other) => conflict = conflict.or(other),
+                Err(index) => silent.push(index),
+            }
+        }
+        if conflict.is_some() || silent.is_empty() {
+            Ok(conflict)
+        } else {
+            Err(not_settled(&silent))
+        }
+    }
+
+    /// Returns the consumer's start sequence in each shard, from `start` if given and otherwise from its settings.
+    pub async fn starts_of(
+        &self,
+        stream: &StreamView,
+        shards: &mut [ShardAccess],
+        spec: &v1::ConsumerSpec,
+        start: Option<v1::StartPosition>,
+    ) -> Result<Vec<u64>, ServiceError> {
+        let new = v1::StartPosition {
+            at: Some(v1::start_position::At::New(v1::New {})),
+        };
+        let start = if spec.last_per_subject && start.is_none() {
+            Some(new)
+        } else {
+            start.or(spec.start.clone())
+        };
+        check_start_time(start.as_ref(), self.broker.clock().now_us()).await?;
+        let starts = resolve_start(&self.broker, stream, shards, start.clone(), Consistency::Linearizable).await?;
+        check_within_tail(stream, shards, start, &starts)?;
+        // Check the subject limit of the other shards before the first shard commits. Their counts can only decrease
+        // afterwards.
+        if spec.last_per_subject {
+            for (access, start) in shards.iter().zip(&starts).skip(1) {
+                self.last_messages(access, spec, start.get()).await?;
+            }
+        }
+        Ok(starts.iter().map(|start| start.get()).collect())
+    }
+
+    /// Returns the last message of each subject below `below`, as `(first, count)` runs. For a keyed consumer, also
+    /// returns the key of each run.
+    async fn last_messages(
+        &self,
+        access: &ShardAccess,
+        spec: &v1::ConsumerSpec,
+        below: u64,
+    ) -> Result<(Vec<u64>, Vec<u32>), ServiceError> {
+        let stream = self
+            .broker
+            .view()
+            .stream_of(access.place.shard)
+            .ok_or_else(unexpected)?;
+        let key_of = |subject: &str| match spec.sharing() {
+            v1::ConsumerSharing::Keyed => key_of(&stream.partitioning, subject, None),
+            v1::ConsumerSharing::Unspecified | v1::ConsumerSharing::Shared | v1::ConsumerSharing::Exclusive => 0,
+        };
+        // Run a read barrier, because messages that a lagging replica is missing would count as acknowledged.
+        let access = &self.broker.replicas().ready(access, Consistency::Linearizable).await?;
+        let (mut after, mut last) = (String::new(), Vec::new());
+        loop {
+            let page = self
+                .broker
+                .lookups()
+                .subjects(access, &spec.filters, &after, PAGE_SIZE_MAX)
+                .await?;
+            // Skip subjects with a newer message, which the consumer receives anyway.
+            let newest = page.subjects.iter().filter(|subject| subject.last < below);
+            last.extend(newest.map(|subject| (subject.last, key_of(&subject.subject))));
+            if last.len() > LAST_PER_SUBJECT_MAX {
+                let what = format!(
+                    "last_per_subject: a shard has more than {LAST_PER_SUBJECT_MAX} subjects; use `filters`, or \
+                     start at the beginning"
+                );
+                return Err(ServiceError::new(reason::BAD_CONSUMER, what));
+            }
+            match page.upto {
+                Some(upto) => after = upto,
+                None => break,
+            }
+        }
+        last.sort_unstable();
+        let runs = last.chunk_by(|(one, key), (next, other)| one + 1 == *next && key == other);
+        let keys = runs.clone().map(|run| run[0].1).filter(|key| *key > 0).collect();
+        Ok((runs.flat_map(|run| [run[0].0, run.len() as u64]).collect(), keys))
+    }
+
+    /// Describes a consumer with the state of all its shards, including the backlog.
+    pub async fn describe_consumer(&self, resolved: &ResolvedConsumer) -> v1::Consumer {
+        self.report_consumer(resolved, true).await
+    }
+
+    /// Describes a consumer. Counting the backlog may require a scan of each shard.
+    pub async fn report_consumer(&self, resolved: &ResolvedConsumer, count_backlog: bool) -> v1::Consumer {
+        let spec = resolved.spec();
+        let look = pb::RelayConsumerLook {
+            count_backlog,
+            ..query_by_name(&spec.name)
+        };
+        let shards = resolved.shards.iter().map(async |access| {
+            let found = self.query_consumers(access, look.clone()).await;
+            let found = found.ok().and_then(|found| found.consumers.into_iter().next());
+            shard_report(access, found)
+        });
+        v1::Consumer {
+            shards: join_all(shards).await,
+            id: resolved.record.id,
+            revision: resolved.record.revision,
+            created_us: resolved.record.created_us,
+            reset_revision: resolved.record.reset_revision,
+            spec: Some(spec),
+        }
+    }
+
+    /// Deletes a consumer. The first shard decides; any shard that misses the deletion finds out during reconciliation.
+    pub async fn remove_consumer(&self, shards: &[ShardAccess], consumer: u64) -> Result<(), ServiceError> {
+        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
+        self.remove_from(first, consumer).await?;
+        for removed in join_all(others.iter().map(|access| self.remove_from(access, consumer))).await {
+            if let Err(error) = removed {
+                tracing::debug!(
+                    consumer,
+                    why = error.message,
+                    "failed to delete a consumer from a shard; will retry"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn remove_from(&self, access: &ShardAccess, consumer: u64) -> Result<(), ServiceError> {
+        let remove = pb::RemoveConsumer {
+            shard_id: access.place.shard.get(),
+            consumer,
+        };
+        match self
+            .broker
+            .consumers()
+            .consumer_request(access, What::Remove(remove))
+            .await?
+        {
+            ConsumerResponse::Removed(_) => Ok(()),
+            ConsumerResponse::NoConsumer(_) => Err(ReadError::Removed.into()),
+            ConsumerResponse::Elsewhere(_)
+            | ConsumerResponse::Consumed(_)
+            | ConsumerResponse::Set(_)
+            | ConsumerResponse::Consumers(_) => Err(unexpected()),
+        }
+    }
+}
