@@ -10,7 +10,8 @@ use crate::client::model::schedule::is_of_schedule;
 /// Longer header values are truncated; `--jsonl` prints them in full.
 const VALUE_CHARS_MAX: usize = 200;
 
-/// Describes a message's server-defined headers, followed by the other headers as `NAME: VALUE`.
+/// Returns one note per header. TTL, schedule and delete marker headers are described in words, and all other headers
+/// as `NAME: VALUE`.
 fn describe(headers: &[(&str, &[u8])], append_time_us: u64) -> Vec<String> {
     let mut notes = Vec::new();
     let schedule = Schedule::from_headers(headers.iter().copied(), append_time_us);
@@ -46,7 +47,8 @@ fn describe(headers: &[(&str, &[u8])], append_time_us: u64) -> Vec<String> {
     notes
 }
 
-/// `[scheduled for 2026-01-31T12:00:00Z] [source: tour] `, to precede the payload; empty without headers.
+/// Formats headers as bracketed notes to print before a payload, such as
+/// `[scheduled for 2026-01-31T12:00:00Z] [source: tour] `. Returns an empty string if there are no headers.
 pub(super) fn prefix<'a>(headers: impl Iterator<Item = (&'a str, &'a [u8])>, append_time_us: u64) -> String {
     let notes = describe(&headers.collect::<Vec<_>>(), append_time_us);
     notes.iter().map(|note| format!("[{note}] ")).collect()
@@ -56,7 +58,7 @@ pub(super) fn headers_of(message: &StoredMessage) -> impl Iterator<Item = (&str,
     message.headers.iter().map(|(name, value)| (name.as_str(), &value[..]))
 }
 
-/// [`prefix`] for an owned message.
+/// Like [`prefix`], but takes the headers and append time from a stored message.
 pub(super) fn prefix_of(message: &StoredMessage) -> String {
     prefix(headers_of(message), message.append_time_us)
 }

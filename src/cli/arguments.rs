@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use super::failure::Failure;
 use super::{nats_hints, suggest};
 
-/// Arguments for which an empty value has a meaning of its own, or is checked elsewhere.
+/// Ids of the arguments that accept an empty string, either as a valid value or because other code validates them.
 const MAY_BE_EMPTY: &[&str] = &[
     "message",
     "value",

@@ -11,7 +11,7 @@ use super::output::shell_word;
 use super::units;
 use crate::client::{Client, ClientConfig, DEFAULT_ADDRESS, TlsConfig};
 
-/// A longer timeout does not fit the request header.
+/// Upper bound for `--timeout`. A longer timeout does not fit in the `grpc-timeout` header.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 /// Global flags, which may precede the subcommand.
@@ -33,7 +33,8 @@ pub struct Globals {
 }
 
 impl Globals {
-    /// Returns the name of the global flag that was passed, if any, so that commands that ignore it can reject it.
+    /// Returns `--server` or `--context` if that flag preceded the subcommand. Commands that run a node use this to
+    /// reject both flags.
     pub fn given(&self) -> Option<&'static str> {
         if self.server.is_empty() {
             self.context.as_ref().map(|_| "--context")
@@ -127,7 +128,8 @@ impl Connect {
         Ok(if named.is_empty() { "default".to_owned() } else { named })
     }
 
-    /// Returns the flags that another command needs to reach the same streams, each with a leading space.
+    /// Formats the connection flags in use, each with a leading space, so that a suggested command reaches the same
+    /// cluster and namespace.
     pub(super) fn flags(&self, globals: &Globals) -> String {
         let connect = self.merged_with(globals);
         let path = |path: Option<PathBuf>| path.map(|path| path.display().to_string());
@@ -149,7 +151,7 @@ impl Connect {
             .collect()
     }
 
-    /// Fills in the flags from before the command that were not repeated after it.
+    /// Returns a copy in which the global `--server` and `--context` apply, unless the subcommand has its own.
     fn merged_with(&self, globals: &Globals) -> Self {
         let mut connect = self.clone();
         if connect.server.is_empty() {

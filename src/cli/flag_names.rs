@@ -5,7 +5,8 @@ use super::failure::Failure;
 use super::units::show_duration_us;
 use crate::client::ClientError;
 
-/// Fields whose flag is not simply the field's name with hyphens, without `limits.` and `_us`.
+/// Protocol fields whose flag has an irregular name. For any other field, the flag is the field's name with hyphens and
+/// without `limits.` and `_us`.
 const RENAMED: &[(&str, &str)] = &[
     ("limits.max_message_bytes", "--max-message-size"),
     ("duplicate_ids_max", "--duplicate-ids"),
@@ -19,7 +20,7 @@ const RENAMED: &[(&str, &str)] = &[
     ("start", "--from"),
 ];
 
-/// Words of the protocol that are not fields, or whose field has no flag.
+/// Words in server errors that look like field names but have no matching flag, and so stay unchanged.
 const WITHOUT_FLAG: &[&str] = &[
     "name",
     "durability",
@@ -60,7 +61,8 @@ fn pieces(mut text: &str) -> Vec<&str> {
     pieces
 }
 
-/// Translates one clause. `in_microseconds` carries over from the previous clause, as in "ttl_us: it is 0; at least 5".
+/// Translates one `;`-separated clause of a server error. `in_microseconds` records that the last field was a duration,
+/// because its numbers can continue in the next clause, as in `ttl_us: it is 0; at least 5`.
 fn translate_clause(clause: &str, is_first: bool, in_microseconds: &mut bool) -> String {
     // A message starts with the list of invalid fields, and a list of fixed fields may end it.
     let heading = if is_first {
@@ -118,7 +120,7 @@ fn translate(message: &str) -> String {
     clauses.join("; ")
 }
 
-/// The failure of a call that creates or changes a stream or a consumer.
+/// Converts the error of a create or edit request into a failure that names flags instead of protocol fields.
 pub(super) fn failure(mut error: ClientError) -> Failure {
     if error.code == tonic::Code::InvalidArgument || error.reason.ends_with("_DIFFERS") {
         error.message = translate(&error.message);

@@ -125,8 +125,8 @@ fn state_name(state: LinkState) -> &'static str {
     }
 }
 
-/// Returns the connection that best represents the whole cluster: one that is up, or else one that has a failure
-/// reason.
+/// Picks one node's connection to summarize the link to another cluster. Prefers a connection that is up, then one that
+/// has a failure reason.
 fn representative_link(status: &RemoteStatus) -> Option<&GatewayLink> {
     let rank = |link: &&GatewayLink| match link.state() {
         LinkState::Up => 0,

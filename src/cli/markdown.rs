@@ -98,7 +98,7 @@ fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
         .filter(|arg| !arg.is_hide_set() && arg.get_id() != "help")
 }
 
-/// Returns the flags of a shared set, as defined by the first command that accepts them.
+/// Returns the definitions of the flags in `set`, taken from the first command that accepts them.
 fn shared_flags(command: &Command, set: Shared) -> Vec<&Arg> {
     let own: Vec<_> = arguments(command)
         .filter(|arg| Shared::containing(arg) == Some(set))
@@ -218,7 +218,7 @@ fn description(arg: &Arg) -> String {
         })
         .collect();
     if !values.is_empty() {
-        text += &format!(". Values: {}", values.join(", "));
+        text += &format!(". Possible values: {}", values.join(", "));
     }
     if !text.contains("[default:")
         && !arg.is_hide_default_value_set()

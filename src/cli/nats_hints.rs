@@ -1,6 +1,7 @@
 //! Equivalents for NATS commands and flags that Mainstem does not have.
 
-/// A command path (which also covers its subcommands), the unknown words, and the advice for them.
+/// Hints for NATS flags and subcommands. Each row has the Mainstem command that it applies to, the unsupported NATS
+/// words, and the hint. A hint about a flag also applies to the command's subcommands.
 const EQUIVALENTS: &[(&str, &[&str], &str)] = &[
     (
         "",

@@ -22,7 +22,7 @@ pub(super) enum Format {
     Json,
 }
 
-/// `--format`.
+/// The `--format` flag, shared by all commands that print a listing.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct FormatArg {
     /// Output format; `--json` is short for `--format json`
@@ -71,7 +71,7 @@ pub(crate) fn json_line(value: &impl Serialize) -> Result<(), Failure> {
     line(json_value(value))
 }
 
-/// Prints a message for the user that is not data.
+/// Prints a status message to standard error.
 pub(super) fn status(text: impl std::fmt::Display) {
     // If standard error is closed, there is nowhere to report that.
     let _ = writeln!(io::stderr().lock(), "{text}");
@@ -108,7 +108,8 @@ pub(super) fn shell_word(text: &str) -> String {
     }
 }
 
-/// Adds bytes as `name` if they are text, or else as `name_base64`.
+/// Inserts `bytes` into a JSON object: under `name` if they are valid UTF-8, and otherwise base64-encoded under
+/// `{name}_base64`.
 pub(super) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), text.into()),

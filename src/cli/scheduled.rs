@@ -11,7 +11,8 @@ use crate::client::model::subject::texts_overlap;
 use crate::client::proto::Stream;
 use crate::client::{Client, ClientError, Start};
 
-/// The server does not count scheduled messages, so the stream is read. These limits bound that read.
+/// Limits on the scan for scheduled messages. The server does not count scheduled messages, so the client reads the
+/// stream to find them.
 const SCAN_MESSAGES_MAX: u64 = 50_000;
 const SCAN_BYTES_MAX: u64 = 16 << 20;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,7 +98,8 @@ impl Scheduled {
         Self::find(client, &client.get_stream(name).await.ok()?).await
     }
 
-    /// Returns whether the whole stream was read.
+    /// Reads the stream, or only its newest messages if it is large, and collects the scheduled ones. Returns whether
+    /// the whole stream was read.
     async fn scan(&mut self, client: &Client, name: &str, stream: &Stream) -> Result<bool, ClientError> {
         let messages: u64 = stream.shards.iter().map(|shard| shard.messages).sum();
         let bytes: u64 = stream.shards.iter().map(|shard| shard.bytes).sum();

@@ -98,7 +98,7 @@ fn from(text: &str) -> Result<(Option<u32>, Begin), String> {
     }
 }
 
-/// `--consistency`.
+/// The `--consistency` flag, shared by the commands that read messages.
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct ConsistencyArg {
     /// Read consistency. `local` reads from a replica, even without a leader or quorum, and reports how stale it is
@@ -144,7 +144,7 @@ pub(super) fn freshness_note(fresh: &proto::Freshness) -> String {
     )
 }
 
-/// A note about the trimmed sequences in [from, to).
+/// Returns a notice that the sequences in `from..to` were removed before they could be read.
 pub(super) fn truncation_note(shard: u32, from: u64, to: u64) -> String {
     format!("sequences {from} to {} of shard {shard} are no longer stored", to - 1)
 }
@@ -177,7 +177,8 @@ struct ReadStats {
     bytes: u64,
     /// The shard and its next sequence, if the read stopped in the middle of a batch.
     stopped_at: Option<(u32, u64)>,
-    /// The tail of each shard when the reader caught up. It may be past the last printed message because of filters.
+    /// The next sequence of each shard when the reader reached the end. With a filter, this can be well past the last
+    /// printed message.
     tails: BTreeMap<u32, u64>,
 }
 
@@ -267,8 +268,8 @@ impl SubArgs {
         }
     }
 
-    /// Handles a start sequence past the end of a shard. If no shard has reached it, `--follow` reads the next
-    /// messages, and a read without `--follow` fails.
+    /// Checks whether the start sequence is past the end of any shard. If it is past the end of all shards, a read
+    /// without `--follow` fails, and a read with `--follow` prints a notice.
     fn check_start(&self, start: &Start, reader: &Reader) -> Result<(), Failure> {
         let &Start::Sequence(sequence) = start else {
             return Ok(());

@@ -35,7 +35,7 @@ impl Column {
             .unwrap_or(0)
     }
 
-    /// The width with long text wrapped.
+    /// Returns the column's width when its long cells are wrapped.
     fn narrow_width(&self) -> usize {
         let words = self.cells.iter().flat_map(|cell| cell.split(' '));
         let longest_word = words.chain([self.name.as_str()]).map(width_of).max().unwrap_or(0);
@@ -113,7 +113,7 @@ impl Table {
         }
     }
 
-    /// The header and the rows. `below` are printed under each row, with their names.
+    /// Renders the header and the rows. The columns in `below` are printed as `name: value` lines under each row.
     fn grid(&self, columns: &[&Column], below: &[&Column], width: usize) -> Vec<String> {
         let mut spare = width.saturating_sub(narrow_width(columns));
         let widths: Vec<usize> = columns
@@ -150,7 +150,7 @@ impl Table {
         lines
     }
 
-    /// Each row as names and values, with an empty line between rows.
+    /// Renders each row as a block of names and values, with an empty line between blocks.
     fn records(&self, columns: &[Column], width: usize) -> Vec<String> {
         let record = |row: usize| {
             let filled = columns.iter().filter(|column| !column.cells[row].is_empty());
@@ -180,8 +180,8 @@ fn narrow_width(columns: &[&Column]) -> usize {
     1 + cells + GAP * columns.len().saturating_sub(1)
 }
 
-/// Hides minor columns, by rank and then from the right, until the rest fit. Returns the rest and the names of the hidden ones, or
-/// `None` if that is not enough.
+/// Hides optional columns, highest `hide_rank` first and then from the right, until the table fits in `width`. Returns
+/// the visible columns and the names of the hidden ones, or `None` if the table still does not fit.
 fn hide_minor<'a>(columns: &[&'a Column], width: usize) -> Option<(Vec<&'a Column>, Vec<&'a str>)> {
     let (mut shown, mut hidden) = (columns.to_vec(), Vec::new());
     while narrow_width(&shown) > width {
@@ -192,7 +192,8 @@ fn hide_minor<'a>(columns: &[&'a Column], width: usize) -> Option<(Vec<&'a Colum
     Some((shown, hidden))
 }
 
-/// Turns a cell that is a timestamp into an age, and drops the fractions of timestamps within text.
+/// Replaces a cell that is a timestamp by an age such as `5m ago`. Timestamps within longer text lose their fractional
+/// seconds.
 fn shorten_times(cell: &str, now: SystemTime) -> String {
     if let Ok(time) = humantime::parse_rfc3339(cell) {
         let span = |seconds: u64| match seconds {

@@ -1,4 +1,5 @@
-//! Verifiable payloads: publisher, message number, timestamp, and filler bytes derived from the first two.
+//! Generates benchmark payloads that a reader can verify. Each holds a publisher index, a message counter, a timestamp,
+//! and filler bytes derived from the index and the counter.
 
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
@@ -6,7 +7,7 @@ use rand::{RngCore as _, SeedableRng as _};
 /// Size of the header that holds the publisher, message number and timestamp.
 pub(super) const PAYLOAD_BYTES_MIN: usize = 16;
 
-/// Bits used for the message number. The publisher is in the remaining high bits.
+/// Number of low bits of a payload's 64-bit id that hold the message counter. The high bits hold the publisher index.
 const NUMBER_BITS: u32 = 40;
 
 /// Size of the random pool that filler is taken from. It is large enough that compression finds no repetitions.
@@ -24,7 +25,7 @@ pub(super) struct Content {
 pub(super) struct PayloadHeader {
     pub(super) publisher: u32,
     pub(super) number: u64,
-    /// Microseconds since the Unix epoch.
+    /// Time of the publish, in microseconds since the Unix epoch.
     pub(super) time_us: u64,
 }
 

@@ -39,7 +39,7 @@ enum BenchCommand {
     Pubsub(Load),
 }
 
-/// The workload and its target.
+/// The flags of a benchmark: the workload, the stream and the connection.
 #[derive(Debug, Clone, Args)]
 struct Load {
     /// Number of messages

@@ -15,12 +15,12 @@ use crate::failure::Failure;
 use crate::output;
 use crate::scheduled::now_us;
 
-/// One in this many messages has its latency measured. With `--sync`, all do.
+/// The ack latency is measured for one in this many messages. With `--sync`, it is measured for every message.
 const SAMPLE_EVERY: u64 = 32;
-/// Maximum number of samples in flight.
+/// Maximum number of latency-sampled messages that await their ack.
 const SAMPLES: usize = 65_536;
 
-/// Publishes the load; returns when everything is acknowledged.
+/// Publishes all messages of the benchmark, and returns when every message is acknowledged.
 pub(super) async fn run(
     load: &Load,
     client: &Client,
@@ -190,7 +190,7 @@ async fn publish_synchronously(
     Ok(latency)
 }
 
-/// A rate per second.
+/// Returns `amount` divided by the elapsed seconds.
 pub(super) fn per_second(amount: u64, took: Duration) -> f64 {
     amount as f64 / took.as_secs_f64().max(1e-9)
 }

@@ -62,7 +62,7 @@ pub(super) struct Published {
     pub(super) messages: u64,
     pub(super) bytes: u64,
     pub(super) took: Duration,
-    /// From publish to ack.
+    /// Latency from publish to ack.
     pub(super) latency: Latency,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct Read {
     pub(super) took: Duration,
     pub(super) distinct: u64,
     pub(super) repeated: u64,
-    /// From publish to delivery.
+    /// Latency from publish to delivery. Measured only by `bench pubsub`.
     pub(super) latency: Option<Latency>,
 }
 

@@ -16,9 +16,9 @@ use crate::scheduled::now_us;
 /// The condition that ends a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Until {
-    /// The reader reached the tail.
+    /// Stop at the current end of the stream.
     Tail,
-    /// This many messages were read, while they are being published.
+    /// Stop after this many messages. Used while the publishers are still running.
     Count(u64),
 }
 
@@ -55,7 +55,7 @@ pub(super) async fn run(
 #[derive(Debug, Default)]
 struct Seen {
     messages: u64,
-    /// Bitmap of the received message numbers.
+    /// Bitmap with one bit per message counter value, set when that message is received.
     numbers: Vec<u64>,
     duplicates: u64,
 }

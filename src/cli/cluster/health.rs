@@ -95,7 +95,7 @@ impl HealthArgs {
         (healthy, text)
     }
 
-    /// Formats the status when the request for a report failed.
+    /// Formats the output of a health check whose request failed.
     fn describe_error(&self, e: &ClientError) -> String {
         match self.format.format {
             Format::Json => format!("{}\n", output::json_text(&json::health_error_json(e))),

@@ -476,7 +476,7 @@ fn action_json(action: &PlannedAction) -> ActionJson {
     }
 }
 
-/// A node that did not report to the planner.
+/// An unresponsive node, whose state the placement planner could not take into account.
 #[derive(Debug, Serialize)]
 struct UnplannedNodeJson {
     node_id: u64,

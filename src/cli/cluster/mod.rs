@@ -59,7 +59,8 @@ enum ClusterCommand {
     Set(settings::SetArgs),
 }
 
-/// Returns whether a failed request may succeed later or on another server. Commands that watch the cluster retry then.
+/// Returns whether a failed request may succeed later or on another server. Commands that watch the cluster retry after
+/// such errors.
 fn is_transient(e: &ClientError) -> bool {
     e.retry != RetryClass::CannotWork
 }

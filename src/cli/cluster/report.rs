@@ -70,7 +70,7 @@ impl ReportArgs {
     }
 }
 
-/// Fetches the cluster report and the planner's next actions.
+/// Fetches the cluster report, and the replica moves and leadership transfers that the cluster plans next.
 async fn fetch_report(client: &Client) -> Result<(GetReportResponse, PlanResponse), ClientError> {
     let report = client.cluster_report(None, Vec::new()).await?;
     Ok((report, client.plan().await?))

@@ -31,7 +31,7 @@ pub(super) fn replica_state(replica: &ReplicaReport) -> &'static str {
     }
 }
 
-/// Formats replicas as `n1*, n2, n3!`. `*` marks the leader, `!` a replica that is not current, and parentheses a
+/// Formats replicas as `n1*, n2, n3!`. `*` marks the leader, `!` a lagging or offline replica, and parentheses a
 /// learner.
 fn replicas(group: &GroupReport) -> String {
     let names = group.replicas.iter().map(|replica| {
@@ -189,7 +189,7 @@ fn changes_table(report: &GetReportResponse) -> Option<Table> {
     Some(table)
 }
 
-/// Formats the quorum as `2 of 3`.
+/// Formats how many of a Raft group's voters count towards its quorum, as in `2 of 3`.
 pub(crate) fn quorum(group: &GroupReport) -> String {
     let missing = if group.quorum_have < group.quorum_need {
         format!(", {} needed", group.quorum_need)
@@ -199,12 +199,12 @@ pub(crate) fn quorum(group: &GroupReport) -> String {
     format!("{} of {}{missing}", group.quorum_have, group.voters)
 }
 
-/// Formats how long the leader has been in office; empty if there is no leader.
+/// Formats the time since the group's leader was elected; empty if there is no leader.
 pub(crate) fn led_for(group: &GroupReport, now_us: u64) -> String {
     group.leader_since_us.map(|at| ago(at, now_us)).unwrap_or_default()
 }
 
-/// Formats the time of the last quorum ack as `3 ms ago`; empty if it is unknown.
+/// Formats the time since a quorum last acknowledged the leader, as in `3 ms ago`; empty if it is unknown.
 pub(crate) fn last_quorum_ack(group: &GroupReport, now_us: u64) -> String {
     let at = group.last_quorum_ack_us;
     at.map(|at| format!("{} ago", ago(at, now_us))).unwrap_or_default()
@@ -215,7 +215,7 @@ fn groups_by_id(report: &GetReportResponse) -> HashMap<u64, &GroupReport> {
     report.groups.iter().map(|g| (g.group_id, g)).collect()
 }
 
-/// Shards with the state of their groups.
+/// Returns a table with one row per shard, including the state of the shard's Raft group.
 fn shard_table<'a>(shards: impl Iterator<Item = &'a ShardReport>, report: &GetReportResponse) -> Table {
     let groups = groups_by_id(report);
     let mut table = output::table(&[
@@ -426,7 +426,7 @@ fn name(c: &GetClusterResponse, node_id: u64) -> String {
     known.map_or_else(|| format!("#{node_id}"), |r| r.node_name.clone())
 }
 
-/// Describes the nodes that block the next cluster version.
+/// Describes which nodes must be upgraded before the cluster can activate a newer cluster version.
 fn held_back(c: &GetClusterResponse) -> String {
     if c.cluster_version_known <= c.cluster_version {
         return String::new();

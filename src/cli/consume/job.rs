@@ -21,9 +21,11 @@ impl Drop for Job {
     }
 }
 
-/// Runs the command in a session of its own. A terminal sends Ctrl-C to its whole foreground process group, which would
-/// interrupt the command. In a mere background group, a command that prompts on `/dev/tty` would be stopped and hold its
-/// message forever; without a controlling terminal, it fails instead.
+/// Runs a shell command for one message, in a new POSIX session.
+///
+/// The new session keeps the terminal's Ctrl-C from interrupting the command. A background process group would do that
+/// too, but a command that prompts on `/dev/tty` would then be suspended and never finish its message. Without a
+/// controlling terminal, such a command fails instead.
 #[allow(unsafe_code)]
 pub(super) async fn run(command: &str, message: &StoredMessage, attempt: u32) -> io::Result<ExitStatus> {
     let mut shell = Command::new("sh");

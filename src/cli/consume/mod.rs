@@ -27,8 +27,8 @@ use source::{Outcome, Received, Source};
 const PAGE: u32 = 100;
 /// The delay before a failed message is redelivered, if neither --retry-after nor the consumer's back-off sets one.
 const RETRY_AFTER_DEFAULT: Duration = Duration::from_secs(1);
-/// Without --follow and without a delivery limit, the command runs at most this often for one message. Otherwise a message
-/// that always fails would keep `consume` from exiting.
+/// Maximum number of times that the `--exec` command runs for one message, if there is neither `--follow` nor a
+/// delivery limit. Without this limit, a message that always fails would keep `consume` from exiting.
 const RUNS_PER_MESSAGE_MAX: u32 = 3;
 
 /// Prints the messages of a consumer, and exits when none are left. With --follow, waits for more
@@ -91,7 +91,7 @@ fn command(text: &str) -> Result<String, String> {
     }
 }
 
-/// Counters for the summary.
+/// Counters for the summary line that `consume` prints when it exits.
 #[derive(Debug, Default)]
 struct ConsumeStats {
     messages: u64,
@@ -168,7 +168,7 @@ impl ConsumeArgs {
         }
     }
 
-    /// Whether messages are printed and then returned to the consumer.
+    /// Returns whether messages are only printed, and so are redelivered later because nothing acknowledges them.
     fn only_prints(&self, spec: &ConsumerSpec) -> bool {
         !self.ack && self.exec.is_none() && spec.ack() != AckPolicy::None
     }
@@ -186,7 +186,8 @@ impl ConsumeArgs {
         }
     }
 
-    /// A warning if the limit on unacknowledged messages, rather than the end of the stream, has stopped the delivery.
+    /// Returns a warning if delivery stopped at the consumer's limit on unacknowledged messages rather than at the end
+    /// of the stream.
     async fn blocked_by_limit(&self, client: &Client) -> Option<String> {
         let consumer = client.get_consumer(&self.stream, &self.name).await.ok()?;
         let limit = match consumer.spec.as_ref()?.max_ack_pending {

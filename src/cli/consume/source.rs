@@ -11,7 +11,8 @@ use crate::failure::Failure;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
-    /// The message was not processed, so it is returned without counting as a delivery.
+    /// The message was not processed. It is released for redelivery, and this delivery does not count towards the
+    /// limit.
     Unused,
     Failed,
 }
@@ -30,7 +31,8 @@ pub(super) struct Calls<'a> {
     page_max: u32,
     page: std::vec::IntoIter<Delivery>,
     acks: Vec<Ack>,
-    /// Unprocessed messages. They are returned only at the end; otherwise the next call would fetch them again.
+    /// Acks that release unprocessed messages for redelivery. They are sent only on close; otherwise the next call
+    /// would fetch the same messages again.
     unused: Vec<Ack>,
 }
 
@@ -128,7 +130,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Returns the unprocessed messages to the consumer, and waits until all acks are durable.
+    /// Releases the unprocessed messages for redelivery, and waits until all acks are durable.
     pub(super) async fn close(self) -> Result<(), Failure> {
         match self {
             Source::Session(consumer) => Ok(consumer.close().await?),

@@ -140,7 +140,8 @@ enum DlqCommand {
     },
 }
 
-/// A sequence without a shard is accepted if the stream has only one shard.
+/// Converts message positions from the command line to the protocol's form. The shard may be omitted only if the stream
+/// has one shard.
 async fn positions(client: &Client, stream: &str, given: &[Position]) -> Result<Vec<MessagePosition>, Failure> {
     if given.iter().any(|position| position.shard.is_none()) && client.get_stream(stream).await?.shards.len() > 1 {
         let message =
@@ -201,7 +202,8 @@ async fn print_dead_letters(client: &Client, which: &ConsumerRef, jsonl: bool) -
     }
 }
 
-/// Mentions the scheduled messages that match the filters, because no count of a consumer includes them.
+/// Prints a note about scheduled messages that match the consumer's filters. A consumer's counters do not include
+/// messages that are not due yet.
 async fn note_scheduled(client: &Client, stream: &str, filters: &[String], format: Format) {
     if format == Format::Table
         && let Some(scheduled) = Scheduled::find_by_name(client, stream).await

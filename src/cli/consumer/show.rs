@@ -7,7 +7,8 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::units::{show_age_us, show_count, show_duration_us, show_size, show_time_us};
 
-/// Sums these counters over all shards: sequences behind the tail, pending, dead letters, delivered, acknowledged.
+/// Sums five counters over all shards: sequences not yet read by the consumer, unacknowledged messages, dead letters,
+/// deliveries, and acks.
 pub(super) fn totals(consumer: &Consumer) -> [u64; 5] {
     let shards = &consumer.shards;
     [
@@ -26,7 +27,8 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// Older servers do not report a backlog; the distance to the end of the shard is an upper bound.
+    /// Sums the backlog of these shards. Older servers report no backlog, so the number of unread sequences serves as
+    /// an upper bound.
     pub(crate) fn of<'a>(shards: impl IntoIterator<Item = &'a ConsumerShard>) -> Self {
         let (mut messages, mut is_upper_bound) = (0, false);
         for shard in shards {
@@ -84,7 +86,7 @@ fn ack_times(consumer: &Consumer) -> Option<String> {
     (all > 0).then(|| format!("half within {}, 99% within {}", within(50), within(99)))
 }
 
-/// Returns the end of the pause, unless it has passed.
+/// Returns the time until which the consumer is paused, or `None` if it is not paused now.
 fn paused_until(spec: &ConsumerSpec, now_us: u64) -> Option<u64> {
     spec.paused_until_us.filter(|until| *until > now_us)
 }

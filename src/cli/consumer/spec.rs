@@ -222,7 +222,7 @@ fn pair(text: &str) -> Result<(String, String), String> {
     Ok((pair.0.to_owned(), pair.1.to_owned()))
 }
 
-/// A count, where `-1` and `none` stand for `unlimited`.
+/// Parses a count. For `-1` and `none`, returns the value of the `unlimited` parameter.
 fn limit(text: &str, unlimited: u64) -> Result<u32, String> {
     let count = if matches!(text, "-1" | "none") {
         unlimited

@@ -111,7 +111,7 @@ struct Decoder {
     pending: Vec<u8>,
     /// Decoded bytes that were not returned yet.
     ready: Cursor<Vec<u8>>,
-    /// Bytes decoded.
+    /// Number of input bytes decoded so far, for error messages.
     position: u64,
 }
 

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use crate::client::Message;
 
-/// Values for messages that do not set them.
+/// Field values from the command-line flags, used where a JSON line omits the field.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Defaults<'a> {
     pub(crate) subject: &'a str,
@@ -26,7 +26,7 @@ pub(crate) struct Parsed {
     pub(crate) has_subject: bool,
     /// The line has neither a payload nor headers, which is probably a mistake.
     pub(crate) has_no_content: bool,
-    /// The line has a sequence, so it was read from a stream.
+    /// The line has a `sequence` field, which means that a command such as `sub --jsonl` exported it.
     pub(crate) is_exported: bool,
 }
 
@@ -148,9 +148,10 @@ fn text(field: &str, value: Option<&RawValue>) -> Result<Option<String>, String>
     }
 }
 
-/// Accepts an integer, also in quotes or written as a float, as exports of databases and data frames have it.
+/// Parses `event_time_us`. Accepts an integer that is quoted or written as a float too, because database and data frame
+/// exports use those forms.
 fn event_time_us(value: Option<&RawValue>) -> Result<Option<u64>, String> {
-    /// Above this, a float does not represent every integer.
+    /// Largest value up to which an `f64` represents every integer exactly.
     const FLOAT_EXACT_MAX: f64 = (1_u64 << 53) as f64;
     let Some(text) = text("event_time_us", value)? else {
         return Ok(None);

@@ -43,7 +43,8 @@ impl CarriageReturnLines {
     }
 }
 
-/// Maximum length of a record. It is far above the message size limit, so that users see the server's error instead.
+/// Maximum length of an input record. It is far above the message size limit, so an oversized message normally gets the
+/// server's more precise error.
 const RECORD_BYTES_MAX: u64 = 32 << 20;
 
 /// Reads records one at a time into a reused buffer.

@@ -96,7 +96,7 @@ fn copy_hint(bucket: &str) -> String {
     )
 }
 
-/// Returns a bucket's settings as flag names and values. The first two are immutable.
+/// Returns a bucket's settings as flag names and values. The first two, `--history` and `--shards`, are immutable.
 fn flags(spec: &StreamSpec) -> [(&'static str, String); 6] {
     let limits = spec.limits.unwrap_or_default();
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "none".to_owned());

@@ -19,7 +19,7 @@ use crate::units::{self, show_age_us, show_count, show_size};
 /// often.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after which a blocked drain is reported as stuck. A restarting node comes back sooner.
+/// Time after which a blocked drain is reported as stuck. It is long enough for another node to finish a restart.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which all servers may be unavailable before the command fails.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -227,8 +227,9 @@ impl Progress {
         }
     }
 
-    /// Returns the progress of a leaders-only drain. It is done when the node leads no group that has another voter,
-    /// and every fault-tolerant group would keep its quorum without the node.
+    /// Returns the progress of a `--leaders-only` drain. The drain is done when the node has transferred every
+    /// leadership that another voter can take, and stopping the node would cost no fault-tolerant Raft group its
+    /// quorum.
     fn for_leaders_only(node_id: u64, report: &GetReportResponse, plan: &PlanResponse) -> Self {
         let on_it = || {
             let all = report.meta.iter().chain(&report.groups);
@@ -280,7 +281,7 @@ fn votes(group: &GroupReport, node_id: u64) -> bool {
     group.replicas.iter().any(|r| r.node_id == node_id && r.voter)
 }
 
-/// The voters on other nodes.
+/// Returns the group's voters on all nodes except `node_id`.
 fn others(group: &GroupReport, node_id: u64) -> impl Iterator<Item = &ReplicaReport> {
     group.replicas.iter().filter(move |r| r.voter && r.node_id != node_id)
 }
@@ -296,7 +297,7 @@ fn quorum_needs_node(group: &GroupReport, node_id: u64) -> bool {
 /// Id of the catalog's Raft group.
 const META_GROUP: u64 = 1;
 
-/// Returns whether a replica stays in this state without intervention.
+/// Returns whether a replica state is stable, as opposed to a transient state such as lagging or starting.
 fn is_settled(state: ReplicaState) -> bool {
     matches!(
         state,

@@ -14,9 +14,10 @@ use crate::output;
 use crate::scheduled::{Schedule, Scheduled};
 use crate::units::show_time_s;
 
-/// The number of schedule names that are remembered to detect replacements.
+/// Maximum number of schedule names remembered in order to warn when a record replaces an earlier schedule of the same
+/// name.
 const SCHEDULE_NAMES_MAX: usize = 100_000;
-/// The number of replacements that are reported one by one.
+/// Maximum number of individual warnings about replaced schedules.
 const REPLACEMENTS_REPORTED: u64 = 5;
 
 fn target_of(message: &Message) -> Option<&str> {
@@ -41,13 +42,15 @@ pub(super) async fn schedule_replaced_by(client: &Client, stream: &str, message:
 
 #[derive(Debug, Default)]
 pub(super) struct Checks {
-    /// Absent if no check needs it, or if it could not be fetched; in that case the publish reports the error.
+    /// The stream's settings. `None` if no check needs them or the request failed; the publish itself then reports any
+    /// error.
     spec: Option<StreamSpec>,
     has_subject_option: bool,
     quiet: bool,
     reported_empty: bool,
     reported_foreign: bool,
-    /// The known schedules of the stream and of the input so far; `None` if replacements are not tracked here.
+    /// Names of the schedules in the stream and in the input so far; `None` if this command does not warn about
+    /// replaced schedules.
     schedule_names: Option<HashSet<String>>,
     replacements: u64,
 }
@@ -146,8 +149,11 @@ impl Checks {
         filters.any(|filter| texts_overlap(filter, subject))
     }
 
-    /// A new subject for a message that was read from another stream. The subjects of two streams never overlap, so the
-    /// server would reject every such message, after `consume --ack` has already removed it from its queue.
+    /// Returns a replacement subject for a message that was exported from another stream, or `None` if this stream
+    /// accepts the original subject.
+    ///
+    /// Two streams never share a subject, so the server would reject every such message. In a pipe from
+    /// `consume --ack`, the message would then be lost, because it is already acknowledged in the source stream.
     fn subject_for_foreign(&self, subject: &str, default: &str) -> Option<String> {
         let spec = self.spec.as_ref()?;
         if self.accepts(subject) {

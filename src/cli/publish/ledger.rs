@@ -18,7 +18,7 @@ use crate::failure::Failure;
 use crate::output;
 use crate::units::{show_count, show_duration_us, show_size};
 
-/// Maximum number of ranges of records that are listed.
+/// Maximum number of record ranges listed in an error message.
 const RANGES_SHOWN: usize = 5;
 
 /// A line of the `--acks` file, which describes one acknowledged batch.
@@ -48,7 +48,7 @@ pub(super) struct Ledger {
     lost: Mutex<Unacknowledged>,
     /// At least one message has no id.
     has_message_without_id: AtomicBool,
-    /// The last reason for waiting, if it was that the stream's message id limit is reached.
+    /// The error that the publisher is waiting on, if the stream has reached its limit of remembered message ids.
     ids_full: Mutex<Option<ClientError>>,
     /// The value of `--retry-for`.
     retry_for: Option<Duration>,
@@ -57,12 +57,12 @@ pub(super) struct Ledger {
 /// Tracks the prefix of the input that is completely stored.
 #[derive(Debug, Default)]
 struct StoredPrefix {
-    /// All messages before this one are stored.
+    /// Index of the first message that is not yet known to be stored.
     before: u64,
-    /// Stored ranges after the first gap.
+    /// Inclusive ranges of message indexes that were stored out of order, after `before`.
     later: BinaryHeap<Reverse<(u64, u64)>>,
-    /// Checkpoints in ascending order: a message number, and the input offset that is complete once all earlier
-    /// messages are stored.
+    /// Pairs of a message index and an input byte offset, in ascending order. The progress bar advances to the offset
+    /// once all messages before the index are stored.
     checkpoints: VecDeque<(u64, u64)>,
     /// Number of input bytes that are completely stored.
     position: u64,
@@ -83,18 +83,18 @@ impl StoredPrefix {
     }
 }
 
-/// Maps message numbers to record numbers. The publisher counts messages from 0. Users count records from 1, and
-/// skipped records are not messages.
+/// Maps message indexes to input record numbers. The publisher counts messages from 0. Error messages count records
+/// from 1, including records that were skipped and so never became messages.
 #[derive(Debug, Default)]
 struct RecordNumbers {
-    /// Ascending pairs of a message number and the number of records skipped before it.
+    /// Pairs of a message index and the total number of input records skipped before that message, in ascending order.
     skipped: Vec<(u64, u64)>,
 }
 
 /// Messages that were not acknowledged.
 #[derive(Debug, Default)]
 struct Unacknowledged {
-    /// The first range that failed, and its error.
+    /// The message indexes of the first batch that failed, and the batch's error.
     first: Option<((u64, u64), ClientError)>,
     /// Inclusive ranges of messages, each with whether it may have been stored.
     messages: Vec<(u64, u64, bool)>,
@@ -269,7 +269,7 @@ impl Ledger {
         self.has_message_without_id.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the advice for an import whose stored messages are not a prefix of the input.
+    /// Returns advice on completing an import that has gaps, where `--from-record` cannot resume it.
     pub(super) fn republish_advice(&self) -> String {
         if !self.has_message_without_id.load(Ordering::Relaxed) {
             return "publish the whole input again with the same message ids: stored messages are dropped as \

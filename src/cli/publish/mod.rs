@@ -33,9 +33,10 @@ use crate::client::{Client, Codec, Expect, Message, Publisher, RecordFields};
 
 /// Default for `--retry-for`.
 const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Base limit on unacknowledged bytes. It is kept small because an interrupted import must wait for them.
+/// Minimum memory for unacknowledged messages; larger batches raise it. It is small because an interrupted import must
+/// wait for the acks of all these messages.
 const IN_FLIGHT_BYTES: usize = 16 << 20;
-/// Number of input bytes between two checkpoints of the input position.
+/// The progress bar advances in steps of this many input bytes.
 const CHECKPOINT_BYTES: u64 = 64 << 10;
 
 /// With MESSAGE, publishes that message and prints its shard and sequence. Otherwise, publishes each record of --file
@@ -502,7 +503,7 @@ impl PubArgs {
     }
 }
 
-/// The flags that apply to every message.
+/// The values of `--subject`, `--key`, `--msg-id` and `--header`, which are applied to every message.
 struct Templates<'a> {
     subject: Template,
     key: Option<Template>,

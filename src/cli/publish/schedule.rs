@@ -12,7 +12,8 @@ use crate::scheduled::now_us;
 use crate::{output, units};
 
 const DAY_US: u64 = 86_400_000_000;
-/// Keeps the start time within the years that the schedule header can express.
+/// Upper bound for `--delay` with `--every`. It keeps the first delivery within the years that the schedule header can
+/// express.
 const DELAY_MAX: Duration = Duration::from_secs(1_000 * 365 * 86_400);
 
 #[derive(Debug, Default, Args)]
@@ -117,8 +118,8 @@ impl PubArgs {
         header.map(|(_, target)| target.as_str())
     }
 
-    /// With a target, the subject names the schedule. The default subject would give all schedules the same name, so
-    /// that each replaces the previous one.
+    /// Requires `--subject` when `--target` is given. The subject is then the schedule's name, and with the default
+    /// subject every schedule would replace the previous one.
     pub(super) fn check_schedule_name(&self) -> Result<(), Failure> {
         let is_scheduled = self
             .header
@@ -138,8 +139,8 @@ impl PubArgs {
         }
     }
 
-    /// Rejects a start time before cluster version 3, where older nodes would count the intervals from the publish
-    /// time.
+    /// Rejects `--every` with a start time below cluster version 3. Older nodes ignore the start time and count the
+    /// intervals from the publish.
     pub(super) async fn check_start_time(&self, client: &Client) -> Result<(), Failure> {
         let has_start = self.timed.every.is_some() && (self.timed.at.is_some() || self.timed.delay.is_some());
         if has_start && client.server_info().await?.cluster_version < 3 {

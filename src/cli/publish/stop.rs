@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) enum StopCause {
     Interrupted,
     Terminated,
-    /// Nothing was stored for longer than the requested time.
+    /// No message was stored for longer than `--retry-for`, because the stream's message id limit is reached.
     Stuck(ClientError, Duration),
 }
 

@@ -245,7 +245,8 @@ fn shard_json(shard: &Shard) -> ShardJson {
     }
 }
 
-/// The state of a shard's Raft group, which only `stream info` adds. The fields are null if the group did not report.
+/// The quorum state of a shard's Raft group, included only in `stream info`. The fields are null if the cluster report
+/// does not cover the group.
 #[derive(Debug, Serialize)]
 struct QuorumJson {
     leader_since_us: Option<u64>,

@@ -13,12 +13,13 @@ pub(super) struct Losses {
     /// The stream at the time of the estimate.
     pub(super) counted: Stream,
     removed: u64,
-    /// The total number of messages.
+    /// Number of messages in the stream before the edit.
     messages: u64,
 }
 
 impl Losses {
-    /// Returns `None` if nothing would be removed or the estimate fails. In the latter case the edit reports the error.
+    /// Estimates how many messages the edit would remove. Returns `None` if there are none, or if a request fails; the
+    /// edit itself then reports the error.
     pub(super) async fn estimate(client: &Client, edit: &Edit) -> Option<Self> {
         if !edit.changes_limits() {
             return None;

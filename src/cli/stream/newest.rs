@@ -10,7 +10,7 @@ use crate::client::{Client, ClientError, Start, StoredMessage};
 const PAGE: u32 = 1_000;
 /// Maximum number of messages searched at the end of each shard when a filter is set.
 const SEARCH_WINDOW_MAX: u64 = 100_000;
-/// The factor by which the search grows each time that too few messages match.
+/// Factor by which the searched range grows after each attempt that finds too few matching messages.
 const WINDOW_GROWTH: u64 = 10;
 
 /// A message ordered by age: the oldest is the greatest.

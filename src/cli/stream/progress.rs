@@ -11,11 +11,11 @@ use crate::failure::{Exit, Failure};
 /// Interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Default time for which the servers may be unavailable, or one of the stream's groups leaderless. It is longer than a
-/// restart or an election.
+/// Time after which the wait fails if no server responds or one of the stream's Raft groups has no leader. Applies
+/// without `--within`, and is longer than a restart or an election.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The observed state.
+/// The progress of a change to a stream's replicas, as of one cluster report.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Progress {
     in_place: u32,

@@ -31,7 +31,7 @@ pub(super) struct ImmutableSettings {
 }
 
 impl ImmutableSettings {
-    /// Returns the first given flag other than `--shards` and `--partition-by`.
+    /// Returns the name of the first immutable flag that was passed, apart from `--shards` and `--partition-by`.
     fn other(&self) -> Option<&'static str> {
         let flags = [
             (self.dedicated, "--dedicated"),
@@ -44,8 +44,8 @@ impl ImmutableSettings {
         flags.into_iter().find(|(is_given, _)| *is_given).map(|(_, flag)| flag)
     }
 
-    /// Fails if any of the flags was given, and says what to do instead. `connection` has the flags that the suggested
-    /// commands need to reach the same stream.
+    /// Fails if an immutable flag was passed, with instructions for recreating the stream. `connection` holds the
+    /// connection flags to include in the suggested commands.
     pub(super) async fn check(&self, client: &Client, name: &str, connection: &str) -> Result<(), Failure> {
         let what = match (self.other(), &self.shards, &self.partition_by) {
             (Some(flag), _, _) => flag,
@@ -77,7 +77,8 @@ struct Flags {
     shards: String,
     partition_by: String,
     create: Vec<String>,
-    /// Settings that could reject or silently delete messages while they are published again.
+    /// Flags to apply only after the messages are imported again, because these limits could reject or delete messages
+    /// during the import.
     after_import: Vec<String>,
 }
 
@@ -92,7 +93,8 @@ fn duration(us: u64) -> String {
 }
 
 impl Flags {
-    /// The patterns have no `..`, so a new setting does not compile until it is handled here.
+    /// Converts a spec to flags. The spec is destructured without `..`, so that adding a setting causes a compile error
+    /// here.
     fn from_spec(spec: &StreamSpec) -> Self {
         let StreamSpec {
             // These two select the stream.
@@ -217,7 +219,8 @@ impl Flags {
         format!("{shards} {by} {}", self.create.join(" "))
     }
 
-    /// The commands to run. The import repeats old message ids within a short time, so deduplication is off during it.
+    /// Returns the shell commands that export, recreate and import the stream. Deduplication is off during the import,
+    /// which may publish a message id twice within the duplicate window.
     fn steps(&self, name: &str, connection: &str) -> String {
         format!(
             "stop the publishers, and recreate the stream with these commands. The messages get new sequences and times, \

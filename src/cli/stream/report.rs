@@ -67,8 +67,8 @@ fn streams(report: &GetReportResponse) -> Table {
     table
 }
 
-/// Formats the replicas of all of a stream's groups as `n1*, n2, n3!`. `*` marks a node that leads at least one group,
-/// and `!` a node that is not current in at least one.
+/// Formats the replicas of all of a stream's Raft groups as `n1*, n2, n3!`. `*` marks a node that leads at least one
+/// group, and `!` a node with a lagging or offline replica.
 fn replicas(groups: &[&GroupReport]) -> String {
     #[derive(Default)]
     struct NodeStatus {
@@ -101,14 +101,14 @@ fn replicas(groups: &[&GroupReport]) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
-/// The quorum of the group that is closest to losing it.
+/// Formats the quorum of the Raft group that has the fewest voters to spare.
 fn weakest(groups: &[&GroupReport]) -> String {
     let spare = |group: &&&GroupReport| i64::from(group.quorum_have) - i64::from(group.quorum_need);
     let weakest = groups.iter().min_by_key(spare);
     weakest.map(|group| quorum(group)).unwrap_or_default()
 }
 
-/// The sum of the known values; `None` if none is known.
+/// Sums a per-shard value over the shards that report it. Returns `None` if no shard does.
 fn total(shards: &[ShardReport], of: impl Fn(&ShardReport) -> Option<u64>) -> Option<u64> {
     shards.iter().filter_map(of).reduce(|sum, more| sum + more)
 }

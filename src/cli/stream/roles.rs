@@ -1,11 +1,11 @@
-//! The role of this cluster's copy of a stream that another cluster writes.
+//! Looks up whether a stream that another cluster writes is a mirror here, or an outdated copy after a failover.
 
 use std::collections::HashMap;
 
 use crate::client::Client;
 use crate::client::proto::{MirrorRole, Stream};
 
-/// Roles by stream id.
+/// The mirror role of each stream in this cluster, by stream id.
 #[derive(Debug, Default)]
 pub(super) struct Roles(HashMap<String, MirrorRole>);
 

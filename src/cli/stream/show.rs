@@ -297,7 +297,7 @@ fn name(replica: &Replica) -> String {
     }
 }
 
-/// Formats replicas as `n1*, n2, n3!`. `*` marks the leader, `!` a replica that is not current, and parentheses a
+/// Formats replicas as `n1*, n2, n3!`. `*` marks the leader, `!` a lagging or offline replica, and parentheses a
 /// learner.
 fn replicas(shard: &Shard) -> String {
     let names = shard.replicas.iter().map(|r| {

@@ -41,7 +41,7 @@ pub(super) fn count(text: &str) -> Result<u64, String> {
     size::parse_count(text).map_err(|error| error.to_string())
 }
 
-/// The result of [`subjects`].
+/// A list of subjects or filters parsed from one flag value.
 pub(super) type Subjects = Vec<String>;
 
 /// Parses comma-separated subjects or filters, such as `orders.eu,orders.us`. `\,` is a literal comma.

@@ -16,7 +16,7 @@ const YEAR_10000_US: u64 = 253_402_300_800_000_000;
 /// An absolute or relative time from the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Moment {
-    /// In microseconds since the Unix epoch.
+    /// An absolute time, in microseconds since the Unix epoch.
     At(u64),
     Ago(Duration),
 }
@@ -91,7 +91,7 @@ impl Begin {
     }
 }
 
-/// The prefix of a cursor.
+/// Prefix that marks a `--from` value as a page cursor.
 const CURSOR: &str = "cursor:";
 
 /// Formats a page's cursor so that [`begin`] can parse it.

@@ -38,7 +38,7 @@ const TLS_REQUIRED_MESSAGE: &str = "this port speaks TLS, and this connection do
 const PREFACE_BYTES: usize = 24;
 const HEADERS: u8 = 1;
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-/// The message's length is encoded in a single byte.
+/// [`tls_required_frame`] encodes the length of [`TLS_REQUIRED_MESSAGE`] in a single byte.
 const _: () = assert!(TLS_REQUIRED_MESSAGE.len() < 127);
 
 /// The incoming connections of a listener.
@@ -225,7 +225,8 @@ pub enum Accepted {
 pub struct Caller {
     /// The client's verified certificate chain, leaf first.
     pub certificates: Option<Arc<[CertificateDer<'static>]>>,
-    /// The connection limit, if this connection exceeds it and was accepted only to be rejected.
+    /// Set to the listener's connection limit if this connection exceeds it. Every request on such a connection is
+    /// rejected.
     pub exceeded_limit: Option<u32>,
 }
 

@@ -26,13 +26,14 @@ use crate::wire::internal::JoinNode;
 
 /// Maximum number of peer connections. Each peer uses two, and more while it reconnects.
 pub const PEER_CONNECTIONS_MAX: usize = 4_096;
-/// Time for in-flight join responses to finish after the node has found its cluster.
+/// Maximum time to finish responding to other nodes' join requests, once this node has joined or bootstrapped a
+/// cluster.
 const JOIN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum and maximum backoff between searches for unreachable peers at the `--join` addresses.
 const SEARCH_DELAY_MIN: Duration = Duration::from_secs(2);
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// A bound peer listener. The task that serves it takes it out of the option.
+/// A bound peer listener, shared until the task that serves it takes ownership.
 pub type PeerListener = Arc<Mutex<Option<BoundedListener>>>;
 
 /// A node cannot establish or resume its cluster membership.
@@ -382,7 +383,8 @@ pub async fn request_replacement(
     Ok(())
 }
 
-/// Loads the store's cluster hints. Returns `None` if the node still has to join or bootstrap a cluster.
+/// Loads the locally stored peer addresses and catalog replica id (the cluster hints). Returns `None` if the node still
+/// has to join or bootstrap a cluster.
 fn known_hints(store: &Store) -> Result<Option<ClusterHints>, MembershipError> {
     let identity = store.identity();
     if identity.cluster_id.is_none() {
@@ -403,7 +405,8 @@ fn known_hints(store: &Store) -> Result<Option<ClusterHints>, MembershipError> {
     })
 }
 
-/// Returns the initial hints of the node that bootstraps a cluster.
+/// Returns the membership record of a node that bootstraps a cluster: it holds the first catalog replica and has no
+/// peers yet.
 fn founder() -> ClusterHints {
     ClusterHints {
         founder: true,
@@ -439,7 +442,8 @@ async fn record_join(store: &Arc<Store>, joined: Joined) -> Result<ClusterHints,
     Ok(hints)
 }
 
-/// Stores the membership on disk. The hints are written first, so that a directory with a cluster id always has them.
+/// Stores the membership on disk. The peer addresses are written before the cluster id, so that a crash cannot leave a
+/// cluster id without them.
 async fn record(
     store: &Arc<Store>,
     hints: ClusterHints,

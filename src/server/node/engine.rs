@@ -23,11 +23,11 @@ use crate::storage::StorageError;
 pub struct Context {
     pub config: Arc<Config>,
     pub clock: Clock,
-    /// The engine must raise `Poisoned` when the store is poisoned, which stops the node. Other alarms, such as
-    /// `Damaged` and `DiskLow`, are only reported.
+    /// The node's alarms. The engine must raise `Poisoned` after a storage failure that makes further writes unsafe,
+    /// which stops the node. Other alarms, such as `Damaged` and `DiskLow`, are only reported.
     pub alarms: Alarms,
-    /// Parent of all the engine's tasks. A panic, or the exit of a vital task, stops the node. The tasks are cancelled
-    /// after [`Engine::close`].
+    /// Parent of all the engine's tasks. The node stops if a task panics, or if one started with `spawn_vital` exits.
+    /// The tasks are cancelled after [`Engine::close`].
     pub tasks: Tasks,
     /// Becomes `true` when the node starts to drain. Sessions then ask their clients to reconnect elsewhere, finish the
     /// requests that they have accepted, and end.
@@ -79,7 +79,7 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns the gRPC services.
     fn routes(&self) -> Routes;
 
-    /// Returns the status source for the monitor.
+    /// Returns the provider of the data that the HTTP status and metrics endpoints report.
     fn status(&self) -> Arc<dyn StatusSource>;
 
     /// Transfers leadership of all groups to other nodes, within a bounded time. Called on shutdown before clients are

@@ -31,8 +31,7 @@ use crate::wire::internal::CopyRole;
 use crate::wire::internal::gateway_server::GatewayServer;
 use crate::wire::{DESCRIPTOR_SET, v1};
 
-/// Enough for four connections from each node of each other cluster, and for reconnects before the old connections are
-/// closed.
+/// Maximum number of gateway connections. Each node of a linked cluster uses four, and more while it reconnects.
 const CONNECTIONS_MAX: usize = 4_096;
 /// Maximum number of concurrent requests on one connection.
 const REQUESTS_MAX: u32 = 65_536;
@@ -40,7 +39,7 @@ const REQUESTS_MAX: u32 = 65_536;
 const LINK_RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const LINK_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// A bound gateway listener. The task that serves it takes it out of the option.
+/// A bound gateway listener, shared until the task that serves it takes ownership.
 pub type GatewayListener = Arc<Mutex<Option<BoundedListener>>>;
 
 /// Binds the gateway listener, if one is configured.

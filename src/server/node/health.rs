@@ -19,7 +19,7 @@ pub struct Health {
     reporter: HealthReporter,
     service: Arc<HealthService>,
     services: Arc<[String]>,
-    /// Cancelled to end the watches.
+    /// Cancelled on shutdown, to end the open `Watch` streams.
     ended: CancellationToken,
 }
 

@@ -70,7 +70,8 @@ pub(super) async fn resume(context: &Context) -> Result<Option<String>, StartErr
     Ok(Some(why))
 }
 
-/// Quarantines the damaged data if a rebuild was agreed and that step is still outstanding. Returns whether it was.
+/// Moves the damaged data into quarantine if the cluster has agreed to a rebuild and the data has not been moved yet.
+/// Returns `true` if this call moved the data.
 pub(super) async fn complete(context: &Context) -> Result<bool, StartError> {
     let dir = &context.config.node.data_dir;
     let rebuild = Rebuild::load(dir).map_err(|e| StartError::Failed(e.to_string()))?;
@@ -80,10 +81,11 @@ pub(super) async fn complete(context: &Context) -> Result<bool, StartError> {
     }
 }
 
-/// Completes when the node's data is damaged and the cluster has agreed to rebuild it. The node must then restart.
+/// Completes when the node's data is damaged and the cluster has agreed to rebuild the node, which must then restart.
+/// Never completes if no other node has the data.
 ///
-/// Until then the node keeps running, because its votes may be needed and damaged data is never served. It transfers
-/// every leadership that another node can take. Never completes if no other node has the data.
+/// Until the agreement, the node keeps running, because its Raft votes may be needed. It never serves the damaged data,
+/// and it transfers every leadership that another node can take.
 pub(super) async fn wait_for_agreement(context: &Context, store: &Store, control: &Control, known: Option<String>) {
     if context.peer_listener.is_none() {
         return pending().await;
@@ -199,8 +201,8 @@ async fn quarantine(context: &Context, rebuild: Rebuild) -> Result<(), StartErro
     Ok(())
 }
 
-/// Re-executes the binary, because tasks of the failed start may still hold the store. Returns only on failure, with an
-/// error message.
+/// Restarts the process with `exec`, because tasks of the failed start may still hold the store open. Returns only on
+/// failure, with an error message.
 pub(super) fn restart_process() -> String {
     use std::os::unix::process::CommandExt as _;
     let program = match std::env::current_exe() {

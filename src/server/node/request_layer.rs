@@ -24,7 +24,7 @@ use crate::frontend::grpc::{grpc_code, timeout_of, transport_errors};
 use crate::service::ServiceError;
 use crate::wire::code_name;
 
-/// The tower layer. Each listener has one.
+/// Tower middleware that authenticates, times and counts gRPC requests. Each listener has its own instance.
 #[derive(Clone)]
 pub struct RequestLayer {
     methods: Arc<Methods>,
@@ -141,7 +141,7 @@ fn code_of(headers: &HeaderMap) -> Option<Code> {
         .map(|value| Code::from_bytes(value.as_bytes()))
 }
 
-/// See [`RequestLayer`].
+/// The service that [`RequestLayer`] wraps around the gRPC routes.
 #[derive(Clone)]
 pub struct RequestService<S> {
     inner: S,

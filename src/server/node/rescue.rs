@@ -65,7 +65,8 @@ enum RescueError {
     Io(#[from] std::io::Error),
 }
 
-/// The nodes in the local catalog and hints: id, name (empty if unknown), and whether the node was removed.
+/// The nodes that this data directory knows of, each with its id, its name (empty if unknown), and whether it was
+/// removed.
 struct Nodes(Vec<(NodeId, String, bool)>);
 
 impl Nodes {
@@ -197,8 +198,8 @@ fn check_owner(dir: &Path) -> Result<(), RescueError> {
     }
 }
 
-/// Updates the hints to the catalog replica that owns the local log. The catalog may have assigned the node a new
-/// replica that has not started yet.
+/// Makes the stored membership name `replica`, the catalog replica whose log is on this disk. The membership may
+/// instead name a newly assigned replica that never started.
 fn with_local_replica(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHints {
     let assigned = std::mem::replace(&mut hints.meta_replica, replica);
     let own = hints

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Time for which a terminal may still exist after its shell sent SIGHUP.
+/// Time to wait after SIGHUP before checking again whether the terminal has closed. A shell sends SIGHUP shortly before
+/// its terminal disappears.
 const TERMINAL_CLOSE_DELAY: Duration = Duration::from_secs(1);
 
-/// Signals that would terminate the process by default. SIGHUP must be first.
+/// Signals that the node ignores, although they terminate a process by default. SIGHUP must be first, because
+/// [`ignore_others`] returns its previous disposition.
 const IGNORED: [i32; 9] = [
     libc::SIGHUP,
     libc::SIGUSR1,

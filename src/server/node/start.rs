@@ -28,7 +28,7 @@ use crate::raft::{Groups, GroupsOptions, LogRetention, RaftTimings, watch_disk_s
 use crate::service::{NodeInfo, Service, ServiceLimits};
 use crate::storage::{ClockFile, ClusterHints, Identity, OpenError, Store, StoreOptions, load_past, store_past};
 
-/// Size of the cache of recent batches, which serves tail readers without disk reads.
+/// Size of the cache of recent batches, which serves readers at the end of a shard without disk reads.
 const RECENT_BYTES: usize = 32 << 20;
 /// Interval between checks of the store's health.
 pub(super) const STORE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -84,7 +84,7 @@ async fn open_store(options: StoreOptions) -> Result<Arc<Store>, (StartError, Da
     })
 }
 
-/// A layer cannot start on the open store.
+/// A component, such as the control plane or the gateway, failed to start after the store was opened.
 #[derive(Debug, thiserror::Error)]
 enum LayerError {
     #[error(transparent)]

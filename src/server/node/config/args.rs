@@ -11,9 +11,9 @@ use super::value::Kind;
 /// The flags of `mainstem server`. [`super::Effective::load`] merges them with the environment and the file.
 #[derive(Debug, Clone, Default)]
 pub struct ServerArgs {
-    /// `--config`.
+    /// The configuration file given with `--config`.
     pub config: Option<PathBuf>,
-    /// `--print-config`.
+    /// Whether `--print-config` was passed.
     pub print_config: bool,
     /// The settings that were given as flags, with their unparsed values.
     pub settings: Vec<(&'static Setting, String)>,

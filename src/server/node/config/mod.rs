@@ -238,7 +238,7 @@ fn host_name() -> String {
         .unwrap_or_else(|| "node".into())
 }
 
-/// The origin of a value.
+/// The source that set a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     Default,

@@ -33,7 +33,8 @@ pub fn explain(error: &io::Error, trust: &str) -> String {
     tls.to_string()
 }
 
-/// Describes a certificate error as a predicate, such as `expired on …`, to follow the certificate's name.
+/// Describes a certificate error as a phrase, such as `expired on …`. Callers put the certificate's name in front of
+/// it.
 pub fn describe_certificate_error(error: &Error) -> String {
     let Error::InvalidCertificate(fault) = error else {
         return format!("cannot be used: {error}");

@@ -17,7 +17,7 @@ use super::fault;
 
 const ALPN_H2: &[u8] = b"h2";
 
-/// The contents of the files.
+/// The raw contents of the certificate, key and CA files.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Files {
     cert: Vec<u8>,
@@ -94,7 +94,7 @@ pub struct AdvertisedAddresses {
     pub clients: Option<String>,
 }
 
-/// The configurations for new connections.
+/// The parsed certificates, and the rustls configurations that new connections use.
 pub struct Loaded {
     pub files: Files,
     pub own: OwnCertificate,

@@ -16,13 +16,14 @@ use crate::base::{AlarmKind, Alarms};
 /// Interval between checks of the files. Changed files are loaded only if they are unchanged at the next check, because
 /// they may have been half written.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The expiry warning starts when a fifth of the certificate's lifetime remains, but no earlier than this.
+/// Earliest time before a certificate's expiry at which warnings start. For a short-lived certificate, they start when
+/// a fifth of its lifetime remains.
 const EXPIRY_WARNING_LIMIT: Duration = Duration::from_secs(14 * 24 * 3_600);
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Describes the set of certificates to watch: those of the `tls` or the `gateway` section.
 pub struct Watched {
-    /// Subject of the `certificate` alarm.
+    /// Label that tells the `certificate` alarms of the two configuration sections apart.
     pub subject: &'static str,
     /// Rewrites the `tls.*` setting names in a message to those of the watched section.
     pub named: fn(String) -> String,
@@ -104,7 +105,7 @@ fn warn_of_key_type(certificates: &Certificates, watched: &Watched) {
 struct Renewal {
     /// The contents of the files at the previous check, if they differ from the loaded ones.
     before: Option<Result<Files, FileError>>,
-    /// Whether loading those contents has already been attempted.
+    /// Whether loading the contents in `before` has already been attempted.
     tried: bool,
     /// The reason why the files could not be loaded.
     error: Option<String>,
