@@ -144,7 +144,8 @@ impl Client {
         }
     }
 
-    /// Returns the pinned stream ID, or else the ID of the stream that currently has this name.
+    /// Returns the stream ID set by [`Client::meaning`], or else looks up the ID of the stream that currently has this
+    /// name.
     ///
     /// Requests carry the ID so that a retried or delayed request cannot affect a newer stream with the same name.
     async fn resolve_stream_id(&self, name: &str) -> Result<String, ClientError> {

@@ -14,8 +14,8 @@ use crate::model::node_name::{self, Known};
 use crate::wire::v1;
 use crate::wire::v1::cluster_service_client::ClusterServiceClient;
 
-/// Number of shards per report page. It is large because servers without `page_only` support rebuild the whole report
-/// for each page.
+/// Number of shards per page of a cluster report. The value is large because older servers rebuild the whole report for
+/// each page.
 const REPORT_PAGE_SIZE: u32 = 10_000;
 
 fn cluster(channel: Channel) -> ClusterServiceClient<Channel> {
@@ -113,7 +113,8 @@ impl Client {
 
     /// Returns the state of the Raft groups and shards of one stream, or of all streams if `stream` is `None`.
     ///
-    /// All pages are merged. The totals, problems and unresponsive nodes come from the first page.
+    /// The report is fetched in pages and merged. The summary, the list of problems and the list of unresponsive nodes
+    /// come from the first page.
     pub async fn cluster_report(
         &self,
         stream: Option<&str>,

@@ -19,7 +19,8 @@ use super::error::ClientError;
 /// been queued for `QUEUE_DELAY_LIMIT` starts another request, which helps on high-latency connections.
 const IN_FLIGHT_MAX: usize = 16;
 const QUEUE_DELAY_LIMIT: Duration = Duration::from_millis(10);
-/// Maximum number of times a sender task yields to let the callers of the previous request queue their next calls.
+/// Maximum number of times the sending task yields before it builds a request. Yielding lets callers that have just
+/// received a result queue their next call in time for that request.
 const YIELDS_MAX: usize = 8;
 
 struct QueuedCall<Q, A> {
@@ -43,7 +44,8 @@ impl<Q, A> Calls<Q, A> {
         }
     }
 
-    /// Reserves an in-flight slot if one is free and `is_wanted` returns `true`.
+    /// Counts one more request as in flight, if the limit allows it and `is_wanted` returns `true`. Returns whether the
+    /// caller may send the request.
     fn try_reserve_slot(&mut self, is_wanted: impl FnOnce(&Self) -> bool) -> bool {
         let may_send = self.in_flight < IN_FLIGHT_MAX && is_wanted(self);
         self.in_flight += usize::from(may_send);
@@ -136,7 +138,7 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
 
 type Replies<A> = Vec<oneshot::Sender<Result<A, ClientError>>>;
 
-/// Dequeues the calls for the next request. If the queue is empty, releases the in-flight slot and returns `None`.
+/// Dequeues the calls for the next request. If the queue is empty, decrements the in-flight count and returns `None`.
 fn next_batch<Q, A>(
     calls: &Mutex<Calls<Q, A>>,
     (calls_max, bytes_max): (usize, usize),

@@ -48,11 +48,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) config: ClientConfig,
-    /// Append-only, so that indexes stay valid.
+    /// All known server addresses. The list is append-only, so that indexes into it stay valid.
     addresses: RwLock<Vec<Arc<Address>>>,
     /// Index of the address that requests use by default.
     current: AtomicUsize,
-    /// Address index of each stream's leader.
+    /// The cached leader of each stream, as an index into `addresses`.
     leaders: Mutex<HashMap<String, usize>>,
     discovery: Mutex<Discovery>,
     /// The linked cluster to which the servers forward all calls, if any.
@@ -68,7 +68,7 @@ pub(crate) struct Connection {
 struct Discovery {
     /// When the node list was last requested.
     at: Option<Instant>,
-    /// Whether an address has failed since that request.
+    /// Whether an address has failed since the node list was last requested.
     stale: bool,
     /// ID of the cluster that the configured addresses belong to.
     cluster: String,
@@ -155,7 +155,7 @@ impl Connection {
         leader.unwrap_or_else(|| self.current.load(Ordering::Relaxed))
     }
 
-    /// Unary calls share one connection per address.
+    /// Returns the connection to the address at `index` that all unary calls share, creating it on first use.
     fn shared_channel(&self, index: usize) -> Result<Channel, ClientError> {
         let address = self.address(index);
         let mut slot = address.channel.lock();
@@ -202,8 +202,8 @@ impl Connection {
         (!self.address(index).has_failed()).then_some(index)
     }
 
-    /// Like [`fail_over`](Self::fail_over), but first runs node discovery on `channel` if the server is reachable and
-    /// only temporarily unable to serve the call.
+    /// Like [`fail_over`](Self::fail_over), but if the server did respond, first asks it for the cluster's node list so
+    /// that there are other nodes to try.
     pub(crate) async fn discover_and_fail_over(&self, index: usize, channel: Channel, error: &ClientError) {
         if !error.is_connection_failure() && should_retry(error, Idempotency::Safe) {
             self.discover_nodes(index, channel).await;

@@ -172,7 +172,8 @@ impl ClientError {
         error
     }
 
-    /// Ranks how informative the error is. Connection failures rank lowest, then errors caused by another failure.
+    /// Ranks how useful the error is to the caller. Connection failures rank lowest, followed by errors that are only a
+    /// consequence of another failure, such as `NOT_LEADER`.
     fn informativeness(&self) -> u8 {
         match self.reason.as_str() {
             _ if self.is_connection_failure() => 0,

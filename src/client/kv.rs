@@ -79,7 +79,7 @@ pub struct Bucket {
     stream: String,
     prefix: String,
     ttl: Option<Duration>,
-    /// Both queues are shared between clones.
+    /// The queue that coalesces concurrent reads. Clones of the bucket share it, as they do `puts`.
     gets: Arc<Coalescer<String, StoredMessage>>,
     puts: Arc<Coalescer<Message, u64>>,
 }
@@ -303,15 +303,16 @@ impl Bucket {
     }
 }
 
-/// Returns the revision for an ack.
+/// Returns the key's revision after a write, which is the sequence in the write's ack.
 ///
-/// The ack of a retry has no sequence if the first attempt was stored and has since been overwritten. The true revision
-/// is then below the oldest retained one, so 1 is equivalent: neither matches the key's current revision.
+/// The ack of a retried write has no sequence if the first attempt was stored and has since been overwritten. This
+/// returns 1 in that case. Like the true revision, 1 is outdated, so a later conditional update fails in the same way.
 fn revision_of(ack: Option<&PubAck>) -> u64 {
     ack.and_then(|ack| ack.sequence).unwrap_or(1)
 }
 
-/// Returns whether the error may be specific to one call in a batch, so that the calls should be retried separately.
+/// Returns whether the error of a coalesced request may be caused by just one of its calls, so that the calls should be
+/// retried separately.
 fn is_per_call_error(error: &ClientError) -> bool {
     !error.is_connection_failure() && error.retry != RetryClass::DidNotHappen
 }
@@ -361,8 +362,8 @@ async fn publish_each(client: Client, stream: String, messages: Vec<Message>) ->
     }
 }
 
-/// Returns the next message, ignoring gaps. A message that was deleted before it was read was overwritten or has
-/// expired, and a later message records that change.
+/// Returns the next message, ignoring gaps in the stream. In a bucket, a gap is harmless: the missing value was
+/// overwritten or has expired, and a later message records that change.
 async fn next_retained(reader: &mut Reader) -> Result<Option<StoredMessage>, ClientError> {
     loop {
         match reader.next().await {

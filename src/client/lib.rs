@@ -110,7 +110,7 @@ struct Guide;
 pub struct Client {
     connection: Arc<Connection>,
     consistency: proto::Consistency,
-    /// The stream ID that updates, deletions and purges are pinned to. See [`Client::meaning`].
+    /// If set, updates, deletions and purges apply only to the stream with this ID. See [`Client::meaning`].
     pinned_stream_id: Option<Arc<str>>,
 }
 

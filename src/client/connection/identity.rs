@@ -29,7 +29,7 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    /// Addresses whichever server is at the other end, without forwarding or a cluster check.
+    /// Returns a destination that adds no headers, so the server at the other end handles the call itself.
     pub(super) fn direct() -> Self {
         Self {
             cluster_id: None,
@@ -68,7 +68,7 @@ impl Connection {
         }
     }
 
-    /// Returns whether `info`, received from the server at `index`, shows that it belongs to the cluster.
+    /// Returns whether the server at `index` belongs to the client's cluster, judging by the cluster ID in its `info`.
     pub(super) fn verify_cluster(&self, index: usize, info: &v1::GetServerInfoResponse) -> bool {
         if info.cluster_id.is_empty() {
             // The server has just started and does not know its cluster yet.
@@ -119,7 +119,8 @@ impl Connection {
         ClientError::local(Code::Unavailable, reason::NOT_THIS_CLUSTER, message)
     }
 
-    /// Replaces a permanent error with the retryable `NOT_THIS_CLUSTER` if it came from a foreign server.
+    /// Replaces a permanent error with the retryable `NOT_THIS_CLUSTER` if the server that sent it does not belong to
+    /// the client's cluster.
     pub(crate) async fn verify_error(&self, index: usize, channel: &Channel, error: ClientError) -> ClientError {
         if error.retry == RetryClass::CannotWork && self.is_foreign(index, channel).await {
             self.foreign_server_error(index)
@@ -128,8 +129,8 @@ impl Connection {
         }
     }
 
-    /// Like [`verify_error`](Self::verify_error) for the result of opening a session, which is also verified on
-    /// success.
+    /// Checks the result of opening a session. Fails with `NOT_THIS_CLUSTER` if the server does not belong to the
+    /// client's cluster, even if the session opened.
     pub(crate) async fn verify_session<T>(
         &self,
         index: usize,

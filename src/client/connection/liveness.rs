@@ -17,10 +17,11 @@ use crate::wire::v1::server_service_client::ServerServiceClient;
 
 /// How long a retryable call waits before probing the server. The probe has the same timeout.
 pub(crate) const CALL_PROBE_DELAY: Duration = Duration::from_secs(1);
-/// Probe delay for calls known to be slow, and for publish sessions with unacknowledged batches. Together with the
-/// probe timeout, it exceeds brief stalls of the leader, such as a live VM migration.
+/// How long to wait before probing the server during a call that is known to be slow, or in a publish session with
+/// unacknowledged batches. The delay is long enough to ride out a brief stall of the leader, such as a live VM
+/// migration.
 pub(crate) const BUSY_PROBE_DELAY: Duration = Duration::from_secs(4);
-/// Probe delay for read sessions, which receive a heartbeat every 5 s.
+/// How long a read session may be idle before the server is probed. The server sends a heartbeat every 5 s.
 pub(crate) const READER_PROBE_DELAY: Duration = Duration::from_secs(6);
 /// A read session that receives no frame for this long is considered stalled, for example on a hung disk, even if its
 /// server responds to probes.

@@ -21,7 +21,7 @@ struct State {
     /// Buffered messages in delivery order.
     waiting: VecDeque<Delivered>,
     waker: Option<Waker>,
-    /// Whether a message has been requested on demand and not yet handed to the application.
+    /// With prefetching disabled, whether the client has requested a message that the application has not received yet.
     has_requested: bool,
     /// Whether the application has closed or dropped the consumer.
     is_closed: bool,
@@ -52,7 +52,7 @@ impl State {
     }
 }
 
-/// Marks a key as in use until the application settles or drops its message.
+/// Marks an ordering key as in use until the application acknowledges, naks or drops the message with that key.
 #[derive(Debug)]
 pub(super) struct KeyGuard {
     buffer: Arc<PrefetchBuffer>,
@@ -127,16 +127,17 @@ impl PrefetchBuffer {
         Poll::Pending
     }
 
-    /// Records an on-demand request for a message. Returns `false` if one is already outstanding.
+    /// With prefetching disabled, records that the client is requesting a message. Returns `false` if a request is
+    /// already outstanding.
     pub fn begin_request(&self) -> bool {
         !std::mem::replace(&mut self.state.lock().has_requested, true)
     }
 
-    /// Waits until buffered messages are close to their ack deadline, then removes them or, for ordered consumers,
-    /// extends their ack wait.
+    /// Waits until some buffered messages are close to the end of their ack wait.
     ///
-    /// Returns the acks to send, each with the message's size if it was removed from the buffer. This method is cancel
-    /// safe.
+    /// If delivery is unordered, those messages are removed and returned to the server. If it is ordered, they stay in
+    /// the buffer and the server is asked to extend their ack wait. Returns the acks to send, each with the message's
+    /// size if the message was removed. This method is cancel safe.
     pub async fn stale(&self) -> Vec<(Ack, Option<u64>)> {
         loop {
             let first = self.state.lock().waiting.front().map(|first| first.stale_at);
@@ -176,8 +177,8 @@ impl PrefetchBuffer {
         }
     }
 
-    /// Extends the deadlines of buffered messages whose in-progress acks, sent at `since`, have been confirmed.
-    /// Deadlines that have already passed are not extended.
+    /// Extends the ack deadlines of buffered messages after the server has confirmed the in-progress acks that were
+    /// sent at `since`. A deadline that has already passed is not extended.
     pub fn extend_deadlines(&self, acks: &[Ack], since: Instant, wait: Duration) {
         let kept = acks.iter().filter(|ack| ack.kind() == AckKind::InProgress);
         let kept: HashSet<_> = kept.map(|ack| (ack.shard, ack.sequence, ack.attempt)).collect();

@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
-/// A shard, and an ordering key within it.
+/// Identifies the messages that must be processed in order: a shard index and the server's ordering key within that
+/// shard.
 pub(super) type Key = (u32, u32);
 
 /// The task that received a message, or the thread if it was received outside a task.
@@ -22,9 +23,10 @@ impl Owner {
 
 struct KeyUse {
     owner: Owner,
-    /// The number of messages that the application has taken and not dropped.
+    /// The number of messages with this key that the application has received and not yet dropped.
     messages: usize,
-    /// The start of the latest ack wait. After it expires, the server may deliver the key elsewhere, so it no longer blocks here.
+    /// When the ack wait of the key's latest message started. Once the ack wait expires, the server may deliver the key
+    /// to another client, so the key stops blocking tasks in this client too.
     since: Instant,
 }
 

@@ -39,10 +39,10 @@ pub struct ConsumerBuilder {
     one_per_key: bool,
 }
 
-/// A session ID that the server never assigns.
+/// A session ID that the server never assigns, used to make an ack non-cumulative.
 ///
-/// An ack with this ID applies only to the messages that it lists, even under ack policy `All`. The client expands
-/// cumulative acks itself, because only it knows which earlier messages the application has received.
+/// Under ack policy `All`, the server treats an ack with this ID as covering only the messages that it lists. The
+/// client lists the earlier messages itself, because only the client knows which of them the application has received.
 const NO_SESSION: u64 = u64::MAX;
 
 /// Options that decide which of a consumer's clients the server delivers to.
@@ -106,15 +106,15 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Makes this an overflow client that receives messages from a shard only while at least `messages` are
-    /// undelivered.
+    /// Makes this client receive messages from a shard only while the shard's backlog is at least `messages`. Use this
+    /// for extra workers that should help only under load.
     pub fn min_behind(mut self, messages: u64) -> Self {
         self.options.min_behind = messages;
         self
     }
 
-    /// Makes this an overflow client that receives messages from a shard only while at least `messages` are
-    /// unacknowledged. If [`min_behind`](Self::min_behind) is also set, either condition is sufficient.
+    /// Makes this client receive messages from a shard only while at least `messages` are unacknowledged there. If
+    /// [`min_behind`](Self::min_behind) is also set, either condition is sufficient.
     pub fn min_ack_pending(mut self, messages: u64) -> Self {
         self.options.min_ack_pending = messages;
         self
@@ -126,10 +126,12 @@ impl ConsumerBuilder {
         self
     }
 
-    /// For a keyed consumer: withholds the next message of a key until the previous one is settled or dropped. Enable this if one task
-    /// receives the messages and processes them concurrently, for example by spawning a task for each.
+    /// For a keyed consumer, withholds the next message with a key until the previous one is acknowledged, nak'd or
+    /// dropped.
     ///
-    /// By default a key is withheld only from other tasks, so that a task can collect a batch before it acknowledges.
+    /// Enable this if one task receives the messages and processes them concurrently, for example by spawning a task
+    /// for each. By default a key is withheld only from other tasks, so that a task can collect several messages before
+    /// it acknowledges them.
     pub fn one_per_key(mut self, enabled: bool) -> Self {
         self.one_per_key = enabled;
         self
@@ -273,13 +275,16 @@ pub struct Delivered {
     size: u64,
     /// The time after which the message may be redelivered to another client. `None` means never.
     ack_deadline: Option<Instant>,
-    /// For an exclusive consumer, the local number of the session that delivered the message.
+    /// For an exclusive consumer, how many times the client had reconnected when this message was delivered. The server
+    /// redelivers messages from earlier sessions.
     generation: u64,
-    /// The number of consumer resets observed before this delivery.
+    /// How many times the client had seen the consumer reset when this message was delivered. An ack is dropped if the
+    /// count has changed since.
     resets: u64,
     /// The server's ID of the session that delivered the message.
     session_id: u64,
-    /// When the message is returned or extended if it is still in the prefetch buffer.
+    /// If the message is still in the prefetch buffer at this time, the client returns it to the server or asks for
+    /// more time.
     stale_at: Option<Instant>,
     outbox: Arc<Outbox>,
 }
@@ -403,7 +408,8 @@ impl Delivered {
         confirmation.await.map_err(|_| self.outbox.unconfirmed_error())
     }
 
-    /// The consumer's back-off step for this attempt, which [`retry`](Self::retry) waits for. Zero if the consumer has no back-off.
+    /// Returns the redelivery delay that the consumer's `backoff` setting specifies for this attempt, or zero if it has
+    /// none. [`retry`](Self::retry) uses this delay.
     pub fn backoff(&self) -> Duration {
         self.backoff
     }

@@ -14,25 +14,26 @@ use crate::wire::v1::{Ack, AckKind};
 
 /// Queue length at which in-progress acks are dropped.
 const BUSY_QUEUE_LEN: usize = 100_000;
-/// Maximum time between a late ack and the redelivery that it failed to prevent. The redelivered message may then spend
-/// one more ack wait in the prefetch buffer.
+/// How long the client watches for the redelivery of a message whose ack reached the server too late. One ack wait is
+/// added to this, because the redelivered message may sit in the prefetch buffer.
 const LATE_REDELIVERY_LIMIT: Duration = Duration::from_secs(60);
-/// Cap on the ack wait that is added to [`LATE_REDELIVERY_LIMIT`], which bounds memory use.
+/// Maximum ack wait that is added to [`LATE_REDELIVERY_LIMIT`]. The cap bounds the memory used to track late acks.
 const LATE_ACK_WAIT_MAX: Duration = Duration::from_secs(3_600);
-/// Minimum number of late acks at which expired entries are pruned.
+/// Records of late acks are not pruned until there are this many.
 const LATE_PRUNE_MIN: usize = 1_000;
-/// Number of queued commands that are flushed without lingering.
+/// Once this many commands are queued, they are sent immediately instead of waiting to be batched.
 const FLUSH_COMMANDS: usize = 32;
-/// The credit of a message larger than this is returned without lingering.
+/// When the application receives a message larger than this, the client grants the server new flow control credit
+/// immediately instead of batching the grant.
 const SMALL_BYTES: u64 = 16 << 10;
 
 pub(super) enum Command {
-    /// The application is waiting and the buffer is empty.
+    /// With prefetching disabled, asks the server for one message because the application is waiting.
     RequestMessage,
-    /// A message of this size has left the prefetch buffer.
+    /// A message of this many bytes has left the prefetch buffer, so its flow control credit can be granted again.
     Taken(u64),
     Ack(Ack, Option<oneshot::Sender<()>>),
-    /// Closes the session and returns these unused messages.
+    /// Closes the session. The acks return the prefetched messages that the application never received.
     Close(Vec<Ack>, oneshot::Sender<Result<(), ClientError>>),
 }
 
@@ -56,17 +57,18 @@ struct State {
     has_ended: bool,
     /// The error that ended the session.
     error: Option<ClientError>,
-    /// For an exclusive consumer, the local number of the current session. Messages from earlier sessions are
-    /// redelivered.
+    /// For an exclusive consumer, how many times the client has reconnected. The server redelivers messages from
+    /// earlier sessions.
     generation: u64,
-    /// For a keyed consumer, the number of unconfirmed naks per shard. Until they are confirmed, later messages with
-    /// the same keys may be buffered or in flight, and must not be processed first.
+    /// For a keyed consumer, the number of naks per shard that the server has not confirmed yet. While a shard has any,
+    /// its messages are withheld from the application, because they may have the same key as a nak'd message and would
+    /// overtake it.
     returning: Option<HashMap<u32, usize>>,
-    /// Under ack policy `All`, the messages that the application has received but not settled, each with its receive
-    /// order and ack deadline.
+    /// Under ack policy `All`, the messages that the application has received but not yet acknowledged or nak'd, each
+    /// with the order in which it was received and its ack deadline.
     ///
-    /// The client tracks these because they may come from an earlier session, which the server cannot attribute to this
-    /// client.
+    /// The client tracks these messages because some may come from an earlier session, which the server cannot
+    /// attribute to this client.
     taken: Option<BTreeMap<(u32, u64), Taken>>,
     taken_count: u64,
     late: LateAcks,
@@ -77,7 +79,7 @@ struct State {
 struct LateAcks {
     /// When each late ack was recorded, by shard and sequence.
     noted: HashMap<(u32, u64), Instant>,
-    /// The size above which expired entries are pruned.
+    /// The length of `noted` above which its expired records are pruned.
     prune_above: usize,
     /// How long a message may stay in the prefetch buffer.
     ack_wait: Duration,
@@ -101,7 +103,7 @@ impl LateAcks {
 pub(super) struct Outbox {
     state: Mutex<State>,
     more: Notify,
-    /// The number of consumer resets observed.
+    /// How many times the client has seen the consumer reset.
     resets: Mutex<u64>,
 }
 
@@ -113,8 +115,8 @@ impl std::fmt::Debug for Outbox {
     }
 }
 
-/// Returns the shard and sequence of each message that an ack marks as done. Dead letters are excluded because they can
-/// be replayed.
+/// Returns the shard and sequence of each message that `ack` acknowledges as processed. Other kinds of ack yield
+/// nothing, because their messages can be delivered again.
 pub(super) fn settled_by(ack: &Ack) -> impl Iterator<Item = (u32, u64)> + use<> {
     let is_done = ack.kind() == AckKind::Done;
     let (shard, count) = (ack.shard, if is_done { ack.count } else { 0 });
@@ -161,8 +163,8 @@ impl Outbox {
         }
     }
 
-    /// Starts a new generation for an exclusive consumer, whose unacknowledged messages are redelivered in the next
-    /// session.
+    /// Counts a reconnect of an exclusive consumer, whose unacknowledged messages are redelivered in the new session.
+    /// Returns the new count.
     pub fn next_generation(&self) -> u64 {
         let mut state = self.state.lock();
         state.generation += 1;
@@ -198,8 +200,8 @@ impl Outbox {
         }
     }
 
-    /// Records that a message was settled. Returns the earlier messages that a cumulative ack covers, as runs of first
-    /// sequence and count.
+    /// Records that the application has acknowledged or nak'd a message. Under ack policy `All`, returns the earlier
+    /// messages that the ack also covers, as (first sequence, count) ranges.
     pub fn settle(&self, (shard, sequence): (u32, u64), is_done: bool) -> Vec<(u64, u64)> {
         let mut state = self.state.lock();
         let State {
@@ -275,7 +277,7 @@ impl Outbox {
         self.state.lock().late.ack_wait = ack_wait;
     }
 
-    /// Records all queued acks as late.
+    /// Records that all queued acks may reach the server too late to prevent a redelivery.
     pub fn note_waiting_late(&self) {
         let mut places = Vec::new();
         for command in &self.state.lock().waiting {
@@ -299,7 +301,8 @@ impl Outbox {
         *resets
     }
 
-    /// Returns a guard that blocks resets, or `None` if the reset count is no longer `since`.
+    /// Returns a guard that keeps a consumer reset from being processed while an ack is queued. Returns `None` if the
+    /// reset count has changed from `since`.
     pub fn unless_reset(&self, since: u64) -> Option<MutexGuard<'_, u64>> {
         Some(self.resets.lock()).filter(|resets| **resets == since)
     }

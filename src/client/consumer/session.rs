@@ -29,8 +29,8 @@ const ACKS_MAX: usize = 10_000;
 const FRAME_QUEUE_LEN: usize = 16;
 /// Minimum interval between frames of non-urgent acks. Each frame costs an fsync on every replica.
 const ACK_FLUSH_INTERVAL: Duration = Duration::from_millis(10);
-/// Acks are not delayed if the prefetch or `max_ack_pending` is below this, because further deliveries may depend on
-/// them.
+/// Acks are not delayed for batching if the prefetch size or the consumer's `max_ack_pending` is below this value,
+/// because the server may be waiting for them before it delivers more.
 const ACK_LINGER_WINDOW_MIN: u64 = 256;
 
 pub(super) struct Session {
@@ -47,35 +47,37 @@ pub(super) struct Session {
     is_keyed: bool,
     /// Whether the server redelivers all unacknowledged messages when the session ends.
     is_exclusive: bool,
-    /// See [`ACK_FLUSH_INTERVAL`].
+    /// Whether acks may be delayed by [`ACK_FLUSH_INTERVAL`] so that they can be batched.
     may_hold_acks: bool,
     last_acks: Option<Instant>,
     /// The consumer's ID, or 0 if it is not known yet.
     consumer_id: u64,
     /// The revision of the consumer's last reset.
     reset_revision: u64,
-    /// The number of resets observed.
+    /// How many times the client has seen the consumer reset.
     resets: u64,
-    /// For an exclusive consumer, the local number of the current session.
+    /// For an exclusive consumer, how many times the client has reconnected.
     generation: u64,
     /// The server's ID of the current session.
     session_id: u64,
     buffer: Arc<PrefetchBuffer>,
     transport: Option<Transport>,
-    /// Whether an on-demand request for a message is outstanding.
+    /// With prefetching disabled, whether a message has been requested but has not arrived yet.
     has_requested: bool,
-    /// Consumed credit that has not been returned to the server yet.
+    /// Flow control credit that the application has used up and that has not been granted to the server again.
     used: v1::ReadCredit,
-    /// The size of the prefetch buffer, which is deducted from the credit of a new session.
+    /// The messages and bytes in the prefetch buffer. A new session starts with that much less flow control credit.
     buffered: v1::ReadCredit,
     sent: VecDeque<SentAcks>,
     number: u64,
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// Whether the server has been asked to stop delivering.
     is_stopped: bool,
-    /// Whether final acks were abandoned. See [`ACK_RESEND_LIMIT`](super::transport::ACK_RESEND_LIMIT).
+    /// Whether the client has stopped resending an ack or term that the server never confirmed, in which case `close`
+    /// fails.
     has_abandoned_acks: bool,
-    /// Under [`v1::AckPolicy::All`], the abandoned acks. They are resent with the next ack for their shard.
+    /// Under [`v1::AckPolicy::All`], the acks that the client stopped resending because their shard was unavailable.
+    /// They are resent with the next ack for that shard, which is cumulative and must cover them.
     abandoned_acks: Vec<v1::Ack>,
     /// The consumer's settings and revision when the current session began.
     spec: v1::ConsumerSpec,
@@ -476,15 +478,16 @@ impl Session {
         }
     }
 
-    /// Handles the naks among confirmed or abandoned acks.
+    /// Calls [`finish_nak`](Self::finish_nak) for each nak in a frame that the server has confirmed or the client has
+    /// stopped resending.
     fn finish_naks(&self, sent: &SentAcks, outbox: &Outbox) {
         for returned in sent.acks.iter().filter(|ack| ack.kind() == v1::AckKind::Return) {
             self.finish_nak(returned.shard, outbox);
         }
     }
 
-    /// Completes a nak on a keyed consumer. The shard's buffered messages are returned too, because they may have the
-    /// same key.
+    /// On a keyed consumer, resumes delivery from a shard after a nak. The shard's prefetched messages are returned to
+    /// the server first, because they may have the same key as the nak'd message.
     fn finish_nak(&self, shard: u32, outbox: &Outbox) {
         if !self.is_keyed {
             return;
@@ -496,8 +499,8 @@ impl Session {
         outbox.end_return(shard);
     }
 
-    /// Drops unconfirmed `Unused` acks for messages that have just been redelivered. The attempt number is unchanged,
-    /// so resending such an ack would return the new delivery.
+    /// Cancels pending `Unused` acks (returns of prefetched messages) for messages that have just been redelivered. A
+    /// return does not change the attempt number, so the server would apply a resent one to the new delivery.
     fn forget_unused(&mut self, delivered: &[Delivered]) {
         let has_come = |ack: &v1::Ack| {
             delivered

@@ -36,8 +36,8 @@ pub(super) fn request(frame: Out) -> v1::ConsumeSessionRequest {
 /// If an ack takes longer than this to be confirmed, its message may already have been redelivered.
 pub(super) const SLOW_ACK_LIMIT: Duration = Duration::from_secs(1);
 
-/// Acks are abandoned once they have been resent in this many sessions and have reached this age. Their shard is
-/// unavailable, and they would block the confirmation of all later acks.
+/// The client stops resending an ack once it has been resent in this many sessions and has reached this age. The ack's
+/// shard is then assumed to be unavailable, and resending would block the confirmation of all later acks.
 pub(super) const ACK_RESEND_LIMIT: (u32, Duration) = (3, Duration::from_secs(30));
 
 /// A frame of acks that was sent but is not confirmed yet.
@@ -64,7 +64,7 @@ impl SentAcks {
         }
     }
 
-    /// Removes and returns the part that belongs to one shard.
+    /// Removes the acks and waiting callers of one shard, and returns them.
     pub fn split_off(&mut self, shard: u32) -> Self {
         Self {
             acks: self.acks.extract_if(.., |ack| ack.shard == shard).collect(),
@@ -73,8 +73,8 @@ impl SentAcks {
         }
     }
 
-    /// Returns whether losing these acks would redeliver a finished message. Losing other acks only delays a
-    /// redelivery.
+    /// Returns whether the frame contains an ack or a term. Losing one of those causes an unwanted redelivery, whereas
+    /// losing a nak only delays a redelivery.
     pub fn is_final(&self) -> bool {
         let is_final = |ack: &v1::Ack| matches!(ack.kind(), v1::AckKind::Done | v1::AckKind::Dead);
         self.acks.iter().any(is_final)

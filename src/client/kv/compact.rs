@@ -21,13 +21,13 @@ use crate::model::rollup::Rollup;
 use crate::wire::v1::{self, get_request::By};
 
 const PURGED: &str = "PURGE";
-/// Long enough for connected watchers to read the new marker.
+/// TTL of the delete markers that compaction writes. It is long enough for connected watchers to read them.
 const MARKER_TTL: Duration = Duration::from_secs(1);
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the server may take to expire the last new markers.
+/// How long compaction waits for the server to expire the delete markers that it wrote.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The subject and the sequence of a marker.
+/// The subject and sequence of a delete marker.
 type Marker = (String, u64);
 
 pub(super) fn is_compaction_marker(message: &StoredMessage) -> bool {
@@ -92,7 +92,7 @@ impl Bucket {
         Ok(shards)
     }
 
-    /// Returns the markers that are still the last message of their key.
+    /// Filters `markers` to the delete markers that are still the last message of their key.
     async fn unchanged(&self, markers: Vec<Marker>) -> Result<Vec<Marker>, ClientError> {
         let subjects = markers.iter().map(|(subject, _)| subject.clone());
         let wanted = subjects.map(|subject| By::LastBySubject(v1::GetLastBySubject { subject }));
@@ -108,7 +108,8 @@ impl Bucket {
         Ok(unchanged)
     }
 
-    /// Replaces the markers atomically and returns the sequences of the new markers.
+    /// Atomically replaces these delete markers with short-lived ones that also purge the keys' history. Returns the
+    /// sequences of the new markers.
     async fn replace_markers(&self, markers: &[Marker]) -> Result<Vec<u64>, ClientError> {
         let (mut messages, mut unchanged) = (Vec::new(), Expectations::new());
         for (subject, sequence) in markers {
@@ -129,7 +130,8 @@ impl Bucket {
         Ok(acks.iter().filter_map(|ack| ack.sequence).collect())
     }
 
-    /// Waits until the markers at these positions have expired. Earlier markers in the same shard expire before them.
+    /// Waits until the delete markers at these (shard, sequence) positions have expired. Earlier markers in the same
+    /// shard expire before them.
     async fn wait_until_expired(&self, mut markers: Vec<(u32, u64)>) -> Result<(), ClientError> {
         if markers.is_empty() {
             return Ok(());

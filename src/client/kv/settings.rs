@@ -10,7 +10,7 @@ use crate::model::micros;
 use crate::wire::v1;
 
 const MARKER_TTL_DEFAULT: Duration = Duration::from_secs(3_600);
-/// Longer than a call is retried.
+/// The deduplication window of a bucket. It is longer than the time for which the client retries a write.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(60);
 /// The maximum number of writes to one shard within the duplicate window.
 const DUPLICATE_IDS_MAX: u32 = 1_000_000;

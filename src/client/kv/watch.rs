@@ -60,7 +60,7 @@ pub enum WatchEvent {
 /// # }
 /// ```
 ///
-/// A watch that falls behind by more than the bucket's marker TTL can miss a removal marker. It then reloads the current values and
+/// A watch that falls behind by more than the bucket's marker TTL can miss a delete marker. It then reloads the current values and
 /// delivers the differences; such a removal has revision 0 and time 0. For this purpose it keeps the names of the watched keys in
 /// memory. A watch [from now](WatchFrom::Now) cannot compute the differences. It returns one error with the reason
 /// [`WATCH_EXPIRED`](reason::WATCH_EXPIRED) instead, and continues with new changes.
@@ -129,13 +129,15 @@ struct Watcher {
     reader: Reader,
     ready: VecDeque<WatchEvent>,
     is_caught_up: bool,
-    /// The revision of each key that was delivered and not removed. Empty for a watch from now.
+    /// The last delivered revision of each key that currently has a value. Not tracked for [`WatchFrom::Now`].
     live: HashMap<String, u64>,
-    /// During a reload: the keys that were live before it, and have not been delivered again.
+    /// While the current values are being reloaded, the keys that had a value before and have not been seen again. Any
+    /// that remain at the end were deleted.
     unconfirmed: HashMap<String, u64>,
-    /// Older servers replay the history instead of a snapshot. This holds the last message of each subject until the replay ends.
+    /// The last message on each subject, collected until the watch has caught up. Needed for older servers, which send
+    /// the whole history instead of only the current values.
     replayed: BTreeMap<String, StoredMessage>,
-    /// The error that ended the reader, until a new reader is open.
+    /// The `WATCH_EXPIRED` error that ended the reader. It is kept until a new reader is open.
     expired: Option<ClientError>,
 }
 
@@ -180,7 +182,7 @@ impl Watcher {
         }
     }
 
-    /// Replaces a reader that may have missed a removal.
+    /// Opens a new reader after the previous one fell so far behind that it may have missed a delete marker.
     async fn restart(&mut self) -> Result<(), ClientError> {
         if self.from == WatchFrom::History {
             self.from = WatchFrom::CurrentValues;

@@ -5,24 +5,26 @@ use bytes::Bytes;
 use super::{Epoch, Sequence, StreamId};
 
 const VERSION_PLAIN: u8 = 1;
-/// The format version that adds epoch markers.
+/// The cursor format that also stores [`Cursor::marks`].
 const VERSION_WITH_MARKS: u8 = 2;
 
-/// Next sequence per shard, for one incarnation of a stream.
+/// A reader's position: the next sequence to read in each shard of one stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cursor {
     pub stream: StreamId,
     pub epoch: Epoch,
-    /// Each shard's index and the next sequence to read. In the cursor of a page, the shard to read next comes first.
+    /// Each shard's index and the next sequence to read there. `Fetch` reads shards round-robin, so its cursors list
+    /// the shard to read next first.
     pub next: Vec<(u32, Sequence)>,
-    /// For each entry of `next`, the marker of the epoch in which the preceding message was written. Empty if all were
-    /// written in the first epoch.
+    /// For each shard in `next`, the ID of the writer period in which the last message read was stored. A new period
+    /// starts whenever a mirror is promoted, and the ID lets the server detect messages that were lost in that
+    /// failover. Empty if no shard was read past a promotion.
     pub marks: Vec<u64>,
 }
 
 impl Cursor {
-    /// Encodes the cursor in little-endian order: version, stream ID, epoch, count, the (shard, sequence) pairs, the
-    /// epoch markers (version 2 only) and a CRC.
+    /// Encodes the cursor in little-endian order: format version, stream ID, stream epoch, shard count, the (shard,
+    /// sequence) pairs, `marks` (version 2 only) and a CRC.
     pub fn encode(&self) -> Bytes {
         let with_marks = self.marks.iter().any(|mark| *mark != 0);
         let mut out = Vec::with_capacity(31 + self.next.len() * 12);

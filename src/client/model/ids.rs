@@ -42,8 +42,8 @@ id!(
     GroupId, "g"
 );
 id!(
-    /// The ID of a replica, which is its node ID within its Raft group. Never reused, even after the replica is
-    /// removed.
+    /// The ID of a replica, which identifies it as a member of its Raft group. It is never reused, even after the
+    /// replica is removed.
     ReplicaId, "r"
 );
 id!(
@@ -63,7 +63,7 @@ id!(
     Epoch, "e"
 );
 id!(
-    /// A revision of a stream or of the cluster view.
+    /// A version number of a stream's settings or of the catalog. It increases with each change.
     Revision, "v"
 );
 id!(

@@ -12,7 +12,7 @@ pub const MARKER_BYTES: u32 = 512;
 pub const EXPIRED: &str = "Expired";
 /// The header that marks a message in a bucket as the deletion of its key.
 pub const KV_OPERATION: &str = "KV-Operation";
-/// The metadata key of a bucket whose delete markers expire, with the value `true`.
+/// The stream metadata key that is set to `true` on a bucket whose delete markers expire.
 pub const EXPIRE_DELETE_MARKERS: &str = "mainstem.expire-delete-markers";
 
 /// Returns whether these headers belong to a delete marker, written by a client or on expiry.
@@ -24,7 +24,8 @@ pub fn is_removal(headers: Headers<'_>) -> bool {
 /// The case-insensitive prefix of headers that the server interprets.
 const PREFIX: &str = "Mainstem-";
 
-/// Returns whether any header has the reserved prefix. Messages without one need no further inspection.
+/// Returns whether any header starts with `Mainstem-`. Other messages cannot have a TTL, schedule, rollup or increment,
+/// so the server need not inspect them further.
 pub fn may_ask(headers: Headers<'_>) -> bool {
     let mut headers = headers.into_iter();
     headers.any(|(name, _)| {
@@ -33,7 +34,7 @@ pub fn may_ask(headers: Headers<'_>) -> bool {
     })
 }
 
-/// Duration units and their lengths in microseconds. A unit comes before any unit that is its prefix.
+/// Duration units and their lengths in microseconds. The first match wins, so `ms` must come before `m`.
 const UNITS: [(&str, u64); 7] = [
     ("us", 1),
     ("µs", 1),

@@ -114,7 +114,7 @@ limits! {
     EXPIRE_SUBJECTS_MAX: usize = 2_048, "expire_subjects_max", "Subjects for which one log entry expires or delivers \
         messages, since each needs index lookups. The next entry continues.";
     TRIM_BYTES_MAX: usize = 64 * MIB, "trim_bytes_max", "Bytes of stored batches that one log entry scans to delete messages.";
-    POSTING_OFFSETS_MAX: usize = 1 << 19, "posting_offsets_max", "Records per posting in the subject index. An entry with more records on one subject writes several postings.";
+    POSTING_OFFSETS_MAX: usize = 1 << 19, "posting_offsets_max", "Messages per record of the subject index. A log entry with more messages on one subject writes several records.";
 
     // ---- admin
     REQUEST_MEMORY_US: u64 = 600_000_000, "request_memory_us", "How long the response to a request ID is cached for retries (10 minutes).";
@@ -125,17 +125,17 @@ limits! {
     PAGE_SIZE_DEFAULT: u32 = 100, "page_size_default", "Default number of items per page of a list call.";
 }
 
-/// A producer that has not closed its session is never evicted before `PRODUCER_IDLE_US / PRODUCER_IDLE_PARTS` (five
-/// minutes), regardless of the number of producers.
+/// Divides `PRODUCER_IDLE_US` to give the minimum lifetime of a producer's deduplication state (five minutes). Until
+/// then, a shard does not evict a producer that has not closed its session, however many producers it has.
 pub const PRODUCER_IDLE_PARTS: u64 = 12;
 
-/// The space reserved per item of a log entry for its command, producer stamps and expectations, in addition to the
-/// batch.
+/// The bytes reserved for each batch in a Raft log entry for its metadata, such as the producer ID and publish
+/// expectations.
 pub const ENTRY_ITEM_OVERHEAD_BYTES: usize = 512;
 
-/// The default of `duplicate_ids_max` below feature level 3. Streams that were created then keep it.
+/// The default of `duplicate_ids_max` before cluster version 3. Streams that were created before the upgrade keep it.
 pub const DUPLICATE_IDS_DEFAULT_LEVEL_2: u32 = 200_000;
-/// The maximum of `duplicate_ids_max` below feature level 3.
+/// The maximum of `duplicate_ids_max` before cluster version 3.
 pub const DUPLICATE_IDS_MAX_LEVEL_2: u32 = 1_000_000;
 
 /// The space reserved in a gRPC message in addition to its batch or log entry.

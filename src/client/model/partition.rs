@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::limits::{PARTITION_TOKENS_MAX, SHARDS_MAX, SLOTS, SUBJECT_BYTES_MAX};
 use super::subject::Filter;
 
-/// One of the 4,096 slots.
+/// One of the 4,096 hash slots that messages are mapped to. Each slot belongs to one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(u16);
 
@@ -83,7 +83,8 @@ impl Partitioning {
         }
     }
 
-    /// Whether all subjects that match the filter have the same slot, which is then the [slot](Self::slot) of the filter's text.
+    /// Returns whether all subjects that match the filter hash to the same slot. If so, passing the filter's text to
+    /// [`slot`](Self::slot) yields that slot.
     pub fn keeps_matches_together(&self, filter: &Filter) -> bool {
         match self {
             Partitioning::Subject => filter.is_literal(),
@@ -137,9 +138,9 @@ fn slot_of_tokens(subject: &str, positions: &TokenPositions) -> Slot {
 /// A run of slots that belong to one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotRange {
-    /// Inclusive.
+    /// The first slot of the range.
     pub first: u32,
-    /// Inclusive.
+    /// The last slot of the range, inclusive.
     pub last: u32,
     /// Index of the shard in its stream, from 0.
     pub shard: u32,
@@ -162,7 +163,7 @@ pub enum ShardMapError {
     Shard { shard: u32 },
 }
 
-/// Maps slots to shards. Each version of the map has its own epoch.
+/// Maps hash slots to shards. The map has a version number, called its epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardMap {
     epoch: u64,

@@ -10,15 +10,16 @@ use super::{Sequence, Term, TimeUs};
 /// listed separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredBatch {
-    /// Sequence of the first stored record.
+    /// The sequence of the batch's first stored message.
     pub base: Sequence,
     /// When the shard's leader appended the batch. Never earlier than the previous batch.
     pub append_time: TimeUs,
-    /// Raft term of the entry that carried it.
+    /// The term of the Raft log entry that contained the batch.
     pub term: Term,
-    /// Number of records in `batch`, including rejected ones.
+    /// Number of records in `batch`, including duplicates that were not stored.
     pub record_count: u32,
-    /// Ascending positions of the records that were rejected as duplicates on apply. They have no sequence.
+    /// Ascending positions of the records that were not stored because their message ID was a duplicate. These records
+    /// get no sequence.
     pub rejected: Vec<u32>,
     /// The encoded batch (`docs/reference/batch.md`).
     pub batch: Bytes,
@@ -26,13 +27,15 @@ pub struct StoredBatch {
     pub producer: Option<ProducerNumber>,
 }
 
-/// A reserved producer epoch for a batch that was copied from a source. `sequence` is the position reached in the
-/// source.
+/// A reserved value of [`ProducerNumber::epoch`] that marks a batch as copied from a source stream.
+/// [`ProducerNumber::sequence`] then holds the position reached in the source.
 pub const OF_SOURCE: u64 = u64::MAX;
-/// A reserved producer epoch for a batch that delivers scheduled messages.
+/// A reserved value of [`ProducerNumber::epoch`] that marks a batch as the delivery of scheduled messages that became
+/// due.
 ///
-/// `producer` is the sequence of the first scheduled message and `sequence` is their count. A count of 0 means a
-/// recurring schedule, which stays in place.
+/// [`ProducerNumber::producer`] then holds the sequence of the first scheduled message, and
+/// [`ProducerNumber::sequence`] the number of them. A count of 0 means a recurring schedule, whose scheduled message is
+/// kept.
 pub const OF_SCHEDULE: u64 = u64::MAX - 1;
 
 /// Identifies a batch by its producer, producer epoch and producer sequence.
@@ -44,7 +47,7 @@ pub struct ProducerNumber {
 }
 
 impl StoredBatch {
-    /// Returns the number of records that have a sequence.
+    /// Returns the number of records that were stored, which excludes duplicates.
     pub fn stored_count(&self) -> u64 {
         u64::from(self.record_count) - self.rejected.len() as u64
     }

@@ -20,7 +20,7 @@ enum Piece {
     Literal(Box<str>),
     /// The token at this zero-based index.
     Token(usize),
-    /// This token and all after it.
+    /// The token at this zero-based index and all tokens after it.
     Rest(usize),
 }
 

@@ -27,7 +27,7 @@ use crate::error::{ClientError, RetryClass, reason};
 use crate::model::limits::{PRODUCER_IDLE_PARTS, PRODUCER_IDLE_US};
 use crate::wire::v1;
 
-/// A batch that has a producer sequence.
+/// A batch that has been assigned a producer sequence, with its send state.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) batch: EncodedBatch,
@@ -45,29 +45,30 @@ pub(super) struct Entry {
     rejected_positions: Vec<u32>,
     /// Whether later batches are held back until this one gets a response.
     is_barrier: bool,
-    /// Whether the batch has several messages and was last sent as indivisible.
+    /// Whether the batch has several messages and was last sent without the `divisible` flag, so that one bad message
+    /// makes the server reject all of them.
     is_indivisible: bool,
 }
 
-/// An encoded batch and the ticket on which its callers wait.
+/// An encoded batch, and the [`Ticket`] through which its outcome reaches the waiting callers.
 #[derive(Debug)]
 pub(super) struct EncodedBatch {
     pub(super) shard: u32,
     pub(super) bytes: Bytes,
     pub(super) expect: Option<v1::Expectation>,
     pub(super) ticket: Arc<Ticket>,
-    /// Position of the first message within the ticket's original batch.
+    /// If a larger batch was split, the position of this part's first message in the original batch. Otherwise 0.
     pub(super) begin: u32,
-    /// Whether this is the last part of the ticket's original batch.
+    /// Whether this batch ends with the last message of the original batch. Always true unless that batch was split.
     pub(super) is_last: bool,
     pub(super) messages: u32,
-    /// The ordinals of the messages, as inclusive ranges.
+    /// The publish-order numbers of the messages, as inclusive ranges. The publisher's first message is number 0.
     pub(super) ordinals: Vec<(u64, u64)>,
     /// The bytes counted against the publisher's memory limit.
     pub(super) memory: usize,
     /// When the first message was queued.
     pub(super) since: Instant,
-    /// Whether the outcome has been passed to the ticket.
+    /// Whether the waiting callers have been given the outcome.
     pub(super) is_resolved: bool,
 }
 
@@ -106,17 +107,17 @@ pub(super) struct Completed {
 /// The in-flight batches of one shard.
 struct Lane {
     entries: VecDeque<Entry>,
-    /// Sequence of the last entry admitted.
+    /// The producer sequence that was assigned to the shard's most recent batch.
     last_sequence: u64,
-    /// Number of entries in the `Sent` state.
+    /// Number of batches that are awaiting a response.
     sent: usize,
-    /// Number of entries in the `Waiting` state.
+    /// Number of batches that are waiting to be sent.
     waiting: usize,
-    /// Whether any entry is in the `Rejected` state.
+    /// Whether any batch was rejected and is waiting to be resent.
     has_rejected: bool,
-    /// When to resend the rejected entries. Set once every sent entry has a response.
+    /// When to resend the rejected batches. Set once every sent batch has a response.
     resend_at: Option<Instant>,
-    /// When an outcome was last reported, or when the lane last became non-empty.
+    /// When a batch of this shard last completed, or when the shard last went from idle to having batches.
     last_progress: Option<Instant>,
     /// Number of consecutive rejections, for exponential backoff.
     rejections: u32,
@@ -124,8 +125,9 @@ struct Lane {
     strict: bool,
     /// Whether the next session goes to another cluster, which knows only the batches that were replicated to it.
     has_moved: bool,
-    /// The values that the previous cluster may report as its last sequence. Set if the sequences were rewound after a
-    /// region failover.
+    /// After a region failover, the range in which this producer's last sequence on the old cluster must lie. Set only
+    /// if the new cluster was behind and the batches were renumbered. It lets the publisher recognize its own sequences
+    /// after a failback.
     previous_cluster_sequences: Range<u64>,
 }
 
@@ -149,7 +151,7 @@ pub(super) struct Flight {
     session: u64,
     sent_batches: usize,
     sent_bytes: u64,
-    /// The lane that `next_to_send` checks first, for round-robin fairness.
+    /// The shard that `next_to_send` checks first, for round-robin fairness.
     next_lane: usize,
 }
 
@@ -162,7 +164,8 @@ const RESEND_DELAY_MIN: Duration = Duration::from_millis(5);
 const RESEND_DELAY_MAX: Duration = Duration::from_millis(1_000);
 
 impl Flight {
-    /// If `strict` is set, a message that the stream may reject is sent alone, and later batches wait for its response.
+    /// Creates an empty tracker. If `strict` is set, a message that the stream may reject is sent alone, and later
+    /// batches wait for its response.
     pub(super) fn new(strict: bool) -> Self {
         Flight {
             strict,
@@ -209,21 +212,22 @@ impl Flight {
         self.lanes.get(shard as usize).is_some_and(|l| l.entries.is_empty())
     }
 
-    /// Returns whether a batch of this size fits in the window. An empty window accepts a batch of any size.
+    /// Returns whether a batch of this size fits in the server's flow control window. If nothing is in flight, a batch
+    /// of any size fits.
     fn fits_window(&self, bytes: usize) -> bool {
         self.sent_batches == 0
             || (self.sent_batches < self.window.batches as usize
                 && self.sent_bytes.saturating_add(bytes as u64) <= self.window.bytes)
     }
 
-    /// Returns whether a new batch can be admitted. If that batch is too large for the window, it waits and blocks
-    /// further admissions.
+    /// Returns whether another batch can be taken from the queue. If that batch turns out to exceed the flow control
+    /// window, it waits, and no further batch is taken until it is sent.
     pub(super) fn wants_more(&self) -> bool {
         self.fits_window(1) && self.lanes.iter().all(|l| l.waiting == 0 || l.has_rejected)
     }
 
-    /// Returns whether this shard admits new batches. It does not while rejected batches await a resend, or while a new
-    /// batch could not be split.
+    /// Returns whether this shard accepts new batches. It does not while a rejected batch awaits a resend, or while a
+    /// batch has an unknown outcome, because the shard's batches could then not be split and renumbered.
     pub(super) fn shard_is_open(&self, shard: u32) -> bool {
         self.lanes
             .get(shard as usize)
@@ -434,7 +438,7 @@ impl Flight {
             .min()
     }
 
-    /// Fails all batches with this error, adjusted to whether each may have been stored.
+    /// Fails all batches with this error. Batches that may have been stored get the retry class `MayHaveHappened`.
     pub(super) fn fail_all(&mut self, error: &ClientError) -> Vec<Completed> {
         self.sent_batches = 0;
         self.sent_bytes = 0;
@@ -530,8 +534,8 @@ impl Lane {
         }
     }
 
-    /// Queues the rejected batches for resending. Later batches that have completed keep their outcomes, because their
-    /// sequences are consumed.
+    /// Queues the rejected batches for resending. Later batches that have already completed are not resent, because the
+    /// server has used up their producer sequences.
     fn rewind(&mut self) {
         self.resend_at = None;
         self.has_rejected = false;

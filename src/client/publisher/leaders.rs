@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::wire::v1;
 
-/// Minimum time between two moves to a leader's node.
+/// Minimum time between two moves of the session to another node.
 const MOVE_INTERVAL_MIN: Duration = Duration::from_secs(3);
 
 /// The leaders of the stream's shards, as far as the server has reported them.
@@ -16,7 +16,7 @@ pub(super) struct Leaders {
     by_shard: BTreeMap<u32, v1::ShardLeader>,
     /// Whether leaders have changed since the session's node was last found to be the best.
     needs_check: bool,
-    /// When a move was last suggested.
+    /// When `better_node` last returned an address.
     suggested: Option<Instant>,
 }
 

@@ -49,7 +49,8 @@ pub struct BatchReport<'a> {
     pub messages: u32,
     /// Encoded size, in bytes.
     pub bytes: usize,
-    /// The ordinals of the messages, as inclusive ranges. The publisher's first message has ordinal 0.
+    /// The messages in the batch, as inclusive ranges of their numbers in publish order. The publisher's first message
+    /// is number 0.
     pub ordinals: &'a [(u64, u64)],
     /// When the first message of the batch was queued.
     pub since: Instant,
@@ -60,7 +61,8 @@ pub struct BatchReport<'a> {
 type Hook = Arc<dyn Fn(&BatchReport<'_>) + Send + Sync>;
 type WaitHook = Arc<dyn Fn(&WaitReport<'_>) + Send + Sync>;
 
-/// How long after a session opens a failed earlier open request may still reach the server.
+/// How long a failed request to open a session may stay in the network. If it reaches the server late, it replaces the
+/// session that a retry has opened.
 const LATE_OPEN_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
@@ -317,10 +319,11 @@ impl PublisherBuilder {
 pub struct Publisher {
     queue: Arc<Queue>,
     identity: Identity,
-    /// Set only with [`stop_at_failure`](PublisherBuilder::stop_at_failure).
+    /// The stream's subjects and size limits, used to predict rejections. Set only with
+    /// [`stop_at_failure`](PublisherBuilder::stop_at_failure).
     rules: Option<Rules>,
     abort: AbortHandle,
-    /// `None` once the task has been joined.
+    /// The background session task, or `None` once it has been joined.
     task: Mutex<Option<JoinHandle<()>>>,
 }
 

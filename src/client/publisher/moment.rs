@@ -27,7 +27,7 @@ impl Moment {
         steady.max(wall)
     }
 
-    /// Returns the elapsed time in microseconds, for `first_sent_us_ago`.
+    /// Returns the microseconds that have elapsed since this moment.
     pub(crate) fn ago_us(self) -> u64 {
         micros(Moment::now().since(self))
     }

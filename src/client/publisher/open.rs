@@ -13,8 +13,8 @@ use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};
 
-/// Capacity of the outgoing request queue. It is small because each request holds a batch, and the window already
-/// bounds them.
+/// Capacity of the outgoing request queue. It is small because each request holds a whole batch, and the server's flow
+/// control window already limits the number of batches.
 const REQUEST_QUEUE_LEN: usize = 4;
 /// How long to wait for the server to close a session that has no outstanding batches.
 const END_TIMEOUT: Duration = Duration::from_secs(1);

@@ -46,18 +46,19 @@ struct Inner {
     sizes: Sizes,
     splitter: Partitioner,
     open: Vec<Option<OpenBatch>>,
-    /// Shards with an open batch, oldest first, with the batch's number. An entry is stale if the shard's open batch
-    /// has another number.
+    /// The (shard, batch number) of each batch that is being filled, oldest first. A pair is stale if the shard has
+    /// since started another batch.
     by_age: VecDeque<(u32, u64)>,
     full: VecDeque<OpenBatch>,
     next_batch: u64,
     next_ordinal: u64,
     memory: usize,
-    /// Tickets of outstanding batches, oldest first. May include some that are already resolved.
+    /// The outcome handles of outstanding batches, oldest first, which `flush` waits for. May include some batches that
+    /// have already completed.
     tickets: VecDeque<Arc<Ticket>>,
-    /// The number of tickets at which resolved ones are pruned.
+    /// The length of `tickets` at which those of completed batches are removed.
     prune_at: usize,
-    /// Open batches below this number are sent without waiting for more messages.
+    /// Partially filled batches with a lower batch number than this are sent without waiting for more messages.
     flush_below: u64,
     /// The error for new messages once the queue is closed.
     closed: Option<ClientError>,
@@ -85,7 +86,7 @@ pub(super) struct OpenBatch {
 #[derive(Debug)]
 pub(super) struct Queued {
     pub(super) ticket: Arc<Ticket>,
-    /// Position in its batch.
+    /// The message's position in its batch.
     pub(super) position: u32,
 }
 
@@ -178,9 +179,10 @@ impl Queue {
         }
     }
 
-    /// Removes and encodes the next batch to send: a full batch, or an open batch that is due.
+    /// Removes and encodes the next batch to send: a full batch, or a partial batch that need not wait for more
+    /// messages.
     ///
-    /// `shard_open` returns whether a shard admits new batches, and `shard_idle` whether it has none in flight.
+    /// `shard_open` returns whether a shard accepts new batches, and `shard_idle` whether it has none in flight.
     pub(super) fn take(
         &self,
         now: Instant,
@@ -192,7 +194,8 @@ impl Queue {
         Some(open.encode(codec))
     }
 
-    /// Returns whether `take` has a batch now, and otherwise when the next open batch finishes lingering.
+    /// Returns whether `take` has a batch now. If not, also returns when the linger time of the oldest partial batch
+    /// ends.
     pub(super) fn ready(
         &self,
         now: Instant,
@@ -211,8 +214,8 @@ impl Queue {
         (false, inner.oldest_open(shard_open).map(|since| since + linger))
     }
 
-    /// Records a batch's failure. Must be called before its ticket is resolved, because a caller that waits for the
-    /// ticket checks for a failure immediately. `ordinals` are those of its messages, as inclusive ranges.
+    /// Records a batch's failure for the next `flush`. This must happen before the waiting callers are woken, because
+    /// they check for a failure immediately. `ordinals` identifies the batch's messages in the error text.
     pub(super) fn failed(&self, failure: &ClientError, ordinals: &[(u64, u64)]) {
         let which = match (ordinals.first(), ordinals.last()) {
             (Some((first, _)), Some((_, last))) if first == last => Some(format!("message {first}")),
@@ -235,7 +238,7 @@ impl Queue {
         self.space.notify_waiters();
     }
 
-    /// Releases open batches for sending, and returns the tickets of everything pushed before.
+    /// Makes all partial batches ready to send, and returns the outcome handles of all outstanding batches.
     pub(super) fn flush(&self) -> Vec<Arc<Ticket>> {
         let mut inner = self.inner.lock();
         inner.flush_below = inner.next_batch;
@@ -434,7 +437,7 @@ impl Inner {
         }
     }
 
-    /// Returns the index in `by_age` of the oldest open batch that is due to be sent.
+    /// Returns the index in `by_age` of the oldest partial batch that is ready to be sent.
     fn due(&self, now: Instant, shard_open: &impl Fn(u32) -> bool, shard_idle: &impl Fn(u32) -> bool) -> Option<usize> {
         self.by_age.iter().position(|&(shard, number)| {
             self.open[shard as usize].as_ref().is_some_and(|b| {

@@ -35,7 +35,7 @@ pub(super) struct Producer {
     pub(super) epoch: u64,
 }
 
-/// Fixed for the publisher's lifetime.
+/// The stream and producer identity, which must stay the same across reconnects.
 #[derive(Debug, Clone)]
 pub(super) struct Identity {
     pub(super) stream_id: Arc<str>,
@@ -46,12 +46,13 @@ pub(super) struct Identity {
 pub(super) struct Session {
     /// The connection to the client's own cluster.
     pub(super) home: Arc<Connection>,
-    /// The connection to the cluster that writes the stream, forwarded by the home cluster if they differ.
+    /// The connection to the cluster that writes the stream. If that is a linked cluster, the client's own cluster
+    /// forwards the calls.
     pub(super) connection: Arc<Connection>,
-    /// Number of home cluster nodes that have failed to reach the linked cluster.
+    /// Number of nodes in the client's own cluster that have failed to reach the linked cluster.
     pub(super) link_failures: usize,
-    /// Until this time, a failed attempt to open the first session may still reach the server and replace the current
-    /// session. The first response after the deadline shows whether that happened.
+    /// Until this time, an earlier failed request to open the session may still reach the server and replace the
+    /// current session. `SESSION_REPLACED` then causes a reconnect instead of an error.
     pub(super) late_open_deadline: Option<Instant>,
     pub(super) config: PublisherConfig,
     pub(super) queue: Arc<Queue>,
@@ -360,8 +361,8 @@ impl Session {
         }
     }
 
-    /// Returns whether the error indicates that another cluster may now write the stream, and if so switches to that
-    /// cluster. It deduplicates the batches that were replicated to it by their producer sequences.
+    /// Switches to another cluster if the error indicates that the stream has failed over, and returns whether it
+    /// switched. Resending is safe, because the new cluster deduplicates mirrored batches by their producer sequences.
     fn follow_redirect(&mut self, error: &ClientError) -> bool {
         let is_lost = error.reason == "CLUSTER_UNREACHABLE" && !Arc::ptr_eq(&self.connection, &self.home);
         if is_lost {

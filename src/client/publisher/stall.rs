@@ -11,7 +11,7 @@ use crate::wire::v1;
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Minimum time between two reports of the same reason.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Long-lasting conditions, which are reported immediately.
+/// Error reasons that are known to last a long time, so a stall with one of them is reported immediately.
 const LASTING_REASONS: [&str; 3] = [IDS_FULL, "DISK_LOW", "TOO_MANY_PRODUCERS"];
 const IDS_FULL: &str = "MESSAGE_IDS_FULL";
 /// Margin added to the deduplication window when waiting for message IDs to expire.
@@ -85,8 +85,8 @@ impl Session {
         }
     }
 
-    /// Reports that the server has not responded for `stuck`. If it is too early to report, returns the stall duration
-    /// at which to call again.
+    /// Reports to the `on_wait` hook that the server has not responded for `stuck`. If the stall is still too short to
+    /// report, returns the duration at which to call this again.
     pub(super) fn report_no_response(
         &mut self,
         stuck: Duration,

@@ -81,8 +81,8 @@ impl BatchReceipt {
         }
     }
 
-    /// Clears `first` if it would yield wrong sequences. This happens if a batch was trimmed before it was resent,
-    /// because the ack then no longer lists its duplicates.
+    /// Clears `first` if per-message sequences computed from it could be wrong. This happens if retention deleted a
+    /// stored batch before it was resent, because the ack then no longer lists which messages were duplicates.
     pub(super) fn clear_unreliable_first(&mut self, messages: u32) {
         let stored = self.first.zip(self.last).map(|(first, last)| last + 1 - first);
         if self.repeated && stored.is_some_and(|stored| stored + self.duplicates.len() as u64 != u64::from(messages)) {
@@ -116,7 +116,8 @@ impl BatchReceipt {
 
 pub(super) type Outcome = Result<Arc<BatchReceipt>, Arc<ClientError>>;
 
-/// The shared outcome of a batch. The session resolves each part once, and any number of callers can wait for it.
+/// The outcome of a batch, shared between the session task that sets it and any number of callers that wait for it. If
+/// the batch is split, each part has its own outcome.
 #[derive(Debug, Default)]
 pub(super) struct Ticket {
     state: Mutex<State>,
@@ -124,13 +125,13 @@ pub(super) struct Ticket {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The resolved parts in message order. A batch that was not split has one part.
+    /// The outcomes of the parts that have completed, in message order. A batch that was not split has one part.
     parts: Vec<Part>,
-    /// Whether the last part is resolved.
+    /// Whether all messages of the batch have an outcome.
     complete: bool,
     /// Wakers in registration order, so that acks wake in message order.
     wakers: Vec<Waker>,
-    /// Incremented whenever the wakers are drained, which invalidates indexes into them.
+    /// Incremented whenever `wakers` is emptied, so that a future can tell that its index into `wakers` is stale.
     generation: u32,
 }
 
@@ -166,12 +167,13 @@ impl Ticket {
         Arc::new(Ticket::default())
     }
 
-    /// Resolves all remaining messages. Returns `false`, with no effect, if the ticket was already resolved.
+    /// Sets the outcome of all messages that have none yet. Returns `false`, with no effect, if the batch was already
+    /// complete.
     pub(super) fn resolve(&self, outcome: Outcome) -> bool {
         self.resolve_below(u32::MAX, outcome)
     }
 
-    /// Resolves the remaining messages below position `end`.
+    /// Sets the outcome of the messages before position `end` that have none yet.
     pub(super) fn resolve_below(&self, end: u32, outcome: Outcome) -> bool {
         let wakers = {
             let mut state = self.state.lock();

@@ -28,12 +28,13 @@ pub struct MessageBatch {
     messages: u32,
 }
 
-/// The sequences of the records.
+/// How the sequence of each record in the batch is determined.
 #[derive(Debug, Clone)]
 enum SequenceLayout {
-    /// Consecutive from the base, skipping the records at these ascending positions.
+    /// The records have consecutive sequences, except for those at these ascending positions. Those records are skipped
+    /// because they were duplicates or have been deleted.
     DenseExcept(Vec<u32>),
-    /// The ascending offset of each record from the base.
+    /// Each record's sequence, as an ascending offset from the batch's first sequence. Used for filtered batches.
     Offsets(Vec<u32>),
 }
 
@@ -78,7 +79,7 @@ impl MessageBatch {
         Ok(batch)
     }
 
-    /// Also skips messages below this sequence.
+    /// Makes iteration skip the messages below this sequence.
     pub(super) fn skip_below(&mut self, sequence: u64) {
         self.skip_below = self.skip_below.max(sequence);
         let wanted_from = self.skip_below.saturating_sub(self.base);
@@ -171,9 +172,9 @@ impl<'a> IntoIterator for &'a MessageBatch {
 pub struct Messages<'a> {
     batch: &'a MessageBatch,
     records: Records<'a>,
-    /// Sequence of the next record that has one.
+    /// The sequence of the next record that is not skipped.
     next: u64,
-    /// Number of absent records skipped so far.
+    /// Number of duplicate or deleted records skipped so far.
     absent: usize,
 }
 

@@ -115,10 +115,10 @@ pub struct Reader {
     next: BTreeMap<u32, u64>,
     /// A batch that `next` has partially returned.
     partial: Option<PartialBatch>,
-    /// For a reader that starts at the beginning, the first retained sequence of each shard.
+    /// For a reader that starts at the beginning of the stream, the first retained sequence of each shard.
     ///
-    /// It follows truncation until the shard's first message is read or the reader catches up. After that, a message
-    /// that is deleted unread is reported as a gap.
+    /// Messages that retention deletes before the reader has read anything from the shard only advance this position.
+    /// Once the reader has read from the shard or caught up, an unread deletion is reported as a gap.
     beginnings: BTreeMap<u32, u64>,
     ended: bool,
     /// Whether the last frame was `caught_up`.
@@ -140,7 +140,7 @@ struct Transport {
     requests: mpsc::Sender<v1::ReadSessionRequest>,
     frames: Inbox<v1::ReadSessionResponse>,
     address: usize,
-    /// Credit that was used and not yet returned.
+    /// Flow control credit that has been used and not yet granted to the server again.
     used: v1::ReadCredit,
 }
 
@@ -345,8 +345,8 @@ impl Reader {
         }
     }
 
-    /// Validates a batch and returns its credit to the server. Returns `None` if all of its messages were already
-    /// delivered.
+    /// Validates a batch and grants the server new flow control credit for it. Returns `None` if all of its messages
+    /// were already delivered.
     fn take_batch(&mut self, frame: v1::ReadBatch) -> Result<Option<MessageBatch>, ClientError> {
         if let Some(transport) = &mut self.transport {
             transport.used.messages += u64::from(frame.messages);

@@ -16,7 +16,7 @@ pub(super) struct PartialBatch {
     remaining: std::vec::IntoIter<StoredMessage>,
     /// The cursor before this batch.
     before: Option<Bytes>,
-    /// Computed lazily and invalidated after each message.
+    /// The reader's position within the batch. It is computed on demand and cleared after each message.
     position: OnceLock<Position>,
 }
 

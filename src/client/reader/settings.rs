@@ -19,7 +19,7 @@ pub enum Start {
     Beginning,
     /// Only messages written after the reader was opened.
     New,
-    /// This sequence.
+    /// The message with this sequence.
     Sequence(u64),
     /// The first message appended at or after this time, in microseconds since the Unix epoch.
     TimeUs(u64),
@@ -52,10 +52,11 @@ pub(super) struct ReaderConfig {
     pub(super) stop_at_tail: bool,
     pub(super) credit_messages: u64,
     pub(super) credit_bytes: u64,
-    /// `None` unless the caller has set it.
+    /// The retry time set by the caller, or `None` for the default.
     pub(super) retry_for: Option<Duration>,
     pub(super) consistency: v1::Consistency,
-    /// Set for the reader of a watch. The first session fills in `snapshot_end`.
+    /// Set if the reader serves a key-value watch. The first session records where the snapshot of current values ends,
+    /// so that later sessions can resume correctly.
     pub(super) watch: Option<v1::ReadWatch>,
 }
 

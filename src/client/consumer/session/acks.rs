@@ -56,7 +56,8 @@ impl Session {
         }
     }
 
-    /// Returns the messages that the application has not taken. Without acks they are kept, because they would not be redelivered.
+    /// Returns the prefetched messages to the server. Under ack policy `None` they are kept, because the server would
+    /// not redeliver them.
     pub(super) fn return_prefetched(&self, outbox: &Outbox) {
         if self.spec.ack() == v1::AckPolicy::None {
             return;

@@ -257,9 +257,9 @@ impl BatchBuilder {
 /// LZ4 block is written here: the first record, one match that repeats it, and the last record, because a block must end
 /// with literals.
 pub fn erased_batch(count: u32) -> Option<Bytes> {
-    /// The length of an LZ4 match that is encoded as 0.
+    /// The minimum length of an LZ4 match. Match lengths are encoded relative to it.
     const MATCH_MIN: usize = 4;
-    /// A length in an LZ4 token that continues in further bytes.
+    /// The largest length that fits in an LZ4 token. Longer lengths continue in additional bytes.
     const TOKEN_MAX: usize = 15;
     let mut builder = BatchBuilder::new();
     if count < 4 {

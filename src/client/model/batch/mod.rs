@@ -121,8 +121,7 @@ pub enum BatchError {
     /// The body does not decompress.
     #[error("the body does not decompress as {}: {detail}", codec.as_str())]
     Decompress { codec: Codec, detail: String },
-    /// The decompressed length differs from the length in the header. For an uncompressed body, the header's two
-    /// lengths differ.
+    /// The decompressed body does not have the length that the header declares.
     #[error("the body has {found} bytes when decompressed, but the header declares {declared}")]
     DecompressedLength { declared: u32, found: usize },
     /// The body has trailing bytes after the last declared record.

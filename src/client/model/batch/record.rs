@@ -37,9 +37,9 @@ pub struct RecordBrief<'a> {
     pub position: u32,
     /// The message size that limits apply to.
     pub size: u32,
-    /// The subject, not revalidated.
+    /// The subject as raw bytes. It was validated when the batch was published.
     pub subject: &'a [u8],
-    /// The deduplication ID, not revalidated.
+    /// The deduplication ID as raw bytes. It was validated when the batch was published.
     pub message_id: Option<&'a [u8]>,
 }
 

@@ -410,7 +410,7 @@ fn decompress_lz4(stored: &[u8], body_bytes: u32) -> Result<Bytes, BatchError> {
 }
 
 thread_local! {
-    /// A context takes about 150 KiB, so each thread reuses one.
+    /// A zstd decompression context. It takes about 150 KiB, so each thread reuses one.
     static ZSTD: RefCell<Option<zstd::bulk::Decompressor<'static>>> = const { RefCell::new(None) };
 }
 

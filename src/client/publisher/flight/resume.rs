@@ -11,7 +11,8 @@ impl Flight {
         }
     }
 
-    /// Returns whether every shard must report its last sequence before any batch is sent.
+    /// Returns whether the new session must wait for every shard to report this producer's last sequence. This is the
+    /// case after a second region failover, when the sequences may have to be renumbered.
     pub(in crate::publisher) fn needs_all_shards(&self) -> bool {
         self.lanes
             .iter()
@@ -30,7 +31,7 @@ impl Flight {
         }
     }
 
-    /// Reconciles the sequences with the last ones that the server has applied.
+    /// Reconciles the producer sequences with the last one that the server has applied in each shard.
     ///
     /// If the server is behind, pending batches are renumbered to follow its last sequence, provided that none of them
     /// may have been stored. Shards that did not report (`None`) keep their sequences.

@@ -8,7 +8,8 @@ use crate::error::{ClientError, RetryClass, reason};
 use crate::model::BatchView;
 use crate::model::batch::BatchHeader;
 
-/// Errors that describe the current state, and so do not reveal whether an earlier attempt stored the batch.
+/// Errors that the server returns before it checks whether a batch is a duplicate. They do not reveal whether an
+/// earlier attempt stored the batch.
 const CURRENT_STATE_ERRORS: [&str; 4] = ["PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"];
 /// Errors that individual messages in a batch can cause.
 const PER_MESSAGE_ERRORS: [&str; 9] = [
@@ -54,7 +55,8 @@ impl Entry {
         error
     }
 
-    /// Returns whether no earlier attempt can still be stored under this sequence.
+    /// Returns whether the batch can be given a new producer sequence. That is safe only if no earlier attempt can
+    /// still be stored under the old one.
     fn can_renumber(&self) -> bool {
         !self.spans_sessions && !self.uncertain
     }
@@ -81,7 +83,7 @@ impl Entry {
 }
 
 impl Lane {
-    /// Returns whether the lane's batches can be renumbered, which splitting requires.
+    /// Returns whether all batches of this shard can be given new producer sequences, which splitting a batch requires.
     pub(super) fn is_divisible(&self) -> bool {
         self.entries.iter().all(Entry::can_renumber)
     }
@@ -166,7 +168,7 @@ impl Lane {
     }
 }
 
-/// Returns the split points that isolate each of these positions.
+/// Returns the positions at which to split a batch so that each message in `positions` gets a batch of its own.
 fn isolating_split_points(positions: &[u32]) -> Vec<u32> {
     let mut ends: Vec<u32> = positions
         .iter()
@@ -178,7 +180,8 @@ fn isolating_split_points(positions: &[u32]) -> Vec<u32> {
 }
 
 impl EncodedBatch {
-    /// Splits the batch before each of these positions. All parts report to the same ticket.
+    /// Splits the batch before each of these positions. The parts share the original batch's
+    /// [`Ticket`](crate::publisher::ticket::Ticket).
     fn split(&self, ends: &[u32]) -> Vec<EncodedBatch> {
         let parts = BatchView::trusted(self.bytes.clone()).and_then(|view| view.divide(ends.iter().copied()));
         let mut ordinals = self.ordinals.iter().copied().collect::<VecDeque<_>>();
