@@ -51,8 +51,8 @@ pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for the first comparison with peers before issuing timestamps.
 const FIRST_COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
-/// Backward steps up to this size are hidden by repeating the last timestamp. Larger steps happen only when the node
-/// starts or stops following its peers' time.
+/// If the time steps back by up to this much, the last timestamp is repeated so that timestamps never decrease. Larger
+/// steps happen only when the node starts or stops using its peers' time, and are not hidden.
 const BACKSTEP_MAX_US: u64 = 1_000_000;
 
 /// Maximum amount by which the previous run's timestamps can be later than the last one recorded on disk.
@@ -78,7 +78,7 @@ struct Inner {
     offset_us: AtomicI64,
     /// The last timestamp issued. Keeps timestamps from decreasing while the offset is slewed down.
     last_us: AtomicU64,
-    /// The lock also serializes checks.
+    /// The results of the latest clock checks. The lock also serializes those checks.
     checked: Mutex<Calibration>,
     state: watch::Sender<ClockState>,
     pauses: PauseDetector,
@@ -89,23 +89,24 @@ struct Inner {
 struct Calibration {
     /// Monotonic time of the last check.
     at_us: u64,
-    /// Difference between this node's own time and monotonic time.
+    /// The offset that converts monotonic time to this node's estimate of the wall time.
     offset_us: i64,
-    /// Set while the wall clock is distrusted because it was out of bounds at startup.
+    /// Set if the wall clock was implausibly far from the previous run's last timestamp at startup, until that is
+    /// resolved.
     distrust: Option<Distrust>,
     /// Result of the last comparison with peers.
     verdict: ClockVerdict,
-    /// Whether the node has no peers, or a peer with a confirmed clock agreed with its timestamps in the last
-    /// comparison.
+    /// Whether the node has no peers, or its timestamps agreed in the last comparison with a peer whose clock a
+    /// majority has confirmed.
     is_vouched_for: bool,
-    /// Value of the pause counter when a majority last responded.
+    /// Number of process suspensions that had been detected when a majority of the nodes last reported their time.
     pauses_at_last_quorum: u64,
     /// The first timestamp that was issued with the current offset.
     began_us: u64,
     corrections: Corrections,
 }
 
-/// The bounds that the wall clock violated at startup.
+/// The values that a wall clock is checked against after it was found implausible at startup.
 #[derive(Clone, Copy)]
 struct Distrust {
     /// When the node last ran.
@@ -118,8 +119,8 @@ impl Calibration {
         monotonic.saturating_add_signed(self.offset_us)
     }
 
-    /// Accepts the wall clock and steps the node's time by `by`. Timestamps issued while the wall clock was distrusted
-    /// are recorded as too early, except to the extent that they followed the peers' time.
+    /// Starts trusting the wall clock, and steps the node's time by `by` to match it. Timestamps that were issued on
+    /// the old time are recorded as too early, so that those messages do not expire prematurely.
     fn trust_wall_clock(&mut self, monotonic: u64, by: i64) {
         let too_early = u64::try_from(by.saturating_sub(self.verdict.ahead_us())).unwrap_or(0);
         self.corrections.confirm(Correction {
@@ -134,8 +135,8 @@ impl Calibration {
         self.jump(by);
     }
 
-    /// Adopts a new verdict. If it moves timestamps far forward, the timestamps issued with the old offset are recorded
-    /// as too early.
+    /// Adopts the result of a comparison with peers. If that moves timestamps far forward, the earlier timestamps are
+    /// recorded as too early.
     fn apply_verdict(&mut self, verdict: ClockVerdict, monotonic: u64) {
         let before = self.stamp_at(monotonic);
         self.verdict = verdict;
@@ -178,7 +179,8 @@ impl Calibration {
         });
     }
 
-    /// Steps the node's own time, and adjusts the peers' relative offsets so that their time is unchanged.
+    /// Steps this node's time by `by`. The peers' times are stored as offsets from it, so those offsets are adjusted to
+    /// keep the peers' times unchanged.
     fn jump(&mut self, by: i64) {
         self.offset_us = self.offset_us.saturating_add(by);
         match &mut self.verdict.agreement {
@@ -195,7 +197,7 @@ impl Calibration {
 /// A clock reading reported by a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerReading {
-    /// The peer's own time.
+    /// The peer's time, in microseconds since the Unix epoch.
     pub time_us: u64,
     /// This node's [monotonic time](Clock::monotonic_us) at the moment of the reading.
     pub at_us: u64,
@@ -203,7 +205,8 @@ pub struct PeerReading {
     pub confirmed: bool,
 }
 
-/// A time that is safe to use for expiry, together with the known timestamp errors.
+/// A time that is safe to use for expiry, together with the ranges of message timestamps that are known to be too
+/// early.
 #[derive(Debug, Clone)]
 pub struct Expiry {
     now_us: u64,
@@ -306,7 +309,7 @@ impl Clock {
         self
     }
 
-    /// Restores the timestamp corrections that earlier runs recorded.
+    /// Restores the ranges of too-early timestamps that earlier runs recorded.
     #[must_use]
     pub fn with_corrections(self, corrections: Corrections) -> Self {
         let mut checked = self.inner.checked.lock();
@@ -330,12 +333,13 @@ impl Clock {
         self
     }
 
-    /// Returns the timestamp corrections, which must be persisted for the next start.
+    /// Returns the ranges of timestamps that are known to be too early. They must be persisted for the next start.
     pub fn corrections(&self) -> Corrections {
         self.inner.checked.lock().corrections.clone()
     }
 
-    /// Records the corrections that node `from` reports for node `of`, which may be the same node.
+    /// Records the ranges of too-early timestamps issued by node `of`, as reported by node `from`. These may be the
+    /// same node.
     pub fn add_peer_corrections(&self, from: u64, of: u64, shifts: Vec<Correction>) {
         self.inner.checked.lock().corrections.add_report(from, of, shifts);
     }
@@ -360,10 +364,11 @@ impl Clock {
         self.now_us().saturating_sub(self.verdict().spread_us())
     }
 
-    /// Like [`window_us`](Self::window_us), but also allows for timestamps that were too early, given a deduplication
-    /// window of `remembered_us`.
+    /// Returns the time against which deduplication state expires, given a window of `remembered_us`. Like
+    /// [`window_us`](Self::window_us), but also allows for timestamps that were issued too early.
     ///
-    /// Returns 1 while the clock is unconfirmed, so that nothing expires. (A time of 0 means "not set".)
+    /// Returns 1 until a majority of the nodes has checked this clock, so that nothing expires. (0 would mean "not
+    /// set".)
     pub fn dedup_now_us(&self, remembered_us: u64) -> u64 {
         let (now, verdict) = (self.now_us(), self.verdict());
         if verdict.agreement == Agreement::Unknown || verdict.is_split_without_quorum || self.paused_since_quorum() {
@@ -398,8 +403,8 @@ impl Clock {
         if self.paused_since_quorum() { None } else { expiry }
     }
 
-    /// Returns whether the process has been paused since a majority last responded. After a system suspend, both clocks
-    /// are advanced from the hardware clock, which may be wrong.
+    /// Returns whether the process has been suspended since a majority of the nodes last reported their time. The clock
+    /// then needs checking again, because a resuming machine sets it from the hardware clock, which may be wrong.
     fn paused_since_quorum(&self) -> bool {
         let pauses = self.pause_count();
         let checked = self.inner.checked.lock();
@@ -501,10 +506,10 @@ impl Clock {
         }
     }
 
-    /// Updates the verdict from the peers' clock readings. `members` is the cluster size, including this node. See
-    /// [`ClockVerdict::update`].
+    /// Compares this node's clock with its peers' readings, and updates the offset used for timestamps. `members` is
+    /// the cluster size, including this node. See [`ClockVerdict::update`].
     ///
-    /// A distrusted wall clock becomes trusted if a majority agrees with it.
+    /// A wall clock that was implausible or has jumped is trusted again if a majority agrees with it.
     pub fn compare_with_peers(&self, members: usize, reports: &[PeerReading]) -> ClockVerdict {
         let pauses = self.pause_count();
         let mut checked = self.inner.checked.lock();

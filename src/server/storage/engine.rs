@@ -201,10 +201,10 @@ pub fn unlogged() -> WriteOptions {
     w
 }
 
-/// Drops the index records of trimmed batches during compaction.
+/// A compaction filter that drops the index records of batches that retention has removed.
 ///
-/// Only the durable floor is used. A crash reverts the floor to that value, and replaying the log must then see the
-/// same state as the first time.
+/// A record is dropped only once the removal has been flushed. A crash undoes an unflushed removal, and replaying the
+/// Raft log must then find the same records as the first time.
 struct StaleFilterFactory {
     name: CString,
     floors: Arc<DurableFloors>,
@@ -244,8 +244,8 @@ impl CompactionFilter for StaleFilter {
     }
 }
 
-/// Returns whether an index record refers only to data below its shard's floor. Reads apply the same rule, so removal
-/// by the compaction filter is not observable.
+/// Returns whether an index record refers only to messages before the shard's first retained batch. Reads hide such
+/// records too, so dropping them in a compaction has no visible effect.
 pub fn is_stale(floors: &FloorTable, key: &[u8], value: &[u8]) -> bool {
     let raw = key;
     let Some(key) = Key::decode(key) else {

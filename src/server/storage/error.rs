@@ -30,8 +30,8 @@ impl std::fmt::Display for Area {
     }
 }
 
-/// The fatal error that stopped the store. A poisoned store retries nothing. Only a restart, which verifies the data
-/// again, clears the condition.
+/// The fatal error, such as a failed fsync, that stopped ("poisoned") the store. All later writes fail with it, until a
+/// restart verifies the data again.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("storage stopped: {what} failed: {detail}; no further writes are accepted, restart the node")]
 pub struct Poison {
@@ -56,7 +56,7 @@ pub enum StorageError {
     /// A required entry is missing.
     #[error("the log of {group} has no entry {index}, although it is above the purge marker")]
     Hole { group: GroupId, index: LogIndex },
-    /// The caller asked for an entry at or below the purge marker.
+    /// The requested log entry has already been purged.
     #[error("entry {index} of {group} is purged (up to {purged})")]
     Purged {
         group: GroupId,
@@ -88,7 +88,8 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Returns whether a failed write may have taken effect. A write that poisoned the store may still be on disk.
+    /// Returns whether a failed write may have taken effect. For example, the data may be on disk even though its fsync
+    /// failed.
     pub fn retry_class(&self) -> RetryClass {
         match self {
             StorageError::Poisoned(_) | StorageError::Engine { .. } => RetryClass::MayHaveHappened,

@@ -53,8 +53,8 @@ fn classify(kind: ErrorKind, text: &str) -> Fault {
 }
 
 impl Poison {
-    /// Classifies the error that poisoned the store. If a compaction finds a corrupt file before any reader does, the
-    /// corruption is reported by a later write.
+    /// Classifies the fatal error that stopped the store. It can be corruption: if a background compaction finds a
+    /// corrupt file, RocksDB reports that on the next write.
     pub(super) fn fault(&self) -> Fault {
         if self.detail.starts_with("Corruption") {
             Fault::Damage

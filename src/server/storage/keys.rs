@@ -372,7 +372,7 @@ pub fn batches_of(shard: ShardId) -> KeyRange {
     shard_prefix(BATCH, shard)
 }
 
-/// All id blocks of a shard.
+/// The key range of a shard's stored message IDs, which are used for deduplication.
 pub fn ids_of(shard: ShardId) -> KeyRange {
     shard_prefix(IDS, shard)
 }
@@ -405,12 +405,12 @@ pub fn parts_of_consumer(shard: ShardId, consumer: u64) -> KeyRange {
     (from, to)
 }
 
-/// All holes of a shard.
+/// The key range of a shard's lists of deleted messages ("holes"). There is one list per batch with deletions.
 pub fn holes_of(shard: ShardId) -> KeyRange {
     shard_prefix(HOLES, shard)
 }
 
-/// All postings of a shard whose subject begins with `subject_prefix`.
+/// The key range of a shard's subject index entries ("postings") for subjects that start with `subject_prefix`.
 pub fn postings_of(shard: ShardId, subject_prefix: &[u8]) -> KeyRange {
     let mut prefix = Vec::with_capacity(9 + subject_prefix.len());
     one(&mut prefix, POSTING, shard.get());
@@ -418,7 +418,7 @@ pub fn postings_of(shard: ShardId, subject_prefix: &[u8]) -> KeyRange {
     prefix_range(prefix)
 }
 
-/// All postings of exactly this subject, provided that no subject contains a zero byte.
+/// The key range of a shard's subject index entries for exactly this subject. Relies on subjects having no zero bytes.
 pub fn postings_of_subject(shard: ShardId, subject: &[u8]) -> KeyRange {
     let mut prefix = Vec::with_capacity(10 + subject.len());
     one(&mut prefix, POSTING, shard.get());
@@ -427,7 +427,7 @@ pub fn postings_of_subject(shard: ShardId, subject: &[u8]) -> KeyRange {
     prefix_range(prefix)
 }
 
-/// All applied markers.
+/// The key range of the records that hold each Raft group's last applied log index.
 pub fn all_applied() -> KeyRange {
     prefix_range(vec![APPLIED])
 }
@@ -437,12 +437,12 @@ pub fn all_shards() -> KeyRange {
     prefix_range(vec![SHARD])
 }
 
-/// All batch floors.
+/// The key range of the records that hold each shard's first retained batch.
 pub fn all_batch_floors() -> KeyRange {
     prefix_range(vec![BATCH_FLOOR])
 }
 
-/// All id floors.
+/// The key range of the records that hold each shard's first retained block of message IDs.
 pub fn all_id_floors() -> KeyRange {
     prefix_range(vec![ID_FLOOR])
 }

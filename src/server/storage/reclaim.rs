@@ -1,7 +1,7 @@
 //! Reclaims the disk space of trimmed data and dropped shards.
 //!
-//! A trim only raises a floor, and dropping a shard only writes range tombstones. Once that change is durable, this
-//! task frees the space. Every few seconds it does the following:
+//! Removing old messages (a trim) only advances the first retained sequence. Dropping a shard only writes range
+//! tombstones. Once that change is durable, this task frees the space. Every few seconds it does the following:
 //!
 //! 1. Deletes the trimmed batches with one range tombstone per shard, regardless of the number of trims.
 //! 2. Compacts the tombstoned ranges, which turns their blobs into garbage. This is cheap, because the tables hold only
@@ -72,7 +72,7 @@ pub(super) struct Reclaim {
     state: StateDb,
     opts: StoreOptions,
     stop: Arc<StopSignal>,
-    /// Floor at the last compaction of each shard's index.
+    /// Each shard's first retained sequence at the time its index was last compacted.
     indexed: HashMap<ShardId, Sequence>,
     /// Shards whose removed batches are not compacted yet.
     pending: HashSet<ShardId>,
@@ -80,7 +80,7 @@ pub(super) struct Reclaim {
     leftovers_compacted: bool,
     /// Whether free space is low.
     is_low: bool,
-    /// Time since which trims have been waiting for their floor to become durable.
+    /// Time since which removed batches have been waiting for a flush. They can be physically deleted only after it.
     waiting_since: Option<Instant>,
     /// Earliest time of the next compaction.
     compact_not_before: Instant,
@@ -170,8 +170,8 @@ impl Reclaim {
         Ok(())
     }
 
-    /// Flushes `state/` if trims have been waiting to become durable. At a low write rate, the next periodic flush may
-    /// be minutes away.
+    /// Flushes `state/` if removed batches have been waiting for a flush, which must precede their physical deletion.
+    /// At a low write rate, the next periodic flush may be minutes away.
     fn flush_waiting_trims(&mut self) -> Result<(), StorageError> {
         let waiting = self.state.0.floors.has_pending();
         match self.waiting_since {

@@ -1,4 +1,4 @@
-//! State shared by all parts of an open store: the poison flag, detected corruption, and write accounting.
+//! State shared by all parts of an open store: the fatal error (if any), detected corruption, and write accounting.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -184,7 +184,7 @@ impl Store {
         )
     }
 
-    /// Returns the store's identity, including the incarnation of this run.
+    /// Returns the store's IDs and its restart counter, which includes the current run.
     pub fn identity(&self) -> Identity {
         self.identity.lock().clone()
     }
@@ -302,7 +302,8 @@ impl Store {
         state.db.compact_range_cf(state.batches(), None::<&[u8]>, None::<&[u8]>);
     }
 
-    /// Counts the postings, ID blocks and batches of a shard that physically exist.
+    /// Counts a shard's subject index entries, message ID blocks and batches that physically exist, even if they are
+    /// hidden.
     #[doc(hidden)]
     pub fn raw_counts_for_test(&self, shard: crate::model::ShardId) -> (usize, usize, usize) {
         let state = &self.state.0;

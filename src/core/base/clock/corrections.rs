@@ -18,27 +18,27 @@ pub struct Correction {
     pub by_us: u64,
 }
 
-/// The known timestamp errors of this node and its peers. Persisted across restarts.
+/// The ranges of message timestamps that this node or its peers issued with a slow clock. Persisted across restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Corrections {
-    /// A correction that applies if the distrusted wall clock is right. Its `until_us` is the time when it was
-    /// recorded.
+    /// While the node runs behind a wall clock that it does not trust, the timestamps that will be too early if the
+    /// wall clock proves right. `until_us` is the time of the last update.
     pub suspected: Option<Correction>,
-    /// This node's confirmed corrections, oldest first.
+    /// The ranges of timestamps that this node is known to have issued too early, oldest first.
     pub own: Vec<Correction>,
-    /// The corrections of other nodes, by node ID. They matter because this node can lead shards that another node
+    /// The same ranges for other nodes, by node ID. They matter because this node can lead shards that another node
     /// wrote.
     pub peers: BTreeMap<u64, Vec<Correction>>,
 }
 
 impl Corrections {
-    /// Replaces the suspected correction with a confirmed one, after the wall clock has proved to be right.
+    /// Records that the wall clock has proved right, so the timestamps in `shift` are definitely too early.
     pub(super) fn confirm(&mut self, shift: Correction) {
         self.suspected = None;
         self.add(shift);
     }
 
-    /// Adds a confirmed correction, unless it is negligible.
+    /// Records a range of timestamps that are too early, unless the error is less than 30 seconds.
     pub(super) fn add(&mut self, shift: Correction) {
         if shift.by_us < DISAGREEMENT_US_MAX {
             return;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The result of comparing the wall clock with the node's own time.
+/// The result of comparing the wall clock with the node's own time, which is derived from the monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClockState {
     /// The clocks agree. `behind_us` is positive if the node's time is behind the wall clock.

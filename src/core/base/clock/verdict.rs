@@ -44,19 +44,20 @@ pub struct ClockVerdict {
     /// How far the slowest clock that issues timestamps is behind this node's timestamps. This can be almost twice
     /// [`DISAGREEMENT_US_MAX`], if both clocks agree with a third one between them.
     pub lag_us: u64,
-    /// Whether the clocks are split and less than a majority has responded. Even the earliest clock may then be wrong.
+    /// Whether the nodes that responded disagree on the time and are less than a majority of the cluster. Even the
+    /// earliest of their clocks may then be wrong.
     pub is_split_without_quorum: bool,
 }
 
 impl ClockVerdict {
-    /// The initial verdict of a cluster node.
+    /// The result for a cluster node that has not compared its clock with its peers yet.
     pub const UNKNOWN: Self = Self {
         agreement: Agreement::Unknown,
         confirmed: false,
         lag_us: 0,
         is_split_without_quorum: false,
     };
-    /// The verdict of a node without peers.
+    /// The result for a node without peers, which always trusts its own clock.
     pub const ALONE: Self = Self {
         agreement: Agreement::Agrees,
         confirmed: false,
@@ -144,7 +145,8 @@ impl ClockVerdict {
         }
     }
 
-    /// Returns how far timestamps are ahead of this node's own time.
+    /// Returns the offset that is added to this node's time for message timestamps, so that they follow the peers'
+    /// clocks. Zero if this node's clock agrees with them.
     pub fn ahead_us(self) -> i64 {
         match self.agreement {
             Agreement::Off { ahead_us } | Agreement::Split { ahead_us, .. } => ahead_us,

@@ -20,7 +20,7 @@ pub const CLOCK_FILE: &str = "clock";
 const MAGIC: &[u8; 8] = b"MSCLOCK\0";
 const SLOT_BYTES: usize = 40;
 
-/// The content of a slot.
+/// One entry of the `clock` file: a timestamp, and a write counter that identifies the newer of the file's two entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ClockRecord {
     number: u64,
@@ -34,7 +34,7 @@ fn encode(note: ClockRecord) -> [u8; SLOT_BYTES] {
     })
 }
 
-/// Reads both slots. An invalid slot yields `None`.
+/// Reads the file's two alternating entries. A torn or missing entry yields `None`.
 fn read_slots(file: &File) -> std::io::Result<[Option<ClockRecord>; 2]> {
     let note = |slot: [u8; SLOT_BYTES]| ClockRecord {
         number: slots::number(&slot, 16),

@@ -14,7 +14,7 @@ const NAME: &str = "cluster";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SeenStore {
     pub store_id: u128,
-    /// The highest incarnation seen.
+    /// The highest incarnation (restart counter) of the peer's store that this node has seen.
     pub incarnation: u64,
     /// The random number drawn at that start, or 0 if unknown.
     pub start: u64,

@@ -27,8 +27,8 @@ pub struct Identity {
     pub node_id: NodeId,
     /// Counter that is incremented and fsynced on every open. Used to detect a stale copy of the disk.
     pub incarnation: u64,
-    /// One random number per open, newest last, up to [`STARTS_MAX`]. Used to detect a stale copy whose incarnation has
-    /// caught up through repeated restarts.
+    /// One random number for each time the store was opened, newest last, up to [`STARTS_MAX`]. Peers use these to
+    /// detect an old copy of the disk, even if restarting that copy has advanced its `incarnation` counter.
     pub starts: Vec<u64>,
 }
 
@@ -79,7 +79,7 @@ impl Identity {
         seal(text)
     }
 
-    /// Increments the incarnation and records the random number of this start.
+    /// Counts another start of the store, and records the random number that identifies this start.
     pub fn record_start(&mut self, start: u64) {
         self.incarnation += 1;
         self.starts.push(start);
@@ -133,7 +133,7 @@ pub fn seal(mut body: String) -> String {
     body
 }
 
-/// Checks and removes the line that [`seal`] appended.
+/// Verifies and removes the trailing CRC line that [`seal`] appended.
 pub fn unseal(text: &str) -> Result<&str, TextFault> {
     let cut = text
         .strip_suffix('\n')

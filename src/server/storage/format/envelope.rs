@@ -14,7 +14,7 @@ use crate::storage::error::{Area, StorageError};
 use crate::storage::keys::Key;
 
 const HEAD_BYTES: usize = 32;
-/// Flag in the list length: a producer number follows the list.
+/// Set in the length field of the rejected-records list if the producer's ID, epoch and sequence follow that list.
 const NUMBERED: u32 = 1 << 31;
 const NUMBER_BYTES: usize = 28;
 

@@ -1,10 +1,12 @@
-//! Compact encoding of sorted offset lists, used for postings, holes and rejected records.
+//! Compact encoding of sorted lists of message offsets. It is used for subject index entries ("postings"), and for the
+//! lists of a batch's deleted and rejected records.
 //!
 //! A list is one format byte followed by varints. The encoder picks the shorter of formats 0 and 1.
 //!
 //! - Format 0 (gaps): for each offset, the number of offsets skipped since the previous one, or since zero.
 //! - Format 1 (runs): pairs of gap and run length minus one. A stream with a single subject has one run per batch.
-//! - Format 2 (postings, from feature level 3): the three fields of a [`Location`], then a list in format 0 or 1.
+//! - Format 2 (subject index entries, from feature level 3): the three fields of a [`Location`], then a list in format
+//!   0 or 1.
 
 use super::record::{put_varint, take_varint};
 use crate::machine::port::Location;
@@ -14,7 +16,7 @@ const GAPS: u8 = 0;
 const RUNS: u8 = 1;
 const LOCATED: u8 = 2;
 
-/// Appends a posting's list with the location of its last message.
+/// Encodes the offsets of a subject index entry, together with the position and size of the last message in it.
 pub fn encode_located(out: &mut Vec<u8>, list: &[u32], location: Location) {
     out.push(LOCATED);
     for number in [location.batch_offset, location.batch_messages, location.size] {
@@ -111,7 +113,7 @@ fn decode_list(mut bytes: &[u8], max: usize) -> Option<Vec<u32>> {
     Some(list)
 }
 
-/// Returns the sequence after the last offset in `list`, where offsets are relative to `base`.
+/// Returns the sequence that follows the last message in `list`, whose offsets are relative to the sequence `base`.
 pub fn end(base: Sequence, list: &[u32]) -> Sequence {
     list.last().map_or(base, |last| base.plus(u64::from(*last) + 1))
 }

@@ -10,7 +10,7 @@ pub const VERSION: u8 = 1;
 /// Bytes before the payload.
 pub const FRAME_BYTES: usize = 5;
 
-/// Builds a framed value. The `payload` closure appends the payload to the buffer.
+/// Builds a stored value with its version and CRC header. The `payload` closure appends the payload to the buffer.
 pub fn frame(key: &[u8], payload_bytes: usize, payload: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = Vec::with_capacity(FRAME_BYTES + payload_bytes);
     frame_into(&mut out, key, payload);

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 
-/// The distance between the slots.
+/// File offset of the second copy of the record. The copies are in different pages, so a torn write affects only one.
 pub const STRIDE: u64 = 4096;
 const VERSION: u8 = 1;
 
@@ -19,7 +19,7 @@ fn crc_of(slot: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Encodes a slot; `fill` writes its content from byte 16 on.
+/// Encodes one copy of the record. `fill` writes the contents, starting after the 16-byte header.
 pub fn encode<const N: usize>(magic: &[u8; 8], fill: impl FnOnce(&mut [u8; N])) -> [u8; N] {
     let mut slot = [0; N];
     fill(&mut slot);
@@ -40,7 +40,7 @@ fn is_valid<const N: usize>(slot: &[u8; N], magic: &[u8; 8]) -> bool {
     &slot[..8] == magic && slot[8] == VERSION && crc == crc_of(slot)
 }
 
-/// Reads both slots. A missing, incomplete or corrupt slot yields `None`.
+/// Reads both copies of the record. A missing, incomplete or corrupt copy yields `None`.
 pub fn read<const N: usize>(file: &File, magic: &[u8; 8]) -> std::io::Result<[Option<[u8; N]>; 2]> {
     let read = |at: u64| {
         let mut slot = [0; N];

@@ -134,7 +134,7 @@ impl Committer {
         }
     }
 
-    /// Runs until the queue is closed and empty, or the store is poisoned.
+    /// Runs the committer thread until the queue is closed and empty, or a fatal error stops the store.
     pub fn run(committer: &Mutex<Committer>, queue: &Queue) {
         loop {
             queue.wait();
@@ -257,8 +257,8 @@ impl Committer {
         Ok(())
     }
 
-    /// Appends the batch record, which holds the write number and the rolling digest of all writes so far. The record
-    /// has a fixed length so that `wal_check` can locate it from the end of the batch.
+    /// Ends a group commit with a trailer (the "batch record") that holds the commit's number and a rolling digest of
+    /// all commits so far. The trailer has a fixed length, so that `wal_check` can find it at the end of the write.
     fn seal(&mut self, batch: &mut WriteBatch) -> WriteMark {
         let mark = WriteMark {
             number: self.mark.number + 1,

@@ -30,11 +30,11 @@ pub struct LogMeta {
     pub vote: Option<Bytes>,
     /// The last value passed to `save_committed`. It may be stale, because it never triggers an fsync of its own.
     pub committed: Option<Bytes>,
-    /// The purge marker and its log ID. All entries up to and including this index have been removed.
+    /// The index and encoded log ID of the last purged entry. All entries up to and including it have been removed.
     pub purged: Option<(LogIndex, Bytes)>,
     /// Index of the first entry in the log.
     pub first: Option<LogIndex>,
-    /// Index of the last entry in the log, or the purge marker if the log has no entries.
+    /// Index of the last entry in the log. If the log has no entries, this is the index of the last purged entry.
     pub last: Option<LogIndex>,
     /// Whether the group is quarantined. A quarantined log is kept but never modified.
     pub quarantined: bool,
@@ -49,7 +49,7 @@ pub struct LogMeta {
 pub(super) struct LogState {
     pub vote: Option<Bytes>,
     pub committed: Option<Bytes>,
-    /// Advanced immediately by `purge`, before the marker is written.
+    /// The last purged entry. `purge` updates this immediately, before the purge is written to disk.
     pub purged: Option<(LogIndex, Bytes)>,
     /// Index of the first entry ever written. Only meaningful until the first purge.
     pub first: Option<LogIndex>,
@@ -103,7 +103,7 @@ pub(super) type LogStates = Mutex<BTreeMap<GroupId, LogState>>;
 pub(super) struct LogInner {
     // Dropped in this order: the database before the lock on its directory.
     pub db: Arc<DB>,
-    /// Set after the store's threads have started, if inline commits are enabled.
+    /// Set if callers may write and fsync small appends on their own thread instead of queueing them.
     pub committer: OnceLock<Arc<Mutex<Committer>>>,
     pub queue: Arc<Queue>,
     pub groups: Arc<LogStates>,
@@ -128,7 +128,8 @@ impl LogDb {
         self.submit(group, Op::Append(entries), done);
     }
 
-    /// Like [`append`](Self::append), but never commits inline, so the caller is not blocked on the disk.
+    /// Like [`append`](Self::append), but always queues the write for the committer thread, so the caller is never
+    /// blocked on the disk.
     pub fn append_queued(&self, group: GroupId, entries: Vec<(LogIndex, Bytes)>, done: Done) {
         match self.0.shared.check() {
             Ok(()) if !entries.is_empty() => self.0.queue.push(group, Op::Append(entries), done),
@@ -174,8 +175,8 @@ impl LogDb {
         self.submit(group, Op::Quarantine, done);
     }
 
-    /// Deletes a group's log, even if it is quarantined, and calls `done` after the fsync. The group can then start
-    /// again with a replica newer than `retired`. The caller must ensure that the log is not accessed in the meantime.
+    /// Deletes a group's log, even if it is quarantined, and calls `done` after the fsync. Replicas with an ID up to
+    /// `retired` may never run on this node again. The caller must ensure that the log is not accessed in the meantime.
     pub fn clear(&self, group: GroupId, retired: Option<ReplicaId>, done: Done) {
         self.submit(group, Op::Clear(retired), done);
     }

@@ -25,7 +25,7 @@ pub(crate) enum Op {
     /// Removes all entries up to and including this index. Also carries the encoded log ID.
     Purge(LogIndex, Bytes),
     Quarantine,
-    /// Deletes the log and retires the given replica.
+    /// Deletes the log, and records that the given replica may never run on this node again.
     Clear(Option<ReplicaId>),
     SetOwner(ReplicaId),
 }
@@ -64,7 +64,7 @@ struct QueueState {
     turn: VecDeque<GroupId>,
     /// Groups with a pending vote. These are served first.
     urgent: VecDeque<GroupId>,
-    /// The latest commit hint of each group, included in the next write.
+    /// The latest committed log ID of each group. These are written with the next group commit.
     committed: BTreeMap<GroupId, Bytes>,
     bytes: usize,
     closing: bool,
@@ -103,8 +103,9 @@ impl Queue {
         self.ready.notify_one();
     }
 
-    /// Enqueues a request for an inline commit, without waking the committer thread. The caller must hold the committer
-    /// and dequeue the request immediately. Returns the request if the queue is not empty or is closing.
+    /// Enqueues a request that the caller will write on its own thread, so the committer thread is not woken. The
+    /// caller must hold the committer's lock and dequeue the request immediately. Returns the request if the queue is
+    /// not empty or is closing.
     pub fn push_inline(&self, group: GroupId, op: Op, done: Done) -> Result<(), (Op, Done)> {
         let mut waiting = self.waiting.lock();
         if waiting.closing || !waiting.turn.is_empty() {
@@ -119,7 +120,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Sets a hint to include in the next write. Never causes a write.
+    /// Records a group's committed log ID, to be written with the next group commit. Never triggers a write itself.
     pub fn set_committed(&self, group: GroupId, hint: Bytes) {
         self.waiting.lock().committed.insert(group, hint);
     }

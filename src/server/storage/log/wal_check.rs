@@ -43,9 +43,9 @@ pub(crate) const WHOLE: u8 = 1;
 pub(crate) const FIRST: u8 = 2;
 pub(crate) const MIDDLE: u8 = 3;
 pub(crate) const LAST: u8 = 4;
-/// Size of the batch record's value: frame, number and digest.
+/// Size of the value in the trailer that ends each group commit: value header, commit number and digest.
 const RECORD_VALUE: usize = FRAME_BYTES + 16;
-/// Size of the batch record within a write: put tag, key length, key, value length, value.
+/// Size of the whole trailer that ends each group commit: put tag, key length, key, value length and value.
 const RECORD_TAIL: usize = 4 + RECORD_VALUE;
 /// Tag and length of the WAL-only item that holds the store ID.
 const STORE_HEAD: [u8; 2] = [3, 16];
@@ -56,7 +56,7 @@ const CHUNK: usize = 1 << 20;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Expected {
     pub store_id: u128,
-    /// The last fsynced write according to the witness.
+    /// The last write that is known to have been fsynced, according to the `witness` file.
     pub witness: WriteMark,
 }
 
@@ -236,7 +236,7 @@ pub(crate) fn truncate_tail(bad: &InvalidTail, aside: &Path) -> std::io::Result<
 struct Scan {
     expected: Expected,
     marks: Vec<WriteMark>,
-    /// End offset of the last write that the witness proves to be durable.
+    /// End offset of the last write that the `witness` file records as fsynced.
     proven_end: u64,
     /// Whether the file has writes that start with the store ID.
     has_ids: bool,
@@ -448,7 +448,7 @@ fn store_of(content: &[u8]) -> Option<u128> {
     id.first_chunk().map(|id| u128::from_le_bytes(*id))
 }
 
-/// Error returned when a write has no valid batch record.
+/// Error returned when a WAL write does not end with a valid trailer, which holds its number and digest.
 #[derive(Debug, thiserror::Error)]
 enum MarkError {
     #[error("a write that does not end with its number")]
@@ -459,7 +459,8 @@ enum MarkError {
     Malformed,
 }
 
-/// Reads the mark at the end of a write. Returns `None` for an empty write, which RocksDB occasionally produces.
+/// Reads the write number and digest from the trailer of a WAL write. Returns `None` for an empty write, which RocksDB
+/// occasionally produces.
 fn read_mark(content: &[u8]) -> Result<Option<WriteMark>, MarkError> {
     if content.len() == BATCH_HEAD_BYTES {
         return Ok(None);

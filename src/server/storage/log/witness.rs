@@ -36,9 +36,10 @@ pub struct WriteMark {
 /// The contents of the witness file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WitnessContents {
-    /// The later of the valid slots.
+    /// The last fsynced log write that the file records.
     pub mark: WriteMark,
-    /// Whether one slot was torn or corrupt. The other slot is at most one write older.
+    /// Whether one of the file's two copies of the record was torn or corrupt. The other copy is at most one write
+    /// older.
     pub one_slot_bad: bool,
 }
 
@@ -46,7 +47,7 @@ pub struct WitnessContents {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WitnessFault {
     Missing,
-    /// Neither slot is valid.
+    /// Both copies of the record are corrupt.
     Bad,
     /// The file belongs to another store.
     OtherStore,
@@ -72,7 +73,7 @@ pub struct Witness {
     next_slot: u64,
 }
 
-/// Encodes one slot.
+/// Encodes one copy of the witness record.
 pub fn encode_slot(store_id: u128, mark: WriteMark) -> [u8; SLOT_BYTES] {
     slots::encode(MAGIC, |slot| {
         slot[16..32].copy_from_slice(&store_id.to_le_bytes());
@@ -141,7 +142,7 @@ impl Witness {
         slots.iter().flatten().map(|slot| decode_slot(slot).1.number).max()
     }
 
-    /// Records an fsynced write. The witness itself is not fsynced.
+    /// Records that a log write has been fsynced. The witness file itself is not fsynced.
     pub fn record(&mut self, mark: WriteMark) -> std::io::Result<()> {
         let slot = encode_slot(self.store_id, mark);
         self.file.write_all_at(&slot, self.next_slot * slots::STRIDE)?;
@@ -149,7 +150,7 @@ impl Witness {
         Ok(())
     }
 
-    /// Writes the mark to both slots and fsyncs each. Used only at open and close.
+    /// Records a log write in both copies of the witness record, and fsyncs each. Used only at open and close.
     pub fn persist(&mut self, mark: WriteMark) -> std::io::Result<()> {
         self.record(mark)?;
         self.file.sync_data()?;

@@ -21,8 +21,9 @@ pub struct Comparison {
 }
 
 impl Staging {
-    /// Compares the sender's pieces with the local data. `next` must yield the pieces in order, then `None`. Reads the
-    /// group's entire state and blocks, so do not call it from an async task.
+    /// Compares the digests of the sender's snapshot chunks with the local data, to find the chunks that must be
+    /// transferred. `next` must yield the chunk descriptions in order, then `None`. Reads the group's entire state and
+    /// blocks, so do not call it from an async task.
     pub fn compare(
         &mut self,
         next: impl FnMut() -> Result<Option<Piece>, StageError>,
@@ -103,15 +104,15 @@ impl Staging {
     }
 }
 
-/// Matches local records against the sender's pieces in a single ordered pass.
+/// Matches local records against the sender's snapshot chunks ("pieces") in a single ordered pass.
 struct PieceMatcher<N, T> {
     next: N,
     take: T,
     current: Option<Piece>,
     following: Option<Piece>,
-    /// The local records within the current piece, in transfer format.
+    /// The local records in the key range of the sender's current chunk, encoded as the sender would encode them.
     data: Vec<u8>,
-    /// Set once the local records can no longer match the current piece.
+    /// Set once the local records can no longer match the sender's current chunk.
     mismatch: bool,
     found: Vec<(Piece, bool)>,
     failed: Option<StageError>,
@@ -148,7 +149,7 @@ where
         }
     }
 
-    /// Ends the current piece and starts the next.
+    /// Compares the buffered records with the sender's current chunk, and moves on to the next chunk.
     fn advance(&mut self) -> Result<(), StageError> {
         if let Some(piece) = self.current.take() {
             let same =
@@ -190,7 +191,7 @@ where
         true
     }
 
-    /// Finishes after the last local record. Returns each piece and whether it matched.
+    /// Finishes after the last local record. Returns each of the sender's chunks and whether the local data matched it.
     fn end(mut self) -> Result<Vec<(Piece, bool)>, StageError> {
         if let Some(error) = self.failed {
             return Err(error);

@@ -28,10 +28,11 @@ pub struct Exported {
     pub bytes: u64,
 }
 
-/// The shards of an export, with their floors.
+/// The shards in a snapshot, each with the position of its first retained batch and message ID block.
 pub type ExportedShards = BTreeMap<ShardId, Floors>;
 
-/// A consistent view of a group's state. Durable floors do not advance while a view exists.
+/// A consistent view of a Raft group's state. Data that retention removes is not physically deleted while a view
+/// exists.
 pub struct GroupView<'a> {
     db: &'a StateDb,
     group: GroupId,
@@ -48,7 +49,7 @@ pub(crate) enum Visited<'r> {
     Damaged(Family, &'r [u8], StorageError),
 }
 
-/// Returns the key ranges of these shards in export order, excluding batches below the floor.
+/// Returns the key ranges of these shards in export order, starting at each shard's first retained batch.
 fn ranges_of(group: GroupId, shards: &ExportedShards) -> Vec<(Family, KeyRange)> {
     let mut ranges = Vec::new();
     // Keys sort by tag and then by shard.
@@ -86,7 +87,8 @@ impl<'a> GroupView<'a> {
         Ok(view)
     }
 
-    /// Returns the group's applied marker, or `None` if the group has never applied an entry.
+    /// Returns the group's last applied log index and the Raft metadata stored with it, or `None` if the group has
+    /// never applied an entry.
     pub fn applied(&self) -> Option<&(LogIndex, Bytes)> {
         self.applied.as_ref()
     }
@@ -96,7 +98,8 @@ impl<'a> GroupView<'a> {
         &self.shards
     }
 
-    /// Passes a description of each piece to `sink`. Stops and returns `false` if `sink` returns `false`.
+    /// Passes the position, size and digest of each snapshot chunk to `sink`. Stops and returns `false` if `sink`
+    /// returns `false`.
     pub fn pieces(&self, mut sink: impl FnMut(Piece) -> bool) -> Result<bool, StorageError> {
         self.cut(&[ExportRange::everything()], |cut| {
             sink(Piece {
@@ -107,8 +110,8 @@ impl<'a> GroupView<'a> {
         })
     }
 
-    /// Exports the given ranges, which must be sorted and merged, one piece at a time. Stops and returns `Ok(None)` if
-    /// `sink` returns `false`.
+    /// Passes the data in the given key ranges to `sink`, one chunk at a time. The ranges must be sorted and merged.
+    /// Stops and returns `Ok(None)` if `sink` returns `false`.
     pub fn export(
         &self,
         ranges: &[ExportRange],

@@ -36,7 +36,7 @@ use crate::storage::keys::KeyRange;
 use crate::storage::state::StateDb;
 use crate::storage::state::floors::Floors;
 
-/// Placeholder applied marker of a group whose old state is deleted and whose snapshot is not yet installed.
+/// Stored in place of a group's Raft metadata while its old state is deleted and the snapshot is not fully installed.
 const INSTALLING: &[u8] = b"installing";
 
 /// The contents of the `INSTALL` file.
@@ -51,17 +51,19 @@ struct Manifest {
     /// `base`, the applied index at the start of the installation.
     kept: Vec<KeyRange>,
     base: Option<LogIndex>,
-    /// Sealed shards, which are kept in full.
+    /// Shards that are frozen ("sealed") for a move to another group. All of their data is kept.
     sealed: BTreeSet<ShardId>,
 }
 
 impl StateDb {
-    /// Replaces a group's data and applied marker with a staged snapshot, and blocks until the change is durable.
+    /// Replaces a group's data and applied index with a fully received snapshot, and blocks until the change is
+    /// durable.
     ///
-    /// Shards in `sealed` that are not in the snapshot are kept, because their next group adopts them from this node.
-    /// The caller must ensure that the group is not read or applied to in the meantime.
+    /// `sealed` lists shards that are frozen for a move to another group. They are kept even if the snapshot does not
+    /// contain them, because the other group takes over their data on this node. The caller must ensure that the group
+    /// is not read or applied to in the meantime.
     ///
-    /// An error after the commit point poisons the store, and the next start completes the installation.
+    /// Once the `INSTALL` file is written, any error stops the store, and the next start completes the installation.
     pub fn install_group(
         &self,
         staged: StagedGroup,

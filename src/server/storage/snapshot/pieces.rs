@@ -11,9 +11,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use crate::storage::format::record::{put_varint, take_varint};
 
-/// Target size of a piece.
+/// Target size of a snapshot chunk.
 pub const PIECE_BYTES: usize = 512 << 10;
-/// Maximum size of a piece, unless it consists of a single larger record.
+/// Maximum size of a snapshot chunk, unless it consists of a single larger record.
 pub const PIECE_BYTES_MAX: usize = 2 << 20;
 
 /// A column family of `state/`.
@@ -138,7 +138,8 @@ pub fn intersect_ranges(a: &[ExportRange], b: &[ExportRange]) -> Vec<ExportRange
     out
 }
 
-/// The digest that identifies a piece. It is not cryptographic, because only trusted cluster members send snapshots.
+/// The digest that identifies a snapshot chunk. It is not cryptographic, because only trusted cluster members send
+/// snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(u128);
 
@@ -170,7 +171,7 @@ impl std::str::FromStr for Digest {
     }
 }
 
-/// Describes a piece without its data. A piece extends to the start of the next one.
+/// The position, size and digest of one snapshot chunk, without its data. A chunk extends to the start of the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
     /// The position of its first record.
@@ -203,7 +204,7 @@ pub(crate) fn take_record(chunk: &mut Bytes) -> Option<(Family, Bytes, Bytes)> {
     Some((family, chunk.split_to(key), chunk.split_to(value)))
 }
 
-/// Splits the sorted records of one column family into pieces.
+/// Splits the sorted records of one column family into snapshot chunks.
 #[derive(Debug, Default)]
 pub(crate) struct Chunker {
     data: Vec<u8>,
@@ -211,7 +212,7 @@ pub(crate) struct Chunker {
     records: u64,
 }
 
-/// A piece together with its data.
+/// A snapshot chunk with its data.
 #[derive(Debug, Clone)]
 pub(crate) struct Chunk {
     pub from: ExportPosition,
@@ -220,7 +221,7 @@ pub(crate) struct Chunk {
 }
 
 impl Chunker {
-    /// Adds a record. Returns up to two completed pieces: one that ends before the record, and one that ends with it.
+    /// Adds a record. Returns up to two completed chunks: one that ends before the record, and one that ends with it.
     pub fn push(&mut self, family: Family, key: &[u8], value: &[u8]) -> [Option<Chunk>; 2] {
         let bytes = key.len() + value.len() + 8;
         let before = (self.data.len() + bytes > PIECE_BYTES_MAX)
@@ -235,7 +236,7 @@ impl Chunker {
         [before, after]
     }
 
-    /// Returns the piece collected so far.
+    /// Ends the current chunk and returns it.
     pub fn take(&mut self) -> Option<Chunk> {
         let from = self.from.take()?;
         let data = std::mem::replace(&mut self.data, Vec::with_capacity(PIECE_BYTES + (PIECE_BYTES >> 1)));
@@ -247,7 +248,7 @@ impl Chunker {
     }
 }
 
-/// Decides from a hash of the key whether a record ends a piece. The probability is proportional to the record's size.
+/// Decides from a hash of the key whether a record ends a chunk. The probability is proportional to the record's size.
 fn ends_piece(key: &[u8], bytes: usize) -> bool {
     let chance = (bytes as u64).saturating_mul(u64::MAX / PIECE_BYTES as u64);
     xxh3_64(key) <= chance

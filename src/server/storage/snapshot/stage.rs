@@ -119,7 +119,7 @@ pub struct Staging {
     pub(crate) shards: ExportedShards,
     pub(crate) files: Vec<StagedFile>,
     next_file: u32,
-    /// Start position of every known piece. Each piece extends to the next start.
+    /// Start position of every known snapshot chunk. Each chunk extends to the start of the next.
     pub(crate) starts: BTreeSet<ExportPosition>,
     /// Ranges of local batches that match the snapshot and stay in place.
     pub(crate) kept: Vec<ExportRange>,
@@ -224,8 +224,8 @@ impl Staging {
         self.files.extend(writer.done);
     }
 
-    /// Receives the pieces in `wanted`. `next` must yield them in order, each with its CRC-32, then `None`. If `next`
-    /// fails, the pieces received so far are kept. Blocks, so do not call it from an async task.
+    /// Receives the snapshot chunks that cover `wanted`. `next` must yield them in order, each with its CRC-32, then
+    /// `None`. If `next` fails, the chunks received so far are kept. Blocks, so do not call it from an async task.
     pub fn receive(
         &mut self,
         wanted: &[ExportRange],
@@ -313,7 +313,7 @@ impl Staging {
     }
 }
 
-/// Tracks the ranges of pieces that were dropped because of a CRC mismatch.
+/// Tracks the key ranges of snapshot chunks that were dropped because of a CRC mismatch.
 #[derive(Default)]
 struct Gaps {
     /// The last record received.
@@ -354,8 +354,8 @@ impl StateDb {
         state.parent().unwrap_or(state).join(INCOMING_DIR)
     }
 
-    /// Stages a complete snapshot in one pass, discarding any earlier files. `next` must yield the pieces in order,
-    /// then `None`. Blocks, so do not call it from an async task.
+    /// Receives a complete snapshot in one pass, discarding any files from earlier attempts. `next` must yield the
+    /// chunks in order, then `None`. Blocks, so do not call it from an async task.
     pub fn stage_group(
         &self,
         group: GroupId,

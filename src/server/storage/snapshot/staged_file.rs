@@ -17,8 +17,8 @@ use crate::model::GroupId;
 use crate::storage::datadir::identity;
 
 pub(crate) const TOC_SUFFIX: &str = ".toc";
-/// Target file size for each column family. A crash loses the open file, and one outdated piece invalidates a whole
-/// file. Index files are smaller because the index changes in many places.
+/// Target size of a received snapshot file, for each column family. A crash loses the open file, and a file can be
+/// reused only if all of it is still current. Index files are smaller because the index changes in many places.
 const FILE_BYTES: [u64; 2] = [8 << 20, 32 << 20];
 
 /// A complete table file.
@@ -29,7 +29,7 @@ pub(crate) struct StagedFile {
     /// CRC-32 of the whole file.
     crc: u32,
     pub records: u64,
-    /// Total size of the file's pieces in transfer format.
+    /// Total size of the snapshot chunks in this file, as they were transferred.
     pub bytes: u64,
     pub pieces: Vec<(ExportPosition, Digest)>,
 }
@@ -132,7 +132,7 @@ impl TableOptions {
     }
 }
 
-/// Writes pieces to files.
+/// Writes received snapshot chunks to RocksDB table files.
 pub(crate) struct TableWriter<'o> {
     options: &'o TableOptions,
     dir: PathBuf,
@@ -206,7 +206,7 @@ fn open_at(writer: &SstFileWriter<'_>, path: &Path) -> Result<(), StageError> {
     writer.open(path).map_err(io_error)
 }
 
-/// A decoded piece whose records have been verified to belong to the group.
+/// A decoded snapshot chunk whose records have been verified to belong to the group.
 pub(crate) struct CheckedPiece {
     pub from: ExportPosition,
     digest: Digest,

@@ -1,4 +1,4 @@
-//! Collects the writes of one applied entry, including its applied marker, into one atomic write.
+//! Collects the effects of one Raft log entry and the group's new applied index into one atomic write.
 
 use rocksdb::WriteBatch;
 
@@ -53,7 +53,7 @@ impl StateBatch {
         self.writes.is_empty()
     }
 
-    /// Sets the group's applied marker: the index of the last entry in this batch, and opaque data from the Raft layer.
+    /// Sets the group's last applied log index. `marker` is opaque Raft metadata that is stored with it.
     pub fn set_applied(&mut self, group: GroupId, index: LogIndex, marker: &[u8]) {
         self.put(&Key::Applied(group), |out| {
             out.extend_from_slice(&index.get().to_le_bytes());
@@ -62,7 +62,7 @@ impl StateBatch {
         self.effects.push(Effect::Applied(group, index));
     }
 
-    /// Removes the group's applied marker.
+    /// Deletes the record of the group's last applied log index.
     pub(crate) fn drop_applied(&mut self, group: GroupId) {
         self.delete(&Key::Applied(group));
         self.effects.push(Effect::DropApplied(group));
@@ -80,7 +80,7 @@ impl StateBatch {
         self.delete_range(keys::all_meta());
     }
 
-    /// Deletes a shard and its floors, except for the batches in `kept`. The ranges must be sorted.
+    /// Deletes all data of a shard, except for the batches in the key ranges `kept`. The ranges must be sorted.
     pub(crate) fn drop_shard_except(&mut self, shard: ShardId, kept: &[KeyRange]) {
         for of_shard in keys::INDEX_OF_SHARD {
             self.delete_range(of_shard(shard));
@@ -112,7 +112,7 @@ impl StateBatch {
         }
     }
 
-    /// Returns the shard's floors, including changes made by this batch.
+    /// Returns the start of the shard's retained data, including changes made by this write batch.
     fn floors(&self, shard: ShardId) -> Floors {
         for effect in self.effects.iter().rev() {
             match effect {
@@ -161,7 +161,8 @@ impl ShardSink for StateBatch {
         self.put(&Key::Ids(shard, at), |out| out.extend_from_slice(block));
     }
 
-    /// Only raises the floor. ID blocks below it become invisible, and a later compaction removes them.
+    /// Only records the new first retained position. Older message ID blocks become invisible, and a later compaction
+    /// removes them.
     fn drop_ids(&mut self, shard: ShardId, below: Sequence) {
         let mut floors = self.floors(shard);
         if floors.ids < below {
@@ -208,7 +209,8 @@ impl ShardSink for StateBatch {
         });
     }
 
-    /// Only raises the floor. The batches become invisible, and `Reclaim` deletes them once the floor is durable.
+    /// Only records the new first retained batch. Older batches become invisible, and `Reclaim` deletes them after the
+    /// next flush.
     fn drop_batches(&mut self, shard: ShardId, _from: Sequence, to: Sequence) {
         let mut floors = self.floors(shard);
         if floors.batches < to {

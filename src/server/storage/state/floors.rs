@@ -1,4 +1,5 @@
-//! Trim floors. A shard's floors identify the first batch and the first message ID block that it retains.
+//! Tracks where each shard's retained data starts. Retention only raises this position, called the *floor*. Data below
+//! the floor is hidden immediately, and physically deleted after the new floor has been flushed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,37 +9,38 @@ use parking_lot::RwLock;
 
 use crate::model::{Sequence, ShardId};
 
-/// The floors of one shard.
+/// The positions at which a shard's retained messages and retained message IDs start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Floors {
-    /// Base sequence of the first retained batch. Raised by `drop_batches`.
+    /// First sequence of the first retained batch. Raised by `drop_batches`.
     pub batches: Sequence,
-    /// Key of the first retained message ID block. Raised by `drop_ids`.
+    /// Sequence of the first retained block of deduplication IDs. Raised by `drop_ids`.
     pub ids: Sequence,
 }
 
-/// The floors of every shard that has been trimmed.
+/// The start of the retained data in every shard from which retention has removed anything.
 pub type FloorTable = HashMap<ShardId, Floors>;
 
-/// The floors that have been flushed to disk. Data may be physically removed only below these floors.
+/// The start of each shard's retained data, as of the last flush. Only data before these positions may be physically
+/// deleted, because a crash undoes later removals.
 ///
 /// The table is replaced as a whole, so a compaction can hold a consistent copy through an `Arc`.
 #[derive(Debug, Default)]
 pub struct DurableFloors(RwLock<Arc<FloorTable>>);
 
 impl DurableFloors {
-    /// Returns the current durable floors.
+    /// Returns a consistent copy of the table.
     pub fn snapshot(&self) -> Arc<FloorTable> {
         self.0.read().clone()
     }
 
-    /// Publishes the floors that were captured at the start of a flush, once that flush has completed.
+    /// Replaces the table with the positions that a completed flush has made durable.
     pub fn advance(&self, captured: FloorTable) {
         *self.0.write() = Arc::new(captured);
     }
 
-    /// Removes a dropped shard. The shard may be recreated with a lower floor, so the old floor must not delete its
-    /// data.
+    /// Removes a dropped shard from the table. The shard may be recreated with earlier sequences, and the old entry
+    /// would then cause live data to be deleted.
     pub fn forget(&self, shard: ShardId) {
         let mut table = self.0.write();
         if table.contains_key(&shard) {
@@ -47,14 +49,14 @@ impl DurableFloors {
     }
 }
 
-/// Tracks each shard's floors from when they are applied until they are durable.
+/// Tracks the start of each shard's retained data (its floor), both as last applied and as last flushed.
 #[derive(Debug)]
 pub struct FloorTracker {
-    /// The current floors, including unflushed changes.
+    /// The start of each shard's retained data, including unflushed changes.
     applied: RwLock<FloorTable>,
     /// Shared with the compaction filter.
     durable: Arc<DurableFloors>,
-    /// Number of live [`FloorPin`]s.
+    /// Number of snapshot exports that currently hold a [`FloorPin`].
     pins: AtomicUsize,
 }
 
@@ -67,13 +69,13 @@ impl FloorTracker {
         }
     }
 
-    /// Sets the floors that were read from disk, which are durable by definition.
+    /// Initializes both the current and the flushed positions from the values on disk.
     pub fn load(&self, floors: FloorTable) {
         self.durable.advance(floors.clone());
         *self.applied.write() = floors;
     }
 
-    /// Returns a shard's current floors, which are zero if it has never been trimmed.
+    /// Returns the start of a shard's retained data, which is zero if retention has never removed anything.
     pub fn get(&self, shard: ShardId) -> Floors {
         self.applied.read().get(&shard).copied().unwrap_or_default()
     }
@@ -82,7 +84,7 @@ impl FloorTracker {
         self.applied.write().insert(shard, floors);
     }
 
-    /// Removes the floors of a dropped shard.
+    /// Stops tracking a dropped shard.
     pub fn remove(&self, shard: ShardId) {
         // Hold the lock throughout, so that a concurrent `mark_durable` cannot restore the durable floor.
         let mut applied = self.applied.write();
@@ -90,22 +92,23 @@ impl FloorTracker {
         self.durable.forget(shard);
     }
 
-    /// Returns the durable floors of all shards.
+    /// Returns the start of each shard's retained data as of the last flush.
     pub fn durable(&self) -> Arc<FloorTable> {
         self.durable.snapshot()
     }
 
-    /// Returns whether any floor has changed since it was last made durable.
+    /// Returns whether retention has removed data that cannot be physically deleted until the next flush.
     pub fn has_pending(&self) -> bool {
         *self.applied.read() != *self.durable.snapshot()
     }
 
-    /// Copies the current floors at the start of a flush.
+    /// Copies the current positions at the start of a flush, for passing to `mark_durable` afterwards.
     pub fn capture(&self) -> FloorTable {
         self.applied.read().clone()
     }
 
-    /// Makes the `captured` floors durable after their flush has completed, unless the floors are pinned.
+    /// Records that a flush has made the `captured` positions durable, which allows older data to be deleted. Does
+    /// nothing while a snapshot export is in progress.
     pub fn mark_durable(&self, captured: FloorTable) {
         if self.is_pinned() {
             return;
@@ -123,10 +126,10 @@ impl FloorTracker {
         self.durable.advance(still_valid.collect());
     }
 
-    /// Stops the durable floors from advancing until the returned guard is dropped.
+    /// Prevents newly removed data from being physically deleted until the returned guard is dropped.
     ///
-    /// A snapshot export needs this, because the compaction filter ignores RocksDB snapshots and would remove trimmed
-    /// records that the export has yet to read.
+    /// A snapshot export needs this, because the compaction filter ignores RocksDB snapshots and would delete records
+    /// that the export has yet to read.
     pub fn pin(&self) -> FloorPin<'_> {
         self.pins.fetch_add(1, Ordering::SeqCst);
         FloorPin(self)

@@ -30,7 +30,7 @@ pub(in crate::storage) struct FlushControl {
     dirty_bytes: AtomicUsize,
     /// A flush is requested when this many bytes are dirty.
     flush_at_bytes: usize,
-    /// Held during a flush. Contains the generation of the last flush.
+    /// Held during a flush. Contains the number of flushes so far.
     running: Mutex<u64>,
     completed: watch::Sender<u64>,
     signal: Mutex<Signal>,
@@ -49,7 +49,7 @@ impl FlushControl {
         }
     }
 
-    /// Restores the generation that the previous run stored.
+    /// Restores the flush counter that the previous run stored.
     pub(super) fn set_generation(&self, generation: u64) {
         *self.running.lock() = generation;
     }
@@ -100,7 +100,8 @@ impl FlushControl {
 impl StateDb {
     /// Makes all previous writes durable. Blocks, so do not call it from an async task.
     ///
-    /// The applied indexes and floors are captured before the flush and published as durable after it.
+    /// Afterwards, the Raft logs may be purged up to the flushed applied indexes, and data that retention had removed
+    /// may be physically deleted.
     pub fn flush(&self) -> Result<(), StorageError> {
         let inner = &*self.0;
         let mut generation = inner.flush.running.lock();

@@ -1,8 +1,13 @@
 //! The applied state of all groups on a node: batches and their indexes, shard, producer and consumer records, the
 //! catalog, and applied markers.
 //!
-//! This database has no WAL. A crash reverts it to its last flush, and each group's log is then replayed from its
-//! applied marker.
+//! This database has no WAL. A crash reverts it to its last flush, and each group's log is then replayed from the last
+//! applied index, which is stored in the group's *applied marker*. Other terms used in this module:
+//!
+//! - The *base* of a batch is its first sequence.
+//! - A *posting* is a subject index entry. It lists one subject's messages within one Raft log entry.
+//! - The *holes* of a batch are the offsets of its deleted messages.
+//! - A shard's *floor* is its first retained sequence. To *trim* a shard is to raise its floor.
 
 pub(super) mod apply_view;
 pub(super) mod batch;
@@ -153,7 +158,7 @@ impl StateDb {
         }
     }
 
-    /// Returns a group's applied marker, which may not be durable yet.
+    /// Returns a group's last applied log index and the Raft metadata stored with it. These may not be durable yet.
     pub fn applied(&self, group: GroupId) -> Result<Option<(LogIndex, Bytes)>, StorageError> {
         let key = Key::Applied(group).encode();
         let Some(value) = self.get(&key)? else {
@@ -197,7 +202,7 @@ impl StateDb {
         self.write(batch)
     }
 
-    /// Deletes a group's applied marker and, for the catalog group, the catalog records. Does not delete shards.
+    /// Deletes a group's applied index and, for the catalog group, the catalog records. Does not delete shards.
     ///
     /// Blocks until this and all earlier writes are durable. The caller must ensure that the group is not read or
     /// applied to in the meantime.
@@ -225,7 +230,7 @@ impl StateDb {
         inner.shared.track_damage(found)
     }
 
-    /// Loads the in-memory applied indexes and floors at open. They were read from disk, so they are all durable.
+    /// Loads each group's applied index and the start of each shard's retained data into memory. Called once at open.
     pub(super) fn load(&self) -> Result<(), StorageError> {
         let inner = &*self.0;
         let mut applied = BTreeMap::new();

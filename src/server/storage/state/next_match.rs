@@ -1,5 +1,5 @@
-//! Subject searches on the postings index. They let a filtered reader skip to the next matching message without reading
-//! the messages before it.
+//! Searches of the subject index. They let a filtered reader skip to the next matching message without reading the
+//! messages before it.
 
 use std::time::Instant;
 
@@ -24,8 +24,8 @@ pub enum NextMatch {
 }
 
 impl StateDb {
-    /// Finds the first message at or after `from` whose subject matches, examining at most `subjects_max` subjects. A
-    /// concurrent trim can hide matches, so check the [floor](Self::batch_floor) afterwards.
+    /// Finds the first message at or after `from` whose subject matches, examining at most `subjects_max` subjects.
+    /// Concurrent retention can remove matches, so check the [first retained sequence](Self::batch_floor) afterwards.
     pub fn next_match(
         &self,
         shard: ShardId,
@@ -51,7 +51,7 @@ impl StateDb {
         self.0.shared.track_damage(result)
     }
 
-    /// The first subject after `after` that begins with `prefix` and has a posting.
+    /// Returns the first indexed subject that sorts after `after` and starts with `prefix`.
     pub(crate) fn find_subject_after(
         &self,
         shard: ShardId,
@@ -149,7 +149,7 @@ impl StateDb {
     }
 }
 
-/// The subject of the posting at the iterator's position.
+/// Returns the subject of the index entry at the iterator's position.
 fn subject_here(iter: &DBRawIterator<'_>) -> Result<Option<String>, StorageError> {
     let Some(key) = iter.key() else {
         let status = iter.status();

@@ -125,7 +125,8 @@ fn is_installing(dir: &Path) -> bool {
     groups.into_iter().any(|group| group.path().join(INSTALL_FILE).exists())
 }
 
-/// Verifies that each group is applied at least up to its purge marker. Otherwise this node has lost data.
+/// Verifies that `state/` has applied every entry that was purged from each group's log. Otherwise this node has lost
+/// data.
 fn check(
     applied: &BTreeMap<GroupId, LogIndex>,
     groups: &BTreeMap<GroupId, LogState>,

@@ -20,12 +20,12 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Bounds for the readahead size. Many disks need large reads to reach full throughput.
 const READ_MIN: usize = 64 << 10;
 const READ_MAX: usize = 2 << 20;
-/// Minimum size charged per record. A batch of deleted messages is tiny on disk, but its reader still sends one offset
-/// per record.
+/// Minimum size that each record counts towards a read's byte limit. A batch of deleted messages is tiny on disk, but
+/// the response still lists one offset per record.
 const RECORD_BYTES_MIN: usize = 3;
 
-/// Decodes a posting. Returns `None` if all of its messages are below the floor. A posting covers all batches of a log
-/// entry, so its base alone does not determine that.
+/// Decodes a subject index entry. Returns `None` if all of its messages are before `floor`, the first retained
+/// sequence. One index entry can span several batches, so its first sequence alone does not determine that.
 pub(crate) fn decode_posting(key: &[u8], value: &[u8], floor: Sequence) -> Result<Option<Posting>, StorageError> {
     let Some(Key::Posting(_, _, base)) = Key::decode(key) else {
         return Err(corrupt(Area::State, key, "not a posting"));
@@ -75,12 +75,12 @@ impl StateDb {
         }
     }
 
-    /// Returns the base sequence of the first retained batch, or 0 if the shard has never been trimmed.
+    /// Returns the first sequence of the shard's first retained batch, or 0 if retention has never removed a batch.
     pub fn batch_floor(&self, shard: ShardId) -> Sequence {
         self.0.floors.get(shard).batches
     }
 
-    /// Returns the shard's batch floor as of the last flush.
+    /// Returns the first sequence of the shard's first retained batch, as of the last flush.
     pub fn durable_floor(&self, shard: ShardId) -> Sequence {
         self.0
             .floors
@@ -138,16 +138,16 @@ impl StateDb {
         Ok(out)
     }
 
-    /// Returns the offsets of the deleted records in the batch at `base`. Returns `None` if the batch has been trimmed,
-    /// because its list of deletions may then have been removed.
+    /// Returns the offsets of the deleted records in the batch that starts at sequence `base`. Returns `None` if
+    /// retention has removed the batch, because its list of deletions may then be gone too.
     pub fn deleted_offsets(&self, shard: ShardId, base: Sequence) -> Result<Option<Vec<u32>>, ViewError> {
         let offsets = self.holes(shard, base)?;
         // Check the floor last, because the offsets are removed only after the floor is raised.
         Ok((base >= self.batch_floor(shard)).then_some(offsets))
     }
 
-    /// Lists the deleted records of each batch from base `from` on, in order. Stops after reaching `records_max`
-    /// records.
+    /// Lists the deleted records of each batch that starts at or after sequence `from`, in order. Stops after reaching
+    /// `records_max` records.
     pub fn deletions(
         &self,
         shard: ShardId,
@@ -301,7 +301,7 @@ impl StateDb {
         Ok(out)
     }
 
-    /// Returns a shard's message ID blocks at or above its ID floor, in order.
+    /// Returns a shard's retained blocks of deduplication IDs, in order.
     pub fn id_blocks(&self, shard: ShardId) -> Result<Vec<(Sequence, Bytes)>, StorageError> {
         let floor = self.0.floors.get(shard).ids;
         let (_, to) = keys::ids_of(shard);
@@ -332,8 +332,8 @@ impl StateDb {
         Ok(self.get(&Key::Meta(kind as u8, key).encode())?.map(Bytes::from))
     }
 
-    /// Calls `each` for every posting whose subject starts with `subject_prefix`, ordered by subject and base, until it
-    /// returns `false`.
+    /// Calls `each` for every subject index entry whose subject starts with `subject_prefix`, until it returns `false`.
+    /// Entries are ordered by subject and sequence, and list messages as offsets from that sequence.
     pub fn postings(
         &self,
         shard: ShardId,
@@ -354,7 +354,7 @@ impl StateDb {
         })
     }
 
-    /// The last posting of exactly this subject with a base below `below`.
+    /// Returns the last subject index entry for exactly this subject that starts before the sequence `below`.
     fn posting_below(&self, shard: ShardId, subject: &str, below: Sequence) -> Result<Option<Posting>, StorageError> {
         let floor = self.batch_floor(shard);
         let Some(last) = below.get().checked_sub(1) else {

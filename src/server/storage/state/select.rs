@@ -16,8 +16,8 @@ use crate::storage::shared::read_error;
 #[derive(Debug)]
 pub struct Selected {
     pub batch: StoredBatch,
-    /// If the batch was reduced, the sequence of each remaining record as an offset from the base. Empty if no record
-    /// matched.
+    /// Set if `batch` holds only the matching records. Gives each one's sequence as an offset from the batch's first
+    /// sequence, and is empty if no record matched.
     pub offsets: Option<Vec<u32>>,
     /// Size of the batch before filtering.
     pub stored_bytes: usize,
@@ -47,7 +47,7 @@ fn select(key: &[u8], value: &[u8], filters: &FilterSet) -> Result<Selected, Sto
 }
 
 impl StateDb {
-    /// Reads the matching records of consecutive batches whose base is in `bases`. Stops after scanning about
+    /// Reads the matching records of the batches whose first sequence is in `bases`. Stops after scanning about
     /// `bytes_max` bytes, or before a corrupt batch.
     pub fn select_batches(
         &self,
