@@ -30,7 +30,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Time after startup at which a node without readings from a majority raises the alarm.
 const NO_MAJORITY_ALARM_DELAY: Duration = Duration::from_secs(60);
 
-/// Compares this node's clock with those of its peers until cancelled.
+/// Compares this node's clock with the clocks of its peers, until cancelled.
 pub(super) async fn compare(local: Arc<LocalNode>, peers: Peers, token: CancellationToken) {
     let mut changes = local.view.watch();
     while local.view.cluster().is_none() {
@@ -124,8 +124,8 @@ impl LocalNode {
         standing
     }
 
-    /// Returns all other nodes that have not been removed. Includes the peers in the hints file, because the view may
-    /// be stale after a restart.
+    /// Returns all other nodes that have not been removed. Includes the peers whose addresses were saved in the hints
+    /// file, because the local catalog may be stale after a restart.
     fn clock_peers(&self, peers: &Peers) -> BTreeSet<NodeId> {
         let is_removed = |node: &NodeId| {
             let record = self.view.node(*node);

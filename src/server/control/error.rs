@@ -68,7 +68,7 @@ impl AdminError {
         Some(cluster.as_str()).filter(|cluster| !cluster.is_empty())
     }
 
-    /// Returns the actual revision after a revision mismatch.
+    /// Returns the stream's current revision if the request failed because it expected a different one.
     pub fn actual(&self) -> Option<u64> {
         let AdminError::Refused(MetaRejection::RevisionMismatch { actual, .. }) = self else {
             return None;

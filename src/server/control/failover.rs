@@ -1,27 +1,27 @@
 //! The region failover state machine, which decides which cluster writes a mirrored stream.
 //!
-//! All functions are pure. They take this cluster's copy state and, where needed, the state announced by another
-//! cluster. They use no clocks or leases. The caller commits each result to its own catalog, which rejects it if the
-//! copy state has changed concurrently.
+//! Each cluster keeps a *copy state* for the stream: its role, such as writer or mirror, and the latest epoch that it
+//! knows. An *epoch* is the period during which one cluster writes the stream. Epochs are ordered by number, then by
+//! whether the previous writer granted them, then by `mark`, a random token that identifies the promotion. A writer
+//! that learns of a later epoch is *fenced*: it stops accepting publishes.
 //!
-//! A cluster writes a stream in an epoch. Epochs are ordered by number, then by whether the previous writer granted
-//! them, then by `mark`, a random token that identifies the promotion. A writer that learns of a later epoch stops
-//! writing. See `docs/internals/regions.md`.
+//! All functions are pure, and use no clocks or leases. The caller commits each new copy state to its own catalog,
+//! which rejects the update if the state has changed concurrently. See `docs/internals/regions.md`.
 
 use crate::machine::meta::accepts_publishes;
 use crate::wire::internal::{CopyRole, CopyState, StreamCopy, WriterEpoch};
 
-/// Maximum number of aborted failovers whose tokens are remembered.
+/// Maximum number of aborted promotion requests that a writer remembers, so that it never grants them later.
 const MAX_ABORTED_FAILOVERS: usize = 16;
 
-/// The first epoch of every stream.
+/// The writer epoch of a stream that has never failed over.
 const FIRST_EPOCH: WriterEpoch = WriterEpoch {
     number: 1,
     granted: false,
     mark: 0,
 };
 
-/// The reason why a copy's role does not allow a transition.
+/// The reason why this cluster's role for a stream, such as writer or mirror, does not allow an operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FailoverError {
     #[error("a promotion request to cluster {cluster:?} is pending")]
@@ -40,7 +40,7 @@ pub enum FailoverError {
     NoOtherWriter,
 }
 
-/// Returns the epoch of a copy. `None` represents the first epoch.
+/// Returns the writer epoch, treating `None` as the epoch of a stream that has never failed over.
 pub fn epoch_of(epoch: Option<WriterEpoch>) -> WriterEpoch {
     epoch.unwrap_or(FIRST_EPOCH)
 }
@@ -50,13 +50,13 @@ fn order(epoch: Option<WriterEpoch>) -> (u64, bool, u64) {
     (epoch.number, epoch.granted, epoch.mark)
 }
 
-/// Returns true if `one` is a later epoch than `other`.
+/// Returns true if the writer epoch `one` is later than `other`.
 pub fn is_later(one: Option<WriterEpoch>, other: Option<WriterEpoch>) -> bool {
     order(one) > order(other)
 }
 
-/// Returns the new local state after `cluster` announces its state as `theirs`, or `None` if nothing changes. A mirror
-/// switches to a different cluster only if `may_follow` allows it.
+/// Returns this cluster's new failover state for a stream after `cluster` announces its own as `theirs`, or `None` if
+/// nothing changes. A mirror switches to a different origin cluster only if `may_follow` allows that cluster.
 pub fn on_remote_state(
     own: &StreamCopy,
     cluster: &str,
@@ -118,7 +118,8 @@ pub fn on_remote_state(
     }
 }
 
-/// Fails if this mirror has a pending promotion. Changing its state could leave a granted stream without a writer.
+/// Fails if this mirror has asked to become the writer and has no answer yet. The old writer may already have given up
+/// the stream, so changing the mirror's state could leave the stream without a writer.
 fn check_no_pending_promotion(own: &StreamCopy) -> Result<(), FailoverError> {
     if own.role() == CopyRole::Mirror && own.hand_over != 0 {
         Err(FailoverError::PromotionPending {
@@ -129,10 +130,10 @@ fn check_no_pending_promotion(own: &StreamCopy) -> Result<(), FailoverError> {
     }
 }
 
-/// Points a mirror at `cluster`. Returns `None` if it already follows that cluster.
+/// Makes `cluster` the origin of a mirror. Returns `None` if it already is.
 ///
-/// The epoch is lowered to the earliest one with the same number. If `cluster` is also a mirror, its next announcement
-/// then counts as later and redirects this mirror to the writer.
+/// The mirror's writer epoch is lowered to the earliest one with the same number. If `cluster` is itself only a mirror,
+/// the epoch that it announces next then counts as later, which redirects this mirror to the actual writer.
 pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, FailoverError> {
     match own.role() {
         CopyRole::Mirror if own.cluster == cluster => Ok(None),
@@ -197,8 +198,8 @@ pub fn cancel_promotion(own: &StreamCopy, refused: String) -> StreamCopy {
     }
 }
 
-/// Accepts an epoch granted by the previous writer. Returns `None` if the grant is for another request or has been
-/// superseded.
+/// Makes this cluster the writer in the epoch that the previous writer has granted to it. Returns `None` if the grant
+/// is for another promotion request or has been superseded.
 pub fn accept_grant(own: &StreamCopy, granted: WriterEpoch) -> Option<StreamCopy> {
     let is_meant = own.role() == CopyRole::Mirror
         && own.hand_over != 0
@@ -216,18 +217,20 @@ pub fn accept_grant(own: &StreamCopy, granted: WriterEpoch) -> Option<StreamCopy
 /// The writer's decision on a promotion request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum PromotionDecision {
-    /// The writer must first commit this state, which stops writes.
+    /// The writer must first commit this failover state to its catalog, which stops publishes to the stream.
     Seal(Box<StreamCopy>),
-    /// Writes have stopped. The request can be granted once the requester has reached the tail of every shard.
+    /// Publishes have stopped. The request can be granted once the requesting cluster has copied every message.
     Sealed,
-    /// The requester is in a different epoch. It will learn the current one shortly, unless the request is stale.
+    /// The requesting cluster knows a different writer epoch than this one. It will learn the current epoch shortly,
+    /// unless the request is stale.
     EpochMismatch,
     /// The request was already granted.
     Granted(WriterEpoch),
     Rejected(String),
 }
 
-/// Decides on a promotion request from `cluster` with token `mark`, made in `epoch`.
+/// Decides whether `cluster` may become the stream's writer. `mark` is the random token that identifies the request,
+/// and `epoch` is the writer epoch that `cluster` knew when it asked.
 ///
 /// Only the epoch that directly follows `epoch` is granted. A delayed or duplicate request is therefore never granted
 /// twice, and a forced promotion always outranks the grant.
@@ -277,8 +280,8 @@ pub fn on_promotion_request(
     }
 }
 
-/// Grants a sealed stream to the requesting cluster and turns the local copy into its mirror. The caller must have
-/// verified that the requester has every message.
+/// Completes a planned promotion on the old writer: makes the requesting cluster the writer, and the local stream its
+/// mirror. The caller must have verified that publishes have stopped and that the requester has every message.
 pub fn grant(own: &StreamCopy) -> (StreamCopy, WriterEpoch) {
     let granted = WriterEpoch {
         number: epoch_of(own.epoch).number + 1,
@@ -312,8 +315,8 @@ pub fn abort_failover(own: &StreamCopy) -> Option<StreamCopy> {
     })
 }
 
-/// Turns a fenced copy into a mirror of the new writer. Also accepts a mirror, which may hold divergent messages that
-/// must be quarantined.
+/// Turns a former writer, whose stream has failed over to another cluster, into a mirror of the new writer. Also
+/// accepts a mirror, because a mirror may hold messages that the new writer lacks and that must be quarantined.
 pub fn rejoin(own: &StreamCopy) -> Result<StreamCopy, FailoverError> {
     check_no_pending_promotion(own)?;
     match own.role() {
@@ -341,7 +344,7 @@ pub fn detach(own: &StreamCopy, mark: u64) -> Result<StreamCopy, FailoverError> 
     }
 }
 
-/// Builds the copy state that is announced to other clusters.
+/// Builds the summary of this cluster's role and writer epoch for a stream, which is announced to other clusters.
 pub fn copy_state(stream_id: &str, copy: Option<&StreamCopy>) -> CopyState {
     let copy = copy.cloned().unwrap_or_default();
     CopyState {

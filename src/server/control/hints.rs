@@ -1,7 +1,7 @@
-//! Supplies the transport with node addresses and replica locations.
+//! Supplies the Raft transport with node addresses and replica locations.
 //!
-//! They come from the view. At startup, before the view is loaded, they come from the hints file in the data directory,
-//! which is rewritten whenever they change.
+//! These normally come from the catalog. At startup, before the catalog is loaded, they come from the hints file in the
+//! data directory, which is rewritten whenever they change.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ use crate::wire::internal as pb;
 /// Delay before retrying a failed write of the hints file.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Maintains the hints file of a data directory.
+/// Maintains the hints file, which stores the peers' addresses for the next start of the node.
 pub struct HintsKeeper {
     dir: PathBuf,
     hints: Mutex<ClusterHints>,
@@ -51,7 +51,7 @@ impl HintsKeeper {
         }
     }
 
-    /// Publishes the view's addresses to the transport and saves them for the next start, until cancelled.
+    /// Passes the catalog's node addresses to the Raft transport and saves them for the next start, until cancelled.
     pub async fn run(self: Arc<Self>, view: Arc<View>, map: Arc<PeerMap>, token: CancellationToken) {
         let mut changes = view.watch();
         let mut published = None;

@@ -38,7 +38,7 @@ pub(super) async fn log_leaders(groups: Arc<Groups>, view: Arc<View>, token: Can
     }
 }
 
-/// Records an event. Returns false if the channel is closed.
+/// Records a leader change for the next log line. Returns false if the event channel is closed.
 fn record_event(changes: &mut BTreeMap<GroupId, Option<ReplicaId>>, event: Result<GroupEvent, RecvError>) -> bool {
     match event {
         Ok(GroupEvent::Leader { group, leader, .. }) => drop(changes.insert(group, leader)),

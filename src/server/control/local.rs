@@ -131,16 +131,16 @@ impl LocalNode {
         found
     }
 
-    /// Returns the local replicas that can never contribute to a quorum again, because a restart cannot repair them or
-    /// they are stranded.
+    /// Returns the local replicas that can never contribute to a quorum again, either because a restart cannot repair
+    /// them or because the nodes of their group's new voters were removed.
     pub fn unrecoverable(&self) -> Vec<ReplicaId> {
         self.local_replicas_where(|group, replica| {
             self.groups.is_unrecoverable(group, replica) || self.is_stranded(group)
         })
     }
 
-    /// Returns true if the local replica of the group is unrecoverable. Its shards are left on disk when their stream
-    /// is deleted.
+    /// Returns true if the local replica of the group has failed in a way that a restart cannot repair. The shards of
+    /// such a replica are left on disk when their stream is deleted.
     pub fn is_unrecoverable_here(&self, group: GroupId) -> bool {
         if self.view.feature_level() < 2 {
             return false;

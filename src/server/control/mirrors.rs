@@ -12,14 +12,14 @@ use crate::wire::internal as pb;
 use crate::wire::v1;
 use pb::meta_command::Op;
 
-/// Maximum number of attempts at a transition when the stream record changes concurrently.
+/// Maximum number of attempts to change a stream's failover state when its catalog record changes concurrently.
 const MAX_ATTEMPTS: usize = 8;
 
-/// Rewrites the sources of a remote stream so that cluster names are relative to this cluster. `other` is the remote
-/// cluster and `own` is this one.
+/// Rewrites the sources in a remote stream's settings so that cluster names are relative to this cluster. `other` is
+/// the remote cluster and `own` is this one.
 ///
-/// The sources are consumed only after this cluster becomes the writer. Until then their messages arrive through the
-/// mirror.
+/// This cluster reads the sources only after it becomes the stream's writer. Until then, the sources' messages arrive
+/// through the mirror.
 pub fn localize_sources(theirs: &v1::StreamSpec, (other, own): (&str, &str)) -> Vec<v1::StreamSource> {
     let named = theirs.sources.iter().map(|source| {
         let cluster = match source.cluster.as_str() {
@@ -39,7 +39,7 @@ pub fn localize_sources(theirs: &v1::StreamSpec, (other, own): (&str, &str)) -> 
 
 impl StreamAdmin {
     /// Creates a mirror of another cluster's stream and waits until its shards exist. `spec` must be normalised. The
-    /// flag is true if the mirror already existed.
+    /// returned `bool` is true if the mirror already existed.
     pub async fn create_mirror(
         &self,
         spec: v1::StreamSpec,
@@ -68,8 +68,8 @@ impl StreamAdmin {
         ))
     }
 
-    /// Applies `decide` to the stream's latest copy state and commits the result, retrying on a revision conflict.
-    /// Returns `Ok(Ok(None))` if `decide` makes no change.
+    /// Passes the stream's latest failover state (this cluster's role and the writer epoch) to `decide` and commits the
+    /// new state, retrying if the stream changed concurrently. Returns `Ok(Ok(None))` if `decide` makes no change.
     pub async fn change_copy<E>(
         &self,
         stream: StreamId,

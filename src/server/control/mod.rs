@@ -51,7 +51,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// Returns this node's view of the catalog.
+    /// Returns this node's in-memory copy of the catalog.
     pub fn view(&self) -> &Arc<View> {
         &self.local.view
     }
@@ -66,7 +66,7 @@ impl Control {
         RemoteAdmin::new(&self.local.view, &self.catalog)
     }
 
-    /// Waits until the view includes everything that was committed before the call.
+    /// Waits until this node's copy of the catalog includes everything that was committed before the call.
     pub async fn catch_up(&self) -> Result<(), AdminError> {
         self.catalog.barrier().await
     }

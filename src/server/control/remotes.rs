@@ -48,7 +48,8 @@ impl<'a> RemoteAdmin<'a> {
         self.change(String::new(), Op::SetRemote(set)).await
     }
 
-    /// Pins a remote to the id of the first cluster that responded under its name.
+    /// Records the id of the first cluster that responded under a link's name, so that another cluster with that name
+    /// is rejected later.
     pub async fn pin(&self, pin: pb::PinRemote) -> Result<(), OperationError> {
         self.change(String::new(), Op::PinRemote(pin)).await.map(drop)
     }

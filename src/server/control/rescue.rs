@@ -1,7 +1,7 @@
 //! Identifies local data that the catalog has forgotten.
 //!
-//! A rescue can roll the catalog back to an older state. Data created after that state is missing from the catalog, but
-//! must not be deleted.
+//! A *rescue* restores a Raft group that has permanently lost its quorum from a surviving replica. It can roll the
+//! catalog back to an older state. Data created after that state is missing from the catalog, but must not be deleted.
 
 use super::local::LocalNode;
 use super::reconcile::is_member;
@@ -12,8 +12,8 @@ use crate::raft::Group;
 use crate::storage::StorageError;
 
 impl LocalNode {
-    /// Returns true if the replica may have been added by a change that a rescue rolled back. The entries that the
-    /// rescue commits may have reassigned its id to another replica.
+    /// Returns true if the replica may have been added by a catalog change that was lost in a rescue (a forced recovery
+    /// from quorum loss). The catalog may since have given the same id to another replica.
     pub(super) fn is_forgotten_replica(&self, group: GroupId, replica: ReplicaId) -> bool {
         let is_known = self.view.group_record(group).is_some();
         self.view.cluster().is_some_and(|cluster| {
@@ -22,8 +22,9 @@ impl LocalNode {
         })
     }
 
-    /// Returns true if a planned shard move may already have been executed, in which case it must be completed rather
-    /// than aborted. A shard is adopted only after all its replicas have applied the seal.
+    /// Returns true if the catalog, after a rescue rolled it back, lists a shard move as only planned although the move
+    /// may already have been executed. Such a move must be completed rather than aborted. The target group takes over a
+    /// shard only after every source replica has stopped writing it.
     pub(super) fn is_in_doubt(&self, on: &MovingShard) -> bool {
         let handle = self.groups.directory().get(on.shard);
         let is_open = handle.is_some_and(|at| at.group().get() == on.moving.from_group && at.target().is_none());
@@ -46,7 +47,8 @@ impl LocalNode {
         Some(all.any(|(shard, group, _)| shard == on.shard && group.get() == on.moving.to_group))
     }
 
-    /// Returns true if the catalog has forgotten the group or one of its local shards.
+    /// Returns true if the group, or one of its local shards, is missing from the catalog because a rescue rolled the
+    /// catalog back.
     pub(super) fn holds_forgotten(&self, group: GroupId) -> bool {
         let cluster = self.view.cluster();
         let has_one = |shards: Vec<(ShardId, GroupId)>| shards.iter().any(|(_, owner)| *owner == group);
@@ -54,8 +56,8 @@ impl LocalNode {
             || self.forgotten_shards().map_or(true, has_one)
     }
 
-    /// Returns the shards of local replicas that are missing from the catalog and are kept because a rescue may have
-    /// dropped them.
+    /// Returns the shards of local replicas that are missing from the catalog. They are kept because a rescue may have
+    /// rolled back the catalog change that added those replicas.
     pub(super) fn shards_of_forgotten_replicas(&self) -> Result<Vec<ShardId>, StorageError> {
         if self.view.cluster().is_none_or(|cluster| cluster.skipped.is_empty()) {
             return Ok(Vec::new());
@@ -69,8 +71,8 @@ impl LocalNode {
         Ok(all.map(|(shard, _, _)| shard).collect())
     }
 
-    /// Returns the local shards of forgotten streams and moves, with their groups. Includes groups that are not
-    /// running.
+    /// Returns the local shards, with their groups, whose stream or move was lost when a rescue rolled the catalog
+    /// back. Includes groups that are not running.
     pub(super) fn forgotten_shards(&self) -> Result<Vec<(ShardId, GroupId)>, StorageError> {
         let Some(cluster) = self.view.cluster().filter(|cluster| !cluster.skipped.is_empty()) else {
             return Ok(Vec::new());

@@ -48,14 +48,15 @@ pub struct NodeIdentity {
     pub cluster_name: String,
     /// Number of Raft groups shared by streams that are not dedicated. Fixed when the cluster is founded.
     pub pool_groups: u32,
-    /// This field and the following ones are unused on a standalone node.
+    /// The unique id of the node's data directory. This field and the following ones are unused on a standalone node.
     pub store_id: u128,
     pub peer_address: String,
     /// Address for links from other clusters. Empty if the node has no gateway.
     pub gateway_address: String,
     pub zone: String,
     pub tags: BTreeMap<String, String>,
-    /// Initial value of the cluster setting. Used only when this node founds the cluster.
+    /// How long a node may be offline before its replicas are rebuilt elsewhere. Used only as the initial cluster
+    /// setting when this node founds the cluster.
     pub replace_after: Duration,
 }
 
@@ -367,7 +368,7 @@ fn has_lost_leader_contact(replica: &Group) -> bool {
     ran >= LEADER_CONTACT_TIMEOUT && heard.is_none_or(|ago| ago >= LEADER_CONTACT_TIMEOUT)
 }
 
-/// Registers this node's current addresses and incarnation with the cluster, retrying until it succeeds.
+/// Registers this node's current addresses and incarnation (start count) in the catalog, retrying until it succeeds.
 async fn register(control: Arc<Control>, token: CancellationToken) {
     let mut last = String::new();
     loop {

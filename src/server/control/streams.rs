@@ -12,7 +12,7 @@ use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{Revision, Sequence, ShardId, StreamId};
 use crate::wire::{internal as pb, spec, v1};
 
-/// Timeout for a committed admin change to take effect in this node's view.
+/// Timeout for a committed change of a stream to appear in this node's copy of the catalog.
 const TAKE_EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time an update waits for another stream to release subjects.
 const SUBJECT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,8 @@ pub enum PurgeUpto {
 }
 
 impl PurgeUpto {
-    /// Builds the first purge command for a shard. Messages at or after `tail` are never deleted.
+    /// Builds the first Raft command of a purge for one shard. `tail` is the shard's next sequence when the purge
+    /// began, and messages from that sequence on are never deleted.
     pub fn for_shard(self, shard: ShardId, filter: &str, tail: Sequence) -> Result<pb::Purge, AdminError> {
         if !filter.is_empty() {
             crate::model::subject::Filter::parse(filter).map_err(|e| AdminError::Invalid(e.to_string()))?;
@@ -74,7 +75,8 @@ fn shard_apply_timeout(shards: &[u32], consequence: &str) -> AdminError {
     ))
 }
 
-/// Extracts the stream record from an outcome. Fails with `None` if the outcome is not about a stream.
+/// Extracts the stream record from the outcome of a catalog command. Returns `Err(None)` if the outcome is not about a
+/// stream.
 pub(super) fn stream_of(outcome: MetaOutcome) -> Result<Arc<pb::StreamRecord>, Option<MetaRejection>> {
     match outcome {
         MetaOutcome::StreamCreated(stream)
@@ -117,7 +119,8 @@ impl StreamAdmin {
         AdminError::Refused(refusal)
     }
 
-    /// Creates a stream and waits until its shards accept publishes. The flag is true if the stream already existed.
+    /// Creates a stream and waits until its shards accept publishes. The returned `bool` is true if the stream already
+    /// existed.
     pub async fn create_stream(
         &self,
         requested: v1::StreamSpec,
@@ -163,8 +166,8 @@ impl StreamAdmin {
         )))
     }
 
-    /// Waits until the view contains `record` and the stream satisfies `done`. Returns the stream as of that change,
-    /// even if later changes have been applied.
+    /// Waits until this node's copy of the catalog contains `record` and the stream satisfies `done`. Returns the
+    /// stream as of `record`, even if later changes have been applied.
     async fn wait_for_change(
         &self,
         record: &pb::StreamRecord,
@@ -216,7 +219,8 @@ impl StreamAdmin {
         }))
     }
 
-    /// Looks up a stream by name. A miss is confirmed with a read barrier, so `NotFound` is authoritative.
+    /// Looks up a stream by name. If the stream is not found, the lookup is repeated after a read barrier, so
+    /// `NotFound` is never caused by a stale catalog.
     pub async fn find(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, AdminError> {
         if let Some(stream) = self.local.view.stream(namespace, name) {
             return Ok(stream);
@@ -289,8 +293,8 @@ impl StreamAdmin {
         }
     }
 
-    /// Proposes an update. Retries while it needs subjects that another stream has dropped but whose shards have not
-    /// yet applied that change.
+    /// Proposes a stream update. Retries while the update needs subjects that another stream has given up, until that
+    /// stream's shards have stopped accepting them.
     async fn propose_update(&self, request_id: &str, update: pb::UpdateStream) -> Result<MetaOutcome, AdminError> {
         let begun = tokio::time::Instant::now();
         loop {

@@ -146,7 +146,8 @@ impl AccessControl {
             .is_ok_and(|remote| remote.rights.contains(&right.into()))
     }
 
-    /// Returns the catalog's entry for the calling cluster. Fails if there is none or the link is paused.
+    /// Returns the catalog's record of the link to the calling cluster. Fails if there is no link or the link is
+    /// paused.
     fn linked<'a>(&self, record: &'a pb::ClusterRecord, caller: &str) -> Result<&'a v1::Remote, AccessError> {
         let own = || self.local.cluster_name.clone();
         match record.remotes.iter().find(|remote| remote.name == caller) {

@@ -53,7 +53,7 @@ impl HttpBody for RequestBody {
 pub(super) struct ResponseBody<B, H> {
     body: Option<B>,
     end: BoxFuture<'static, ServiceError>,
-    /// Guards that are released when the response is dropped.
+    /// Guards, such as concurrency permits, that are released when the response is dropped.
     _held: H,
 }
 

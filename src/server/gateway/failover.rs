@@ -1,5 +1,6 @@
-//! Runs the region failover protocol: exchanges copy states with other clusters and executes planned promotions. The
-//! state transitions are in `control::failover`.
+//! Runs the region failover protocol: executes planned promotions, and exchanges *copy states* with other clusters. A
+//! copy state is a cluster's role for a stream, such as writer or mirror, together with the latest writer epoch that it
+//! knows. The state transitions are in `control::failover`.
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -25,7 +26,7 @@ use crate::wire::v1::RemoteRight;
 use crate::wire::{internal as pb, v1};
 use pb::hand_over_response::Result as HandOverResult;
 
-/// Interval at which clusters exchange copy states.
+/// Interval at which clusters tell each other their role and writer epoch for each mirrored stream.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between the steps of a planned promotion.
 const STEP_DELAY: Duration = Duration::from_millis(50);
@@ -35,15 +36,17 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a writer aborts an incomplete planned failover and resumes writing.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time spent applying another cluster's copy states before responding to it.
+/// Maximum time spent processing the stream roles that another cluster has announced, before responding to that
+/// cluster.
 const APPLY_STATE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of remote copy states that are applied concurrently.
+/// Maximum number of streams for which another cluster's announcement is processed concurrently.
 const MAX_CONCURRENT_APPLIES: usize = 16;
-/// Maximum number of copy states in one request.
+/// Maximum number of streams whose role and writer epoch are announced in one request.
 const COPIES_MAX: usize = 1_000;
 
 impl Gateway {
-    /// Returns the active streams that have a copy state, or none if this node does not lead the catalog.
+    /// Returns the active streams that are mirrors or have been part of a region failover. Returns nothing if this node
+    /// does not lead the catalog.
     fn own_copies(&self) -> Vec<Arc<StreamView>> {
         let copies = if self.local.control.leads_meta() {
             self.local.control.view().copies()
@@ -54,7 +57,8 @@ impl Gateway {
         copies.into_iter().filter(is_active).collect()
     }
 
-    /// Exchanges copy states with all linked clusters periodically, until cancelled.
+    /// Periodically exchanges the role and writer epoch of each mirrored stream with all linked clusters, until
+    /// cancelled.
     pub(super) async fn run_state_exchange(self: Arc<Self>, token: CancellationToken) {
         let (this, mut calls) = (&*self, InFlightCalls::new());
         let work = async {
@@ -141,7 +145,8 @@ impl Gateway {
         }
     }
 
-    /// Applies another cluster's copy states concurrently, so that one slow stream does not block the others.
+    /// Processes the stream roles that another cluster has announced. Streams are processed concurrently, so that one
+    /// slow stream does not block the others.
     async fn apply_remote_states(&self, cluster: &str, copies: &[pb::CopyState]) {
         // Start at a random position, so that the timeout does not always skip the same streams.
         let (last, first) = copies.split_at(rand::random_range(0..=copies.len()));
@@ -153,7 +158,8 @@ impl Gateway {
         let _ = tokio::time::timeout(APPLY_STATE_TIMEOUT, all).await;
     }
 
-    /// Applies another cluster's state for one stream, and updates a mirror's settings.
+    /// Processes the role and writer epoch that another cluster has announced for one stream. This may stop a local
+    /// writer, redirect a mirror, or update a mirror's settings.
     pub(super) async fn apply_remote_state(&self, cluster: &str, theirs: &pb::CopyState) {
         let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.local.control.view().stream_by_id(id));
         let Some(stream) = stream.filter(|stream| stream.state != v1::StreamState::Removed) else {
@@ -235,7 +241,8 @@ impl Gateway {
         }
     }
 
-    /// Handles `CompareCopies`: applies the caller's copy states and returns this cluster's.
+    /// Handles `CompareCopies`: processes the caller's role and writer epoch for each stream, and returns this
+    /// cluster's.
     pub(super) async fn compare_copies(
         &self,
         caller: &str,
@@ -269,8 +276,9 @@ impl Gateway {
         pb::CompareCopiesResponse { copies }
     }
 
-    /// Returns the copy states that the caller did not list. It may be the original writer of those streams, which has
-    /// no copy state. If there are too many, returns a random subset.
+    /// Returns this cluster's role and writer epoch for the streams that the caller did not list. The caller may be the
+    /// original writer of such a stream, and an original writer lists a stream only after it has learned of a failover.
+    /// If there are too many streams, returns a random subset.
     fn unlisted_copies(&self, named: &[pb::CopyState]) -> Vec<pb::CopyState> {
         let named: HashSet<&str> = named.iter().map(|copy| copy.stream_id.as_str()).collect();
         let copies = self.local.control.view().copies();
@@ -357,7 +365,8 @@ impl Gateway {
         self.send_promotion_request(stream, copy, Some(spec)).await
     }
 
-    /// Sends a promotion request with the local shard tails and, if given, the settings that this cluster has adopted.
+    /// Asks the current writer to hand the stream over. The request reports how far each local shard has been copied
+    /// and, if `spec` is given, the settings that this cluster has adopted.
     async fn send_promotion_request(
         &self,
         stream: &StreamView,
@@ -388,7 +397,8 @@ impl Gateway {
         }
     }
 
-    /// Waits up to `STEP_TIMEOUT` for the local shards to reach these tails. Returns true if they do.
+    /// Waits up to `STEP_TIMEOUT` until each local shard has copied all messages up to its position in `ends`. Returns
+    /// false on timeout.
     async fn wait_for_tails(&self, stream: &StreamView, ends: &[pb::ShardEnd]) -> bool {
         let Ok(shards) = self.local.broker.shards_of(stream, &[]) else {
             return false;
@@ -402,7 +412,8 @@ impl Gateway {
         tokio::time::timeout(STEP_TIMEOUT, join_all(arrive)).await.is_ok()
     }
 
-    /// Waits up to `STEP_TIMEOUT` for every shard to apply the stream's current role. Returns true if they do.
+    /// Waits up to `STEP_TIMEOUT` until every shard enforces this cluster's current role for the stream, such as writer
+    /// or mirror. Returns false on timeout.
     async fn wait_for_role_applied(&self, stream: StreamId) -> bool {
         let view = self.local.control.view();
         let stream = view
@@ -411,7 +422,8 @@ impl Gateway {
         stream.is_some_and(|stream| stream.is_copy_settled())
     }
 
-    /// Returns the committed end of each local shard.
+    /// Returns each local shard's committed range of sequences, message count and latest writer epoch, for comparison
+    /// with another cluster's copy.
     async fn own_ends(&self, stream: &StreamView) -> Result<Vec<pb::ShardEnd>, PromotionError> {
         let shards = self.local.broker.shards_of(stream, &[])?;
         let ends = join_all(shards.iter().map(|access| self.local.committed_state(access))).await;

@@ -1,4 +1,5 @@
-//! Streams a shard to a cluster that mirrors it or uses it as a source: the stored batches, followed by later appends
+//! The sending side of a *feed*, which streams one shard to a cluster that mirrors it or uses it as a source. That
+//! cluster is the *follower*. The feed's messages, called *frames*, carry the stored batches, followed by later appends
 //! and deletions.
 
 use std::sync::Arc;
@@ -22,40 +23,42 @@ use crate::model::Sequence;
 use crate::service::{ServiceError, drained};
 use crate::wire::internal as pb;
 
-/// Interval at which an idle feed sends its positions, so that the follower knows it is caught up.
+/// Interval at which an idle feed sends the shard's current positions, so that the receiving cluster knows it is caught
+/// up.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of batches whose deleted records are listed in one frame.
 const MAX_DELETED_BATCHES: usize = 64;
 
-/// Deletions that are withheld until the follower has received everything below `tail`.
+/// Deletions that are withheld until the receiving cluster has every message below the sequence `tail`.
 ///
-/// A deleted message may have been superseded by a later one. A follower that was promoted after receiving only the
-/// deletion would have neither message.
+/// A message may have been deleted because a later message superseded it. A mirror that was promoted after receiving
+/// only the deletion would have neither message.
 struct PendingDeletions {
     floor: Sequence,
     deleted: Vec<pb::DeletedRecords>,
     tail: Sequence,
 }
 
-/// The sending side of one shard's feed.
+/// The state of a call that streams one shard's messages and deletions to another cluster.
 struct Feed {
     broker: Arc<Broker>,
     access: ShardAccess,
     parts: ChunkReader,
-    /// The first frame, until it is sent.
+    /// The first response message, until it is sent.
     first: Option<pb::FollowFrame>,
-    /// The follower's tail after the frames sent so far.
+    /// The next sequence that the receiving cluster expects after everything sent so far.
     sent: Sequence,
-    /// The floor that was last sent.
+    /// The shard's first retained sequence, as last sent to the receiving cluster.
     floor: Sequence,
     removed: Option<PendingDeletions>,
     /// The most recent `Positions::last_deletion` that the feed has seen.
     seen_deletion: u64,
-    /// The batch at which the running scan for deletions continues.
+    /// The sequence at which the running scan for deleted messages continues, or `None` if no scan is running.
     deleted_from: Option<Sequence>,
     /// More messages were deleted after the running scan started, so another scan is needed.
     deleted_more: bool,
-    /// The message-id purges sent to the follower. `None` if the follower does not store message ids.
+    /// Tracks which purges the receiving cluster knows about, because a purge makes deduplication ids reusable. `None`
+    /// if that cluster only uses the stream as a source and stores no ids.
     purges: Option<PurgesSent>,
     /// Cancelled when the stream is removed or quarantined.
     removal: CancellationToken,
@@ -63,8 +66,8 @@ struct Feed {
     is_over: bool,
 }
 
-/// Opens a feed that starts at the caller's tail. If a mirror's copy differs from this one below that point, the only
-/// frame reports the divergence.
+/// Starts streaming a shard to another cluster, from the next sequence that the caller expects. If a mirror's earlier
+/// messages differ from this cluster's, the only response reports where the copies diverge.
 pub(super) async fn follow(
     local: &LocalCluster,
     draining: watch::Receiver<bool>,
@@ -130,7 +133,8 @@ pub(super) async fn follow(
     Ok(frames.boxed())
 }
 
-/// Rejects mirroring of a detached stream. Clusters exchange neither its settings nor its writer.
+/// Rejects mirroring of a detached stream, which is a former mirror that was made independent. Clusters do not exchange
+/// the settings or the writer of such a stream, so its mirrors could not be kept correct.
 fn check_mirrorable(stream: &StreamView) -> Result<(), ServiceError> {
     if !stream.copy.as_ref().is_some_and(|copy| copy.detached) {
         return Ok(());
@@ -143,8 +147,8 @@ fn check_mirrorable(stream: &StreamView) -> Result<(), ServiceError> {
     Err(ServiceError::new(reason::MIRROR_FAILED, what))
 }
 
-/// Rejects a follower that has reached the tail of a fenced copy. A heartbeat would wrongly indicate that it is up to
-/// date.
+/// Fails if the stream has failed over to another cluster. Called when the receiving cluster has all local messages,
+/// because a heartbeat would wrongly tell it that it is up to date.
 fn check_not_fenced(stream: &StreamView) -> Result<(), ServiceError> {
     let Some(writer) = stream.taken_over_by() else {
         return Ok(());
@@ -154,7 +158,8 @@ fn check_not_fenced(stream: &StreamView) -> Result<(), ServiceError> {
 }
 
 impl Feed {
-    /// Builds the frame for `part`. Includes the pending deletions if the follower has caught up far enough.
+    /// Builds the response message for a chunk of the shard. Includes the withheld deletions once the receiving cluster
+    /// has every message that existed when they happened.
     fn frame(&mut self, part: ShardChunk, deleted: Vec<pb::DeletedRecords>) -> pb::FollowFrame {
         let ShardChunk {
             batches,
@@ -196,7 +201,8 @@ impl Feed {
         }
     }
 
-    /// Returns the next page of deletions. Must be called before reading the messages that are sent with them.
+    /// Returns the next page of deleted messages to report. Must be called before reading the batches that are sent
+    /// with the page, so that a message which superseded a deleted one is not missed.
     async fn deleted(&mut self) -> Result<Vec<pb::DeletedRecords>, ReadError> {
         let at = self.parts.positions();
         if at.last_deletion > self.seen_deletion {
@@ -220,7 +226,8 @@ impl Feed {
         Ok(deleted)
     }
 
-    /// Adds the deduplication state to the frame if the follower has missed a purge of message ids.
+    /// Adds the shard's deduplication ids to the response if the receiving cluster has missed a purge, which makes ids
+    /// reusable.
     async fn add_ids(&mut self, at: &crate::raft::Positions, frame: &mut pb::FollowFrame) -> Result<(), ServiceError> {
         let Some(purges) = &mut self.purges else { return Ok(()) };
         if purges.needs_ids(at.ids_purged, frame.batches.first()) {

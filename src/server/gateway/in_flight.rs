@@ -1,4 +1,5 @@
-//! Tracks periodic calls to other clusters. A call that hangs skips its later rounds and does not block other calls.
+//! Tracks periodic calls to other clusters. A call that hangs is not repeated until it finishes, and does not block
+//! other calls.
 
 use std::collections::HashSet;
 use std::hash::Hash;

@@ -18,11 +18,13 @@ use tonic::Streaming;
 
 use crate::wire::internal as pb;
 
-/// A feed that receives nothing for this long is reopened. An idle feed sends a heartbeat every second.
+/// A call that streams a remote shard is reopened if it receives nothing for this long. An idle shard sends a heartbeat
+/// every second.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout while other feeds are receiving bulk data, which can fill the connection's whole flow-control window.
+/// Replaces `SILENCE_TIMEOUT` while other shards on the link are receiving messages, because they can fill the
+/// connection's whole flow-control window.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(300);
-/// Minimum size of a chunk that counts as bulk data. Heartbeats are smaller.
+/// Minimum size of a received chunk that counts as message data rather than a heartbeat.
 const BULK_BYTES: usize = 4 << 10;
 
 /// The time at which data was last received.
@@ -45,7 +47,7 @@ impl LastReceived {
 pub(super) struct Liveness {
     /// When this call last received any data.
     call: LastReceived,
-    /// When any call on the link last received bulk data.
+    /// When any call on the link last received more data than a heartbeat.
     link: LastReceived,
 }
 
@@ -107,7 +109,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for ObservedBody<B> {
     }
 }
 
-/// Why a feed ended.
+/// The reason why a call that streams a remote shard ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FeedError {
     #[error("cluster {0:?} has sent nothing for {SILENCE_TIMEOUT:?}")]
@@ -120,7 +122,7 @@ pub(super) enum FeedError {
     Failed(String),
 }
 
-/// The receiving side of a remote shard's feed.
+/// The receiving side of a call that streams a remote shard's messages and deletions.
 pub(super) struct RemoteFeed {
     pub cluster: String,
     pub frames: Streaming<pb::FollowFrame>,

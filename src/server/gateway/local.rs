@@ -31,7 +31,8 @@ impl LocalCluster {
         self.control.view().cluster().unwrap_or_default()
     }
 
-    /// Returns an active local stream by id. A miss is confirmed with a read barrier.
+    /// Returns an active local stream by id. If the stream is not found, the lookup is repeated after a read barrier on
+    /// the catalog.
     pub(super) async fn active_stream(&self, id: &str) -> Result<Arc<StreamView>, ServiceError> {
         let view = self.control.view();
         let find = || view.stream_by_id(StreamId::parse(id)?);
@@ -49,7 +50,7 @@ impl LocalCluster {
         })
     }
 
-    /// Returns a shard's committed epochs and positions.
+    /// Returns a shard's writer epochs and its range of sequences, after a linearizable read barrier.
     pub(super) async fn committed_state(&self, access: &ShardAccess) -> Result<(Epochs, Positions), ReadError> {
         let ready = self.broker.replicas().ready(access, Consistency::Linearizable).await?;
         let tail = ready.positions().tail;

@@ -69,7 +69,8 @@ pub struct Gateway {
     names: Arc<StreamNames>,
     /// Becomes true when the node shuts down, which ends forwarded sessions just like local ones.
     draining: watch::Receiver<bool>,
-    /// For each pending promotion, the token of the last request that may have been granted.
+    /// For each stream that this cluster has asked to write, the token of the last promotion request that the current
+    /// writer may have granted. Such a promotion can no longer be cancelled.
     granting: Mutex<HashMap<StreamId, u64>>,
     uncommitted_failovers: startup_check::UncommittedFailovers,
     /// Set once [`check_failovers_at_start`](Self::check_failovers_at_start) has finished.

@@ -16,8 +16,8 @@ use crate::wire::{internal as pb, v1};
 /// Interval at which linked clusters are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum total size of one cluster's names. Streams beyond the limit can be reached only with an explicit
-/// `--cluster`.
+/// Maximum total size of the stream names that are cached for one linked cluster. Streams beyond the limit can be
+/// reached only with an explicit `--cluster`.
 const NAMES_BYTES_MAX: usize = 16 << 20;
 
 /// The namespaces and names of one cluster's streams.
@@ -84,7 +84,7 @@ impl StreamNames {
         }
     }
 
-    /// Lists the streams that this cluster writes. Omits the list if the caller already has the current version.
+    /// Lists the streams that this cluster writes. Omits the list if the caller's hash of it is still current.
     pub(super) fn own_names(&self, request: &pb::ListNamesRequest) -> pb::ListNamesResponse {
         let streams = self.local.control.view().all_streams();
         let is_ours = |stream: &v1::StreamState| *stream == v1::StreamState::Active;

@@ -25,8 +25,8 @@ const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const QUERY_RETRY_DELAY: Duration = Duration::from_millis(10);
 const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Failovers detected at startup that are not in the catalog yet, for example because it has no quorum. Maps each
-/// stream to the reporting cluster and the state that it reported.
+/// Failovers detected at startup that are not in the catalog yet, for example because the catalog has no quorum. Maps
+/// each stream to the cluster that reported the failover and the state that it reported.
 pub(super) type UncommittedFailovers = RwLock<HashMap<StreamId, (String, pb::CopyState)>>;
 
 impl Gateway {
@@ -66,7 +66,8 @@ impl Gateway {
         }
     }
 
-    /// Returns the new writer if the state reported by `cluster` fences the local copy.
+    /// Returns the new writer if the state reported by `cluster` shows that the stream has failed over, so that this
+    /// cluster must stop writing it.
     fn fenced_by(&self, stream: &StreamView, cluster: &str, theirs: &pb::CopyState) -> Option<String> {
         let own = stream.copy.clone().unwrap_or_default();
         let writes = matches!(own.role(), pb::CopyRole::Writer | pb::CopyRole::HandingOver);

@@ -1,4 +1,5 @@
-//! Lossless wire encoding of catalog outcomes, which the catalog leader returns to other nodes.
+//! Converts the outcome of a catalog command to and from protobuf without loss, so that the catalog leader can return
+//! it to the node that proposed the command.
 
 use std::sync::Arc;
 
@@ -107,7 +108,8 @@ impl Field for String {
     }
 }
 
-/// All `&'static str` values that can appear in a `MetaRejection`. They are part of the wire format.
+/// All `&'static str` values that can appear in a `MetaRejection`. Nodes of different releases exchange these strings,
+/// so they must never change.
 const STATIC_STRINGS: &[&str] = &[
     "nodes",
     "nodes, removed ones counted,",

@@ -25,9 +25,10 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_micros(LIVENESS_TIMEOUT_US);
 pub(in crate::control) struct Liveness {
     local: Arc<LocalNode>,
     inner: Mutex<Inner>,
-    /// This node's catalog replica id as announced by the catalog leader, or 0 before the first announcement.
+    /// The id that the catalog leader has announced for this node's catalog replica, or 0 before the first
+    /// announcement.
     own_meta: AtomicU64,
-    /// The catalog's voters in the latest announcement.
+    /// The catalog's voters, as last announced in a ping from the catalog leader.
     meta_voters: Mutex<Vec<u64>>,
 }
 
@@ -55,8 +56,8 @@ impl Liveness {
         inner.failed_replicas.insert(node, ended.to_vec());
     }
 
-    /// Records the catalog leader's announcement. Replica ids only increase, so a stale leader cannot restore an older
-    /// one.
+    /// Records the id that the catalog leader has announced for this node's catalog replica. Replica ids only increase,
+    /// so a stale leader cannot restore an older id.
     pub fn set_own_meta(&self, replica: u64, voters: &[u64]) {
         let former = self.own_meta.fetch_max(replica, Ordering::AcqRel);
         if replica >= former && !voters.is_empty() {
@@ -64,8 +65,8 @@ impl Liveness {
         }
     }
 
-    /// Returns true if this node's previous catalog replica is no longer a voter. That is permanent, because the
-    /// catalog has assigned a replacement.
+    /// Returns true if this node's previous catalog replica is no longer a voter. It never becomes a voter again,
+    /// because the catalog has assigned a replacement replica.
     pub fn has_no_vote(&self, former: ReplicaId) -> bool {
         let voters = self.meta_voters.lock();
         former < self.own_meta() && !voters.is_empty() && !voters.contains(&former.get())
@@ -160,8 +161,8 @@ impl Liveness {
             .collect()
     }
 
-    /// Returns the replicas that have failed and may never run again. A group with too many of them receives no new
-    /// shards. Call this only on the catalog leader.
+    /// Returns the replicas that have failed and may never run again. A Raft group with too many failed replicas
+    /// receives no new shards. Call this only on the catalog leader.
     pub fn failed_replica_ids(&self) -> Vec<u64> {
         // Older nodes ignore this field and would compute a different placement.
         if self.local.view.feature_level() < 2 {

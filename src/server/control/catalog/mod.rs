@@ -38,7 +38,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time spent retrying a proposal with an unknown outcome. Only proposals with a request id are retried,
 /// because the catalog deduplicates them.
 const IDEMPOTENT_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
-/// Maximum time to wait for the local catalog replica to apply an index returned by the leader.
+/// Maximum time to wait for the local catalog replica to apply its log up to the index that the leader returned.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of times a node removal is revalidated after a concurrent membership change.
@@ -55,8 +55,8 @@ enum Leader {
 pub(super) struct Catalog {
     local: Arc<LocalNode>,
     pub liveness: Liveness,
-    /// Serialises catalog voter changes with node removals, because each is validated against state that the other
-    /// modifies.
+    /// Prevents a change of the catalog's voters from running concurrently with a node removal. Each is validated
+    /// against state that the other modifies.
     pub membership_lock: tokio::sync::Mutex<()>,
 }
 
@@ -69,8 +69,9 @@ impl Catalog {
         }
     }
 
-    /// Proposes a command through the catalog leader and returns its outcome. On return, this node's view includes the
-    /// command, unless the local replica is lagging badly. The leader fills in the timestamp and the unreachable nodes.
+    /// Proposes a catalog command through the catalog leader and returns its outcome. On return, this node's in-memory
+    /// copy of the catalog reflects the command, unless the local replica is lagging badly. The leader adds the
+    /// timestamp and the list of unreachable nodes to the command.
     pub async fn propose_meta(&self, request_id: String, op: pb::meta_command::Op) -> Result<MetaOutcome, AdminError> {
         let mut command = pb::MetaCommand {
             window_us: 0,
@@ -115,7 +116,8 @@ impl Catalog {
         }
     }
 
-    /// Proposes a command that a later round retries on failure. Returns true if the catalog accepted it.
+    /// Proposes a catalog command once, for background tasks that retry on their next run. Returns true if the catalog
+    /// accepted the command.
     pub async fn try_propose(&self, what: &'static str, op: pb::meta_command::Op) -> bool {
         match self.propose_meta(String::new(), op).await {
             Ok(MetaOutcome::Rejected(refusal)) => {
@@ -130,7 +132,8 @@ impl Catalog {
         }
     }
 
-    /// Proposes the stream's activation. Returns true if the catalog accepted it.
+    /// Proposes that a stream whose shards have been created becomes active. Returns true if the catalog accepted the
+    /// proposal.
     pub async fn activate(&self, seen: &StreamView) -> bool {
         let stream = seen.id;
         // Avoid proposing an activation that the catalog is certain to reject.
@@ -249,7 +252,7 @@ impl Catalog {
         ))
     }
 
-    /// Proposes on this node, which must be the catalog leader.
+    /// Proposes a command to the local catalog replica, which must be the leader.
     pub async fn propose_as_leader(&self, command: pb::MetaCommand) -> Result<(LogIndex, MetaOutcome), AdminError> {
         let removes = matches!(command.op, Some(pb::meta_command::Op::RemoveNode(_)));
         let mut again = 0;
@@ -313,8 +316,8 @@ impl Catalog {
         }
     }
 
-    /// Adds the leader's observations, which the state machine cannot make itself: unreachable nodes and failed
-    /// replicas.
+    /// Adds the unreachable nodes and failed replicas to a command before it is proposed. The state machine must be
+    /// deterministic, so it cannot observe them itself.
     fn add_liveness(&self, command: &mut pb::MetaCommand) {
         use pb::meta_command::Op;
         match &mut command.op {
@@ -331,7 +334,8 @@ impl Catalog {
         }
     }
 
-    /// Read barrier: waits until the view includes everything that was committed before the call.
+    /// Read barrier: waits until this node's copy of the catalog includes everything that was committed before the
+    /// call.
     pub async fn barrier(&self) -> Result<(), AdminError> {
         if self.local.peers.is_none() {
             let barrier = self.local.meta()?.read_barrier().await;
@@ -371,7 +375,8 @@ impl Catalog {
         }
     }
 
-    /// Runs a read barrier on the leader and returns the index that the caller must apply.
+    /// Runs a read barrier on the catalog leader. Returns the log index that the requesting node must apply before it
+    /// reads.
     pub async fn barrier_as_leader(&self) -> Result<LogIndex, AdminError> {
         let group = self.local.meta()?;
         let barrier = tokio::time::timeout(LEADER_TIMEOUT, group.read_barrier()).await;

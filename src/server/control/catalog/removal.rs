@@ -18,7 +18,7 @@ use crate::raft::Group;
 use crate::wire::internal as pb;
 use pb::meta_command::Op;
 
-/// First feature level at which a command can carry the voters from the Raft log.
+/// First feature level at which a removal command can include the catalog's current voters, as read from its Raft log.
 const LOG_VOTERS_FEATURE_LEVEL: u32 = 2;
 /// Timeout for responses from the other nodes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -32,13 +32,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// The effect of losing a node's vote on the catalog's quorum.
 enum QuorumImpact {
     Safe,
-    /// Enough other voters respond, but one more failure would lose the quorum until the current voter change
-    /// completes.
+    /// Enough other voters respond, but a voter change is in progress. Until that change completes, one more failure
+    /// would cost the catalog its quorum.
     Changing,
     Unsafe(MetaRejection),
 }
 
-/// Ping responses, excluding the node that is being removed.
+/// The ping responses of all nodes except the one that is being removed.
 struct PingResults {
     nodes: BTreeSet<NodeId>,
     /// The replicas that are caught up, as reported by each group's leader.
@@ -55,7 +55,7 @@ impl PingResults {
     }
 }
 
-/// Validates one removal on the catalog leader.
+/// Checks on the catalog leader that a node or catalog replica can be removed without losing a quorum.
 pub(super) struct RemovalCheck<'a> {
     local: &'a LocalNode,
     catalog: &'a Catalog,
@@ -142,8 +142,8 @@ impl<'a> RemovalCheck<'a> {
         }
     }
 
-    /// Appends a no-op entry and returns its index or a later one. Without a new entry, a replica with a hung disk
-    /// would appear to be caught up.
+    /// Appends a no-op entry to the catalog's Raft log and returns its index or a later one. Without a new entry to
+    /// store, a replica with a hung disk would appear to be caught up.
     async fn append_probe(&self, meta: &Group, level: u32) -> Result<Option<LogIndex>, AdminError> {
         let command = pb::MetaCommand {
             time_us: self.local.clock.now_us(),
@@ -197,8 +197,8 @@ impl<'a> RemovalCheck<'a> {
         silent.map(|node| node.node_id).collect()
     }
 
-    /// Determines whether the catalog keeps its quorum without the node. Cases that waiting cannot fix are left for the
-    /// catalog to reject.
+    /// Determines whether the catalog keeps its quorum without the node. If waiting cannot make the removal safe, the
+    /// removal is proposed anyway and the catalog's state machine rejects it.
     fn quorum_impact(
         &self,
         node: NodeId,
@@ -254,8 +254,8 @@ impl<'a> RemovalCheck<'a> {
         })
     }
 
-    /// Returns the non-empty groups that have a replica on the node and could lose their majority of caught-up replicas
-    /// without it. If a voter change may have been committed, both the old and the new majority are checked.
+    /// Returns the Raft groups that have shards and could lose their majority of caught-up replicas if the node were
+    /// removed. If a voter change may have been committed, both the old and the new voters are checked.
     fn groups_at_risk_without(&self, node: NodeId, responses: &PingResults) -> Vec<u64> {
         let is_weak = |record: &pb::GroupRecord| {
             let Some(current) = responses.current.get(&GroupId::new(record.group_id)) else {

@@ -15,7 +15,7 @@ fn unreadable(error: impl std::fmt::Display) -> AdminError {
 }
 
 impl Catalog {
-    /// Returns the timestamp that is used to expire cached responses.
+    /// Returns the current time on the clock by which the catalog expires cached responses, in microseconds.
     pub fn request_cache_window_us(&self) -> u64 {
         self.local.clock.dedup_now_us(crate::model::limits::REQUEST_MEMORY_US)
     }

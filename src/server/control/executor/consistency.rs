@@ -29,10 +29,11 @@ use crate::wire::internal as pb;
 use pb::group_command::Op as GroupOp;
 use pb::{CompareStep, MoveStep};
 
-/// First feature level at which apply is fully deterministic and replicas report digests.
+/// First feature level at which applying a log entry is fully deterministic and replicas can report digests of their
+/// shards.
 const MIN_FEATURE_LEVEL: u32 = 2;
-/// Maximum number of shards checked by one log entry. Replicas compute the digests during apply, which takes about a
-/// millisecond per 200,000 message ids.
+/// Maximum number of shards checked by one Raft log entry. Replicas compute the shard digests while they apply the
+/// entry, which takes about a millisecond per 200,000 stored message ids.
 const SHARDS_MAX: usize = 16;
 /// Delay before a comparison starts after a leader or membership change, and before an incomplete comparison is
 /// retried.
@@ -47,7 +48,8 @@ const MAX_LISTED_SHARDS: usize = 5;
 /// The digests that each replica returned, one for each compared shard.
 type Digests = BTreeMap<ReplicaId, Vec<u64>>;
 
-/// One leader's comparison of one group. It restarts when the group's membership epoch changes.
+/// The progress of a leader's check that all replicas of its Raft group have identical shards. The check restarts when
+/// the group's membership changes.
 struct Comparison {
     epoch: u64,
     /// Earliest time at which the comparison starts.
@@ -59,7 +61,7 @@ struct Comparison {
     compared: Vec<ShardId>,
     digests_by_replica: Digests,
     finished: bool,
-    /// The comparison finished without a majority in agreement.
+    /// The comparison has finished, and no majority of the voters had identical shards.
     undecided: bool,
 }
 
@@ -77,13 +79,13 @@ impl Comparison {
         }
     }
 
-    /// Returns the next batch of shards. The batch stays the same until [`record`](Self::record) is called.
+    /// Returns the next shards to compare. Returns the same shards until [`record`](Self::record) is called.
     fn next(&mut self, all: impl FnOnce() -> Vec<ShardId>) -> Vec<ShardId> {
         let left = self.remaining.get_or_insert_with(all);
         left[left.len().saturating_sub(SHARDS_MAX)..].to_vec()
     }
 
-    /// Records the digests of a batch. Returns true if it was the last batch.
+    /// Records the replicas' digests for the shards that were just compared. Returns true if no shards remain.
     fn record(&mut self, shards: Vec<ShardId>, answers: Digests) -> bool {
         if let Some(left) = &mut self.remaining {
             left.truncate(left.len() - shards.len());
@@ -100,7 +102,7 @@ impl Comparison {
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Equal,
-    /// These replicas differ from the majority of the voters.
+    /// The shards of these replicas differ from those of the majority of the voters.
     Diverged(BTreeSet<ReplicaId>),
     /// No majority agrees on all shards.
     Undecided,
@@ -149,7 +151,7 @@ impl ConsistencyChecker {
         }
     }
 
-    /// Returns `Some` if the group is due for a comparison and all its replicas are available. The value is true if a
+    /// Returns `Some` if the group's replicas are due to be compared and are all available. The value is true if a
     /// shard move is waiting for the comparison.
     pub(super) fn comparison_due(&self, group: &Group, current: &BTreeSet<ReplicaId>) -> Option<bool> {
         let record = self.local.view.group_record(group.id)?;
@@ -175,13 +177,14 @@ impl ConsistencyChecker {
         can.then_some(urgent)
     }
 
-    /// Returns true if no membership change is in progress and no shard move has passed the planning step.
+    /// Returns true if the group's replicas can be compared now: no membership change is in progress, and no planned
+    /// shard move has started.
     fn may_compare(&self, group: GroupId, record: &pb::GroupRecord) -> bool {
         let moves = self.local.view.moves_of(group);
         record.change.is_none() && moves.iter().all(|on| on.moving.step() == MoveStep::Planned)
     }
 
-    /// Discards the comparison of a group that this node no longer leads. The new leader starts its own.
+    /// Discards the replica comparison of a group that this node no longer leads. The new leader starts again.
     pub(super) fn stop_comparing(&self, group: GroupId) {
         if self.comparisons.lock().remove(&group).is_some() {
             self.local
@@ -201,7 +204,8 @@ impl ConsistencyChecker {
         self.comparisons.lock().get_mut(&group).map(f)
     }
 
-    /// Compares the next batch of shards, and acts on the result after the last batch.
+    /// Compares the next few shards across the group's replicas. After the last shard, rebuilds a diverged replica or
+    /// raises an alarm if needed.
     pub(super) async fn compare(&self, group: &Group) -> Result<(), ProposeError> {
         let Some(record) = self.local.view.group_record(group.id) else {
             return Ok(());
@@ -312,8 +316,8 @@ impl ConsistencyChecker {
         }
     }
 
-    /// Asks the replicas to purge their logs, so that a rebuilt replica starts from a snapshot. Replaying old entries
-    /// could make it diverge again. Returns true if all replicas have purged their logs.
+    /// Asks the replicas to purge their Raft logs, so that a rebuilt replica starts from a snapshot. Replaying the old
+    /// log entries could make the rebuilt replica diverge again. Returns true if all replicas have purged their logs.
     async fn purge_logs<'a>(
         &self,
         group: &Group,
@@ -413,8 +417,8 @@ impl ConsistencyChecker {
         pb::NodePong::decode(answer.await.ok()?).ok()?.compared
     }
 
-    /// Executes a comparison step on the local replica for the group's leader. Returns `None` if the replica is missing
-    /// or has failed.
+    /// Handles a request from the group's leader during a replica comparison, such as a request for shard digests.
+    /// Returns `None` if the local replica is missing or has failed.
     pub(super) async fn handle_compare_step(&self, call: &pb::CompareReplica) -> Option<pb::Compared> {
         let (id, index) = (GroupId::new(call.group_id), LogIndex::new(call.index));
         let group = self.local.groups.get(id)?;

@@ -29,15 +29,16 @@ use pb::meta_command::Op;
 
 /// Interval between checks for tasks when no event arrives. Also the delay before a failed task is retried.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Timeout for one task. A task that times out is derived again.
+/// Timeout for one task. A task that times out is started again if it is still needed.
 const TASK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which a blocked voter change or shard move is aborted.
 pub(super) const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of queued leadership transfers.
 const MAX_QUEUED_TRANSFERS: usize = 256;
 
-/// Tracks blocked voter changes (keyed by epoch) and shard moves (keyed by move id), with the times at which each was
-/// first and last found to be blocked. A group never has both at the same time.
+/// Tracks how long voter changes and shard moves have been blocked, so that they can be aborted after a timeout. A
+/// voter change is identified by its group's membership epoch, and a move by its id. A group never has both at the same
+/// time.
 #[derive(Default)]
 pub(super) struct BlockedOperations(Mutex<HashMap<(GroupId, u64), (Instant, Instant)>>);
 
@@ -98,11 +99,11 @@ fn wanted_voters(record: &pb::GroupRecord, voters: &BTreeSet<ReplicaId>) -> BTre
     voters.union(&add).filter(|id| !remove.contains(id)).copied().collect()
 }
 
-/// Returns true if the group's log shows that a leader aborted a change that was ready to execute. No later leader may
-/// execute that change.
+/// Returns true if the group's Raft log shows that a leader aborted a membership change that was ready to execute. No
+/// later leader may execute that change.
 ///
-/// An abort is recorded by removing the change's learners. If the change has no learners, it is recorded by a
-/// membership entry that repeats the current members.
+/// A leader records an abort by removing the learners that the change had added. If the change has no learners, the
+/// leader appends a membership entry with the unchanged members.
 fn is_aborted(
     record: &pb::GroupRecord,
     change: &pb::ReplicaChange,
@@ -117,10 +118,10 @@ fn is_aborted(
     left && members.voters == *voters
 }
 
-/// Returns the next task for `own`, the leader of a data group.
+/// Returns the next task for the replica `own`, which leads a Raft group that stores shards.
 ///
-/// If the group is still in joint consensus, the leader or call that started the change has ended, and this leader must
-/// complete it.
+/// If the group is still in joint consensus, an earlier attempt at a voter change was interrupted, and this leader must
+/// complete the change.
 fn next_data_task(
     record: &pb::GroupRecord,
     own: ReplicaId,
@@ -311,8 +312,8 @@ impl GroupTasks {
         }
     }
 
-    /// Queues a leadership transfer. If the queue is full, the request is dropped, and the planner repeats it in the
-    /// next round.
+    /// Queues a leadership transfer. If the queue is full, the request is dropped, and the placement planner repeats
+    /// the request in its next run.
     pub(super) fn queue_transfer(&self, group: GroupId, to: ReplicaId) {
         let mut waiting = self.transfers.lock();
         if waiting.len() < MAX_QUEUED_TRANSFERS && !waiting.iter().any(|(id, _)| *id == group) {

@@ -32,20 +32,20 @@ use crate::raft::Group;
 use crate::raft::transport::PeerMethod;
 use crate::wire::{internal as pb, v1};
 
-/// Interval between rounds when nothing changes.
+/// Interval between runs of the placement planner when nothing changes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between rounds while shards are being created or deleted on other nodes.
+/// Interval between runs of the placement planner while shards are being created or deleted on other nodes.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of actions executed in one round.
+/// Maximum number of planned actions that are executed after one run of the placement planner.
 const MAX_ACTIONS_PER_ROUND: usize = 64;
 
 /// The catalog leader's observations, collected from ping responses.
 struct Observations {
     begun: Instant,
     reports: Reports,
-    /// Shards that were reported to exist in the last round.
+    /// Shards that the nodes reported as existing in their latest ping responses.
     existing_shards: std::collections::HashSet<ShardId>,
     deleted_shards: std::collections::HashSet<ShardId>,
     /// Replicas on running nodes whose data is corrupt or missing.
@@ -124,8 +124,8 @@ impl Executor {
         }
     }
 
-    /// Runs one planning round. Returns true if shards are being created or deleted. Their progress does not change the
-    /// view, so it must be polled.
+    /// Pings the nodes, runs the placement planner once, and executes its actions. Returns true if shards are being
+    /// created or deleted. That progress is not recorded in the catalog, so the caller must poll for it.
     async fn run_round(&self, meta: &Group, observed: &mut Observations) -> bool {
         let begun = Instant::now();
         let in_question = self.transitional_shards();

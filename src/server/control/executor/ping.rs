@@ -14,7 +14,7 @@ use crate::control::local::LocalNode;
 use crate::model::{GroupId, ReplicaId, ShardId, Term};
 use crate::wire::{internal as pb, v1};
 
-/// Time during which leader balancing does not revert a requested leadership transfer.
+/// Time after a requested leadership transfer during which the balancer does not move that leadership back.
 const REQUESTED_TRANSFER_HOLD_TIME: Duration = Duration::from_secs(600);
 /// Maximum time a ping response waits for a shard to be deleted.
 const SHARD_DELETE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -28,9 +28,9 @@ pub(in crate::control) struct PingHandler {
     local: Arc<LocalNode>,
     catalog: Arc<Catalog>,
     tasks: Arc<GroupTasks>,
-    /// Shards of removed streams that are confirmed to be permanently absent from this node, with the Raft term of the
-    /// confirmation. A confirmation is valid only in its term, because another leader may have started to create the
-    /// shard.
+    /// Shards of removed streams that this node has confirmed it does not store and will not create, with the Raft term
+    /// in which that was confirmed. The confirmation expires with the term, because another leader may have started to
+    /// create the shard.
     absent_shards: Mutex<HashMap<ShardId, Term>>,
 }
 
@@ -146,7 +146,7 @@ impl PingHandler {
         pong
     }
 
-    /// Responds to a node that asks whether this node has contact with the catalog leader.
+    /// Tells another node whether this node is in contact with the catalog leader.
     fn catalog_pong(&self) -> pb::NodePong {
         pb::NodePong {
             hears_catalog: self.local.has_catalog_contact(RECENT_CONTACT_LIMIT) == Some(true),
@@ -154,10 +154,12 @@ impl PingHandler {
         }
     }
 
-    /// Returns the shard id if the shard is permanently absent.
+    /// Returns the shard id if this node can confirm that a removed stream's shard does not exist and will never be
+    /// created.
     ///
-    /// The stream may have been removed while the shard was being created, so an uncommitted create entry may still be
-    /// in the log. Committing a remove entry after it resolves that.
+    /// The stream may have been removed while the shard was being created, so the Raft log may still hold an
+    /// uncommitted entry that creates the shard. Committing a later entry that removes the shard makes its absence
+    /// certain.
     async fn confirm_absent(&self, place: &pb::ShardPlacement) -> Option<u64> {
         let shard = ShardId::new(place.shard_id);
         let stream = self.local.view.stream_of(shard);
@@ -185,8 +187,8 @@ impl PingHandler {
         Some(place.shard_id)
     }
 
-    /// Queues a requested leadership transfer if this node leads the group. The planner repeats the request if it
-    /// fails.
+    /// Queues a requested leadership transfer if this node leads the group. If the transfer fails, the placement
+    /// planner requests it again.
     fn accept_transfer_request(&self, order: &pb::LeaderOrder) {
         let Some(group) = self.local.groups.get(GroupId::new(order.group_id)) else {
             return;

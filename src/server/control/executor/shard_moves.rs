@@ -1,5 +1,5 @@
-//! Moves a shard between Raft groups. The source group's leader seals the shard, and the target group's leader adopts
-//! it.
+//! Moves a shard between two Raft groups on the same nodes. The source group *seals* the shard, which stops all writes
+//! to it. The target group then *adopts* the shard, which makes that group its owner. No data is copied.
 //!
 //! Both steps are idempotent and derived from the catalog, so a new leader resumes where the previous one stopped.
 //!
@@ -28,11 +28,12 @@ use pb::MoveStep;
 use pb::group_command::Op as GroupOp;
 use pb::meta_command::Op;
 
-/// Timeouts for a replica to apply its log and to flush its state. Publishes to a sealed shard block during this time.
+/// Timeouts for a replica to apply its log and to flush its state during a shard move. Publishes to the moving shard
+/// are blocked during this time.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The state that every replica must reach at a log index.
+/// What every replica must have done with the log up to a given index: applied it, or also flushed the result to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SyncLevel {
     Applied,
@@ -81,8 +82,8 @@ impl ShardMover {
         }
     }
 
-    /// Returns the leader's next task for shards that are moving into or out of its group. Unsealing has priority,
-    /// because publishes are blocked until it completes.
+    /// Returns the leader's next task for shards that are moving into or out of its group. Reopening the shard of an
+    /// aborted move has priority, because publishes to that shard are blocked until then.
     pub(super) fn next_move_task(&self, group: &Group) -> Option<GroupTask> {
         let moves = self.local.view.moves_of(group.id);
         let leaves = |on: &&MovingShard| on.moving.from_group == group.id.get();
@@ -129,8 +130,8 @@ impl ShardMover {
         })
     }
 
-    /// Returns true if the target group has formed and has a leader. It runs on the same nodes as the source group, so
-    /// it has a local replica.
+    /// Returns true if the target group of a shard move has formed and has a leader. The target group runs on the same
+    /// nodes as the source group, so its local replica can tell.
     fn can_adopt(&self, to: GroupId) -> bool {
         let formed = self.local.view.group_record(to).is_some_and(|record| record.formed);
         let led = || {
@@ -142,7 +143,8 @@ impl ShardMover {
         formed && led()
     }
 
-    /// Seals a shard in its source group, if the move is still current and every replica is available.
+    /// Stops writes to a moving shard in its source group, if the catalog still requests the move and every replica is
+    /// available.
     pub(super) async fn seal_shard(&self, group: &Group, on: &MovingShard) -> Result<(), ProposeError> {
         if self.catalog.barrier().await.is_err() || !self.local.view.moves_of(group.id).contains(on) {
             return Ok(());
@@ -253,7 +255,7 @@ impl ShardMover {
         }
     }
 
-    /// Unseals a shard after the catalog has aborted its move.
+    /// Reopens a shard for writes in its source group after the catalog has aborted its move.
     pub(super) async fn unseal_shard(&self, group: &Group, on: &MovingShard) -> Result<(), ProposeError> {
         let unseal = pb::UnsealShard {
             shard_id: on.shard.get(),
@@ -333,8 +335,8 @@ impl ShardMover {
         pong.is_some_and(|pong| pong.flushed)
     }
 
-    /// Waits until the local replica has applied the requested index, and flushes its state if requested. Returns false
-    /// if the replica is missing or has failed.
+    /// Waits until the local replica has applied its log up to the requested index, and flushes its state to disk if
+    /// requested. Returns false if the replica is missing or has failed.
     pub(super) async fn flush(&self, order: &pb::FlushOrder) -> bool {
         let (id, index) = (GroupId::new(order.group_id), LogIndex::new(order.index));
         let replica = ReplicaId::new(order.replica_id);
@@ -357,8 +359,9 @@ impl ShardMover {
         run_blocking(flushed).await.is_ok_and(|done| done.unwrap_or(false))
     }
 
-    /// Adopts a sealed shard in its target group. A barrier confirms the move first, so that a leader with a stale view
-    /// cannot adopt a shard that has since moved again.
+    /// Makes the target group the owner of a moving shard whose source group has stopped writing it. A read barrier on
+    /// the catalog confirms the move first, so that a leader with a stale catalog cannot take over a shard that has
+    /// since moved again.
     pub(super) async fn adopt_shard(&self, group: &Group, on: &MovingShard) -> Result<(), ProposeError> {
         if self.catalog.barrier().await.is_err() || !self.local.view.moves_of(group.id).contains(on) {
             return Ok(());

@@ -18,8 +18,8 @@ const REMOVAL_ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 const VOTER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 
 impl GroupTasks {
-    /// Adds a learner after a barrier confirms that the catalog still requests it. With a stale view, the leader could
-    /// add a replica whose change was aborted and whose data is being deleted.
+    /// Adds a learner after a read barrier confirms that the catalog still requests it. With a stale catalog, the
+    /// leader could add a replica whose membership change was aborted and whose data is being deleted.
     pub(super) async fn add_learner(&self, group: &Group, replica: ReplicaId) -> Result<(), ChangeError> {
         let is_stale = group.id != GroupId::META
             && (self.catalog.barrier().await.is_err() || self.next_task(group) != Some(GroupTask::AddLearner(replica)));

@@ -18,7 +18,8 @@ use crate::wire::internal as pb;
 /// The status that a node presents to others before it has joined a cluster.
 #[derive(Debug)]
 pub struct UnjoinedNode {
-    /// A random number chosen at each start. If several nodes intend to found the cluster, the lowest number wins.
+    /// A random number chosen at each start of the process. If several nodes intend to found the cluster, the one with
+    /// the lowest number does.
     number: u64,
     /// This node's advertised peer address.
     address: String,
@@ -50,24 +51,25 @@ impl UnjoinedNode {
     }
 }
 
-/// The next step of a node that may found a cluster, decided after each round.
+/// The next step of a node that may found a cluster, decided each time it has contacted all join addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
-    /// Found the cluster. No node is in one, and no other node intends to found one.
+    /// Found a new cluster, because no node belongs to one and no other node intends to found one.
     Found,
-    /// Announce the intent to found the cluster, and run another round.
+    /// Announce the intent to found the cluster, and then contact all join addresses again.
     Announce,
     /// Wait, because another node may become the founder or a cluster may already exist.
     Wait,
 }
 
-/// Returns true if the node with this number is at one of the join addresses.
+/// Returns true if one of the join addresses belongs to the node that chose this random number at startup.
 fn is_listed(number: u64, answers: &[ProbeResult]) -> bool {
     let is_own = |answer: &ProbeResult| matches!(answer, ProbeResult::Unjoined(other) if other.number == number);
     answers.iter().any(is_own)
 }
 
-/// Decides the next step. `announced` is true if this node announced its intent before the round began.
+/// Decides whether to found a cluster, given the responses from all join addresses. `announced` is true if this node
+/// announced its intent to found one before it requested those responses.
 fn decide(number: u64, announced: bool, answers: &[ProbeResult]) -> Verdict {
     if !is_listed(number, answers) {
         return Verdict::Wait;

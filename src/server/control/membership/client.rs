@@ -25,11 +25,12 @@ use pb::join_frame::Step;
 use pb::joining_client::JoiningClient;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Initial delay between rounds over all addresses. It doubles after each round.
+/// Initial delay before all join addresses are tried again. The delay doubles after each failed attempt.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Maximum delay between rounds.
+/// Maximum delay before all join addresses are tried again.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
-/// Maximum delay while other nodes are also looking for a cluster, which means that one is about to be founded.
+/// Maximum retry delay while other nodes are also looking for a cluster. It is short because a cluster is about to be
+/// founded.
 const MAX_BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Error text for a join address that turns out to be a client listener.
 const CLIENT_PORT_HINT: &str =
@@ -143,14 +144,14 @@ struct Handshake {
     inbound: tonic::Streaming<pb::JoinFrame>,
 }
 
-/// The result of a round over all addresses.
+/// The result of trying every join address once.
 pub(super) enum Round {
     Joined(Joined),
     /// No address admitted this node. Contains the result from each one.
     NotJoined(Vec<(JoinAddress, ProbeResult)>),
 }
 
-/// Retry state for contacting all join addresses in rounds.
+/// The state of a node that repeatedly tries all of its join addresses.
 pub(super) struct Rounds<'a> {
     joining: &'a Joining,
     stop: &'a CancellationToken,
@@ -220,7 +221,7 @@ impl<'a> Rounds<'a> {
         Ok(Err(answer))
     }
 
-    /// Waits before the next round.
+    /// Waits before the join addresses are tried again.
     pub async fn pause(&mut self, answers: &[(JoinAddress, ProbeResult)]) -> Result<(), JoinError> {
         let others = answers
             .iter()
@@ -237,8 +238,9 @@ impl<'a> Rounds<'a> {
     }
 }
 
-/// Drops the unresponsive endpoints of a host name if another endpoint responded and they appear to be the same node.
-/// That is the case if the node advertises this host name, or if the name has exactly one IPv4 and one IPv6 address.
+/// Drops the unresponsive IP addresses of a host name if another of its addresses responded and all appear to belong to
+/// the same node. They do if the node advertises this host name, or if the name has exactly one IPv4 and one IPv6
+/// address.
 fn merge_endpoints(mut answers: Vec<(JoinAddress, ProbeResult)>) -> Vec<(JoinAddress, ProbeResult)> {
     let is_own_name = |(place, answer): &(JoinAddress, ProbeResult)| match answer {
         ProbeResult::Unjoined(standing) => standing.address.eq_ignore_ascii_case(&place.address),

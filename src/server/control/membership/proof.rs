@@ -8,7 +8,8 @@ use crate::wire::internal as pb;
 /// Length of each side's nonce.
 pub const NONCE_BYTES: usize = 32;
 
-/// The protocol step that a proof belongs to.
+/// The step of the join protocol for which the cluster token is proved. It is part of the HMAC, so that a proof cannot
+/// be replayed in another step.
 #[derive(Debug, Clone, Copy)]
 pub enum Role {
     Challenge,

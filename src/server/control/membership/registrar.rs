@@ -74,7 +74,8 @@ impl<'a> Registrar<'a> {
         Ok(())
     }
 
-    /// Registers a node in the catalog. A known store keeps its node id, and a new store is assigned one.
+    /// Registers a node in the catalog. A data directory (store) that the catalog already knows keeps its node id, and
+    /// a new one is assigned a new id.
     pub(super) async fn admit_node(&self, mut join: pb::JoinNode) -> Result<pb::JoinAccepted, AdminError> {
         let mut refusal = None;
         for _ in 0..ATTEMPTS_MAX {
@@ -119,11 +120,11 @@ impl<'a> Registrar<'a> {
         Err(refusal.map_or_else(unexpected_response, AdminError::Refused))
     }
 
-    /// Returns true if a known store id is presented by a different machine, which happens when a disk image that
-    /// includes the data directory is cloned.
+    /// Returns true if a different machine presents the id of a known data directory (store), which happens when a disk
+    /// image is cloned.
     ///
-    /// A node that legitimately retries under a new name or address has never contacted a peer. It also has a higher
-    /// incarnation, unless its store has yet to be created by a rebuild.
+    /// A node that legitimately retries its join under a new name or address has never contacted a peer. It also has a
+    /// higher incarnation (start count), unless it is being rebuilt and has not created its store yet.
     fn is_cloned_store(&self, known: &pb::NodeRecord, join: &pb::JoinNode) -> bool {
         let is_as_before = known.name == join.name && known.peer_address == join.peer_address;
         if is_as_before || known.state() == pb::NodeState::Removed {

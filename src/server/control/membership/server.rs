@@ -43,7 +43,7 @@ enum Membership {
     Unjoined(Arc<UnjoinedNode>),
 }
 
-/// The message that an exchange expects next.
+/// The message that the server expects next from a joining node.
 enum ExchangeState {
     Hello,
     Request(pb::JoinHello, Box<pb::JoinChallenge>),

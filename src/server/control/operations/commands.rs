@@ -363,7 +363,8 @@ fn replica_on(record: &pb::GroupRecord, node: &pb::NodeRecord) -> Result<u64, Op
         })
 }
 
-/// Converts a rejected or unexpected outcome into an error.
+/// Converts the outcome of a catalog command into an error, for a command that was rejected or had an unexpected
+/// result.
 pub(in crate::control) fn outcome_error(outcome: MetaOutcome) -> OperationError {
     if let MetaOutcome::Rejected(refusal) = outcome {
         return OperationError::Admin(AdminError::Refused(refusal));

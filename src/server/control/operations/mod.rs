@@ -118,7 +118,8 @@ impl Operations {
         meta_record(&cluster, &self.view().nodes())
     }
 
-    /// Returns a group's record. The catalog stores no record of its own group, so that one is synthesised.
+    /// Returns a Raft group's catalog record. The catalog stores no record of its own Raft group, so that record is
+    /// synthesised.
     fn group_record(&self, group: GroupId) -> Result<Arc<pb::GroupRecord>, OperationError> {
         if group == GroupId::META {
             return Ok(Arc::new(self.meta_record()));

@@ -29,7 +29,8 @@ pub trait Links: Send + Sync + 'static {
     /// Returns the stream sources that this node consumes.
     fn sources(&self) -> Vec<v1::GatheredSource>;
 
-    /// Returns the cluster that has become the stream's writer, if this node has learned that before the catalog has.
+    /// Returns the cluster that has become the stream's writer, if this node knows of a failover that is not recorded
+    /// in the catalog yet.
     fn taken_over_by(&self, stream: &StreamView) -> Option<String>;
 
     /// Returns the linked clusters that have a stream with this name.

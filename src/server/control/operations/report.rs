@@ -78,7 +78,7 @@ impl<'a> Page<'a> {
         self.shards.iter().map(|l| l.place.group.get()).collect()
     }
 
-    /// Builds the request for the node reports that this page needs.
+    /// Builds the request that asks the nodes to report on this page's shards and groups.
     fn call(&self) -> pb::NodeReportCall {
         pb::NodeReportCall {
             shards: !self.shards.is_empty(),

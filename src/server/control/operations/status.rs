@@ -214,7 +214,7 @@ impl Operations {
         problems(gathered, groups, &shards, &maintained, &|n| names.get(n))
     }
 
-    /// Reports the shard moves in progress, optionally for one stream only.
+    /// Reports the shards that are moving between Raft groups, optionally for one stream only.
     pub(super) fn moves(&self, only: Option<StreamId>) -> Vec<v1::ShardMoveReport> {
         let report = |m: &MovingShard| {
             let id = StreamId::parse(&m.stream).filter(|id| only.is_none_or(|only| only == *id))?;
@@ -240,7 +240,7 @@ impl Operations {
         self.view().moves().iter().filter_map(report).collect()
     }
 
-    /// Returns the events since the previous call with this `watcher`.
+    /// Returns the cluster events that occurred since the previous call with the same `watcher`.
     pub async fn events(&self, watcher: &mut Watcher, timeout: Duration) -> Vec<v1::ClusterEvent> {
         let gathered = self.gather_all(timeout).await;
         let picture = ClusterState::new(&gathered);

@@ -18,7 +18,8 @@ pub struct Action {
 /// An operation on the cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// Starts a membership change: adds learners on the nodes in `add`, then makes one joint change.
+    /// Starts a membership change: adds learners on the nodes in `add`, then changes the voters through joint
+    /// consensus.
     ChangeReplicas {
         group: GroupId,
         epoch: u64,
@@ -27,8 +28,8 @@ pub enum Step {
         reason: ChangeReason,
         why: String,
     },
-    /// Aborts the change with this epoch. If the joint change may have started, the group's leader must first prove
-    /// that it has not.
+    /// Aborts the membership change that has this epoch (the group's membership version). If the group may already have
+    /// entered joint consensus, its leader must first prove that it has not.
     AbortChange { group: GroupId, epoch: u64, why: String },
     /// Transfers leadership of the group.
     TransferLeader {
@@ -42,7 +43,7 @@ pub enum Step {
         shard: ShardId,
         from: GroupId,
     },
-    /// Proposes `SealShard` in group `from` and reports the result.
+    /// Stops writes to a moving shard in its source group `from`, and reports the result to the catalog.
     SealShard {
         stream: StreamId,
         shard: ShardId,
@@ -50,14 +51,14 @@ pub enum Step {
         from: GroupId,
         to: GroupId,
     },
-    /// Proposes `UnsealShard` in `group` after an aborted move and reports the result.
+    /// Reopens a shard for writes in `group` after its move was aborted, and reports the result to the catalog.
     UnsealShard {
         stream: StreamId,
         shard: ShardId,
         move_id: u64,
         group: GroupId,
     },
-    /// Proposes `AdoptShard` in group `to` and reports the result.
+    /// Makes the target group `to` the owner of a moving shard, and reports the result to the catalog.
     AdoptShard {
         stream: StreamId,
         shard: ShardId,
@@ -66,7 +67,7 @@ pub enum Step {
         to: GroupId,
         seal: pb::Seal,
     },
-    /// Completes a move once both groups have purged their logs past the seal and the adoption.
+    /// Completes a shard move once both groups have purged the move's entries from their Raft logs.
     FinishMove {
         stream: StreamId,
         shard: ShardId,

@@ -10,9 +10,10 @@ use crate::machine::placement::{GroupShape, ReplicaShape};
 use crate::model::NodeId;
 use crate::wire::internal::v1::ChangeReason;
 
-/// Largest difference in replica count between two nodes that is always tolerated.
+/// Two nodes whose replica counts differ by at most this number are always considered balanced.
 const MIN_IMBALANCE_TOLERANCE: u32 = 2;
-/// The tolerance grows to the mean replica count divided by this value.
+/// The tolerated difference in replica count between two nodes is at least the mean count per node divided by this
+/// value.
 const IMBALANCE_TOLERANCE_DIVISOR: u32 = 10;
 /// Maximum number of node pairs considered for one move. The most imbalanced pairs come first.
 const PAIRS_MAX: usize = 64;

@@ -89,7 +89,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns true if the pending change can never finish because a new voter is gone.
+    /// Returns true if the pending change of the catalog's voters can never finish, because the node of a new voter was
+    /// removed or has been offline for too long.
     fn meta_stuck(&self, committed: &BTreeSet<ReplicaId>, node_of: &dyn Fn(&ReplicaId) -> Option<NodeId>) -> bool {
         self.view
             .meta
@@ -215,7 +216,7 @@ impl Planner<'_> {
         place(&nodes, &request).nodes
     }
 
-    /// Chooses `count` of these nodes, spread over as many zones as possible.
+    /// Chooses `count` of these nodes as catalog voters, spread over as many zones as possible.
     fn spread_meta(&self, nodes: &[NodeId], count: usize, first: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let mut left: Vec<NodeId> = nodes.to_vec();
         let mut zones: BTreeMap<&str, u32> = BTreeMap::new();

@@ -12,13 +12,13 @@ use crate::wire::internal::v1::{ChangeReason, NodeState};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum VoterStatus {
     Healthy,
-    /// Its node does not satisfy the placement constraints.
+    /// The voter's node does not satisfy the stream's placement constraints.
     Misplaced,
-    /// It is lagging, and its node does not have enough free space for the snapshot that it needs.
+    /// The voter is lagging, and its node does not have enough free space for the snapshot that it needs.
     OutOfSpace,
-    /// Its node is being drained.
+    /// The voter's node is being drained.
     Drained,
-    /// It is damaged, or its node is gone.
+    /// The voter's data is damaged, or its node was removed or has been offline for too long.
     Lost,
 }
 
@@ -122,7 +122,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Aborts a change whose new replicas can never catch up.
+    /// Aborts a membership change whose new replicas can never catch up.
     fn abort_if_stuck(&mut self, group: &GroupShape) {
         let Some(change) = &group.change else { return };
         let hopeless = change.add.iter().filter_map(|id| group.replica(*id)).find(|replica| {
@@ -164,7 +164,8 @@ impl Planner<'_> {
         self.blocked(step, why, blocked);
     }
 
-    /// Replaces lost replicas. Returns true if the group was handled, so that later passes skip it.
+    /// Plans replacements for a group's lost replicas. Returns true if an action was planned or reported as blocked, in
+    /// which case the planner considers no other replica change for the group.
     fn heal(&mut self, health: &GroupHealth<'_>) -> bool {
         if health.count(VoterStatus::Lost) == 0 {
             return false;
@@ -234,7 +235,8 @@ impl Planner<'_> {
         stay.filter(|(replica, _)| has(&replica.id)).count()
     }
 
-    /// Adds or removes replicas to reach the requested count. Returns true if the group was handled.
+    /// Plans to add or remove replicas to reach the requested count. Returns true if an action was planned or reported
+    /// as blocked.
     fn scale(&mut self, health: &GroupHealth<'_>) -> bool {
         let (now, wanted) = (health.voters.len(), health.group.wanted as usize);
         if now == 0 || wanted == 0 || now == wanted {
@@ -259,15 +261,15 @@ impl Planner<'_> {
         self.change(health, Vec::new(), remove, ChangeReason::Scale, why, None)
     }
 
-    /// Returns true if a voter is reachable and its leader reports it as caught up. The leader detects a failed voter
-    /// before the node's liveness expires.
+    /// Returns true if a voter's node is live and the group's leader reports the voter as caught up. Both are checked,
+    /// because the leader notices a failed voter before its node is considered offline.
     fn is_sound(&self, health: &GroupHealth<'_>, replica: &ReplicaShape) -> bool {
         let report = self.reports.groups.get(&health.group.id);
         self.is_live(replica.node) && report.is_none_or(|report| report.current.contains(&replica.id))
     }
 
-    /// Chooses `count` voters to remove. Prefers those that must be replaced anyway, then those that are lagging, share
-    /// a zone, or are on a heavily loaded node.
+    /// Chooses `count` voters to remove. Prefers voters that must be replaced anyway, then voters that are lagging,
+    /// share a zone, or are on a heavily loaded node.
     fn surplus(&self, health: &GroupHealth<'_>, count: usize) -> Vec<ReplicaId> {
         let mut left: Vec<(&ReplicaShape, VoterStatus)> = health.voters.clone();
         let mut remove = Vec::new();
@@ -303,8 +305,8 @@ impl Planner<'_> {
         remove
     }
 
-    /// Moves replicas off nodes that are drained, have no space for a snapshot, or violate the placement constraints.
-    /// Returns true if the group was handled.
+    /// Plans to move replicas off nodes that are drained, have no space for a snapshot, or violate the placement
+    /// constraints. Returns true if an action was planned or reported as blocked.
     fn relocate(&mut self, health: &GroupHealth<'_>) -> bool {
         let (fate, reason, cause) = if health.count(VoterStatus::Drained) > 0 {
             (VoterStatus::Drained, ChangeReason::Drain, "is drained")
@@ -381,18 +383,18 @@ impl Planner<'_> {
         self.blocked(Step::Hold { group, no_node: false }, why, blocked);
     }
 
-    /// Returns true if the placement would fail in the same way after all running changes complete.
+    /// Returns true if no node could take the replica even after all running membership changes complete.
     fn is_final(&self, group: &GroupShape, choice: &Choice) -> bool {
         let for_now = self.temporarily_excluded(group);
         let mut verdicts = choice.verdicts.iter();
         !verdicts.any(|v| matches!(v.kind, VerdictKind::Excluded { .. }) && for_now.contains_key(&v.node))
     }
 
-    /// Plans a membership change, or reports why it is blocked. Always returns true, meaning that the group was
-    /// handled.
+    /// Plans a membership change, or reports why it is blocked. Always returns true, so that callers can report the
+    /// group as handled.
     ///
-    /// A leader is not removed directly. Either it transfers leadership first, or its replacement is added first. If it
-    /// is the only voter, the joint change itself moves leadership.
+    /// A leader is not removed directly. Either it transfers leadership first, or its replacement is added first. If
+    /// the leader is the only voter, the joint-consensus change itself moves leadership.
     pub(super) fn change(
         &mut self,
         health: &GroupHealth<'_>,

@@ -27,10 +27,11 @@ impl Planner<'_> {
             .map(|(id, _)| id)
     }
 
-    /// Chooses a successor for a leader that is being removed. Falls back to a voter on a drained node.
+    /// Chooses a successor for a leader that is being removed. If no voter on an active node qualifies, falls back to a
+    /// voter on a drained node.
     ///
-    /// There is no fallback if the leader's node is active, because leadership would be transferred straight back in an
-    /// endless loop. In that case the replacement replica must be added first.
+    /// There is no fallback if the leader's own node is active, because leadership would be transferred straight back
+    /// in an endless loop. In that case the replacement replica must be added first.
     pub(super) fn any_successor(
         &self,
         group: &GroupShape,
@@ -88,8 +89,8 @@ impl Planner<'_> {
         self.balance_leaders();
     }
 
-    /// Moves leadership off drained nodes, ahead of any other change to the group. Also moves it off full nodes, which
-    /// reject publishes to the groups that they lead.
+    /// Moves leadership off drained nodes, ahead of any other change to the group. Also moves leadership off nodes with
+    /// a full disk, because they reject publishes to the groups that they lead.
     fn evict_leaders(&mut self) {
         let view = self.view;
         for group in view.groups.values() {

@@ -28,8 +28,9 @@ pub use report::{GroupReport, LIVENESS_TIMEOUT_US, MetaReport, NodeReport, Repor
 
 /// Returns the next actions in order of priority.
 ///
-/// Blocked actions carry the reason. All other actions can run concurrently. It is safe to plan again while they run,
-/// because each action carries the epoch that it was planned from.
+/// A blocked action includes the reason why it cannot run. All other actions can run concurrently. It is safe to plan
+/// again while they run, because each action names the version (epoch) of the group's membership that it was planned
+/// from.
 pub fn plan(view: &ClusterShape, reports: &Reports, now: TimeUs) -> Vec<Action> {
     let mut planner = Planner::new(view, reports, now);
     planner.plan_meta();
@@ -52,9 +53,9 @@ struct Planner<'a> {
     gone: BTreeSet<NodeId>,
     /// Number of replicas that are moving to or from each node.
     moving: BTreeMap<NodeId, u32>,
-    /// Groups with a running or planned change.
+    /// Groups with a running or planned membership change.
     busy: BTreeSet<GroupId>,
-    /// Groups whose change is blocked. Their leadership can still be transferred.
+    /// Groups whose membership change is blocked. Their leadership can still be transferred.
     held: BTreeSet<GroupId>,
     /// True if any replica is moving or needs to move.
     has_moves: bool,
@@ -123,7 +124,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns true if this plan has already handled the group's replicas.
+    /// Returns true if the group already has a running, planned or blocked membership change.
     fn is_handled(&self, group: GroupId) -> bool {
         self.busy.contains(&group) || self.held.contains(&group)
     }

@@ -72,8 +72,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Describes a replica that could not confirm a seal now, if there is one. Every replica must confirm, except those
-    /// on removed nodes.
+    /// Describes a replica of the source group that is unavailable, if there is one. A shard can only move if every
+    /// replica confirms that it has stopped writing the shard, except replicas on removed nodes.
     fn unavailable_replica(&self, group: &GroupShape) -> Option<String> {
         let report = self.reports.groups.get(&group.id);
         let away = |replica: &&ReplicaShape| {
@@ -95,7 +95,7 @@ impl Planner<'_> {
         (!led).then(|| format!("{group} has no leader"))
     }
 
-    /// Describes a live replica whose log still contains the seal or the adoption, if there is one.
+    /// Describes a live replica that has not yet purged a shard move's entries from its Raft log, if there is one.
     fn unpurged_replica(&self, group: GroupId) -> Option<String> {
         let group = self.view.groups.get(&group)?;
         let floor = LogIndex::new(group.log_floor);

@@ -27,7 +27,8 @@ pub struct NodeReport {
     pub bytes: u64,
     /// The node is shutting down and must not receive leadership.
     pub stopping: bool,
-    /// Groups whose leadership the node recently transferred on request.
+    /// Groups whose leadership this node recently gave up on request. The balancer does not move that leadership back
+    /// yet.
     pub recently_transferred: BTreeSet<GroupId>,
     /// Replicas with damaged logs, which can never run again.
     pub damaged: BTreeSet<ReplicaId>,

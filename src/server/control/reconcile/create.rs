@@ -11,14 +11,14 @@ use crate::model::{GroupId, Term};
 use crate::raft::{Group, ProposeError};
 use crate::wire::{internal as pb, v1};
 
-/// Tracks the last Raft term of each group in which this node refreshed its view with a barrier.
+/// Tracks, for each Raft group, the last term in which this node refreshed its copy of the catalog with a read barrier.
 ///
-/// A previous leader with a newer view may have deleted a shard, which leaves no tombstone. A new leader must refresh
-/// its view before it creates shards, or it could recreate that shard.
+/// A previous leader with a newer catalog may have deleted a shard, which leaves no tombstone. A new leader must
+/// therefore refresh its catalog before it creates shards, or it could recreate the deleted shard.
 #[derive(Default)]
 pub(super) struct ViewFreshness {
     terms: BTreeMap<GroupId, Term>,
-    /// A barrier has failed in this round, so no more are attempted.
+    /// A read barrier on the catalog has failed, so no more are attempted until the reconciler's next run.
     barrier_failed: bool,
 }
 
@@ -30,7 +30,8 @@ impl ViewFreshness {
         }
     }
 
-    /// Returns true if the view is at least as recent as that of any previous leader of the group.
+    /// Returns true if this node's copy of the catalog is at least as recent as that of any previous leader of the
+    /// group.
     async fn is_view_current(&mut self, control: &Control, group: &Group) -> bool {
         let term = group.status().term;
         if control.local.peers.is_none() || self.terms.get(&group.id) == Some(&term) {

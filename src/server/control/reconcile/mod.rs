@@ -25,15 +25,19 @@ use crate::raft::{Group, ProposeError, ShardHandle};
 use crate::wire::spec::shard_config;
 use crate::wire::{internal as pb, v1};
 
-/// Maximum interval between rounds. Expired grace periods and failed steps do not trigger a catalog change.
+/// Maximum interval between runs of the reconciler. It must also run without a catalog change, to retry failed steps
+/// and to notice expired grace periods.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between rounds while work is pending, such as a new local leader that is waiting for its quorum.
+/// Interval between runs of the reconciler while work is pending, for example while a new local leader waits for its
+/// quorum.
 const BUSY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Maximum number of replicas deleted in one round. Each deletion takes several fsyncs and delays stream creation.
+/// Maximum number of replicas deleted in one run of the reconciler. Each deletion takes several fsyncs and delays
+/// stream creation.
 const CLEARED_PER_ROUND_MAX: usize = 16;
 
-/// Full scans use at most 1/N of the time. With 10,000 streams that allows about one scan per second.
+/// Scans of all streams use at most 1/N of the reconciler's time, where N is this value. With 10,000 streams that
+/// allows about one scan per second.
 const FULL_SCAN_TIME_DIVISOR: u32 = 100;
 
 /// The streams that the reconciler still has to check.
@@ -150,8 +154,9 @@ async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, Pro
     Ok(done)
 }
 
-/// Returns true if this node has no pending step for the stream. That holds until the record changes or a replica with
-/// older settings moves to this node. The next full scan detects the second case.
+/// Returns true if this node has nothing left to do for the stream. New work arises only if the stream's catalog record
+/// changes, or if a replica with older settings moves to this node. The periodic scan of all streams detects the second
+/// case.
 fn is_reconciled(control: &Control, stream: &StreamView) -> bool {
     let is_up_to_date =
         |place: &ShardPlace| local_revision(control, place.shard).is_none_or(|here| here >= stream.revision);
@@ -160,7 +165,8 @@ fn is_reconciled(control: &Control, stream: &StreamView) -> bool {
         && !stream.shards.iter().any(|place| is_awaited(stream, place))
 }
 
-/// Returns true if other streams are waiting for this shard to apply its stream's current settings.
+/// Returns true if this shard has yet to apply a change of its stream that may free a name or subjects for other
+/// streams.
 fn is_awaited(stream: &StreamView, place: &ShardPlace) -> bool {
     place.updated < stream.awaited
 }
@@ -189,8 +195,8 @@ async fn update(control: &Control, stream: &StreamView) -> Result<(), ProposeErr
     update_shards(control, stream, |_| true).await
 }
 
-/// Reports to the catalog which shards have applied the revision that other streams are waiting for. Each group leader
-/// reports its own shards.
+/// Reports to the catalog which shards have applied their stream's latest settings. The catalog waits for these reports
+/// before it gives released names and subjects to other streams. Each group leader reports its own shards.
 async fn report_updated_shards(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
     if !stream.shards.iter().any(|place| is_awaited(stream, place)) {
         return Ok(());
@@ -410,8 +416,9 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
     done
 }
 
-/// Resolves sealed shards after a shard move. Deletes those that no local group will adopt, and marks those whose move
-/// was aborted. A group cannot send a snapshot while it has an unresolved sealed shard.
+/// Cleans up shards that were sealed (closed for writes) to move to another Raft group. Deletes the shards that no
+/// local group will take over, and marks the shards whose move was aborted. A group cannot send a snapshot until this
+/// is done for all its sealed shards.
 ///
 /// If `among` is set, only those streams are checked.
 async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<StreamId>>) {
@@ -466,8 +473,8 @@ async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<Stream
     }
 }
 
-/// Returns true if a locally sealed shard was adopted on other nodes or permanently deleted. Relies on ids being
-/// assigned in ascending order and never reused.
+/// Returns true if a local shard that was closed for a move now lives only on other nodes, or was permanently deleted.
+/// Relies on ids being assigned in ascending order and never reused.
 fn is_moved_or_deleted(control: &Control, shard: ShardId, group: GroupId) -> bool {
     let view = &control.local.view;
     let given = |cluster: pb::ClusterRecord| {
@@ -544,7 +551,8 @@ fn is_being_replaced_locally(control: &Control, record: &pb::GroupRecord, owner:
     faulty && change.add.iter().any(here)
 }
 
-/// Purges each group's log up to its last seal or adopt entry, so that new replicas never replay those entries.
+/// Purges each group's Raft log up to the last entry that moved a shard into or out of the group. A new replica that
+/// replayed such an entry could overwrite the shard in its other group.
 async fn purge_to_floors(control: &Control) {
     for group in control.local.groups.all() {
         if let Some(record) = control.local.view.group_record(group.id) {

@@ -7,8 +7,8 @@ use crate::model::{GroupId, NodeId, ReplicaId, micros};
 use crate::wire::internal::{self as pb, ReplicaRole};
 use crate::wire::v1;
 
-/// Maximum lag, in entries, of a caught-up replica. Used only for leaders of older versions, which do not report which
-/// replicas are caught up.
+/// A replica that lags by at most this many log entries counts as caught up. Used only for leaders of older versions,
+/// which do not report which replicas are caught up.
 const UNREPORTED_LAG_MAX: u64 = 256;
 /// Minimum duration of a snapshot transfer before its rate is reported.
 const RATE_AFTER_US: u64 = 200_000;
@@ -98,8 +98,8 @@ impl<'a> ClusterState<'a> {
 
     /// Returns the leader of a group.
     ///
-    /// If two replicas claim leadership, the one with the higher vote wins. The other is partitioned or paused. Votes
-    /// are ordered by term, then by replica id.
+    /// If two replicas claim leadership, the one with the higher Raft term wins, or the one with the higher replica id
+    /// if the terms are equal. The other replica is partitioned or paused.
     pub fn leader(&self, group: GroupId) -> Option<(NodeId, &'a pb::GroupState)> {
         let leading = self.states(group).iter().filter(|(_, state)| state.is_leader);
         leading.max_by_key(|(_, state)| (state.term, state.replica_id)).copied()

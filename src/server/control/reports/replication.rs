@@ -1,4 +1,5 @@
-//! Derives problems of replication between streams: fenced streams, and stalled mirrors and sources.
+//! Derives problems of replication between streams: former writers that have not rejoined after a region failover, and
+//! stalled mirrors and sources.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use crate::control::view::StreamView;
 use crate::wire::internal::CopyRole;
 use crate::wire::v1;
 
-/// Returns at most one problem per fenced stream or stalled mirror, and one per stalled source.
+/// Returns at most one problem for each stream that has failed over to another cluster or whose mirror is stalled, and
+/// one for each stalled source.
 pub(in crate::control) fn problems(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<v1::Problem> {
     let mut stalled_mirrors: HashMap<&str, &str> = HashMap::new();
     let mut stalled_sources: HashMap<(&str, &str), Vec<&v1::GatheredSource>> = HashMap::new();

@@ -1,4 +1,5 @@
-//! The feature level at which this node writes log entries.
+//! The feature level at which this node writes Raft log entries. An entry's level selects the rules by which replicas
+//! apply it, so that all releases apply it identically.
 
 use std::sync::atomic::Ordering;
 
@@ -6,7 +7,7 @@ use super::View;
 use crate::machine::{FEATURE_LEVEL, feature_level_of};
 
 impl View {
-    /// Returns the highest feature level that this node may write.
+    /// Returns the highest feature level that this node may use for new Raft log entries.
     pub fn feature_level(&self) -> u32 {
         let version = self
             .inner
@@ -19,8 +20,8 @@ impl View {
 
     /// Records a feature level that is active according to another node's catalog. The level never decreases.
     ///
-    /// The local catalog may be behind. An entry written at a lower level would be applied without fields that the
-    /// other node has accepted, such as a publish condition or the sequence of a single-message purge.
+    /// The local catalog may be behind. If this node proposed the other node's request at a lower level, replicas would
+    /// ignore newer fields of the request, such as a publish condition or the sequence of a single-message purge.
     pub fn learn_level(&self, level: u32) {
         self.peer_feature_level
             .fetch_max(level.min(FEATURE_LEVEL), Ordering::AcqRel);

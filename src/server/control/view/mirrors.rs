@@ -37,7 +37,7 @@ impl View {
         self.stream_by_id(id)
     }
 
-    /// Returns the streams that have a copy state: mirrors, and streams that have been part of a region failover.
+    /// Returns the mirrors, and the streams that have been part of a region failover.
     pub fn copies(&self) -> Vec<Arc<StreamView>> {
         self.dependent(|stream| stream.copy.is_some())
     }

@@ -44,7 +44,7 @@ struct Inner {
     streams: HashMap<StreamId, Arc<StreamView>>,
     /// Streams that are being created or have been removed.
     transitional: BTreeSet<StreamId>,
-    /// Streams with shards that have not yet applied a change that other streams may be waiting for.
+    /// Streams that may have released a name or subjects, and whose shards have not all applied that change yet.
     updating: BTreeSet<StreamId>,
     /// Streams that take part in mirroring or have sources.
     copies: BTreeSet<StreamId>,
@@ -64,7 +64,8 @@ fn filters(stream: &StreamView) -> impl Iterator<Item = Filter> {
 }
 
 impl Inner {
-    /// Returns false if the group has permanently lost its quorum because its nodes were removed.
+    /// Returns false if the Raft group can never apply another entry, because too many of its voters' nodes were
+    /// removed.
     fn can_apply(&self, group: GroupId) -> bool {
         let is_removed = |node: &pb::NodeRecord| node.state() == pb::NodeState::Removed;
         let is_gone =
@@ -340,7 +341,7 @@ impl View {
     }
 
     /// Returns the indexes of shards that still enforce older retention settings, and so may delete messages that the
-    /// current settings keep.
+    /// stream's current settings retain.
     pub fn shards_behind(&self, stream: StreamId) -> Vec<u32> {
         let inner = self.inner.read();
         let record = inner.stream_records.get(&stream);
@@ -361,7 +362,8 @@ impl View {
         late.map(|place| place.index).collect()
     }
 
-    /// Describes what blocks the stream's activation, or returns `None` if the catalog shows nothing.
+    /// Describes why a new or restored stream cannot become active yet, or returns `None` if the catalog shows no
+    /// reason.
     pub fn activation_waits_for(&self, stream: StreamId) -> Option<String> {
         let inner = self.inner.read();
         let updating = inner.updating.iter().filter_map(|id| inner.stream_records.get(id));
@@ -375,7 +377,7 @@ impl View {
         std::mem::take(&mut *self.touched.lock())
     }
 
-    /// Returns the given shards that belong to no stream.
+    /// Returns those of the given shards that belong to no stream.
     pub fn unknown_shards(&self, shards: impl IntoIterator<Item = ShardId>) -> Vec<ShardId> {
         let inner = self.inner.read();
         let unknown = |shard: &ShardId| !inner.owners.contains_key(shard);

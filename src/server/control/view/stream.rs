@@ -30,7 +30,8 @@ pub struct StreamView {
     /// The revision that every shard must apply before other streams can take over the name or subjects that this
     /// stream released. 0 if there is none.
     pub publish_revision: Revision,
-    /// The latest revision whose application every shard must report to the catalog.
+    /// The latest revision of the stream's settings for which every shard must report to the catalog that it has
+    /// applied it.
     pub awaited: Revision,
     pub state: v1::StreamState,
     /// When the grace period of a removed stream ends.
@@ -48,19 +49,22 @@ pub struct StreamView {
     pub map: ShardMap,
     /// Ordered by index.
     pub shards: Vec<ShardPlace>,
-    /// This cluster's role in mirroring and region failover. `None` if no other cluster has ever written the stream.
+    /// This cluster's role for the stream, such as writer or mirror, and the latest writer epoch. `None` if no other
+    /// cluster has ever written the stream.
     pub copy: Option<pb::StreamCopy>,
-    /// The revision at which `copy` last changed. A shard enforces the role once it has applied this revision.
+    /// The stream revision at which the `copy` field last changed. A shard enforces the new role, such as writer or
+    /// mirror, once it has applied this revision.
     pub copy_revision: Revision,
-    /// After a rescue, the revision of `spec`, until the stream is edited. Otherwise 0.
+    /// Nonzero if a rescue (a forced recovery from quorum loss) may have rolled back the stream's settings. It holds
+    /// the revision of those settings until an operator confirms them by editing the stream.
     pub rescued_revision: u64,
     /// Cancelled when the stream is removed, which ends long-running reads.
     pub removal: CancellationToken,
-    /// Cancelled when another cluster becomes the writer and this copy is fenced.
+    /// Cancelled when the stream fails over to another cluster, so that this cluster no longer accepts publishes to it.
     pub takeover: CancellationToken,
 }
 
-/// The reason why a stream record cannot be compiled.
+/// The reason why a stream's catalog record cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::control) enum InvalidRecord {
     #[error("it has no spec")]
@@ -144,21 +148,24 @@ impl StreamView {
         })
     }
 
-    /// Returns the copy state if this cluster does not accept publishes to the stream. It names the other cluster.
+    /// Returns the stream's failover state if this cluster does not accept publishes to it, for example because it is a
+    /// mirror. The state names the cluster to use instead.
     pub fn written_elsewhere(&self) -> Option<&pb::StreamCopy> {
         self.copy.as_ref().filter(|copy| !accepts_publishes(Some(copy)))
     }
 
-    /// Returns the new writer if this copy is fenced and has not rejoined yet. A fenced copy receives no messages.
+    /// Returns the new writer if the stream has failed over to another cluster and the local copy has not become its
+    /// mirror yet. Until then, the local copy receives no messages.
     pub fn taken_over_by(&self) -> Option<&str> {
         let copy = self.copy.as_ref().filter(|copy| copy.role() == pb::CopyRole::Fenced)?;
         Some(&copy.cluster)
     }
 
-    /// Returns the reason why a mirror is paused after a rescue, if it is.
+    /// Returns the reason why a mirror is paused after a rescue (a forced recovery from quorum loss), if it is.
     ///
-    /// The rescue may have rolled back a detach or a promotion. Following the origin again would then delete the
-    /// stream's own messages, so the mirror accepts neither messages nor settings until an operator confirms it.
+    /// The rescue may have rolled back a change that made the stream independent or a writer. Mirroring the origin
+    /// again would then delete the stream's own messages, so the mirror accepts neither messages nor settings until an
+    /// operator confirms it.
     pub fn unconfirmed_mirror(&self) -> Option<String> {
         let (name, replicas) = (&self.spec.name, self.spec.replicas);
         (self.rescued_revision != 0).then(|| {
@@ -169,7 +176,8 @@ impl StreamView {
         })
     }
 
-    /// Returns true if every shard is known to enforce the role in `copy`.
+    /// Returns true if every shard is known to enforce this cluster's current role for the stream, such as writer or
+    /// mirror.
     pub fn is_copy_settled(&self) -> bool {
         self.shards.iter().all(|place| place.updated >= self.copy_revision)
     }

@@ -46,14 +46,15 @@ const MIN_REJECTED_DELAY: Duration = Duration::from_secs(1);
 const MAX_REJECTED_DELAY: Duration = Duration::from_secs(60);
 /// Time after which a link that is connected to a fallback address tries its preferred address again.
 const PREFERRED_ADDRESS_DELAY: Duration = Duration::from_secs(60);
-/// The link looks for another remote node after this many consecutive checks in which its node reports a partition from
-/// its own cluster. It repeats the search every `PARTITIONED_RETRY_CHECKS` checks.
+/// A link looks for another remote node once its current remote node has reported, in this many consecutive health
+/// checks, that it is partitioned from its own cluster. The search is repeated every `PARTITIONED_RETRY_CHECKS` checks.
 const PARTITIONED_CHECKS: u32 = 2;
 const PARTITIONED_RETRY_CHECKS: u32 = 12;
 /// Maximum number of calls in flight over a link. Each may have [`STREAM_WINDOW`] unread bytes.
 pub const CALLS_MAX: usize = 128;
 const STREAM_WINDOW: u32 = 1 << 20;
-/// Large enough that calls with unread responses cannot block other calls.
+/// The HTTP/2 flow-control window of the connection for forwarded calls. It is large enough that calls with unread
+/// responses cannot block other calls.
 const CONNECTION_WINDOW: u32 = (CALLS_MAX as u32 + 1) * STREAM_WINDOW;
 /// Number of read and consume sessions that get a larger flow-control window on a separate connection.
 ///
@@ -62,12 +63,13 @@ const CONNECTION_WINDOW: u32 = (CALLS_MAX as u32 + 1) * STREAM_WINDOW;
 const WIDE_SESSIONS_MAX: usize = 16;
 const WIDE_STREAM_WINDOW: u32 = 8 << 20;
 const WIDE_CONNECTION_WINDOW: u32 = (WIDE_SESSIONS_MAX as u32 + 1) * WIDE_STREAM_WINDOW;
-/// Flow-control windows for mirror feeds. The per-feed window lets one feed saturate a fast link with a 150 ms round
-/// trip. The connection window bounds their total memory.
+/// HTTP/2 flow-control windows for mirrored shards. The per-shard window lets one shard saturate a fast link with a 150
+/// ms round trip. The connection window bounds the total memory of all shards.
 const MIRROR_WINDOW: u32 = 16 << 20;
 const MIRRORS_WINDOW: u32 = 64 << 20;
 
-/// A message may hold one batch of the largest size, or several smaller ones.
+/// Maximum size of a gRPC message on the mirror connection. It fits one batch of the largest size, or several smaller
+/// batches.
 const MIRROR_MESSAGE_MAX: usize = 32 << 20;
 
 /// The reason why a link is not connected.
@@ -105,9 +107,9 @@ struct Connection {
 #[derive(Clone)]
 struct Channels {
     calls: Channel,
-    /// For sessions that use [`WIDE_STREAM_WINDOW`].
+    /// The connection for read and consume sessions that get the larger flow-control window, [`WIDE_STREAM_WINDOW`].
     wide: Channel,
-    /// For mirror feeds and failover calls, which slow clients must never block.
+    /// The connection for mirroring and failover calls, which slow clients must never block.
     mirrors: Channel,
 }
 
@@ -135,7 +137,7 @@ pub(super) struct Link {
     pub(super) call_permits: Arc<Semaphore>,
     wide_sessions: Arc<Semaphore>,
     calls: AtomicU64,
-    /// When a feed last received bulk data.
+    /// When any mirrored shard on this link last received more data than a heartbeat.
     last_bulk: LastReceived,
 }
 
@@ -162,8 +164,8 @@ impl Link {
         })
     }
 
-    /// Returns true if the link's configuration matches `remote`. Pinning the cluster id on first contact is not a
-    /// change.
+    /// Returns true if the link's configuration matches `remote`. Recording the other cluster's id on first contact
+    /// does not count as a change.
     fn matches(&self, remote: &v1::Remote) -> bool {
         let known = &self.remote;
         let is_pinned = known.cluster_id.is_empty() || known.cluster_id == remote.cluster_id;
@@ -213,8 +215,8 @@ impl Link {
         Ok(self.channel_for(false)?.0)
     }
 
-    /// Like [`channel`](Self::channel), but gives a bulk call a large window if one is free. Hold the permit until the
-    /// call ends.
+    /// Like [`channel`](Self::channel), but puts a read or consume session (`is_bulk`) on the connection with large
+    /// flow-control windows if that has room. Hold the returned permit until the call ends.
     pub(super) fn channel_for(&self, is_bulk: bool) -> Result<(Channel, Option<OwnedSemaphorePermit>), LinkDown> {
         let channels = self.channels()?;
         self.calls.fetch_add(1, Ordering::Relaxed);
@@ -236,7 +238,7 @@ impl Link {
         Ok(channels.clone())
     }
 
-    /// Opens the feed of a remote shard.
+    /// Starts streaming the messages and deletions of a shard in the other cluster.
     async fn follow(&self, request: tonic::Request<pb::FollowRequest>) -> Result<RemoteFeed, CallError> {
         let cluster = self.remote.name.clone();
         let liveness = Liveness::new(self.last_bulk.clone());

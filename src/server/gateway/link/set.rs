@@ -124,12 +124,12 @@ impl LinkSet {
         response.into_inner().stream.ok_or(CallError::MissingStream)
     }
 
-    /// Opens a feed from another cluster.
+    /// Starts streaming the messages and deletions of a shard in another cluster.
     pub async fn open_feed(&self, cluster: &str, request: pb::FollowRequest) -> Result<RemoteFeed, CallError> {
         self.require(cluster)?.follow(self.local.as_cluster(request)).await
     }
 
-    /// Opens a feed, returns its first frame, and closes it.
+    /// Starts streaming a shard from another cluster, and returns only the first response.
     pub async fn first_frame(&self, cluster: &str, request: pb::FollowRequest) -> Result<pb::FollowFrame, CallError> {
         let mut feed = self.open_feed(cluster, request).await?;
         Ok(feed.next().await?)
@@ -162,7 +162,8 @@ impl LinkSet {
     }
 }
 
-/// Builds a request for a feed that continues a copy with this tail and these epochs.
+/// Builds a request to stream a remote shard from the sequence `tail` on. `epochs` lists the writer epochs of the local
+/// copy, which lets the other cluster detect divergence.
 pub(in crate::gateway) fn follow_request(
     stream: StreamId,
     shard: u32,

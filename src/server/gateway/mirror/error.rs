@@ -14,7 +14,7 @@ pub(super) enum MirrorError {
     Stopping,
     #[error("the stream no longer mirrors cluster {0:?}")]
     OriginChanged(String),
-    /// The stream's settings must be confirmed after a rescue.
+    /// The mirror is paused until an operator confirms it, because a rescue may have rolled the catalog back.
     #[error("{0}")]
     Unconfirmed(String),
     #[error("this copy has diverged: from sequence {from} it has messages that the copy in {origin:?} does not have")]

@@ -1,7 +1,7 @@
-//! Merges consecutive frames of a feed.
+//! Merges consecutive *frames*, the messages in which the origin cluster sends a shard's changes.
 //!
-//! The origin sends a frame for each change to the shard. Frames that arrive during a write are stored together in the
-//! next one, so that a mirror keeps up even when writes are slow.
+//! The origin sends a frame for each change. Frames that arrive during a local write are stored together in the next
+//! write, so that a mirror keeps up even when writes are slow.
 
 use futures_util::FutureExt as _;
 
@@ -60,7 +60,8 @@ fn continues(one: &pb::FollowFrame, next: &pb::FollowFrame) -> bool {
     adds(one) && adds(next) && end.is_some() && end == next.batches.first().map(|first| first.base)
 }
 
-/// Merges two frames, keeping the positions and epochs of the second.
+/// Merges two consecutive frames. The result has the batches of both, and the origin's positions and writer epochs from
+/// the second.
 fn join(one: pb::FollowFrame, next: pb::FollowFrame) -> pb::FollowFrame {
     let mut batches = one.batches;
     batches.extend(next.batches);

@@ -1,7 +1,7 @@
 //! Replicates streams from other clusters.
 //!
-//! The leader of each mirrored shard opens one feed from the origin over the link, and writes the frames through the
-//! shard's own Raft log.
+//! The leader of each mirrored shard opens a *feed*, a streaming call over the link to the origin cluster. It writes
+//! the feed's messages, called *frames*, through the shard's own Raft log.
 
 mod error;
 mod frames;
@@ -33,10 +33,10 @@ use crate::wire::{internal as pb, v1};
 
 /// Interval at which a node checks which shards it must mirror, in addition to reacting to changes.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// A mirror reports permanently missing messages if it has reached its origin's tail but holds fewer messages for this
-/// many consecutive frames.
+/// A mirror reports permanently missing messages if it is caught up but holds fewer messages than its origin, in this
+/// many consecutive updates from the origin.
 const MISSING_MESSAGES_FRAMES: u32 = 3;
-/// Maximum size of a log entry, unless a single batch is larger.
+/// Maximum size of a Raft log entry with mirrored messages, unless a single batch is larger.
 const ENTRY_BYTES: usize = 1 << 20;
 
 /// The origin of a mirrored shard. Replication restarts when any field changes.
@@ -45,9 +45,11 @@ struct Origin {
     stream: StreamId,
     index: u32,
     cluster: String,
-    /// The origin's writer epoch, as far as this cluster knows.
+    /// Identifies the origin's current period as the stream's writer, as far as this cluster knows. It changes with
+    /// each failover.
     epoch: Option<pb::WriterEpoch>,
-    /// The quarantined stream that this mirror replaced. It may hold a prefix of the origin's messages.
+    /// The former local copy, which was set aside because it had diverged from the origin. Its oldest messages may
+    /// still match the origin's.
     quarantined: Option<StreamId>,
 }
 
@@ -90,7 +92,7 @@ pub(super) struct Mirrors {
     local: Arc<LocalCluster>,
     links: Arc<LinkSet>,
     running: Mutex<BTreeMap<ShardId, Arc<MirrorTask>>>,
-    /// Limits the number of log entries in flight across all shards.
+    /// Limits the number of Raft log entries that are proposed and not yet applied, across all mirrored shards.
     permits: Semaphore,
 }
 
@@ -246,7 +248,8 @@ impl Mirrors {
         }
     }
 
-    /// Copies the prefix that the quarantined stream shares with the origin, so that it does not cross the link again.
+    /// Fills a new mirror with the messages that the quarantined former copy has in common with the origin, so that
+    /// those messages do not cross the link again.
     async fn seed_from_quarantined(&self, quarantined: StreamId, writer: ShardWriter<'_>) -> Result<(), MirrorError> {
         let (origin, shared) = (writer.origin, writer.shard);
         let stream = self.local.control.view().stream_by_id(quarantined);

@@ -1,7 +1,8 @@
-//! Pipelines a mirror's log entries. With one entry in flight at a time, a mirror would fall behind a busy origin.
+//! Pipelines a mirror's Raft log entries. With one entry in flight at a time, a mirror would fall behind a busy origin.
 //!
-//! Only frames that do nothing but append messages are pipelined. The shard rejects an entry that does not continue
-//! from its tail, so after any failure the same frames can safely be stored again one at a time.
+//! Only updates from the origin (frames) that do nothing but append messages are pipelined. The shard rejects an entry
+//! that does not start at its next sequence, so after any failure the same frames can safely be stored again one at a
+//! time.
 
 use std::collections::VecDeque;
 
@@ -13,12 +14,12 @@ use crate::broker::mirror::PendingMirror;
 use crate::machine::MirrorOutcome;
 use crate::wire::internal as pb;
 
-/// Maximum number of entries in flight per shard.
+/// Maximum number of Raft log entries in flight per mirrored shard.
 const IN_FLIGHT_MAX: usize = 8;
-/// Maximum number of entries in flight per node, not counting the first entry of each shard.
+/// Maximum number of mirrored Raft log entries in flight per node, not counting the first entry of each shard.
 pub const NODE_IN_FLIGHT_MAX: usize = 64;
 
-/// The entries of one shard that are proposed and not yet applied.
+/// The Raft log entries of one mirrored shard that are proposed and not yet applied.
 pub(super) struct Pipeline<'a> {
     writer: ShardWriter<'a>,
     permits: &'a Semaphore,
@@ -38,7 +39,8 @@ impl<'a> Pipeline<'a> {
         self.in_flight.is_empty()
     }
 
-    /// Stores a frame after all earlier ones. If it only appends messages, it may still be in flight when this returns.
+    /// Stores an update from the origin after all earlier updates. An update that only appends messages may still be in
+    /// flight when this returns.
     pub async fn store(&mut self, mut frame: pb::FollowFrame) -> Result<(), MirrorError> {
         let (group, shared) = (self.writer.group, self.writer.shard);
         let only_adds = !frame.batches.is_empty()
@@ -77,7 +79,7 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// Waits until another entry may be proposed.
+    /// Waits until the per-shard and per-node limits allow another Raft log entry to be proposed.
     async fn reserve(&mut self) -> Result<Option<SemaphorePermit<'a>>, MirrorError> {
         let permits = self.permits;
         while !self.is_empty() {
@@ -90,8 +92,9 @@ impl<'a> Pipeline<'a> {
         Ok(None)
     }
 
-    /// Waits for the oldest in-flight entry. If it was rejected, for example after a settings change, all later entries
-    /// are rejected too. They are then stored again before anything new is proposed.
+    /// Waits until the oldest proposed Raft log entry is applied. If the shard rejected that entry, for example after a
+    /// settings change, it rejects all later entries too. All of them are then stored again before anything new is
+    /// proposed.
     pub async fn finish_oldest(&mut self) -> Result<(), MirrorError> {
         let mut was_refused = false;
         while let Some((proposed, part, _room)) = self.in_flight.pop_front() {

@@ -1,4 +1,4 @@
-//! Writes the frames of a feed to the local shard.
+//! Writes the messages and deletions received from the origin cluster to the local shard.
 
 use std::iter::Peekable;
 
@@ -12,7 +12,8 @@ use crate::model::Revision;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Takes as many batches as fit in one log entry, and attaches the instructions derived from their headers.
+/// Takes as many batches as fit in one Raft log entry. Attaches to each batch the storage instructions, such as TTLs,
+/// that its message headers specify.
 pub(super) fn next_entry(
     batches: &mut Peekable<impl Iterator<Item = pb::MirroredBatch>>,
     stream: Option<&StreamView>,
@@ -37,7 +38,7 @@ pub(super) struct ShardWriter<'a> {
 }
 
 impl ShardWriter<'_> {
-    /// Stores a frame in one or more log entries of bounded size.
+    /// Stores an update from the origin in one or more Raft log entries of bounded size.
     pub(super) async fn store(&self, frame: pb::FollowFrame) -> Result<(), MirrorError> {
         let stream = self.local.broker.view().stream_by_id(self.origin.stream);
         let tail = self.shard.positions().tail.get();
@@ -89,8 +90,8 @@ impl ShardWriter<'_> {
         }
     }
 
-    /// Stores one entry under the shard's current settings. Retries if the settings change concurrently and the origin
-    /// stays the same.
+    /// Proposes one Raft log entry under the shard's current settings, and returns its outcome. Retries if the settings
+    /// change concurrently and the origin stays the same.
     async fn store_one(&self, mirror: pb::Mirror) -> Result<MirrorOutcome, MirrorError> {
         loop {
             let revision = self.wait_for_settings().await?;

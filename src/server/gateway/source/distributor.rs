@@ -85,8 +85,8 @@ impl<'a> Distributor<'a> {
         }
     }
 
-    /// Routes the messages of a source batch, skipping those below the source's `floor`. Fails if the batch cannot be
-    /// decoded.
+    /// Routes the messages of a source batch. Skips messages below `floor`, the source shard's first retained sequence.
+    /// Fails if the batch cannot be decoded.
     pub(crate) fn add(&mut self, batch: &MirroredBatch, floor: u64) -> Result<(), BatchError> {
         let view = BatchView::trusted(batch.batch.clone())?;
         let mut rejected = batch.rejected.iter().copied().peekable();
@@ -178,10 +178,12 @@ impl<'a> Distributor<'a> {
         }
     }
 
-    /// Returns the batches to store, given that all messages below `upto` have been added.
+    /// Returns the batches to store and the skipped messages, given that all source messages below the sequence `upto`
+    /// have been added.
     ///
-    /// A shard without new messages gets an empty batch only if its position lags by more than `idle_max`. The position
-    /// matters only when a new leader resumes reading the source.
+    /// A destination shard without new messages gets an empty batch, which only advances its stored position in the
+    /// source, if that position lags by more than `idle_max`. The position matters only when a new leader resumes
+    /// reading the source.
     pub(crate) fn finish(self, upto: u64, idle_max: u64) -> (Vec<SourceBatch>, Vec<Skipped>) {
         let mut all = self.full;
         for (shard, (mut builder, from, sequences)) in self.batches.into_iter().enumerate() {

@@ -37,10 +37,11 @@ use distributor::{Distributor, Skipped};
 
 /// Interval at which a node checks which sources it must read, in addition to reacting to changes.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// A destination shard's position is advanced with an empty batch after this many source messages that were not routed
-/// to it.
+/// After this many source messages that were not routed to a destination shard, an empty batch advances that shard's
+/// stored position in the source. This limits how much a new leader must read again.
 const MAX_IDLE_LAG: u64 = 100_000;
-/// A sequence beyond any tail. A feed that starts there returns only the source's epochs.
+/// A sequence that no shard ever reaches. Reading a source from there returns no messages, only its list of writer
+/// epochs.
 const BEYOND_TAIL: u64 = 1 << 62;
 
 /// Identifies a source by its index in one revision of the destination stream's settings.
@@ -67,10 +68,11 @@ struct SourceTask {
     ended: CancellationToken,
 }
 
-/// A writer epoch of a source shard that has not been read to its end.
+/// A writer epoch of a source shard that has not been read to its end. An epoch is the range of messages that one
+/// cluster wrote between two failovers.
 struct Epoch {
     epoch: pb::EpochStart,
-    /// The key under which destination shards store their position in this epoch.
+    /// The key under which each destination shard stores how far it has copied this epoch.
     position_key: u64,
     /// The next source sequence that each destination shard expects.
     next: Vec<u64>,
@@ -86,7 +88,7 @@ struct Part {
 
 /// A reader of a local or remote source shard.
 enum Feed {
-    /// The token is cancelled when the source stream is removed or quarantined.
+    /// A source in this cluster. The token is cancelled when the source stream is removed or quarantined.
     Local(ChunkReader, CancellationToken),
     Remote(RemoteFeed),
 }
@@ -316,8 +318,9 @@ impl Sources {
         Ok(Feed::Local(parts, stream.removal.clone()))
     }
 
-    /// Reads one source shard, one writer epoch at a time. After a forced failover, the same sequence can refer to
-    /// different messages in different epochs.
+    /// Reads one source shard. The messages that each cluster wrote between two failovers (a writer epoch) are read
+    /// separately, because after a forced failover the same sequence can refer to different messages in different
+    /// epochs.
     async fn read_shard(&self, task: &SourceTask, id: &str, shard: u32) -> Result<(), SourceError> {
         let accesses = self.local.broker.shards_of(&task.stream, &[])?;
         let mut epochs = self.source_epochs(task, id, shard).await?;
@@ -347,7 +350,8 @@ impl Sources {
         Ok(feed.next().await?.epochs)
     }
 
-    /// Reads an epoch to its end, and returns the source's epochs at that time.
+    /// Copies the messages of one writer epoch until a failover ends that epoch. Returns the source's list of epochs at
+    /// that time.
     async fn read_epoch(
         &self,
         task: &SourceTask,
@@ -419,8 +423,8 @@ impl Sources {
     }
 }
 
-/// Returns the key under which a destination shard stores its position in one epoch of a source shard. A different
-/// filter or subject transform counts as a different source.
+/// Returns the key under which a destination shard stores how far it has copied one writer epoch of a source shard. A
+/// different filter or subject transform counts as a different source.
 fn position_key(id: &str, shard: u32, source: &v1::StreamSource, epoch: u64) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(id.as_bytes());

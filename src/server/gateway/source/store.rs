@@ -16,7 +16,8 @@ use crate::machine::{ItemOutcome, PublishRejection};
 use crate::model::BatchView;
 use crate::wire::internal::SourceStamp;
 
-/// A position that never matches. A shard rejects a write at this position with its actual position.
+/// A source sequence that no destination shard ever expects. Used to query a shard's position, because the shard
+/// rejects a write at this sequence and reports the sequence that it does expect.
 const PROBE_POSITION: u64 = u64::MAX;
 
 /// Submits batches to their shards and waits for all outcomes.
@@ -65,7 +66,7 @@ async fn submit(
     Ok(outcomes)
 }
 
-/// Returns each destination shard's position in the source.
+/// Returns the next source sequence that each destination shard expects.
 pub(super) async fn positions(
     broker: &Broker,
     stream: &StreamView,
