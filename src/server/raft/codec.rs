@@ -157,7 +157,7 @@ pub fn stored_membership_from_pb(stored: pb::StoredMembership) -> io::Result<Sto
 pub struct AppliedMarker {
     /// Last applied entry.
     pub applied: Option<LogId>,
-    /// Membership in effect at that entry.
+    /// The group's membership as of the last applied entry.
     pub membership: StoredMembership,
     /// Last snapshot installed into the state, if any.
     pub installed: Option<LogId>,

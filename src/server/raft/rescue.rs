@@ -89,8 +89,8 @@ impl OfflineReplica {
         self.owner
     }
 
-    /// Returns the term, leader and index of the last entry. Raft would elect the replica with the greatest tuple. The
-    /// leader breaks ties because openraft allows more than one leader per term.
+    /// Returns the term, leader and index of the last log entry. The replica with the greatest tuple has the most
+    /// up-to-date log. The leader id is included because openraft allows more than one leader per term.
     pub fn last_log_id(&self) -> (Term, u64, LogIndex) {
         let leader = self.last.leader_id;
         (Term::new(leader.term), leader.node_id, LogIndex::new(self.last.index))

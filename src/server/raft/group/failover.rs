@@ -23,11 +23,13 @@ use crate::model::ReplicaId;
 use crate::raft::transport::VOTE_DELAY;
 use crate::raft::types::Vote;
 
-/// Delay before the first candidate's turn, so that the other followers can detect the exit too. Probing the listener
-/// takes up to 20 ms. A candidate that starts too early is rejected and must wait for all other turns.
+/// Delay between detecting the leader's exit and the first election attempt, so that the other followers can detect the
+/// exit too. Detection takes up to 20 ms. A candidate that starts too early is rejected and must wait until all other
+/// followers have tried.
 const FIRST_TURN_DELAY: Duration = Duration::from_millis(30);
-/// Interval between candidates' turns, long enough for a pre-vote and a vote including their fsyncs. Concurrent
-/// candidates could split the vote. Later turns are needed because the first candidate's log may be out of date.
+/// Interval between the election attempts of different followers, long enough for a pre-vote and a vote including their
+/// fsyncs. Concurrent candidates could split the vote. Every follower gets an attempt, because the first candidate's
+/// log may be out of date.
 const TURN_INTERVAL: Duration = Duration::from_millis(40);
 /// Number of attempts per candidate. After that, the normal election timeout applies.
 const ATTEMPTS: usize = 5;
@@ -113,8 +115,8 @@ pub(crate) async fn replace_dead_leader(group: Group, dead: ReplicaId) {
     }
 }
 
-/// Returns this replica's position in the order of turns. The order varies by group to spread the new leaders over the
-/// nodes.
+/// Returns this replica's position in the order in which the followers attempt an election. The order varies by group
+/// to spread the new leaders over the nodes.
 fn turn_of(candidates: &[ReplicaId], own: ReplicaId, group: u64) -> Option<u32> {
     let place = candidates.iter().position(|id| *id == own)?;
     let first = usize::try_from(group).unwrap_or(0) % candidates.len();

@@ -12,7 +12,8 @@ use crate::raft::log::lag_history::LogLag;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A lag up to this size is negligible, however many entries it contains.
 const LAG_BYTES_LIMIT: u64 = 4 << 20;
-/// A larger lag is normal under load, and is accepted if the oldest missing entry is no older than this.
+/// A replica that lags by more than [`LAG_BYTES_LIMIT`] is still in sync if its oldest missing entry is no older than
+/// this. Such a lag is normal under load.
 const LAG_TIME_LIMIT: Duration = Duration::from_secs(2);
 /// A replica that has been missing an entry for this long is assumed to have a stalled disk, however small its lag.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);

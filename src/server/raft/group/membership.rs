@@ -17,8 +17,8 @@ use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::raft::log::purge::{FollowerProgress, LeaderHints, PeerProgress};
 use crate::raft::types::{Mainstem, RaftInstant};
 
-/// Leadership is not transferred to a replica that has been silent for both this many heartbeats and
-/// [`MIN_SILENCE_LIMIT`].
+/// Number of missed heartbeats after which a replica is not eligible for a leadership transfer. The silence must also
+/// exceed [`MIN_SILENCE_LIMIT`].
 const SILENT_HEARTBEATS: u32 = 4;
 const MIN_SILENCE_LIMIT: Duration = Duration::from_millis(600);
 
@@ -53,7 +53,7 @@ pub struct LeaderView {
     pub leader: Option<ReplicaId>,
     /// Wall-clock time, for display only.
     pub since: SystemTime,
-    /// The same time on the monotonic clock, for decisions.
+    /// When this node learned of the leader, on the monotonic clock.
     pub at: Instant,
 }
 
@@ -80,7 +80,7 @@ pub struct Freshness {
     pub last_contact: Option<Duration>,
     /// Number of entries that the replica knows of but has not applied.
     pub unapplied: u64,
-    /// Approximate size of those entries.
+    /// Approximate size of the log entries that the replica has not applied.
     pub lag_bytes: u64,
 }
 

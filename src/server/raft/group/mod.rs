@@ -96,7 +96,7 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// Waits until the entry is applied. This method is cancel safe, but must not be called again after it has
+    /// Waits until the proposal is applied. This method is cancel safe, but must not be called again after it has
     /// returned.
     pub async fn wait(&mut self) -> Result<(LogIndex, Term, Applied), ProposeError> {
         let group = self.group;
@@ -227,9 +227,11 @@ pub struct Group {
     /// The latest quorum acknowledgement time that openraft reported, and when that value was first observed.
     pub(super) quorum_seen: Arc<Mutex<Option<(RaftInstant, RaftInstant)>>>,
     pub(super) transfer: Arc<Mutex<failover::TransferState>>,
-    /// An empty replica must not be initialised from log entries at or below this index. 0 means no limit.
+    /// The index of the last log entry that a new replica cannot replay, or 0 if there is none. See
+    /// [`floor`](Self::floor).
     floor: Arc<AtomicU64>,
-    /// `stop` interrupts the state machine's waits. The state machine cancels `stopped` once it no longer writes.
+    /// `stop` interrupts the state machine's waits. The state machine cancels `stopped` once it has made its last
+    /// write.
     stop: CancellationToken,
     stopped: CancellationToken,
     /// Reason why the replica failed, such as damaged or inconsistent data.
@@ -238,12 +240,12 @@ pub struct Group {
     pub(super) leader: watch::Sender<LeaderView>,
 }
 
-/// Builds the openraft configuration. Automatic snapshots and purges are off, because the registry triggers them.
-///
+/// Builds the openraft configuration. Automatic snapshots and purges are off, because [`Groups`](crate::raft::Groups)
+/// triggers them.
 /// On a node with peers, a leader that restarts must win an election in a new term. It may have lost the end of its
-/// log, which was committed on the strength of its followers' fsyncs. If it resumed its old term, it would write
-/// different entries under the same log ids, and would treat only the entries up to its stored commit hint as
-/// committed. See `docs/internals/replication.md`.
+/// log, which was committed once its followers had fsynced it. If it resumed its old term, it would write different
+/// entries under the same log ids. It would also rely on its stored commit index, which is not fsynced and may be too
+/// low. See `docs/internals/replication.md`.
 fn raft_config(group: GroupId, timings: RaftTimings, peers: bool) -> Config {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
@@ -467,8 +469,8 @@ impl Group {
         GroupStatus::of(&self.metrics())
     }
 
-    /// Purges entries up to `durable`, the last index that is durable in `state/`, unless another replica needs them.
-    ///
+    /// Purges the log up to `durable`, the last index that has been flushed to the state database. Entries that another
+    /// replica needs are kept.
     /// `free` is the free disk space in bytes, which is shared among the logs of `groups` groups.
     pub async fn purge_durable(&self, durable: LogIndex, free: u64, groups: usize) -> Result<(), ProposeError> {
         // Entries at or below the floor are not retained for other replicas, which get a snapshot instead.
@@ -496,23 +498,24 @@ impl Group {
         }
     }
 
-    /// Returns the log floor. An empty replica must not be initialised from entries at or below it.
+    /// Returns the log floor: the index of the last entry that a new replica cannot replay, because a shard has moved
+    /// between groups. A new replica needs a snapshot that covers this index.
     pub fn floor(&self) -> LogIndex {
         LogIndex::new(self.floor.load(Ordering::Acquire))
     }
 
-    /// Raises the floor to the value in the catalog.
+    /// Raises the [log floor](Self::floor) to the value in the catalog.
     pub fn set_floor(&self, floor: LogIndex) {
         self.floor.fetch_max(floor.get(), Ordering::AcqRel);
     }
 
-    /// Returns whether the log still holds entries at or below the floor.
+    /// Returns whether the log still holds entries that a new replica cannot replay. See [`floor`](Self::floor).
     pub fn is_below_floor(&self) -> bool {
         self.log.purged().map_or(0, |id| id.index) < self.floor().get()
     }
 
-    /// Returns whether an append starting at `from` must be rejected because this replica is empty and `from` is at or
-    /// below the floor.
+    /// Returns whether an append starting at index `from` must be rejected, because this replica is empty and cannot
+    /// replay that part of the log. See [`floor`](Self::floor).
     pub(super) fn rejects_append(&self, from: u64) -> bool {
         from <= self.floor().get() && self.floor().get() > 0 && self.log.last().is_none()
     }
@@ -522,7 +525,8 @@ impl Group {
         self.fault.get().map(String::as_str)
     }
 
-    /// Returns the shard digests computed at `index`, if that entry is the latest consistency check on this replica.
+    /// Returns the hash of each shard's data at log index `index`, if that entry is the latest consistency check that
+    /// this replica applied.
     pub fn digests_at(&self, index: LogIndex) -> Option<Vec<u64>> {
         self.digests.at(index)
     }

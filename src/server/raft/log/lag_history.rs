@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// Entries appended within this interval share a sample.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
-/// Samples are merged when their age exceeds this multiple of the time that they span.
+/// Samples are merged once they are this many times older than the interval that they cover.
 const COARSENESS: u32 = 8;
 const SAMPLES_MAX: usize = 512;
 
@@ -22,13 +22,13 @@ pub struct LogLag {
     pub predates_history: bool,
 }
 
-/// A run of entries that were appended together, ending at index `last` (inclusive).
+/// Consecutive log entries that were appended at about the same time, ending at index `last` (inclusive).
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     last: u64,
     /// Cumulative bytes from the start of the history up to `last`.
     bytes: u64,
-    /// Time at which the first entry of the run was appended.
+    /// Time at which the sample's first entry was appended.
     at: Instant,
 }
 
@@ -117,9 +117,8 @@ impl LagHistory {
         }
     }
 
-    /// Returns the highest index at which a replica's lag would satisfy `is_too_much`.
-    ///
-    /// Returns 0 if no index in the history does, and `u64::MAX` if even zero lag does.
+    /// Returns the highest log index at which a replica would be too far behind, as decided by `is_too_much`.
+    /// Returns 0 if there is no such index in the history, and `u64::MAX` if even a lag of zero is too much.
     pub fn newest_index_exceeding(&self, is_too_much: impl Fn(LogLag) -> bool, now: Instant) -> u64 {
         if is_too_much(LogLag::default()) {
             return u64::MAX;
@@ -172,7 +171,7 @@ impl LagHistory {
     }
 }
 
-/// Interpolates between `from` and `to` by `part` / `whole`.
+/// Returns the value that lies the fraction `part / whole` of the way from `from` to `to`.
 fn interpolate(from: u64, to: u64, part: u64, whole: u64) -> u64 {
     let bytes = u128::from(to - from) * u128::from(part) / u128::from(whole.max(1));
     from + u64::try_from(bytes).unwrap_or(u64::MAX)

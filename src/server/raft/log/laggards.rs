@@ -14,7 +14,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy)]
 struct Laggard {
-    /// Lag in entries at the start of the current period.
+    /// The replica's lag in entries when its current [`PROGRESS_TIMEOUT`] began.
     initial_lag: u64,
     since: Instant,
     is_stalled: bool,
@@ -24,7 +24,8 @@ struct Laggard {
 pub(crate) struct Laggards(BTreeMap<ReplicaId, Laggard>);
 
 impl Laggards {
-    /// Updates the set of replicas that are missing entries due to be purged. Each comes with its total lag in entries.
+    /// Sets the replicas that are missing log entries that are due to be purged. `behind` yields each replica with its
+    /// total lag in entries.
     pub fn update(&mut self, behind: impl Iterator<Item = (ReplicaId, u64)>, now: Instant) {
         let next = behind.map(|(replica, lag)| {
             let new_period = |is_stalled| Laggard {
@@ -42,7 +43,8 @@ impl Laggards {
         self.0 = next.collect();
     }
 
-    /// Returns whether replication to this replica must be aborted, and clears the flag.
+    /// Returns whether replication to `replica` must be aborted because it is not catching up. Returns `true` only once
+    /// per timeout.
     pub fn take_stalled(&mut self, replica: ReplicaId) -> bool {
         let laggard = self.0.get_mut(&replica);
         laggard.is_some_and(|laggard| std::mem::take(&mut laggard.is_stalled))

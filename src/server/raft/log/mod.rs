@@ -1,8 +1,7 @@
-//! Implements openraft's log storage on top of [`LogDb`], with an in-memory cache of the log's tail.
-//!
-//! The tail holds every unsynced entry. Within byte budgets it also holds unapplied and recently applied entries, so
-//! that replication and apply do not read back data that was just written. Entries are evicted only from the front, so
-//! the tail is always a contiguous range that ends at the last entry.
+//! Implements openraft's log storage on top of [`LogDb`], with an in-memory cache of the newest entries (the *tail*).
+//! The cache holds every entry that has not been fsynced. Up to a size limit it also holds unapplied and recently
+//! applied entries, so that replication and apply do not read back data that was just written. The oldest entries are
+//! evicted first, so the cache is always a contiguous range that ends at the last entry.
 
 pub(super) mod lag_history;
 mod laggards;
@@ -31,19 +30,20 @@ use crate::storage::{LogDb, StorageError};
 use lag_history::{LagHistory, LogLag};
 use purge::{LogRetention, PeerProgress};
 
-/// Per-group budget for caching entries that are both synced and applied.
+/// Maximum bytes per group of cached log entries that are both fsynced and applied.
 const TAIL_KEEP_BYTES: usize = 2 << 20;
-/// Per-group budget for caching synced entries that are not yet applied. The rest are read back from disk.
+/// Maximum bytes per group of cached log entries that are fsynced but not yet applied. Other entries are read back from
+/// disk.
 pub(super) const TAIL_BYTES_MAX: usize = 32 << 20;
 /// Maximum size of one read for replication. A read always returns at least one entry. The limit also bounds the size
-/// of a peer frame, and so the time that an urgent message waits behind one.
+/// of a frame sent to a peer, and so the time that a vote or heartbeat waits behind that frame.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 fn io_error(e: StorageError) -> io::Error {
     io::Error::other(e)
 }
 
-/// Returns the size that an entry counts for in the byte budgets.
+/// Returns the approximate size of a log entry, as counted against the cache and read limits.
 fn weight(entry: &Entry) -> usize {
     64 + match &entry.payload {
         EntryPayload::Normal(p) => p.0.len(),
@@ -59,9 +59,10 @@ struct Tail {
     last: Option<LogId>,
     /// Last purged entry.
     purged: Option<LogId>,
-    /// Index of the first entry of a log that has never been purged. A missing entry above it is an error.
+    /// Index of the first entry, if the log has never been purged. A gap after this index means that the log is
+    /// damaged.
     begins: Option<u64>,
-    /// Highest fsynced index. Advanced by the committer's callback and lowered by truncation.
+    /// Highest fsynced index. Advanced when a write completes, and lowered by truncation.
     synced: Option<u64>,
     /// Number of truncations, used to detect a truncation during a read.
     truncations: u64,
@@ -69,8 +70,8 @@ struct Tail {
     applied: Option<u64>,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    /// The replica that owns the log, and whether the last known membership has other members. These only select how an
-    /// append is written.
+    /// The replica that owns the log, and whether its group has other members. Used only to choose the thread that
+    /// writes an append.
     owner: Option<u64>,
     has_other_members: bool,
     history: LagHistory,
@@ -94,7 +95,7 @@ impl Tail {
     }
 }
 
-/// The Raft log of one group. Clones share the cached tail.
+/// The Raft log of one group. Clones share the cache of recent entries.
 #[derive(Clone)]
 pub struct GroupLog {
     group: GroupId,
@@ -168,7 +169,8 @@ impl GroupLog {
         tail.synced.max(tail.purged.map(|id| id.index)) >= tail.last.map(|last| last.index)
     }
 
-    /// Returns the size of the cached tail. It exceeds [`TAIL_BYTES_MAX`] only if all cached entries are unsynced.
+    /// Returns the size of the cached log entries. The size exceeds [`TAIL_BYTES_MAX`] only if no cached entry has been
+    /// fsynced.
     pub(super) fn tail_bytes(&self) -> usize {
         self.tail.lock().bytes
     }
@@ -242,13 +244,14 @@ impl GroupLog {
         written.await.map_err(io::Error::other)?
     }
 
-    /// Returns whether the log starts at the group's first entry or at a purge marker, as every intact log does.
+    /// Returns whether the log starts at the group's first entry or right after the last purged entry, as every intact
+    /// log does.
     pub fn has_intact_start(&self) -> bool {
         let tail = self.tail.lock();
         tail.purged.is_some() || tail.begins == Some(0)
     }
 
-    /// Returns the log id at `index`, which must not be below the purge marker.
+    /// Returns the log id at `index`, which must not be below the last purged entry.
     pub fn id_at(&self, index: u64) -> io::Result<LogId> {
         if let Some(id) = self.tail.lock().purged.filter(|id| id.index == index) {
             return Ok(id);
@@ -277,7 +280,7 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Records the last applied index, which allows the tail to evict entries.
+    /// Records the last applied index, so that applied entries can be evicted from the cache.
     pub fn set_applied(&self, index: u64) {
         let mut tail = self.tail.lock();
         tail.applied = Some(index);

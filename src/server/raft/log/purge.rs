@@ -1,11 +1,9 @@
 //! Decides how far a replica's log may be purged.
-//!
-//! The local replica no longer needs entries that are durable in `state/`, but other replicas may. Catching up from the
-//! log after a short outage is much cheaper than a snapshot, and a replica that is receiving a snapshot needs every
-//! entry after it.
-//!
-//! Followers retain the same entries as the leader, because any of them may become the next leader. The leader's
-//! heartbeats tell them which entries are needed. Nothing is retained while all replicas are up to date.
+//! The local replica no longer needs entries that have been flushed to the state database, but other replicas may.
+//! Catching up from the log after a short outage is much cheaper than a snapshot, and a replica that is receiving a
+//! snapshot needs every entry after that snapshot.
+//! Followers retain the same entries as the leader, because any follower may become the next leader. The leader's
+//! heartbeats say which entries are needed. Nothing is retained while all replicas are up to date.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +31,7 @@ impl LogRetention {
     const BURST: u64 = 8;
     /// Bytes that a follower retains if its leader runs an older version that does not report lagging replicas.
     const UNREPORTED_BYTES: u64 = 4 << 20;
-    /// All logs on a node together retain at most 1/N of the free disk space.
+    /// The free disk space is divided by this number to get the most that all logs on a node may retain together.
     const SPACE_SHARE: u64 = 4;
 
     /// Retains `bytes`, or up to eight times as much if it was appended in the last 15 seconds.
@@ -93,7 +91,8 @@ pub(crate) fn limit(others: PeerProgress, keep: LogRetention, history: &LagHisto
     }
 }
 
-/// Time for which a pin outlives its snapshot transfer, so that the replica can resume from the log.
+/// Time for which log entries are retained after a snapshot transfer has ended, so that the receiver can catch up from
+/// the log.
 const PIN_RELEASE_DELAY: Duration = Duration::from_secs(10);
 
 /// Replication progress that the leader attaches to each heartbeat.
@@ -121,12 +120,13 @@ pub(crate) struct FollowerProgress {
 struct Inner {
     /// Most recently computed purge limit. `None` means no limit.
     limit: Option<u64>,
-    /// Pins of snapshot transfers, as (id, index after which entries are needed, expiry once released).
+    /// Snapshot transfers that retain log entries, as (id, index of the snapshot, expiry). The expiry is set when the
+    /// transfer ends.
     pins: Vec<(u64, u64, Option<Instant>)>,
     next_pin: u64,
     /// On a leader, the lowest matched index of all followers and the progress of each.
     followers: Option<(u64, BTreeMap<ReplicaId, FollowerProgress>)>,
-    /// On a follower, the hints from the latest heartbeat.
+    /// On a follower, the replication progress that the leader reported in its latest heartbeat.
     leader_hints: Option<LeaderHints>,
     laggards: Laggards,
 }
@@ -136,7 +136,7 @@ struct Inner {
 pub struct PurgeHold(Mutex<Inner>);
 
 impl PurgeHold {
-    /// Stores the latest result of [`limit`].
+    /// Sets the highest index that may be purged, as computed by [`limit`].
     pub fn update(&self, limit: Option<u64>) {
         self.0.lock().limit = limit;
     }
@@ -149,8 +149,8 @@ impl PurgeHold {
         });
     }
 
-    /// Returns the hints for the next heartbeat to `follower`, without the commit index. A new leader does not know
-    /// which replicas are behind, so it reports the whole log as needed.
+    /// Returns the replication progress to report in the next heartbeat to `follower`, without the commit index. A new
+    /// leader does not know which replicas are behind, so it reports the whole log as needed.
     pub fn hints_for(&self, follower: ReplicaId) -> LeaderHints {
         let inner = self.0.lock();
         let (needed_after, others) = match &inner.followers {
@@ -166,12 +166,12 @@ impl PurgeHold {
         }
     }
 
-    /// Stores the hints from a heartbeat.
+    /// Stores the replication progress that the leader reported in a heartbeat.
     pub fn set_leader_hints(&self, hints: LeaderHints) {
         self.0.lock().leader_hints = Some(hints);
     }
 
-    /// Returns the hints from the latest heartbeat.
+    /// Returns the replication progress that the leader reported in its latest heartbeat.
     pub fn leader_hints(&self) -> Option<LeaderHints> {
         self.0.lock().leader_hints
     }
@@ -186,7 +186,8 @@ impl PurgeHold {
         (upto > 0).then_some(upto)
     }
 
-    /// Records that the log, which ends at `last`, is due to be purged up to `upto`, and updates the laggards.
+    /// Records that the log, which ends at index `last`, is due to be purged up to `upto`. Starts tracking the
+    /// followers that still need those entries.
     pub(crate) fn record_purge(&self, upto: u64, last: u64) {
         let inner = &mut *self.0.lock();
         let others = inner.followers.iter().flat_map(|(_, others)| others);
@@ -195,12 +196,13 @@ impl PurgeHold {
         inner.laggards.update(behind, Instant::now());
     }
 
-    /// Returns whether replication to this replica must be aborted so that the log can be purged, and clears the flag.
+    /// Returns whether replication to `replica` must be aborted so that the log can be purged. Returns `true` only once
+    /// per stall.
     pub(crate) fn take_stalled(&self, replica: ReplicaId) -> bool {
         self.0.lock().laggards.take_stalled(replica)
     }
 
-    /// Retains every entry after `index` until [`PIN_RELEASE_DELAY`] after the pin is dropped.
+    /// Retains every log entry after `index` until [`PIN_RELEASE_DELAY`] after the returned guard is dropped.
     pub fn pin(self: &Arc<Self>, index: u64) -> PurgePin {
         let mut inner = self.0.lock();
         let id = inner.next_pin;

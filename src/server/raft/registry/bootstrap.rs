@@ -1,4 +1,4 @@
-//! Bootstraps a new group when its designated founder is unavailable.
+//! Bootstraps a new group when the voter that was chosen to do so (the *founder*) is unavailable.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -10,13 +10,14 @@ use super::Groups;
 use crate::model::ReplicaId;
 use crate::raft::group::Group;
 
-/// Time that the other initial voters wait for the founder to bootstrap the group.
+/// Time that the initial voters of a new group wait for the chosen voter to bootstrap the group, before they try
+/// themselves.
 const FOUNDER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Bootstraps the group from this voter if the designated founder never starts, or fails before replicating an entry.
-///
-/// A replica that has already voted for the founder cannot bootstrap while it runs. It is stopped here, and bootstraps
-/// when the reconciler restarts it.
+/// Bootstraps the group from this voter if the voter that was chosen to do so never starts, or fails before replicating
+/// an entry.
+/// A replica that has already voted for the chosen voter cannot bootstrap while it runs. Such a replica is stopped
+/// here, and bootstraps when it is restarted.
 pub(crate) async fn bootstrap_after_timeout(
     groups: Weak<Groups>,
     group: Group,

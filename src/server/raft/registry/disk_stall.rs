@@ -18,8 +18,8 @@ use crate::raft::Groups;
 /// Time without a completed write after which the disk counts as stalled. About ten times the duration of a write on a
 /// slow disk.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Number of consecutive stalled checks after which the node exits. Each heartbeat queues a little memory behind the
-/// stalled disk.
+/// Number of consecutive checks that find the disk stalled before the node exits. The node cannot wait forever, because
+/// writes accumulate in memory.
 const STALLED_CHECKS_MAX: u32 = 3_600;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);

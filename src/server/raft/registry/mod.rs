@@ -129,8 +129,8 @@ impl Groups {
         self.start_at(id, replica, mode, LogIndex::new(0)).await
     }
 
-    /// Like [`start_as`](Self::start_as), but with a log floor. An empty replica rejects entries at or below the floor
-    /// and must be initialised from a snapshot.
+    /// Like [`start_as`](Self::start_as), but for a group whose log up to index `floor` cannot be replayed. An empty
+    /// replica rejects those entries and must be initialised from a snapshot.
     pub async fn start_at(
         &self,
         id: GroupId,
@@ -292,8 +292,8 @@ impl Groups {
         self.run_log_op(|done| self.log.clear(id, retired, done)).await
     }
 
-    /// Deletes a sealed shard that no local group will adopt. This stops the group's replica, which the caller must
-    /// restart.
+    /// Deletes the local data of a shard that has moved to a group without a replica on this node. This stops the
+    /// replica of group `id`, which the caller must restart.
     pub async fn drop_sealed(&self, id: GroupId, shard: ShardId) -> Result<(), StorageError> {
         let _changing = self.changing.lock().await;
         self.unregister(id).await?;
@@ -328,14 +328,14 @@ impl Groups {
         running.or_else(|| self.log.meta(id).ok()?.owner)
     }
 
-    /// Returns whether `replica` cannot use the group's local data, because the data is quarantined or belongs to
-    /// another replica, or because `replica` was removed.
+    /// Returns whether `replica` cannot use the group's local data, because the data is quarantined (marked as
+    /// unusable) or belongs to another replica, or because `replica` was removed.
     pub fn has_foreign_data(&self, id: GroupId, replica: ReplicaId) -> bool {
         let meta = self.log.meta(id).unwrap_or_default();
         meta.quarantined || meta.owner.is_some_and(|owner| owner != replica) || meta.retired >= Some(replica)
     }
 
-    /// Returns whether the group's local data is quarantined and not yet deleted.
+    /// Returns whether the group's local data has been marked as unusable and not yet deleted.
     pub fn is_quarantined(&self, id: GroupId) -> bool {
         self.log.meta(id).is_ok_and(|meta| meta.quarantined)
     }
@@ -489,8 +489,8 @@ impl Groups {
         &self.context.state
     }
 
-    /// Runs periodic maintenance until cancelled. Samples the gauges, purges the logs after each flush of `state/`, and
-    /// frees the cached batches of idle shards.
+    /// Runs periodic maintenance until cancelled. Samples the gauges, purges the logs after each flush of the state
+    /// database, and frees the cached batches of idle shards.
     pub async fn run_maintenance(self: Arc<Self>, token: CancellationToken) {
         let mut flushed = self.context.state.flush_generation();
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
@@ -524,7 +524,8 @@ impl Groups {
         }
     }
 
-    /// Purges every log up to its floor, flushing `state/` first if necessary.
+    /// Purges the entries that a new replica cannot replay from every log (see [`Group::floor`]). Flushes the state
+    /// database first if necessary.
     pub async fn purge_to_floors(&self) {
         let reached =
             |group: &Group| group.is_below_floor() && self.context.state.applied_index(group.id) >= Some(group.floor());
@@ -543,7 +544,7 @@ impl Groups {
         self.purge_durable().await;
     }
 
-    /// Purges the log entries that are durable in `state/` and that no other replica needs.
+    /// Purges the log entries that have been flushed to the state database and that no other replica needs.
     async fn purge_durable(&self) {
         let groups = self.all();
         let count = groups.len();

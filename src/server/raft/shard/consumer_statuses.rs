@@ -34,7 +34,7 @@ impl ConsumerStatuses {
         ids.filter_map(|(_, id)| self.get(*id)).take(max).collect()
     }
 
-    /// Refreshes the consumers that an entry has created, changed or removed.
+    /// Refreshes the status of the consumers that were created, changed or removed by a log entry.
     pub fn update(&mut self, machine: &ShardMachine, changed: &[u64]) {
         for id in changed {
             match machine.consumer(*id) {

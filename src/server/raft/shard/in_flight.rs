@@ -1,7 +1,6 @@
-//! Tracks a shard's publishes that have been proposed but not yet applied.
-//!
-//! Commands are applied in proposal order, so a consumer can propose a claim for these messages without waiting for
-//! them to be applied.
+//! Tracks a shard's publishes that have been proposed to Raft but not yet applied.
+//! Commands are applied in proposal order, so the delivery of these messages to a consumer can be proposed without
+//! waiting for the publishes to be applied.
 
 use std::sync::Arc;
 
@@ -42,7 +41,8 @@ impl InFlightPublishes {
         self.0.borrow().started
     }
 
-    /// Returns whether any publish after the first `known` is still in flight. Publishes finish in order.
+    /// Returns whether a publish that was proposed after the first `known` publishes is still in flight. `known` is an
+    /// earlier result of [`started`](Self::started).
     pub fn has_after(&self, known: u64) -> bool {
         let counted = *self.0.borrow();
         counted.started > known.max(counted.finished)

@@ -21,14 +21,14 @@ use consumer_statuses::ConsumerStatuses;
 use in_flight::InFlightPublishes;
 use subscriptions::Subscriptions;
 
-/// The state of a shard as of the last applied entry.
+/// The state of a shard as of the last applied log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Positions {
     /// First retained sequence. Advanced by trims.
     pub floor: Sequence,
     /// Next sequence to be written. Advanced by publishes.
     pub tail: Sequence,
-    /// Term of the last applied entry that touched the shard.
+    /// Raft term of the last applied log entry that changed the shard.
     pub term: Term,
     /// Number of retained messages.
     pub messages: u64,
@@ -40,9 +40,9 @@ pub struct Positions {
     pub last_time: Option<TimeUs>,
     /// Revision of the current configuration.
     pub revision: Revision,
-    /// Deadlines at which an expire entry would next remove something.
+    /// The next times at which the shard has something to expire.
     pub due: ExpiryDeadlines,
-    /// Whether the stream is deleted but can still be restored. A closed shard rejects writes and linearizable reads.
+    /// Whether the stream is deleted but can still be restored. The shard then rejects writes and linearizable reads.
     pub closed: bool,
     /// Maximum message age in microseconds.
     pub max_age_us: Option<u64>,
@@ -51,19 +51,20 @@ pub struct Positions {
     pub producer_idle_us: u64,
     /// Whether the shard has been removed. A removed shard rejects all reads and writes.
     pub removed: bool,
-    /// The value of [`removed_messages`](Self::removed_messages) at or after the last deletion above the floor. A read
-    /// made at this value or later reflects every deletion.
+    /// The value of [`removed_messages`](Self::removed_messages) at or after the last deletion of individual messages,
+    /// as opposed to a trim. Data that was read at this count or later contains no deleted message.
     pub last_deletion: u64,
     /// Number of message ids in the deduplication window.
     pub ids: u64,
-    /// Number of message ids purged so far. Copies in other clusters must purge them too.
+    /// Number of deduplication ids that were dropped because their messages were purged. Copies of the stream in other
+    /// clusters must drop those ids too.
     pub ids_purged: u64,
     /// Whether the shard may hold scheduled messages.
     pub has_schedules: bool,
 }
 
 impl Positions {
-    /// Returns the state of a shard before its first entry.
+    /// Returns the state of a new, empty shard.
     pub const fn initial() -> Self {
         Self {
             floor: Sequence::FIRST,
@@ -87,7 +88,8 @@ impl Positions {
         }
     }
 
-    /// Returns the state after an entry of `term`. Conservatively assumes that the entry deleted messages.
+    /// Returns the state after a log entry of `term` was applied. Conservatively assumes that the entry deleted
+    /// messages.
     pub(super) fn of(machine: &ShardMachine, term: Term) -> Self {
         let positions = Self {
             floor: machine.floor(),
@@ -144,12 +146,12 @@ impl RecentBudget {
     }
 }
 
-/// Cache of a shard's newest batches. The batches are contiguous and end at the tail.
+/// Cache of a shard's newest batches. The batches are contiguous and end with the shard's last message.
 #[derive(Debug, Default)]
 struct RecentBatches {
     batches: VecDeque<StoredBatch>,
     bytes: usize,
-    /// Set by each push and cleared by each sweep. The cache is freed if there is no push between two sweeps.
+    /// Whether a batch was added since the last call of [`ShardHandle::sweep_recent`], which frees idle caches.
     fresh: bool,
 }
 
@@ -160,19 +162,20 @@ const NO_GROUP: GroupId = GroupId::new(u64::MAX);
 #[derive(Debug)]
 pub struct ShardHandle {
     pub shard: ShardId,
-    /// The group that owns the shard on this node. Changes when another group adopts the shard.
+    /// The group that owns the shard on this node. Changes when the shard moves to another group.
     group: AtomicU64,
-    /// The previous owner, or 0 if there is none.
+    /// The group that owned the shard before its last move, or 0 if there is none.
     former: AtomicU64,
-    /// The group that will adopt the shard, or 0 if the shard is not sealed.
+    /// The group to which the shard is moving, or 0 if no move is in progress.
     target: AtomicU64,
     /// Id of the last shard move that the catalog is known to have aborted, or 0.
     aborted_move: AtomicU64,
     positions: watch::Sender<Positions>,
-    /// Epochs of all messages below the published tail.
+    /// The writer epochs of all messages that readers can see. A new epoch begins when another cluster takes over
+    /// writing the stream.
     epochs: Mutex<Epochs>,
     consumers: RwLock<ConsumerStatuses>,
-    /// Position reached in each source stream, as of the published tail or earlier.
+    /// How far each source stream has been copied into this shard. Never ahead of the messages that readers can see.
     source_positions: Mutex<Arc<[SourceStamp]>>,
     recent: Mutex<RecentBatches>,
     budget: Arc<RecentBudget>,
@@ -211,15 +214,16 @@ impl ShardHandle {
         self.former.load(Ordering::Acquire) == group.get() && owner != group && owner != NO_GROUP
     }
 
-    /// Returns the group that will adopt the shard, if the shard is sealed and not yet adopted.
+    /// Returns the group to which the shard is moving. `None` unless the current group has stopped writing to the shard
+    /// and the new group has not taken over yet.
     pub fn target(&self) -> Option<GroupId> {
         Some(self.target.load(Ordering::Acquire))
             .filter(|id| *id != 0)
             .map(GroupId::new)
     }
 
-    /// Records that the catalog aborted the moves up to `move_id`. No replica has adopted the shard for those moves,
-    /// and none will.
+    /// Records that the catalog aborted the shard moves up to `move_id`. The target groups of those moves never take
+    /// over the shard.
     pub fn mark_move_aborted(&self, move_id: u64) {
         self.aborted_move.fetch_max(move_id, Ordering::AcqRel);
     }
@@ -228,13 +232,12 @@ impl ShardHandle {
         move_id <= self.aborted_move.load(Ordering::Acquire)
     }
 
-    /// Marks the shard as sealed for another group.
+    /// Records that the current group has stopped writing to the shard, so that the shard can move to `target`.
     pub(super) fn mark_sealed(&self, target: GroupId) {
         self.target.store(target.get(), Ordering::Release);
     }
 
-    /// Sets the owning group, and the move target if the shard is sealed. Readers are not interrupted.
-    ///
+    /// Sets the owning group and, if the shard is moving, the target group. Readers are not interrupted.
     /// The target is stored last, so a reader that sees no target also sees the new owner.
     pub(super) fn set_owner(&self, to: GroupId, target: Option<GroupId>) {
         let from = self.group.swap(to.get(), Ordering::AcqRel);
@@ -244,7 +247,7 @@ impl ShardHandle {
         self.target.store(target.map_or(0, GroupId::get), Ordering::Release);
     }
 
-    /// Returns the group that has adopted or will adopt the shard, unless it is `group` itself.
+    /// Returns the group to which the shard has moved or is moving, or `None` if the shard stays in `group`.
     pub fn moved_to(&self, group: GroupId) -> Option<GroupId> {
         let target = self.target();
         let owner = self.group();
@@ -274,33 +277,34 @@ impl ShardHandle {
         self.positions.subscribe()
     }
 
-    /// Returns a tail and the epochs of all messages below it.
+    /// Returns the shard's writer epochs, and the sequence up to which they are complete (exclusive).
     pub fn epochs(&self) -> (Epochs, Sequence) {
         // Read the tail first, because epochs are published before it.
         let tail = self.positions().tail;
         (self.epochs.lock().clone(), tail)
     }
 
-    /// Returns the position reached in each source stream. Every message up to those positions is below the current
-    /// tail.
+    /// Returns how far each source stream has been copied into this shard. Every copied message is already visible to
+    /// readers.
     pub fn source_positions(&self) -> Arc<[SourceStamp]> {
         self.source_positions.lock().clone()
     }
 
-    /// Returns the source positions together with a tail that covers them.
+    /// Like [`source_positions`](Self::source_positions), but also returns a sequence that is greater than that of
+    /// every copied message.
     pub fn source_positions_and_tail(&self) -> (Arc<[SourceStamp]>, Sequence) {
         let gathered = self.source_positions();
         (gathered, self.positions().tail)
     }
 
-    /// Publishes the source positions. The state machine calls this after [`publish`](Self::publish).
+    /// Makes the source positions visible to readers. The state machine calls this after [`publish`](Self::publish).
     pub(super) fn publish_source_positions(&self, machine: &ShardMachine) {
         if machine.has_source_positions() {
             *self.source_positions.lock() = machine.source_positions().into();
         }
     }
 
-    /// Publishes the epochs. The state machine calls this before [`publish`](Self::publish).
+    /// Makes the writer epochs visible to readers. The state machine calls this before [`publish`](Self::publish).
     pub(super) fn publish_epochs(&self, epochs: &Epochs) {
         let mut known = self.epochs.lock();
         if *known != *epochs {
@@ -308,7 +312,8 @@ impl ShardHandle {
         }
     }
 
-    /// Publishes the positions. The state machine calls this after writing to `state/` and before responding.
+    /// Makes the positions visible to readers. The state machine calls this after writing to the state database and
+    /// before responding to the proposal.
     pub(super) fn publish(&self, positions: Positions) {
         self.subscriptions.advance(positions.tail, || {
             self.positions
@@ -331,7 +336,7 @@ impl ShardHandle {
         self.consumers.read().all()
     }
 
-    /// Publishes the status of the `changed` consumers.
+    /// Makes the status of the `changed` consumers visible to readers.
     pub(super) fn publish_consumers(&self, machine: &ShardMachine, changed: &[u64]) {
         if changed.is_empty() {
             return;
@@ -339,7 +344,7 @@ impl ShardHandle {
         self.consumers.write().update(machine, changed);
     }
 
-    /// Publishes the status of every consumer.
+    /// Makes the status of every consumer visible to readers.
     pub(super) fn publish_all_consumers(&self, machine: &ShardMachine) {
         *self.consumers.write() = ConsumerStatuses::of(machine);
     }
@@ -410,7 +415,7 @@ impl Drop for ShardHandle {
     }
 }
 
-/// Number of lock stripes shared by all shards.
+/// Number of locks that are shared by all shards. Each shard maps to one lock.
 const APPLY_LOCKS: usize = 1_024;
 
 /// The shards that have a replica on this node. A shard keeps its handle when it moves between groups.
@@ -447,18 +452,20 @@ impl ShardDirectory {
         self.apply_locks[shard.get() as usize % APPLY_LOCKS].lock()
     }
 
-    /// Returns whether an entry may have been written to `state/` without its positions being published yet.
+    /// Returns whether a log entry is being applied to the shard. The state database may then be ahead of the shard's
+    /// [`Positions`].
     pub fn is_applying(&self, shard: ShardId) -> bool {
         self.apply_locks[shard.get() as usize % APPLY_LOCKS].is_locked()
     }
 
-    /// Blocks until the shard's published positions cover everything that has been read from `state/` so far.
+    /// Blocks until the shard's [`Positions`] reflect everything that the caller has read from the state database so
+    /// far.
     pub fn wait_for_apply(&self, shard: ShardId) {
         drop(self.lock(shard));
     }
 
-    /// Returns the shard's handle and assigns it to `group`. An existing handle is reused, so that its readers
-    /// continue. The caller must hold the shard's [lock](Self::lock).
+    /// Returns the shard's handle and makes `group` the shard's owner. An existing handle is reused, so that its
+    /// readers are not interrupted. The caller must hold the shard's [lock](Self::lock).
     pub(super) fn handle(
         &self,
         shard: ShardId,
@@ -488,7 +495,8 @@ impl ShardDirectory {
         self.detach_if(shard, |_| true);
     }
 
-    /// Marks the group's snapshot installation as finished. All of its shards must have been published again.
+    /// Marks the group's snapshot installation as finished. Every shard of the group must have an up-to-date handle
+    /// again.
     pub(super) fn end_install(&self, group: GroupId) {
         self.installing.lock().retain(|_, to| *to != group);
     }
@@ -499,13 +507,15 @@ impl ShardDirectory {
         self.get(shard).map(|handle| handle.group()).or_else(arriving)
     }
 
-    /// Detaches a shard whose local data was removed, if `group` owns it.
+    /// Removes a shard whose local data was deleted and redirects its readers to another replica. Does nothing unless
+    /// `group` owns the shard.
     pub(super) fn detach(&self, shard: ShardId, group: GroupId) {
         let _applying = self.lock(shard);
         self.detach_if(shard, |owner| owner == group);
     }
 
-    /// Detaches the shard if its owner satisfies `is_owner`. The caller must hold the shard's lock.
+    /// Like [`detach`](Self::detach), but tests the owning group with `is_owner`. The caller must hold the shard's
+    /// lock.
     fn detach_if(&self, shard: ShardId, is_owner: impl FnOnce(GroupId) -> bool) {
         if let Some(handle) = self.get(shard).filter(|handle| is_owner(handle.group())) {
             self.remove(shard);

@@ -1,7 +1,6 @@
 //! Tracks which new batches match the filters of a shard's active consumers.
-//!
-//! Each batch is compared once with an index of all filters. A consumer that it does not match is not woken, and needs no log
-//! entry to move past it.
+//! Each batch is compared once with an index of all filters. A consumer whose filters do not match is not woken, and
+//! skips the batch without writing a Raft log entry.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -19,14 +18,14 @@ const STREAK_MIN: u32 = 4;
 #[derive(Debug)]
 struct Subscriber {
     filters: Vec<Filter>,
-    /// Live [`Subscription`]s. A consumer's dispatcher can overlap with its successor.
+    /// Number of live [`Subscription`]s. There can be two while the task that serves the consumer is being replaced.
     handles: usize,
     wake: Arc<Notify>,
     /// Matches are tracked only from this sequence on.
     since: Sequence,
-    /// The start of the first batch from `since` on that may match.
+    /// First sequence of the earliest batch at or after `since` that may match the filters.
     first: Option<Sequence>,
-    /// The end of the last batch that may match.
+    /// The sequence after the latest batch that may match the filters.
     end: Sequence,
     streak: u32,
 }
@@ -57,14 +56,15 @@ impl Subscriber {
 struct State {
     subscribers: HashMap<u64, Subscriber>,
     index: FilterIndex,
-    /// Every batch below this sequence is accounted for.
+    /// Matches have been recorded for every message below this sequence.
     tail: Sequence,
-    /// Subscribers to wake once the shard's positions include their match.
+    /// Consumers that match a new batch. They are woken once that batch is visible to readers.
     matched: HashSet<u64>,
 }
 
 impl State {
-    /// Treats the messages up to `end` that arrived without a batch, for example in a snapshot, as matches.
+    /// Assumes that every consumer matches the unseen messages below `end`, such as messages that arrived in a
+    /// snapshot.
     fn record_gap(&mut self, end: Sequence) {
         if self.tail >= end {
             return;
@@ -139,15 +139,15 @@ impl Subscriptions {
         }
     }
 
-    /// Returns the first sequence from `next` on that may match the consumer's filters, or `tail` if none can. `tail`
-    /// must have been published. Returns `next` for a consumer without a subscription.
+    /// Returns the first sequence at or after `next` that may match the consumer's filters, or `tail` if there is none.
+    /// Every message below `tail` must be visible to readers. Returns `next` for a consumer without a subscription.
     pub fn first_candidate(&self, consumer: u64, next: Sequence, tail: Sequence) -> Sequence {
         let mut state = self.0.lock();
         let subscriber = state.subscribers.get_mut(&consumer);
         subscriber.map_or(next, |subscriber| subscriber.first_candidate(next, tail))
     }
 
-    /// Records the matches of a new batch. Must be called before the batch's tail is published.
+    /// Records which consumers match a new batch. Must be called before the batch becomes visible to readers.
     pub(crate) fn record(&self, batch: &StoredBatch) {
         let state = &mut *self.0.lock();
         state.record_gap(batch.base);
@@ -168,7 +168,8 @@ impl Subscriptions {
         state.tail = batch.end();
     }
 
-    /// Calls `publish`, which makes `tail` visible, and then wakes the subscribers with new matches.
+    /// Calls `publish`, which makes the messages below `tail` visible to readers, and then wakes the consumers with new
+    /// matches.
     pub(crate) fn advance(&self, tail: Sequence, publish: impl FnOnce()) {
         let state = &mut *self.0.lock();
         state.record_gap(tail);

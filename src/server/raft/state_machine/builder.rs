@@ -11,12 +11,13 @@ use crate::raft::state_machine::snapshot::GroupSnapshot;
 use crate::raft::types::Mainstem;
 use crate::storage::StateDb;
 
-/// Builds a snapshot, which is just a durable position of `state/`.
+/// Builds a snapshot. No data is copied: a snapshot is the log position up to which the state database has been
+/// flushed.
 pub struct Builder {
     pub(super) meta: SnapshotMeta,
     pub(super) shards: usize,
     pub(super) snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
-    /// The database to flush, if the position is not durable yet.
+    /// The state database, if it must be flushed to make the snapshot durable.
     pub(super) flush: Option<StateDb>,
 }
 

@@ -43,7 +43,7 @@ pub struct CatalogPublisher {
 struct Published {
     /// Log index up to which the observer has seen the catalog.
     index: u64,
-    /// Whether the current replica has yet to reach `index`.
+    /// Whether the local catalog replica is still replaying entries that the observer has seen.
     behind: bool,
 }
 
@@ -99,7 +99,8 @@ fn groups_of(meta: &MetaMachine) -> MetaChange {
     MetaChange::Groups(meta.groups().map(|g| GroupId::new(g.group_id)).collect())
 }
 
-/// Derives the changes that a catalog command made from its outcome. Reporting extra changes is harmless.
+/// Returns the catalog records that a command may have changed, given the command's outcome. Reporting an unchanged
+/// record is harmless.
 pub(crate) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChange> {
     let mut out: Vec<MetaChange> = meta.cluster().cloned().map(MetaChange::Cluster).into_iter().collect();
     let stream = match outcome {

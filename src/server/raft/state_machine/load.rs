@@ -1,5 +1,4 @@
-//! Loads a group's state machines from `state/`, at startup and after installing a snapshot.
-//!
+//! Loads a group's state machines from the state database, at startup and after installing a snapshot.
 //! Also finds committed entries that cannot be applied yet because they depend on another group.
 
 use std::io;
@@ -25,7 +24,7 @@ fn invalid(e: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, e.to_string())
 }
 
-/// Loads a group's state machines from `state/`.
+/// Loads a group's state machines from the state database.
 pub(crate) fn machine(
     group: GroupId,
     state: &StateDb,
@@ -76,7 +75,8 @@ pub(crate) fn machine(
     Ok(machine::GroupMachine::data(group, shards))
 }
 
-/// Returns the group whose local replica must apply more entries before `command` can be applied, if there is one.
+/// Returns the group whose local replica must apply more entries before `command` can be applied, if there is one. A
+/// group can take over a moved shard only after the previous group has applied its last write to that shard.
 pub(crate) fn waits_for(command: &pb::GroupCommand, state: &StateDb) -> io::Result<Option<GroupId>> {
     let Some((group, index)) = machine::waits_for(command) else {
         return Ok(None);

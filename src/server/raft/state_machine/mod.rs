@@ -1,8 +1,7 @@
 //! Implements openraft's state machine on top of the pure state machines in [`machine`].
-//!
-//! Each entry results in one atomic write to `state/`, which includes the applied marker. `state/` has no WAL, so after
-//! a crash it is behind the log and openraft replays the difference. Replay is deterministic, because the writes depend
-//! only on the entries and the group's own state.
+//! Each log entry results in one atomic write to the state database, which includes the entry's log id. That database
+//! has no WAL, so after a crash it is behind the log and openraft replays the difference. Replay is deterministic,
+//! because the writes depend only on the entries and the group's own state.
 
 mod builder;
 pub(super) mod catalog;
@@ -73,7 +72,7 @@ fn machine_error(group: GroupId, id: &LogId, e: impl std::fmt::Display) -> io::E
     io::Error::new(io::ErrorKind::InvalidData, format!("{group}: entry {id}: {e}"))
 }
 
-/// How often a replica that waits for another group's seal rechecks without being notified.
+/// Polling interval of a replica that waits for another group to release a moving shard.
 const SEAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Node-wide resources shared by all groups.
@@ -84,7 +83,8 @@ pub struct GroupContext {
     pub recent: Arc<RecentBudget>,
     /// Used only by the catalog group.
     pub catalog: Arc<CatalogPublisher>,
-    /// Notified when a local replica applies a seal or installs a snapshot, which another replica may be waiting for.
+    /// Notified when a local replica releases a moving shard or installs a snapshot. The shard's new group may be
+    /// waiting for either.
     pub seals: Arc<Notify>,
     /// Cancels waits that would otherwise outlive their replica.
     pub token: CancellationToken,
@@ -96,9 +96,10 @@ pub struct GroupStateMachine {
     context: GroupContext,
     log: GroupLog,
     machine: machine::GroupMachine,
-    /// The actual position of `state/`. Entries at or below it are skipped.
+    /// The last log entry that is reflected in the state database. Entries up to this one are skipped during replay.
     applied: Option<LogId>,
-    /// The last entry that openraft knows to be applied. A snapshot beyond it would make openraft purge too much.
+    /// The last log entry that openraft knows to be applied. Snapshots must not go beyond this entry, or openraft would
+    /// purge too much.
     known_applied: Option<LogId>,
     membership: StoredMembership,
     /// The last installed snapshot. The log starts after it.
@@ -117,7 +118,7 @@ pub struct GroupStateMachine {
 }
 
 impl GroupStateMachine {
-    /// Loads the group's state from `state/`.
+    /// Loads the group's state from the state database.
     pub fn open(group: GroupId, context: GroupContext, log: GroupLog) -> io::Result<Self> {
         let state = &context.state;
         let marker = match state.applied(group).map_err(io_error)? {
@@ -193,7 +194,8 @@ impl GroupStateMachine {
         self.digests.clone()
     }
 
-    /// Defers committed entries that depend on another group, so that this replica can start before that group does.
+    /// Holds back the committed entries from the first one that must wait for another group, so that this replica can
+    /// start before that group does.
     pub fn defer_blocked_entries(&self) -> io::Result<()> {
         match load::first_blocked_entry(&self.log, self.applied, &self.context.state)? {
             Some(index) => self.log.forget_committed(index),
@@ -205,7 +207,7 @@ impl GroupStateMachine {
         reported(self.applied, self.installed, &self.log)
     }
 
-    /// Reloads and republishes the group's state after a snapshot has replaced it.
+    /// Reloads the group's state after a snapshot was installed, and makes the new state visible to readers.
     fn reload(&mut self) -> io::Result<()> {
         let loaded = load::machine(self.group, &self.context.state, &self.context.directory)?;
         let before = std::mem::replace(&mut self.machine, loaded);
@@ -225,7 +227,7 @@ impl GroupStateMachine {
         Ok(())
     }
 
-    /// Publishes every shard that `state/` assigns to this group.
+    /// Makes every shard that this group owns in the state database visible to readers.
     fn publish_all(&self) -> io::Result<()> {
         let term = self.applied.map_or(Term::new(0), |a| Term::new(a.leader_id.term));
         for machine in self.machine.shards() {
@@ -254,7 +256,7 @@ impl GroupStateMachine {
             .handle(shard, (self.group, target), &context.recent, at)
     }
 
-    /// Removes a shard from the directory, unless another group has adopted it.
+    /// Removes a shard from this node's [`ShardDirectory`], unless the shard has moved to another group.
     fn retire(&self, shard: ShardId) {
         let directory = &self.context.directory;
         if let Some(handle) = directory.get(shard).filter(|handle| handle.group() == self.group) {
@@ -266,7 +268,8 @@ impl GroupStateMachine {
         }
     }
 
-    /// Waits until the local replica of another group has applied the entry that `command` depends on, if any.
+    /// Waits until `command` can be applied. A command that takes over a moved shard must wait for the local replica of
+    /// the shard's previous group.
     async fn wait_for_dependency(&self, command: &pb::GroupCommand) -> io::Result<()> {
         loop {
             let mut woken = std::pin::pin!(self.context.seals.notified());
@@ -284,7 +287,7 @@ impl GroupStateMachine {
         }
     }
 
-    /// Checks the invariant that another group adopts a shard only after this replica has applied its seal.
+    /// Fails if another group on this node has taken over the shard while this group can still write to it.
     fn check_ownership(&self, id: &LogId, shard: ShardId) -> io::Result<()> {
         let owner = self.context.directory.owner(shard);
         let elsewhere = owner.is_some_and(|owner| owner != self.group);
@@ -296,7 +299,7 @@ impl GroupStateMachine {
         Ok(())
     }
 
-    /// Applies a command and writes its changes together with the applied marker.
+    /// Applies a command, and writes its changes atomically with the entry's log id.
     fn apply_command(&mut self, id: &LogId, command: &pb::GroupCommand, mut batch: StateBatch) -> io::Result<Applied> {
         let shard = command.op.as_ref().and_then(shard_of);
         let directory = self.context.directory.clone();
@@ -352,7 +355,7 @@ impl GroupStateMachine {
         Ok((Applied::Command(outcome), entry_changes))
     }
 
-    /// Publishes an entry's changes after they have been written.
+    /// Makes the changes of a log entry visible to readers, after they have been written.
     fn publish(&mut self, entry_changes: EntryChanges) {
         if let Some(shard) = entry_changes.shard {
             match self.machine.shard(shard) {
@@ -400,9 +403,9 @@ impl GroupStateMachine {
 }
 
 /// Returns the applied position to report to openraft.
-///
-/// After a power failure `state/` may be ahead of the log, and openraft would purge the log up to that position. The
-/// position is therefore clamped to the end of the log, provided that the log is aligned with the installed snapshot.
+/// After a power failure the state database may be ahead of the log, and openraft would purge the log up to that
+/// position. The position is therefore clamped to the end of the log, provided that the log is aligned with the
+/// installed snapshot.
 fn reported(applied: Option<LogId>, installed: Option<LogId>, log: &GroupLog) -> Option<LogId> {
     if log.has_intact_start() && installed <= log.purged() {
         applied.min(log.last())

@@ -1,4 +1,4 @@
-//! Records the changes that an entry makes while it is applied.
+//! Records the changes that are made while a log entry is applied.
 
 use super::catalog::MetaChange;
 use crate::machine::port::{Location, MetaKind, ShardSink, TimerKind};
@@ -28,7 +28,7 @@ pub(crate) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
     Some(ShardId::new(raw))
 }
 
-/// The changes made by one entry. They are published to readers after they have been written.
+/// The changes made by applying one log entry. They become visible to readers after they have been written.
 #[derive(Default)]
 pub(crate) struct EntryChanges {
     pub term: Term,
@@ -37,7 +37,7 @@ pub(crate) struct EntryChanges {
     pub batches: Vec<StoredBatch>,
     /// Ids of the consumers that were changed or removed.
     pub consumers: Vec<u64>,
-    /// Whether the entry adopted the shard from another group.
+    /// Whether this group took over the shard from another group.
     pub is_adopted: bool,
     pub meta: Vec<MetaChange>,
 }
@@ -55,7 +55,8 @@ impl ShardSink for RecordingSink<'_> {
         self.inner.put_batch(shard, batch);
         self.batches.push(batch.clone());
     }
-    /// Not recorded. Cached copies of the old batch stay valid, because readers look up deletions separately.
+    /// Forwards the write without recording it. A cached copy of the old batch stays valid, because readers look up
+    /// deleted messages separately.
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch) {
         self.inner.replace_batch(shard, batch);
     }

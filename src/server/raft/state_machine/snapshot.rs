@@ -1,7 +1,6 @@
 //! Snapshot data of a group.
-//!
-//! On the sender, a snapshot is a consistent view of `state/` that is held for the duration of the transfer. On the
-//! receiver, it is a set of staged files that `state/` ingests.
+//! On the sender, a snapshot is a consistent view of the state database that is held for the duration of the transfer.
+//! On the receiver, it is a set of staged files that the state database ingests.
 
 use std::io;
 
@@ -18,9 +17,9 @@ use crate::storage::{
     ExportRange, Exported, ExportedShards, GroupView, Piece, StageError, StagedGroup, StateDb, StorageError,
 };
 
-/// Capacity of the queue between the chunk reader and the sender or writer.
+/// Maximum number of data chunks that are read ahead of the task that sends or writes them.
 const CHUNK_QUEUE_LEN: usize = 4;
-/// Capacity of the queue between the piece reader and the sender.
+/// Maximum number of key range hashes that are computed ahead of the task that sends them.
 const PIECE_QUEUE_LEN: usize = 64;
 /// How often the free disk space is checked during a transfer.
 const FREE_SPACE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
@@ -39,7 +38,7 @@ pub struct GroupSnapshot {
 pub(crate) enum Content {
     /// Refers to this node's durable state and carries no data.
     Local,
-    /// A view of this node's state.
+    /// A consistent, read-only view of this node's state database.
     Pinned(PinnedView),
     /// Received from another node.
     Received(StagedGroup),
@@ -63,9 +62,9 @@ impl GroupSnapshot {
     }
 }
 
-/// A request to the thread that holds a view.
+/// A request to the thread that reads a [`PinnedView`].
 enum ViewRequest {
-    /// Send all pieces, followed by `None`.
+    /// Send the first key and hash of every key range, followed by `None`.
     Pieces(mpsc::Sender<Option<Piece>>),
     Export(Vec<ExportRange>, mpsc::Sender<ExportItem>),
 }
@@ -81,10 +80,10 @@ pub(crate) enum ExportItem {
 /// A consistent view of a group's state. A dedicated thread holds the view until this value is dropped.
 pub(crate) struct PinnedView {
     group: GroupId,
-    /// The applied marker at the time of the view.
+    /// The last applied log entry and the membership at the time of the view.
     pub marker: AppliedMarker,
     pub shards: ExportedShards,
-    /// A sealed shard in the view that another group may still adopt, if any.
+    /// A shard in the view that is in the middle of a move to another group, if any.
     pub sealed: Option<ShardId>,
     state: StateDb,
     worker: BlockingWorker<ViewRequest, Result<(), StorageError>>,
@@ -100,7 +99,7 @@ impl std::fmt::Debug for PinnedView {
 }
 
 impl PinnedView {
-    /// Takes a view. Returns `None` if the group has never applied an entry.
+    /// Opens a view of the group's current state. Returns `None` if the group has never applied an entry.
     pub async fn new(state: &StateDb, directory: &ShardDirectory, group: GroupId) -> io::Result<Option<Self>> {
         let (taken_tx, taken_rx) = oneshot::channel();
         let db = state.clone();
@@ -143,8 +142,8 @@ impl PinnedView {
         }
     }
 
-    /// Streams all pieces of the view, followed by `None`. If the channel closes early, the view has
-    /// [failed](Self::failure).
+    /// Splits the view into key ranges (*pieces*) and streams the first key and hash of each, followed by `None`. If
+    /// the channel closes early, the view has [failed](Self::failure).
     pub fn pieces(&self) -> mpsc::Receiver<Option<Piece>> {
         let (tx, rx) = mpsc::channel(PIECE_QUEUE_LEN);
         // The thread is either idle or has failed. If it has failed, the channel closes early.
@@ -160,7 +159,7 @@ impl PinnedView {
         rx
     }
 
-    /// Returns the error with which the view failed.
+    /// Returns the error that stopped the thread that reads this view.
     pub async fn failure(self) -> io::Error {
         failure(self.worker.finish().await)
     }

@@ -27,8 +27,8 @@ pub(super) const REQUESTS_MAX: usize = 64;
 /// Minimum time between a replica's response to its leader and its vote for another candidate. A response that arrives
 /// within this time of its request therefore proves that the leader is still current.
 pub(in crate::raft) const VOTE_DELAY: Duration = Duration::from_millis(50);
-/// Maximum interval between responses that are passed on to openraft. Without this limit, a slightly slower replica
-/// under load would learn of each commit with the next request, and all of its responses would be suppressed.
+/// Maximum interval between append responses that are passed on to openraft. Without this limit,
+/// [`InFlight::must_suppress_response`] could hide every response of a replica that is slightly slower than the others.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
 type AppendResult = Result<StreamAppendResult<Mainstem>, RPCError<Mainstem>>;
@@ -38,7 +38,7 @@ pub(super) fn unreachable(text: impl ToString) -> RPCError<Mainstem> {
     RPCError::Unreachable(Unreachable::from_string(text))
 }
 
-/// A request that is awaiting its response. Holds a share of the peer's budget.
+/// An append request that is awaiting its response. Its size counts against the limit on in-flight bytes to the peer.
 struct InFlight {
     bytes: usize,
     sent_at: Instant,
@@ -46,8 +46,8 @@ struct InFlight {
     boot_us: u64,
     /// The last entry that the replica will have once it has accepted this request.
     last: Option<LogId>,
-    /// The commit index of a later request without entries, if there is one. openraft would treat the response to this
-    /// request as a response to that one too.
+    /// Set if openraft has since made a request without entries, to that request's commit index. openraft would take
+    /// one response as acknowledging both requests.
     later_commit: Option<Option<LogId>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -73,15 +73,16 @@ impl InFlight {
     }
 }
 
-/// A request that is waiting for its share of the peer's budget.
+/// An append request that is waiting because too many bytes are in flight to the peer.
 struct QueuedRequest {
     append: pb::Append,
     bytes: usize,
     permit: Pin<Box<dyn Future<Output = SendPermit> + Send>>,
 }
 
-/// A commit-only request that is [held back](Pipeline::can_hold). The next request replaces it and carries its commit
-/// index. It needs no response of its own, because a later response covers everything before it.
+/// A request that only advances the commit index and is [held back](Pipeline::can_hold), so that the next request can
+/// carry the commit index instead. The held request needs no response, because a later response covers everything
+/// before it.
 struct HeldRequest {
     request: AppendEntriesRequest<Mainstem>,
     /// Time at which the request is sent if no other request has replaced it.
@@ -251,8 +252,8 @@ where
         }
     }
 
-    /// Returns whether the request can be held back: it carries no entries, earlier requests cover everything before
-    /// it, and a response was passed on recently.
+    /// Returns whether sending the request can be delayed. That requires that it has no entries, that all earlier
+    /// entries have been sent, and that openraft has recently received a response.
     fn can_hold(&self, request: &AppendEntriesRequest<Mainstem>) -> bool {
         request.entries.is_empty()
             && self.sent == Some(request.prev_log_id)
@@ -260,7 +261,7 @@ where
             && self.last_reported.elapsed() < REPORT_INTERVAL
     }
 
-    /// Sends a request, or queues it if the peer's budget is exhausted.
+    /// Sends a request, or queues it if too many bytes are in flight to the peer.
     fn submit(&mut self, request: &AppendEntriesRequest<Mainstem>) -> Result<(), SessionError> {
         if self.idle() {
             self.quiet_since = Instant::now();
@@ -302,8 +303,8 @@ async fn due(held: Option<&HeldRequest>) {
     }
 }
 
-/// Waits for the queued request's permit. The future is polled in permit so that it keeps its position in the
-/// semaphore's queue.
+/// Waits until the queued request fits within the limit on in-flight bytes. The future is polled in place so that it
+/// keeps its position in the semaphore's queue.
 async fn acquire_permit(waiting: &mut Option<QueuedRequest>) -> SendPermit {
     match waiting {
         Some(waiting) => waiting.permit.as_mut().await,

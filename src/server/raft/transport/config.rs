@@ -17,10 +17,10 @@ pub struct PeerIdentity {
     pub node: NodeId,
     /// Generated with the data directory. Detects a disk that was wiped or replaced.
     pub store_id: u128,
-    /// Incremented at each start. Detects an older copy of the disk.
+    /// Number of times that the node has started. Lets peers detect an older copy of the disk.
     pub incarnation: u64,
-    /// A random number for each recent start, ending with the current one. Detects an older copy of the disk that has
-    /// been started often enough to catch up in `incarnation`.
+    /// A random id for each recent start of the node, ending with the current start. Lets peers detect an older copy of
+    /// the disk even if that copy has been started often enough to catch up in `incarnation`.
     pub starts: Vec<u64>,
 }
 
@@ -61,7 +61,8 @@ pub struct PeerConfig {
     /// Time without a response after which an append stream is aborted. Must exceed the fsync time of a slow disk,
     /// because the requests are then resent.
     pub append_timeout: Duration,
-    /// Maximum time for which a commit-only request is held back so that the next append can carry the commit index.
+    /// Maximum delay of a request that only advances the commit index. The next append may carry the commit index
+    /// instead.
     pub commit_hold: Duration,
     /// Initial delay between connection attempts.
     pub reconnect_min: Duration,
@@ -73,8 +74,8 @@ pub struct PeerConfig {
     pub inflight_bytes_max: usize,
     /// Maximum in-flight bytes per append stream.
     pub stream_bytes_max: usize,
-    /// Maximum size of a frame of batched messages. A larger message is sent on its own. An urgent message waits for at
-    /// most one frame.
+    /// Maximum size of a frame of batched messages. A larger message is sent on its own. A vote or heartbeat waits for
+    /// at most one frame.
     pub frame_bytes_max: usize,
     /// Maximum number of concurrent inbound sessions and snapshot transfers.
     pub sessions_max: usize,

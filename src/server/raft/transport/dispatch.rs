@@ -1,8 +1,7 @@
 //! The server side of an established session. Routes requests to the local replicas and sends their responses, in order
 //! for each append stream.
-//!
-//! Each session has one task. Requests for a slow replica wait in its own queue, which the caller's window bounds, and
-//! do not block other replicas.
+//! Each session has one task. Requests for a slow replica wait in that replica's own bounded queue, and do not block
+//! other replicas.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -40,7 +39,7 @@ const STREAMS_MAX: usize = 65_536;
 const CALLS_MAX: usize = 16_384;
 /// Maximum time for which a heartbeat response waits for pending fsyncs.
 const HEARTBEAT_SYNC_TIMEOUT: Duration = Duration::from_millis(10);
-/// Maximum size of a response in the urgent lane, which must stay fast for heartbeats.
+/// Maximum size of a response that is sent with priority. Larger responses would delay heartbeats.
 const URGENT_BYTES_MAX: usize = 16 << 10;
 
 pub(in crate::raft) type RaftHandle = Raft<Mainstem, GroupStateMachine>;
@@ -50,10 +49,12 @@ pub(in crate::raft) trait Replicas: Send + Sync + 'static {
     /// Returns the replica if it runs on this node. The error is sent to the caller, which logs it.
     fn find(&self, group: GroupId, replica: ReplicaId) -> Result<RaftHandle, ReplicaError>;
 
-    /// Called when the group's local replica has accepted a heartbeat with these hints.
+    /// Called when the group's local replica has accepted a heartbeat, with the replication progress that the leader
+    /// reported.
     fn on_heartbeat(&self, group: GroupId, hints: LeaderHints);
 
-    /// Returns whether the local replica must reject a log that starts at `from`, because it needs a snapshot.
+    /// Returns whether the local replica must reject entries starting at index `from`, because it is empty and needs a
+    /// snapshot first.
     fn rejects_append(&self, group: GroupId, from: u64) -> bool;
 }
 
@@ -69,7 +70,8 @@ struct Requests {
 struct RequestQueue(Arc<Mutex<Requests>>);
 
 impl RequestQueue {
-    /// Queues a request. Returns `false` if the caller has exceeded its window.
+    /// Queues a request. Returns `false` if the peer has sent more than [`REQUESTS_MAX`] requests that are still
+    /// waiting.
     fn push(&self, request: AppendEntriesRequest<Mainstem>) -> bool {
         let waker = {
             let mut requests = self.0.lock();
@@ -316,7 +318,7 @@ impl Dispatch {
     }
 }
 
-/// Returns the index of the first entry if the request starts a log.
+/// Returns the index of the request's first entry, if the request names no preceding entry and so starts a log.
 fn begins_a_log(request: &AppendEntriesRequest<Mainstem>) -> Option<u64> {
     let first = request.entries.first()?;
     request.prev_log_id.is_none().then_some(first.log_id.index)

@@ -123,8 +123,8 @@ fn hello(identity: &PeerIdentity, to: NodeId) -> pb::PeerHello {
     }
 }
 
-/// Returns the bytes that a proof covers: the role and both hello messages. Fields added by later versions are not
-/// included.
+/// Returns the input of the HMAC that proves knowledge of the cluster token: the sender's role and both hello messages.
+/// Fields added by later versions are not included.
 fn transcript(role: &[u8], caller: &pb::PeerHello, called: &pb::PeerHello) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     let mut part = |bytes: &[u8]| {
@@ -163,7 +163,7 @@ fn verify(token: &[u8], role: &[u8], caller: &pb::PeerHello, called: &pb::PeerHe
     mac(token, role, caller, called).is_some_and(|m| m.verify_slice(proof).is_ok())
 }
 
-/// Validates the parts of a hello that do not depend on the proof.
+/// Validates the parts of a peer's hello message that can be checked before the peer is authenticated.
 fn check_hello(config: &PeerConfig, theirs: &pb::PeerHello) -> Result<(KnownPeer, u32), HandshakeError> {
     let node = NodeId::new(theirs.node_id);
     if theirs.nonce.len() != NONCE_BYTES {
@@ -222,7 +222,8 @@ impl ClientHandshake {
         (Self { to, own }, first)
     }
 
-    /// Verifies the server's welcome. Returns the peer's identity and the proof to send.
+    /// Verifies the server's response to the hello. Returns the server's identity, and the message that proves that
+    /// this node has the cluster token.
     pub fn welcome(
         &self,
         config: &PeerConfig,
@@ -303,7 +304,7 @@ impl ServerHandshake {
         Ok((called, step(pb::handshake::Step::Welcome(welcome))))
     }
 
-    /// Verifies the client's proof. Returns the peer's identity and the final message to send.
+    /// Verifies that the client has the cluster token. Returns the client's identity and the final message to send.
     pub fn proof(
         &self,
         config: &PeerConfig,

@@ -16,9 +16,9 @@ use crate::model::NodeId;
 pub struct KnownPeer {
     pub node: NodeId,
     pub store_id: u128,
-    /// The highest incarnation seen.
+    /// The highest start count that the peer has reported.
     pub incarnation: u64,
-    /// Random number of that incarnation's start, or 0 if unknown.
+    /// The random id that the peer generated at that start, or 0 if unknown.
     pub start: u64,
 }
 
@@ -26,7 +26,7 @@ pub struct KnownPeer {
 pub trait PeerMemory: Send + Sync + 'static {
     /// Returns all stored records. Called once at startup.
     fn load(&self) -> Vec<KnownPeer>;
-    /// Stores a peer that is new or has a higher incarnation.
+    /// Stores a peer that is new or has restarted.
     fn remember(&self, peer: KnownPeer);
 }
 
@@ -61,10 +61,9 @@ impl KnownPeers {
         }
     }
 
-    /// Checks an authenticated peer against its known identity and records it.
-    ///
-    /// `starts` lists the peer's recent starts, ending with the current one. It must contain the last start that this
-    /// node saw, unless that start is too old for the list.
+    /// Checks an authenticated peer against its known identity, and records the new identity.
+    /// `starts` has a random id for each recent start of the peer, ending with the current start. The list must contain
+    /// the last start that this node saw, unless that start is too old to be listed.
     pub fn admit(&self, peer: KnownPeer, starts: &[u64]) -> Result<(), HandshakeError> {
         let new = {
             let mut known = self.known.lock();
@@ -110,7 +109,7 @@ impl KnownPeers {
         Ok(())
     }
 
-    /// Returns whether `peer` is still the latest known incarnation of its node.
+    /// Returns whether the peer has not been seen to restart since it reported this identity.
     pub fn is_current(&self, peer: KnownPeer) -> bool {
         self.known.lock().get(&peer.node) == Some(&peer)
     }

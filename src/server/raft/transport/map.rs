@@ -51,8 +51,8 @@ impl PeerMap {
         }
     }
 
-    /// Overrides the node's recorded address with one at which it was discovered. The override applies until the
-    /// recorded address changes.
+    /// Records that the node was discovered at `address`. That address is used instead of the one from
+    /// [`set_node`](Self::set_node), until the latter changes.
     pub fn set_moved(&self, node: NodeId, address: &str) {
         self.change(|t| {
             if let Some(known) = t.nodes.get(&node) {
@@ -61,8 +61,8 @@ impl PeerMap {
         });
     }
 
-    /// Drops the override if it is `address`, where the node no longer responds. The node may be back at its recorded
-    /// address.
+    /// Forgets the address from [`set_moved`](Self::set_moved) if it equals `address`. Called when the node no longer
+    /// responds there, so that the next connection tries the address from the catalog again.
     pub fn clear_moved(&self, node: NodeId, address: &str) {
         let is_it = |t: &Table| t.moved.get(&node).is_some_and(|(_, to)| to == address);
         if is_it(&self.table.read()) {

@@ -86,7 +86,8 @@ pub(in crate::raft) struct PeerConnection {
     pub(super) to: ReplicaId,
     /// The part of the group's log that other replicas still need.
     pub(super) hold: Arc<PurgeHold>,
-    /// Whether this is a heartbeat connection, whose append streams each carry one empty request in the urgent lane.
+    /// Whether this connection carries only heartbeats. Each heartbeat is one empty append request that is sent with
+    /// priority.
     heartbeats: bool,
     /// The session of the previous append stream.
     last_session: Weak<Session>,

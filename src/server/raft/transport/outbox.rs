@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::session_metrics::sent_bytes;
 use crate::wire::internal as pb;
 
-/// Maximum number of queued messages per lane. Reaching it means that the peer has stopped reading.
+/// Maximum number of queued messages of each priority. A full queue means that the peer has stopped reading.
 const LANE_MAX: usize = 65_536;
 /// Maximum number of messages in a frame.
 const FRAME_MESSAGES_MAX: usize = 4_096;
@@ -26,7 +26,7 @@ pub(super) enum Lane {
     Bulk,
 }
 
-/// Error returned when the lane is full or the session has ended.
+/// Error returned when the send queue is full or the session has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Rejected;
 
@@ -97,7 +97,8 @@ impl Outbox {
         })
     }
 
-    /// Removes the queued requests of an aborted append stream, whose share of the budget has been released.
+    /// Removes the queued requests of an aborted append stream. They no longer count against the limit on in-flight
+    /// bytes, so they must not be sent.
     pub fn remove_stream(&self, stream: u64) {
         self.queue.lock().bulk.retain(|(message, _)| match &message.kind {
             Some(pb::peer_message::Kind::Append(append)) => append.stream != stream,

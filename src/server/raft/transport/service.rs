@@ -1,9 +1,8 @@
 //! Service calls between nodes: forwarded publishes and reads, catalog proposals and reports. They share sessions with
 //! Raft traffic.
-//!
-//! A call's cost is bounded on both sides. Its bytes count against the peer's budget until the response arrives. Calls
-//! may use at most half of that budget, so that the appends on which they depend are never starved. The number of
-//! in-flight calls per session is limited, and both sides drop a call at its timeout.
+//! A call's cost is bounded on both sides. A call counts against the limit on in-flight bytes to the peer until the
+//! response arrives. Calls may use at most half of that limit, so that the appends on which they depend are never
+//! starved. The number of in-flight calls per session is limited, and both sides drop a call at its timeout.
 
 use std::collections::HashMap;
 use std::sync::Arc;

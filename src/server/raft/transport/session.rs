@@ -1,4 +1,4 @@
-//! The client side of a session. Tracks in-flight calls and append streams, and enforces the budget of in-flight bytes.
+//! The client side of a session. Tracks in-flight calls and append streams, and limits the bytes in flight.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,8 +23,8 @@ const CALLS_MAX: usize = 16_384;
 
 type CallResult = pb::call_answer::Result;
 
-/// A call that is awaiting its response. A large call holds its share of the budget until the response arrives, even if
-/// the caller has stopped waiting.
+/// A call that is awaiting its response. A large call counts against the limit on in-flight bytes until the response
+/// arrives, even if the caller has stopped waiting.
 struct CallSlot {
     response: oneshot::Sender<CallResult>,
     _permits: Option<CallPermits>,
@@ -32,12 +32,12 @@ struct CallSlot {
     abandoned: Option<Instant>,
 }
 
-/// Time after which an abandoned large call releases its share of the budget without a response.
+/// Time after which a large call that nobody waits for stops counting against the limit on in-flight bytes.
 const ABANDONED_CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Calls below this size release their share as soon as the caller stops waiting.
+/// A call below this size stops counting against the limit on in-flight bytes as soon as the caller stops waiting.
 const LARGE_BYTES: usize = 16 << 10;
 
-/// A service call's share of the session's limits.
+/// Permits that count a service call against the session's limits on in-flight calls and bytes.
 pub(super) struct CallPermits {
     _call: OwnedSemaphorePermit,
     _share: OwnedSemaphorePermit,
@@ -56,7 +56,7 @@ pub(super) struct Session {
     pub stream_bytes_max: usize,
     pub append_timeout: Duration,
     commit_hold: Duration,
-    /// The part of the budget that service calls may use. It is less than the whole, because a call may depend on
+    /// Limits the in-flight bytes of service calls. The limit is lower than the session's, because a call may depend on
     /// appends to the same peer.
     service_bytes: Arc<Semaphore>,
     service_bytes_max: usize,
@@ -161,7 +161,7 @@ impl Session {
         Ok(())
     }
 
-    /// Sends a call in the urgent lane and waits for the response. This method is cancel safe.
+    /// Sends a call ahead of any queued appends and waits for the response. This method is cancel safe.
     pub async fn call(
         self: &Arc<Self>,
         make: impl FnOnce(u64) -> pb::peer_message::Kind,
@@ -210,7 +210,8 @@ impl Session {
         Ok(sent)
     }
 
-    /// Acquires a service call's share of the limits, in FIFO order. Returns `None` if the session ends first.
+    /// Waits, in FIFO order, until a service call fits within the limits on in-flight calls and bytes. Returns `None`
+    /// if the session ends first.
     pub async fn permits(self: &Arc<Self>, bytes: usize) -> Option<CallPermits> {
         let bytes = u32::try_from(bytes.clamp(1, self.service_bytes_max)).unwrap_or(u32::MAX);
         if self.service_bytes.available_permits() < bytes as usize || self.service_calls.available_permits() == 0 {
@@ -291,13 +292,13 @@ pub(super) struct AppendStream {
     pub id: u64,
     /// Maximum time for which a commit-only request is held back.
     pub commit_hold: Duration,
-    /// Sent with the first request.
+    /// Names the target group and replica. Sent with the stream's first request.
     pub open: Option<pb::AppendOpen>,
     pub responses: mpsc::Receiver<Option<pb::appended::Result>>,
 }
 
 impl AppendStream {
-    /// Queues a request whose bytes are already counted in the budget.
+    /// Queues a request. The caller must already have counted it against the limit on in-flight bytes.
     pub fn send(&self, append: pb::Append, bytes: usize) -> Result<(), SessionError> {
         self.session
             .outbox

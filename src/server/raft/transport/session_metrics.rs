@@ -31,7 +31,7 @@ impl CallMetrics {
         self.received.increment(bytes as u64);
     }
 
-    /// Records the round trip of an urgent call.
+    /// Records the round-trip time of a call that was sent with priority, such as a vote.
     pub fn round_trip(&self, took: Duration) {
         self.round_trip.record(took.as_secs_f64());
     }

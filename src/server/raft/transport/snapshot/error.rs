@@ -25,7 +25,8 @@ pub(in crate::raft) enum SendError {
     ShardMoving(ShardId),
     #[error("the sender ran low on disk space; the snapshot will be retried")]
     DiskFull,
-    /// The view's thread stopped. Replaced by [`View`](Self::View) once the thread has returned its error.
+    /// The thread that reads the snapshot has stopped. Replaced by [`View`](Self::View) once that thread has returned
+    /// its error.
     #[error("the view of the state was released")]
     ViewClosed,
     #[error(transparent)]
@@ -95,7 +96,7 @@ pub(super) enum ReceiveError {
 pub(in crate::raft) enum NoSpace {
     #[error("not enough disk space: the snapshot needs {needed} bytes, but only {available} are available")]
     Insufficient { needed: u64, available: u64 },
-    /// The group was rejected recently, and it is too early for another comparison.
+    /// The group's snapshot did not fit recently, and it is too early to compute the required space again.
     #[error("not enough disk space: the snapshot needs {needed} bytes")]
     RecentlyRejected { needed: u64 },
 }

@@ -15,7 +15,8 @@ use crate::model::{GroupId, ReplicaId};
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Time after which a rejection for low disk space is forgotten, because the group may have shrunk.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// Backoff after a comparison that ended in such a rejection, as a multiple of the comparison's duration.
+/// After a snapshot was compared with the local data and did not fit on the disk, the next comparison waits this many
+/// times the duration of the last.
 const COMPARISON_BACKOFF_FACTOR: u32 = 4;
 /// Maximum number of samples in [`RATE_WINDOW`].
 const SAMPLES_MAX: usize = 20;
@@ -171,7 +172,7 @@ const BURST_LIMIT: Duration = Duration::from_millis(250);
 pub(crate) struct RateLimiter {
     /// 0 means unlimited.
     bytes_per_second: u64,
-    /// Time at which the bytes reserved so far will have been paid for.
+    /// The earliest time at which the rate limit allows more bytes.
     free_at: Mutex<Option<Instant>>,
 }
 
@@ -200,8 +201,7 @@ impl RateLimiter {
 /// The transfers in progress and their shared rate limits.
 pub(crate) struct Transfers {
     running: Mutex<BTreeMap<u64, Arc<Transfer>>>,
-    /// Groups that were rejected for low disk space, with the bytes needed and the earliest time for the next
-    /// comparison.
+    /// Groups whose snapshot did not fit on the disk, with the bytes needed and the earliest time to try again.
     rejected: Mutex<BTreeMap<GroupId, (u64, Instant)>>,
     next: AtomicU64,
     pub sent: RateLimiter,
@@ -268,8 +268,10 @@ impl Transfers {
         })
     }
 
-    /// Rejects a group that was short of space while the backoff of any such rejection is active. The node cannot free
-    /// trimmed data during a comparison, so comparisons must not run back to back.
+    /// Fails if the group's snapshot did not fit on the disk, and the delay after the last such rejection of any group
+    /// has not passed.
+    /// Finding the required space means comparing the snapshot with the local data. The node cannot free trimmed data
+    /// during a comparison, so comparisons must not run back to back.
     pub fn may_compare(&self, group: GroupId) -> Result<(), NoSpace> {
         let (rejected, now) = (self.rejected.lock(), Instant::now());
         let is_paused = rejected.values().any(|(_, again)| *again > now);

@@ -37,7 +37,7 @@ use pb::snapshot_frame::Kind;
 const RESPONSE_QUEUE_LEN: usize = 4;
 /// Capacity of the queue of chunks to write.
 const CHUNK_QUEUE_LEN: usize = 4;
-/// Capacity of the queue of pieces to compare.
+/// Maximum number of received key range hashes that wait to be compared with the local data.
 const PIECE_QUEUE_LEN: usize = 256;
 /// Time to wait for the log's fsync before installing a snapshot.
 const LOG_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -220,7 +220,8 @@ impl ServerInner {
         let _ = tokio::time::timeout(LOG_SYNC_TIMEOUT, synced).await;
     }
 
-    /// Receives the missing data, requesting damaged ranges again for up to [`ROUNDS_MAX`] rounds.
+    /// Receives the missing data and writes it to staging files. Damaged key ranges are requested again, up to
+    /// [`ROUNDS_MAX`] attempts in total.
     async fn stage(
         &self,
         mut staging: Staging,
@@ -275,7 +276,7 @@ impl ServerInner {
         Err(ReceiveError::Damaged)
     }
 
-    /// Stages the chunks of one round, and returns the key ranges that must be resent.
+    /// Writes the data of one set of requested key ranges to staging files. Returns the key ranges that must be resent.
     #[allow(clippy::too_many_arguments)] // The parameters are unrelated parts of one transfer.
     async fn receive_round(
         &self,
@@ -355,7 +356,7 @@ impl ServerInner {
     }
 }
 
-/// Compares the sender's piece digests with the local data.
+/// Compares the sender's hash of each key range with the local data, to find the ranges that must be transferred.
 async fn compare_pieces(
     mut staging: Staging,
     stall: Duration,

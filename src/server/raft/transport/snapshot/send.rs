@@ -33,13 +33,14 @@ const SESSION_TIMEOUT: Duration = Duration::from_millis(100);
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(40);
 /// Capacity of the queue of outgoing frames.
 const FRAME_QUEUE_LEN: usize = 2;
-/// Maximum number of piece digests in one frame.
+/// Maximum number of key range hashes in one frame.
 const PIECES_PER_FRAME: usize = 64;
 /// Interval between keep-alives while there is nothing else to send.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Ratio of the cost of sending a byte to the cost of reading and hashing it. Used for rate limiting.
 const DIGEST_COST_DIVISOR: u64 = 4;
-/// Maximum number of rounds per transfer. Persistent damage indicates a faulty network or disk.
+/// Maximum number of times that the receiver may request data in one transfer. Damaged data is requested again, and
+/// repeated damage indicates a faulty network or disk.
 pub(super) const ROUNDS_MAX: usize = 8;
 
 const UNEXPECTED_RESPONSE: SendError = SendError::Protocol("unexpected response");
@@ -204,7 +205,7 @@ impl PeerConnection {
         Err(SendError::Damaged)
     }
 
-    /// Sends the digests of all pieces.
+    /// Sends the hash of each key range of the snapshot, so that the receiver can skip data that it already has.
     async fn send_digests(&self, peers: &Peers, pin: &PinnedView, sender: &Sender) -> Result<(), SendError> {
         let mut pieces = pin.pieces();
         let mut message = pb::SnapshotPieces::default();
@@ -250,7 +251,7 @@ impl PeerConnection {
         Ok(wanted)
     }
 
-    /// Sends the chunks and the end marker.
+    /// Sends the data of the requested key ranges, followed by an end marker.
     async fn send_chunks(
         &self,
         peers: &Peers,
@@ -291,8 +292,8 @@ impl PeerConnection {
     }
 }
 
-/// Receives the rest of a range request. Returns the ranges, the bytes to send and the bytes that the receiver already
-/// has.
+/// Receives the remaining frames of the receiver's request for data. Returns the key ranges, the bytes to send and the
+/// bytes that the receiver already has.
 async fn receive_ranges(
     stall: Duration,
     inbound: &mut Frames,
