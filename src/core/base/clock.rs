@@ -265,7 +265,7 @@ impl Clock {
     /// The wall clock is trusted if it is less than [`DISAGREEMENT_US_MAX`] behind `last_us` and at most `offline_max`
     /// ahead. Otherwise timestamps start at `last_us`, and nothing expires until the wall clock is within these bounds.
     pub fn resume(source: Arc<dyn TimeSource>, last_us: u64, offline_max: Duration) -> Self {
-        let ahead_max_us = crate::model::micros(offline_max);
+        let ahead_max_us = u64::try_from(offline_max.as_micros()).unwrap_or(u64::MAX);
         let wall = source.wall_us();
         if is_plausible(difference(wall, last_us), ahead_max_us) {
             return Self::at(source, wall, None);

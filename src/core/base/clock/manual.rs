@@ -38,7 +38,7 @@ impl ManualClock {
 
     /// Advances both clocks.
     pub fn advance(&self, by: Duration) {
-        let us = crate::model::micros(by);
+        let us = u64::try_from(by.as_micros()).unwrap_or(u64::MAX);
         self.time.monotonic_us.fetch_add(us, Ordering::AcqRel);
         self.time.wall_us.fetch_add(us, Ordering::AcqRel);
     }
