@@ -24,14 +24,13 @@ pub enum GroupOutcome {
     Removed {
         existed: bool,
     },
-    /// The outcome of each item of a publish, in order.
+    /// The outcome of each batch in a publish command, in order.
     Published(Vec<ItemOutcome>),
     /// The outcome of an expiry.
     Expired(ExpireOutcome),
     /// The outcome of a purge. A rejected purge changes nothing.
     Purged(Result<PurgeOutcome, PurgeRejection>),
-    /// The consumer was created or updated. The first shard returns a conflict instead if another consumer has the same
-    /// name or would receive some of the same messages.
+    /// The consumer was created or updated, or it conflicts with another consumer, for example by name.
     ConsumerSet(Result<(), ConsumerConflict>),
     ConsumerRemoved {
         existed: bool,
@@ -43,23 +42,24 @@ pub enum GroupOutcome {
     Mirrored(MirrorOutcome),
     /// The outcome of a catalog command.
     Meta(MetaOutcome),
-    /// The shard is sealed and accepts no more commands in this group. The adopting group must find the same `tail` and
-    /// `digest`.
+    /// The shard is frozen for a move to another Raft group. The target group checks its copy against `tail`, the next
+    /// sequence, and `digest`.
     Sealed {
         tail: Sequence,
         digest: u64,
         existed: bool,
     },
-    /// The shard move was aborted. The shard is open and stays in this group.
+    /// The shard move was aborted. The shard stays in this Raft group and accepts commands again.
     Unsealed,
-    /// The shard now belongs to this group. `existed` is true if it had already been adopted.
+    /// This Raft group has taken over a moving shard. `existed` is true if the command was a repetition.
     Adopted {
         tail: Sequence,
         existed: bool,
     },
-    /// The digest of each requested shard, or 0 for a shard that is missing or sealed.
+    /// The state digest of each requested shard, for comparing replicas. The digest is 0 for a shard that is missing or
+    /// is moving away.
     Checked(Vec<u64>),
-    /// The shard is sealed here and belongs, or will soon belong, to group `to`. Nothing was changed.
+    /// The shard is moving or has moved to Raft group `to`. Nothing was changed.
     Moved {
         to: GroupId,
     },
@@ -67,10 +67,10 @@ pub enum GroupOutcome {
     NoShard,
 }
 
-/// Returns the group and log index that the local node must have applied before it can apply `command`.
+/// Returns the Raft group and log index that the local node must have applied before it can apply `command`.
 ///
-/// This cannot deadlock. An adoption is proposed only after its seal is committed, so it always waits for an older
-/// entry.
+/// Only a command that takes over a moving shard waits, namely for the source group to freeze that shard. This cannot
+/// deadlock, because the command is proposed only after the freeze is committed.
 pub fn waits_for(command: &pb::GroupCommand) -> Option<(GroupId, LogIndex)> {
     match &command.op {
         Some(Op::AdoptShard(adopt)) => {
@@ -81,9 +81,10 @@ pub fn waits_for(command: &pb::GroupCommand) -> Option<(GroupId, LogIndex)> {
     }
 }
 
-/// Returns whether `command` is an adoption that is already complete or whose sealed shard is available locally.
+/// Returns whether `command` takes over a moving shard and can do so immediately, because the frozen shard is stored
+/// locally or was already taken over.
 ///
-/// Such an adoption must not wait for the source group, because the replica that sealed the shard may no longer exist.
+/// Such a command must not wait for the source group, whose local replica may no longer exist.
 pub fn is_adoptable(command: &pb::GroupCommand, view: &dyn ShardView) -> Result<bool, ViewError> {
     match &command.op {
         Some(Op::AdoptShard(adopt)) => ShardMachine::is_adoptable(view, adopt),
@@ -224,7 +225,8 @@ impl GroupMachine {
         })
     }
 
-    /// Returns the shard if it is in this group and not sealed. Otherwise returns the outcome for the command.
+    /// Returns the shard if it is in this Raft group and is not frozen for a move. Otherwise returns the outcome to
+    /// report for the command.
     fn open_shard(&mut self, shard: u64) -> Result<&mut ShardMachine, GroupOutcome> {
         match self.shards.get_mut(&ShardId::new(shard)) {
             None => Err(GroupOutcome::NoShard),
@@ -237,8 +239,8 @@ impl GroupMachine {
         }
     }
 
-    /// Returns the digest of each shard. Sealed shards count as missing, so that all replicas agree: a replica that was
-    /// reloaded after the seal may not have them.
+    /// Returns the state digest of each shard, or 0 for a missing shard. Shards that are frozen for a move count as
+    /// missing, because a replica that restarted since then may no longer have them.
     fn digests(&self, shards: &[u64]) -> Vec<u64> {
         let open = |id: &u64| {
             self.shards
@@ -339,7 +341,8 @@ impl GroupMachine {
     }
 }
 
-/// Returns the shard's `own` settings with the stream's identity and role taken from `catalog`.
+/// Returns the shard's `own` settings, with only the stream's identity and its role as writer or mirror taken from
+/// `catalog`. Used after a rescue, when the catalog's other settings may be older than the shard's.
 fn with_catalog_role(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::ShardConfig {
     pb::ShardConfig {
         stream_id: catalog.stream_id,

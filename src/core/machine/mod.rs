@@ -27,10 +27,11 @@ pub use shard::{AdoptFault, Epochs, ExpiryDeadlines, ShardMachine, Timing, batch
 
 use port::ViewError;
 
-/// The newest feature level that this binary supports.
+/// The newest feature level that this binary supports. A feature level is a version of the rules for applying log
+/// entries.
 ///
-/// Each log entry records the level at which it was written and is applied by the rules of that level. The rules of a
-/// released level never change. See `docs/internals/state-machines.md`.
+/// Each log entry records its feature level and is always applied by that level's rules, which never change after a
+/// release. See `docs/internals/state-machines.md`.
 pub const FEATURE_LEVEL: u32 = 3;
 
 /// The newest cluster version that this binary supports.
@@ -39,30 +40,31 @@ pub const CLUSTER_VERSION: u32 = 3;
 /// Maps each cluster version to the highest feature level that all nodes support at that version.
 const LEVELS: &[(u32, u32)] = &[(1, 1), (2, 2), (CLUSTER_VERSION, FEATURE_LEVEL)];
 
-/// Returns the newest feature level that may be written at `cluster_version`.
+/// Returns the newest feature level that a leader may use for new log entries at `cluster_version`.
 pub fn feature_level_of(cluster_version: u32) -> u32 {
     let allowed = LEVELS.iter().filter(|(version, _)| *version <= cluster_version.max(1));
     allowed.map(|(_, level)| *level).max().unwrap_or(1).min(FEATURE_LEVEL)
 }
 
-/// A fatal error while applying an entry. The replica must stop; the error is not a response to a client.
+/// A fatal error while applying a log entry. The replica must stop; the error is not a response to a client.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ApplyError {
     /// Applied state could not be read.
     #[error(transparent)]
     View(#[from] ViewError),
-    /// The entry was written by a newer version.
+    /// The log entry was written by a newer version.
     #[error(transparent)]
     UnknownFeature(#[from] UnknownFeature),
-    /// The local copy of a moving shard does not match its seal.
+    /// The local copy of a shard that is moving between Raft groups does not match the state that the source group
+    /// reported.
     #[error(transparent)]
     Adopt(#[from] AdoptFault),
 }
 
-/// An entry that this binary cannot apply. The replica stops, because guessing could make replicas diverge.
+/// A log entry that this binary cannot apply. The replica stops, because guessing could make replicas diverge.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnknownFeature {
-    /// The level is above [`FEATURE_LEVEL`], or missing.
+    /// The log entry's feature level is missing or is above [`FEATURE_LEVEL`].
     #[error(
         "the entry has feature level {found}, but this binary supports up to {FEATURE_LEVEL}: install a newer version"
     )]

@@ -7,28 +7,29 @@ use crate::model::subject::SubjectError;
 use crate::model::{Sequence, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
-/// The outcome of one item of a publish.
+/// The outcome of one batch in a publish command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ItemOutcome {
     /// At least one record was stored.
     Stored(StoredItem),
     /// Every record had a duplicate message id, so nothing was stored.
     AllDuplicates(DuplicateItem),
-    /// The item was rejected and nothing was stored.
+    /// The batch was rejected and nothing was stored.
     Rejected(PublishRejection),
 }
 
-/// The position at which an item's records were stored.
+/// The position at which a published batch was stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredItem {
     /// Sequence of the first stored record. The other stored records follow without gaps.
     pub first: Sequence,
     /// Sequence of the last stored record.
     pub last: Sequence,
-    /// The shard's next sequence after this item. For a retried batch, the shard's current next sequence.
+    /// The next sequence that the shard will assign. For a retried batch, this is the current value rather than the
+    /// original one.
     pub tail: Sequence,
     pub append_time: TimeUs,
-    /// Raft term of the entry that stored the item.
+    /// Raft term of the log entry that stored the batch.
     pub term: Term,
     /// Records that were skipped as duplicates, ordered by position. Empty for a retried batch that is no longer
     /// retained.
@@ -41,16 +42,16 @@ pub struct StoredItem {
     pub totals: Vec<i64>,
 }
 
-/// An item that stored nothing because all of its message ids were duplicates.
+/// The outcome of a published batch in which every message id was a duplicate, so that nothing was stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DuplicateItem {
     /// Next sequence of the shard.
     pub tail: Sequence,
     /// Time at which the duplicates were detected.
     pub append_time: TimeUs,
-    /// Raft term of the entry that detected the duplicates.
+    /// Raft term of the log entry that detected the duplicates.
     pub term: Term,
-    /// All records of the item, ordered by position.
+    /// All records of the batch, ordered by position.
     pub duplicates: Vec<Duplicate>,
     /// The producer had already sent this batch.
     pub whole_duplicate: bool,
@@ -67,7 +68,7 @@ pub struct Duplicate {
     pub original: Option<Sequence>,
 }
 
-/// The reason why a publish item was rejected. None of its records were stored.
+/// The reason why a published batch was rejected. None of its records were stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PublishRejection {
     /// The batch is malformed. The leader validates batches, so it should not have proposed this one.
@@ -97,7 +98,7 @@ pub enum PublishRejection {
     /// Producer sequences start at 1.
     #[error("producer sequences start at 1")]
     ProducerSequenceZero,
-    /// A session with a higher epoch has taken over.
+    /// A newer session of the same producer, with the higher epoch `epoch`, has fenced this session.
     #[error("the producer has epoch {epoch} now: a newer session has taken over")]
     Fenced { epoch: u64 },
     /// The producer skipped a sequence number.
@@ -107,7 +108,7 @@ pub enum PublishRejection {
     /// have been applied before the producer expired.
     #[error("the producer is unknown to the shard or has expired: open a new session")]
     UnknownProducer,
-    /// The producer sequence was already used, and its response has been evicted.
+    /// The batch is a retry, but is so old that the shard no longer stores its response.
     #[error(
         "the producer sequence was already used and its response is no longer stored (the oldest stored response is \
          for {oldest})"
@@ -132,7 +133,7 @@ pub enum PublishRejection {
     /// The batch comes from a source stream and does not start at the shard's position in that source.
     #[error("the batch from the source stream is a duplicate or leaves a gap: the next source sequence is {next}")]
     SourceAt { next: u64 },
-    /// The stream is sealed.
+    /// The stream is sealed, which makes it permanently read-only.
     #[error("the stream is sealed and does not accept new messages")]
     Sealed,
     /// A subject has reached the per-subject message limit, and the stream rejects new messages at that limit.
@@ -158,7 +159,8 @@ pub enum PublishRejection {
         /// The client may split the batch and retry. The producer sequence was not consumed.
         divisible: bool,
     },
-    /// A rollup would delete too many messages. They are deleted in the same apply, so their number is bounded.
+    /// A message would replace too many earlier messages. A rollup must delete them within one log entry, so their
+    /// number is limited.
     #[error(
         "message {position}: a rollup can replace at most {TRIM_BATCHES_MAX} messages; publish the message without \
          the header, then purge the earlier messages of its subject: `mainstem stream purge --filter SUBJECT \
@@ -169,7 +171,7 @@ pub enum PublishRejection {
         /// The client may split the batch and retry. The producer sequence was not consumed.
         divisible: bool,
     },
-    /// The batch has several subject expectations, and the one at `index` failed.
+    /// The publish expected the last sequences of several subjects, and the expectation at `index` failed.
     #[error("the last sequence of expected subject {index} (counting from 0) is {actual}")]
     OneOfSubjects { index: u32, actual: Sequence },
     /// The batch was validated against an older revision of the stream. Since then, the stream was removed or lost
@@ -178,7 +180,7 @@ pub enum PublishRejection {
     StreamChanged { revision: u64 },
 }
 
-/// First stored code of `OneOfSubjects`. The code is this value plus the index of the failed expectation.
+/// The first on-disk code for `OneOfSubjects`. The stored code is this value plus the index of the failed expectation.
 const ONE_OF_SUBJECTS: u64 = 1_000;
 
 impl PublishRejection {
@@ -250,7 +252,7 @@ impl PublishRejection {
         }
     }
 
-    /// Returns the actual sequence if this is a failed expectation.
+    /// For a conditional publish that failed, returns the actual last sequence.
     pub fn actual(self) -> Option<Sequence> {
         let (PublishRejection::LastSequence { actual }
         | PublishRejection::SubjectLastSequence { actual }
@@ -308,7 +310,7 @@ impl PublishRejection {
         }
     }
 
-    /// The inverse of `to_stored`.
+    /// Decodes a rejection that was encoded by `to_stored`.
     pub(super) fn from_stored(code: u64, value: u64) -> Option<Self> {
         let actual = Sequence::new(value);
         match code {
@@ -353,16 +355,16 @@ pub struct ExpireOutcome {
     pub messages: u64,
     /// Number of producers expired.
     pub producers: u64,
-    /// The entry reached its work limit. The leader should propose the next expiry immediately.
+    /// Whether more is due than one log entry may delete. If so, the leader should propose another expiry immediately.
     pub more: bool,
 }
 
 /// The result of a purge command.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct PurgeOutcome {
-    /// Number of messages deleted by this entry.
+    /// Number of messages deleted by this log entry.
     pub messages: u64,
-    /// The command that continues the purge, if the entry reached its work limit. The continuation does not affect
+    /// The command that continues the purge, if the log entry reached its work limit. The continuation does not affect
     /// messages published after the purge began.
     pub next: Option<pb::Purge>,
 }
@@ -394,13 +396,15 @@ impl PurgeRejection {
 /// The result of applying data mirrored from another cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MirrorOutcome {
-    /// The data was stored. `more` is true if the origin has deleted more messages than one entry may delete here.
+    /// The data was stored. `more` is true if the origin's deletions exceed the work limit of one log entry, so that
+    /// the command must be repeated.
     Stored { tail: Sequence, more: bool },
     /// Nothing was changed.
     Rejected(MirrorRejection),
 }
 
-/// The reason why mirrored data was rejected. The messages complete a sentence whose subject is the data.
+/// The reason why data from a mirror's origin was rejected. The error texts are sentence fragments that follow "a
+/// mirrored entry".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MirrorRejection {
     #[error("was fetched for different shard settings")]
@@ -409,7 +413,8 @@ pub enum MirrorRejection {
     Gap { tail: Sequence },
     #[error("contains an invalid batch at {at}")]
     Damaged { at: Sequence },
-    /// The histories have diverged. The copies are equal up to `common`, which is `None` if they share nothing.
+    /// The mirror has messages that the origin does not have. The two are equal below sequence `common`, which is
+    /// `None` if they share nothing.
     #[error("comes from a copy that is missing messages stored here")]
     OtherHistory { common: Option<Sequence> },
 }

@@ -2,6 +2,13 @@
 //!
 //! [`ShardView`] reads a Raft group's applied state, and [`ShardSink`] receives the writes of an apply. The `storage`
 //! module implements both, and tests implement them with in-memory maps.
+//!
+//! A shard stores its messages in batches. The interface uses these terms:
+//!
+//! - *base*: the first sequence of a batch or of a posting.
+//! - *posting*: an entry of the subject index, which lists messages of one subject.
+//! - *hole*: a deleted message within a batch, identified by its offset from the batch's first sequence.
+//! - *floor*: the shard's first retained sequence.
 
 use bytes::Bytes;
 
@@ -13,35 +20,37 @@ use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 #[error("cannot read applied state: {0}")]
 pub struct ViewError(pub String);
 
-/// Read access to a Raft group's applied state, as of the previous entry.
+/// Read access to a Raft group's applied state, as of the previous log entry.
 ///
 /// Reads are deterministic: they depend only on the entries applied so far. They may or may not include writes of the
-/// current apply, so the machine tracks those itself. The view may still contain messages below a shard's floor, which
-/// the machine must ignore.
+/// current apply, so the machine tracks those itself. The view may still contain messages below a shard's first
+/// retained sequence, which the machine must ignore.
 pub trait ShardView {
-    /// Returns the stored batch with the largest base at or below `sequence`. The batch may end before `sequence`.
+    /// Returns the last stored batch that starts at or before `sequence`. The batch may end before `sequence`.
     fn batch_at_or_before(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError>;
 
-    /// Returns the stored batch with exactly this base.
+    /// Returns the stored batch whose first sequence is `base`.
     fn batch(&self, shard: ShardId, base: Sequence) -> Result<Option<StoredBatch>, ViewError> {
         let found = self.batch_at_or_before(shard, base)?;
         Ok(found.filter(|batch| batch.base == base))
     }
 
-    /// Returns the stored batch with the smallest base at or above `sequence`.
+    /// Returns the first stored batch that starts at or after `sequence`.
     fn batch_at_or_after(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError>;
 
-    /// Returns the offsets of the deleted records in the batch at `base`, in ascending order.
+    /// Returns the deleted messages of the batch whose first sequence is `base`, as ascending offsets from `base`.
     fn holes(&self, shard: ShardId, base: Sequence) -> Result<Vec<u32>, ViewError>;
 
-    /// Returns the base and the deleted offsets of the last batch at or below `sequence` that has deleted records.
+    /// Finds the last batch that starts at or before `sequence` and has deleted messages. Returns its first sequence,
+    /// and the offsets of the deleted messages from that sequence.
     fn holes_at_or_before(&self, shard: ShardId, sequence: Sequence)
     -> Result<Option<(Sequence, Vec<u32>)>, ViewError>;
 
-    /// Returns the base and offsets of the last posting of `subject`. Wildcards are not expanded.
+    /// Returns the newest subject index entry of `subject`, as a starting sequence and the offsets of the subject's
+    /// messages from it. Wildcards are not expanded.
     fn last_posting(&self, shard: ShardId, subject: &str) -> Result<Option<(Sequence, Vec<u32>)>, ViewError>;
 
-    /// Returns the last posting of `subject` whose base is below `below`.
+    /// Returns the newest subject index entry of `subject` whose starting sequence is below `below`.
     fn posting_before(
         &self,
         shard: ShardId,
@@ -49,12 +58,12 @@ pub trait ShardView {
         below: Sequence,
     ) -> Result<Option<(Sequence, Vec<u32>)>, ViewError>;
 
-    /// Returns the first subject after `after`, in byte order, that starts with `prefix` and has a posting. Subjects
-    /// whose postings are all below the floor may or may not be returned.
+    /// Returns the first subject in the subject index that sorts after `after` and starts with `prefix`. Subjects whose
+    /// messages have all been trimmed may or may not be returned.
     fn subject_after(&self, shard: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError>;
 
-    /// Returns the last posting of `subject`, restricted to bases below `below` if given. The posting includes the
-    /// location of its last message if that was stored.
+    /// Returns the newest subject index entry of `subject`. If `below` is given, only entries that start below that
+    /// sequence count. The result includes the location of the last message if that was stored.
     fn posting(&self, shard: ShardId, subject: &str, below: Option<Sequence>) -> Result<Option<Posting>, ViewError> {
         let found = match below {
             Some(below) => self.posting_before(shard, subject, below)?,
@@ -67,7 +76,7 @@ pub trait ShardView {
         }))
     }
 
-    /// Returns the first entry at or after `(at, first)` in the timer index `kind`.
+    /// Returns the first timer of type `kind` whose deadline and first sequence sort at or after `(at, first)`.
     fn due_from(
         &self,
         shard: ShardId,
@@ -76,8 +85,8 @@ pub trait ShardView {
         first: Sequence,
     ) -> Result<Option<TimerEntry>, ViewError>;
 
-    /// Returns the last written state of a shard, regardless of which group owns it. A group reads another group's
-    /// shard only to adopt it.
+    /// Returns the last written state of a shard, regardless of which Raft group owns it. A group reads another group's
+    /// shard only to take it over in a shard move.
     fn shard_state(&self, shard: ShardId) -> Result<Option<ShardState>, ViewError>;
 
     /// Returns only the owning group and the encoded `ShardRecord`. The full [`shard_state`](Self::shard_state) can be
@@ -93,12 +102,11 @@ pub struct Posting {
     pub base: Sequence,
     /// Offsets from `base`, in ascending order.
     pub offsets: Vec<u32>,
-    /// Location of the last message.
+    /// The batch and size of the last listed message, if they were stored.
     pub location: Option<Location>,
 }
 
 impl Posting {
-    /// Returns the base and the offsets.
     pub fn into_offsets(self) -> (Sequence, Vec<u32>) {
         (self.base, self.offsets)
     }
@@ -107,9 +115,9 @@ impl Posting {
 /// The information needed to delete a message without reading its batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
-    /// The base of the batch, as an offset from the base of the posting.
+    /// The first sequence of the message's batch, as an offset from [`Posting::base`].
     pub batch_offset: u32,
-    /// The number of messages that the batch was stored with.
+    /// The number of messages in that batch, including any that were deleted later.
     pub batch_messages: u32,
     /// The size of the message.
     pub size: u32,
@@ -125,7 +133,7 @@ pub enum TimerKind {
     Delivery,
 }
 
-/// An entry of a timer index: its deadline, the sequence of its first message, and the encoded record.
+/// A timer: its deadline, the sequence of its first message, and the encoded record that lists its messages.
 pub type TimerEntry = (TimeUs, Sequence, Bytes);
 
 /// The stored state of a shard, except for its messages.
@@ -139,49 +147,48 @@ pub struct ShardState {
     pub producers: Vec<(u64, Bytes)>,
     /// Encoded `IdBlock`s, ascending by key.
     pub id_blocks: Vec<(Sequence, Bytes)>,
-    /// Encoded consumer records, by consumer id and part.
+    /// Encoded consumer records, by consumer id and record number.
     pub consumers: Vec<((u64, u64), Bytes)>,
 }
 
-/// Receives the writes of an apply. All writes between two commits of the sink are atomic, together with the applied
-/// index.
+/// Receives the writes of an apply. The writes between two commits take effect atomically, together with the Raft
+/// group's applied index.
 pub trait ShardSink {
     fn put_batch(&mut self, shard: ShardId, batch: &StoredBatch);
     /// Overwrites a stored batch with a copy from which the content of deleted messages was erased.
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch);
-    /// Writes the positions of a subject's records as ascending offsets from `base`. Each applied publish writes one
-    /// posting per subject.
+    /// Writes a subject index entry, which lists messages of `subject` as ascending offsets from the sequence `base`.
+    /// Each publish command writes one per subject.
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32]);
-    /// Like [`put_posting`](Self::put_posting), but includes the location of the last message. The location only saves
-    /// reads, so a sink may discard it.
+    /// Like [`put_posting`](Self::put_posting), but also stores the batch and size of the last listed message. That
+    /// information only saves reads, so a sink may discard it.
     fn put_located_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32], _: Location) {
         self.put_posting(shard, subject, base, offsets);
     }
-    /// Deletes a posting whose messages have all been deleted, so that scans need not skip it.
+    /// Deletes a subject index entry whose messages have all been deleted, so that scans need not skip it.
     fn drop_posting(&mut self, shard: ShardId, subject: &str, base: Sequence);
-    /// Replaces the offsets of records deleted from the batch with this base.
+    /// Sets the deleted messages of the batch whose first sequence is `base`, as offsets from `base`.
     fn put_holes(&mut self, shard: ShardId, base: Sequence, offsets: &[u32]);
     /// Writes an encoded `IdBlock`. The key `at` is the first sequence of the publish that contained the ids.
     fn put_ids(&mut self, shard: ShardId, at: Sequence, block: &[u8]);
-    /// Deletes the id blocks with a key below `below`.
+    /// Deletes the blocks of message ids that start below the sequence `below`.
     fn drop_ids(&mut self, shard: ShardId, below: Sequence);
     /// Writes an encoded `ProducerRecord`.
     fn put_producer(&mut self, shard: ShardId, producer: u64, record: &[u8]);
     fn drop_producer(&mut self, shard: ShardId, producer: u64);
-    /// Writes one part of a consumer's state, or deletes the part if `record` is `None`.
+    /// Writes the consumer's record with number `part`, or deletes that record if `record` is `None`.
     fn put_consumer(&mut self, shard: ShardId, consumer: u64, part: u64, record: Option<&[u8]>);
-    /// Removes all parts of a consumer.
+    /// Deletes all records of a consumer.
     fn drop_consumer(&mut self, shard: ShardId, consumer: u64);
-    /// Writes an entry of the timer index `kind`, or deletes the entry if `record` is `None`. The key is the deadline
-    /// and the sequence of the first message.
+    /// Writes a timer of type `kind`, or deletes it if `record` is `None`. A timer is identified by its deadline `at`
+    /// and the sequence of its first message.
     fn put_due(&mut self, shard: ShardId, kind: TimerKind, at: TimeUs, first: Sequence, record: Option<&[u8]>);
     /// Writes an encoded `ShardRecord` and the group that owns the shard.
     fn put_shard(&mut self, shard: ShardId, group: GroupId, record: &[u8]);
-    /// Releases the batches whose base is in `from..to`.
+    /// Deletes the batches whose first sequence is in `from..to`.
     ///
-    /// `to` is the base of the first batch that is still needed, so no batch is split. The exact floor is in the shard
-    /// record. A posting may be deleted only when its last sequence (base plus last offset) is below `to`; its base can
-    /// fall below `to` earlier.
+    /// `to` is the first sequence of the oldest batch that is still needed, so no batch is split. A subject index entry
+    /// may be deleted only when its last message is below `to`, even if the entry starts below `to`.
     fn drop_batches(&mut self, shard: ShardId, from: Sequence, to: Sequence);
     /// Deletes all data of the shard.
     fn drop_shard(&mut self, shard: ShardId);

@@ -1,4 +1,7 @@
-//! Assigns messages to the sessions that claim them.
+//! Assigns messages to client sessions.
+//!
+//! A *claim* is a session's request for its next messages. Claims are numbered, and a repeated claim returns the same
+//! messages.
 
 use std::ops::ControlFlow;
 
@@ -8,7 +11,7 @@ use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::ConsumerSharing;
 
-/// A session's last claim is forgotten after this time.
+/// How long a session's last request for messages is remembered, so that a retry gets the same messages.
 const SESSION_IDLE_TIMEOUT_US: u64 = 3_600_000_000;
 
 impl ConsumerState {
@@ -65,7 +68,8 @@ impl ConsumerState {
         claimed
     }
 
-    /// Returns the parts of a claim that its session still holds. The other parts were redelivered or settled.
+    /// Returns the messages in `claimed` that are still assigned to `session`. The others have been acknowledged or
+    /// redelivered since.
     fn still_held(&self, session: u64, claimed: &[Claimed]) -> Vec<Claimed> {
         let mut held: Vec<Claimed> = Vec::new();
         for part in claimed {
@@ -85,7 +89,8 @@ impl ConsumerState {
         held
     }
 
-    /// Tries to make the claiming session the holder of an exclusive consumer. Returns whether the session may claim.
+    /// Tries to make the requesting session the single active client of an exclusive consumer. Returns whether the
+    /// session may receive messages.
     fn try_hold(&mut self, claim: &pb::Claim) -> bool {
         if claim.session == 0 {
             // A call without a session cannot hold an exclusive consumer.
@@ -114,7 +119,7 @@ impl ConsumerState {
         is_free
     }
 
-    /// Returns the messages that `session` claimed at `time` and has neither settled nor extended.
+    /// Returns the messages that were assigned to `session` at `time`, and whose ack deadline has not changed since.
     fn held_since(&self, session: u64, time: TimeUs) -> Vec<Claimed> {
         let mut held = Vec::new();
         for (first, run) in self.runs.from(0) {
@@ -126,7 +131,8 @@ impl ConsumerState {
         held
     }
 
-    /// Assigns `count` messages of a run to a session. Returns their new delivery count.
+    /// Assigns `count` consecutive messages, starting at sequence `first`, to a session. Returns their new delivery
+    /// count.
     fn assign(&mut self, session: u64, first: u64, (run, count): (Run, u64)) -> u32 {
         let attempt = run.attempt + 1;
         let due = self.time.plus_us(self.wait_us(attempt));
@@ -143,7 +149,7 @@ impl ConsumerState {
         attempt
     }
 
-    /// Returns how many undelivered messages may be claimed.
+    /// Returns how many messages may be assigned to sessions for the first time.
     fn claimable(&self) -> u64 {
         match self.delivery_capacity() {
             0 => 0,
@@ -153,9 +159,11 @@ impl ConsumerState {
         }
     }
 
-    /// Makes retries and new messages take turns: new messages come first after a retry has failed, until a first attempt ends.
+    /// Updates whether new messages or redeliveries are served first, so that neither starves the other.
     ///
-    /// The turn follows outcomes instead of claims, because a claim may be returned unused. An exclusive consumer delivers in order.
+    /// New messages come first after a redelivery has failed, until a first delivery completes. The order changes on
+    /// the outcome of a delivery rather than on its assignment, because a client may return messages unprocessed. An
+    /// exclusive consumer always delivers in sequence order.
     pub(super) fn pass_turn(&mut self, attempt: u32, has_failed: bool) {
         let takes_turns = self.level >= 3 && self.spec().sharing() != ConsumerSharing::Exclusive;
         if takes_turns && (attempt <= 1 || has_failed) {
@@ -163,7 +171,8 @@ impl ConsumerState {
         }
     }
 
-    /// Claims retries and new messages, starting with whichever has its turn.
+    /// Assigns redeliveries and new messages to the requesting session, in the order chosen by
+    /// [`pass_turn`](Self::pass_turn).
     fn claim_in_turn(&mut self, claim: &pb::Claim, tail: Sequence) -> Vec<Claimed> {
         let mut claimed = Vec::new();
         let passes: &[bool] = if self.new_first { &[true, false] } else { &[false] };
@@ -178,7 +187,8 @@ impl ConsumerState {
         claimed
     }
 
-    /// Adds waiting messages to a claim. Breaks at a message that must be isolated, which gets a claim of its own.
+    /// Assigns messages that are ready for delivery and appends them to `claimed`. Stops at a suspected poison message,
+    /// which must be delivered alone.
     fn claim_waiting(&mut self, claim: &pb::Claim, only_new: bool, claimed: &mut Vec<Claimed>) -> ControlFlow<()> {
         let (mut left, mut room) = (claim.max - total(claimed), self.claimable());
         while left > 0 {
@@ -211,8 +221,8 @@ impl ConsumerState {
         ControlFlow::Continue(())
     }
 
-    /// Claims messages whose keys are not held by any session. All ready messages of a key are claimed together, up to
-    /// the size of the claim.
+    /// Assigns messages whose keys no session is processing. All ready messages of a key go to the same session, up to
+    /// `claim.max` messages in total.
     fn claim_by_key(&mut self, claim: &pb::Claim) -> Vec<Claimed> {
         let (mut left, mut room) = (claim.max, self.delivery_capacity());
         let as_len = |count: u64| usize::try_from(count).unwrap_or(usize::MAX);

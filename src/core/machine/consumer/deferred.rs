@@ -12,21 +12,22 @@ use super::runs::Run;
 use super::{ConsumerState, READ_AHEAD_MAX};
 use crate::wire::internal::v1 as pb;
 
-/// Each of the 4,096 keys can always have this many waiting messages tracked.
+/// Number of undelivered messages per key that a keyed consumer always tracks individually, even beyond its read-ahead
+/// limit.
 const PER_KEY_MIN: u64 = 16;
-/// The limit per key while fewer than twice [`READ_AHEAD_MAX`] messages are tracked. It keeps batches large for healthy
-/// keys.
+/// Number of undelivered messages per key that may be tracked individually while the consumer tracks fewer than twice
+/// [`READ_AHEAD_MAX`] in total. It keeps batches large for keys that are not blocked.
 const PER_KEY_MAX: u64 = 1_024;
-/// The number of sequences that one entry releases for deletion, which bounds its work.
+/// Maximum number of sequences that one log entry may hand to the shard for deletion. It bounds the work of the apply.
 const RELEASE_MAX: u64 = 16_384;
 
-/// The untracked messages of one key. None of them has been delivered.
+/// The sequence range that contains a key's deferred messages, which are undelivered and not tracked individually.
 #[derive(Debug, Clone, Copy)]
 struct Span {
-    /// No untracked message of the key is below this sequence.
+    /// Lower bound for the sequences of the key's deferred messages.
     first: u64,
     last: u64,
-    /// Too high if some of the messages were deleted.
+    /// Number of deferred messages. This is an overestimate if the shard has deleted some of them.
     count: u64,
 }
 
@@ -53,7 +54,8 @@ impl Deferred {
         self.spans.iter().flat_map(numbers).collect()
     }
 
-    /// From this sequence on, a message that is in no run may belong to a deferred key, so it does not count as done.
+    /// Returns the sequence from which the shard must retain messages for deferred keys. From there on, an untracked
+    /// message may still be undelivered.
     pub fn retained_from(&self) -> Option<u64> {
         self.retained_from
     }
@@ -87,12 +89,13 @@ impl Deferred {
         self.retained_from = self.retained_from.map(|from| from.max(floor));
     }
 
-    /// Whether [`release`](Self::release) has more to do.
+    /// Returns whether [`release`](Self::release) can advance `retained_from` further.
     pub fn has_unreleased(&self) -> bool {
         self.retained_from.is_some() && self.retained_from != self.first()
     }
 
-    /// Advances `retained_from`, and returns the range that it passed. The shard deletes the messages in it that are done.
+    /// Advances `retained_from` toward the first deferred message, and returns the sequences that no longer need to be
+    /// retained for deferred keys. The shard then deletes those that the consumer has finished.
     pub fn release(&mut self, next: u64) -> Range<u64> {
         let Some(from) = self.retained_from else {
             return 0..0;
@@ -104,7 +107,7 @@ impl Deferred {
 }
 
 impl Span {
-    /// Drops the part below a sequence. Returns whether anything remains.
+    /// Removes the sequences below `sequence` from the span. Returns whether any remain.
     fn advance(&mut self, sequence: u64) -> bool {
         self.first = self.first.max(sequence);
         self.count = self.count.min((self.last + 1).saturating_sub(self.first));
@@ -113,25 +116,29 @@ impl Span {
 }
 
 impl ConsumerState {
-    /// Whether more messages could be delivered, but every tracked key is failing or in use.
+    /// Returns whether `max_ack_pending` allows more deliveries, but every key with tracked messages is being processed
+    /// or retried.
     pub(super) fn is_blocked_by_keys(&self) -> bool {
         self.level >= 3 && self.delivery_capacity() > 0 && !self.runs.keys().has_free_new()
     }
 
-    /// Returns whether another message of this key is tracked even though [`READ_AHEAD_MAX`] is reached.
+    /// Returns whether another message of `key` may be tracked individually although the consumer has reached
+    /// [`READ_AHEAD_MAX`].
     pub(super) fn may_track(&self, key: u16) -> bool {
         let waiting = self.runs.keys().waiting_messages(key);
         waiting < PER_KEY_MIN || (waiting < PER_KEY_MAX && self.runs.new_messages() < 2 * READ_AHEAD_MAX)
     }
 
-    /// Returns the first untracked sequence among the deferred keys that are running out of tracked messages.
+    /// Returns the sequence from which the leader must read message keys again, because a key with deferred messages
+    /// has few individually tracked messages left.
     pub(super) fn refill_from(&self) -> Option<u64> {
         let spans = self.deferred.spans.iter();
         let low = spans.filter(|(key, _)| self.runs.keys().waiting_messages(**key) < PER_KEY_MIN);
         low.map(|(_, span)| span.first).min()
     }
 
-    /// Tracks messages of deferred keys, from a range that the leader has read again.
+    /// Starts tracking deferred messages individually. `keys` lists the key of each message in a range that the leader
+    /// has read again.
     pub(super) fn refill(&mut self, keys: &pb::Keys) {
         let has_space = self.runs.new_messages() < READ_AHEAD_MAX;
         // A key with untracked messages before the range must not skip them.

@@ -11,11 +11,11 @@ type FreeKey = (bool, TimeUs, u64, u16);
 
 #[derive(Debug, Default)]
 struct KeyState {
-    /// Number of runs held by a session.
+    /// Number of this key's message ranges that are assigned to a session.
     held: usize,
-    /// Ready time of each waiting run, by first sequence.
+    /// The time from which each of the key's unassigned message ranges can be delivered, by the range's first sequence.
     waiting: BTreeMap<u64, TimeUs>,
-    /// First sequences of the waiting runs that were delivered before.
+    /// First sequences of the ranges in `waiting` that were delivered before.
     retries: BTreeSet<u64>,
     /// The number of messages in `waiting`.
     messages: u64,
@@ -34,7 +34,8 @@ impl Keys {
         Some((state.retries.is_empty(), *from, *first, key))
     }
 
-    /// Adds a run to the index if `is_present` is true, and removes it otherwise.
+    /// Adds the message range `run`, which starts at sequence `first`, to the index if `is_present` is true. Otherwise
+    /// removes the range.
     pub fn update(&mut self, first: u64, run: &Run, is_present: bool) {
         if run.key == 0 || run.state == RunState::Dead {
             return;
@@ -65,8 +66,8 @@ impl Keys {
         }
     }
 
-    /// Returns up to `max` keys that can be delivered now. Keys without retries are included if `with_new`, and come
-    /// first if `new_first`.
+    /// Returns up to `max` keys that no session is processing and whose first message can be delivered now. Keys with
+    /// only undelivered messages are included if `with_new` is true, and come first if `new_first` is true.
     pub fn free(&self, now: TimeUs, with_new: bool, new_first: bool, max: usize) -> Vec<u16> {
         let new = (true, TimeUs::new(0), 0, 0);
         let retries = self.free.range(..new).take_while(|(_, from, ..)| *from <= now);
@@ -81,12 +82,12 @@ impl Keys {
         }
     }
 
-    /// Whether a key is free and has only messages that were never delivered.
+    /// Returns whether there is a key that no session is processing and that has no pending redelivery.
     pub fn has_free_new(&self) -> bool {
         self.free.last().is_some_and(|(is_new, ..)| *is_new)
     }
 
-    /// The latest time at which a free key is retried.
+    /// Returns the latest redelivery time among the keys that no session is processing.
     pub fn last_retry(&self) -> Option<TimeUs> {
         let last = self.free.range(..(true, TimeUs::new(0), 0, 0)).next_back();
         last.map(|(_, from, ..)| *from)
@@ -97,7 +98,7 @@ impl Keys {
         self.by_key.get(&key).map_or(0, |state| state.messages)
     }
 
-    /// Returns the earliest time at which a free key can be delivered.
+    /// Returns the earliest delivery time among the keys that no session is processing.
     pub fn next_time(&self, with_new: bool) -> Option<TimeUs> {
         let new = (true, TimeUs::new(0), 0, 0);
         let retries = self.free.range(..new).next();
@@ -111,7 +112,7 @@ impl Keys {
         last.is_some_and(|last| *last > sequence)
     }
 
-    /// Returns the first sequences of up to `max` waiting runs of `key`.
+    /// Returns the first sequences of up to `max` unassigned message ranges of `key`.
     pub fn waiting(&self, key: u16, max: usize) -> Vec<u64> {
         let waiting = self.by_key.get(&key).into_iter().flat_map(|state| state.waiting.keys());
         waiting.copied().take(max).collect()

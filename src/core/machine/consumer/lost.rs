@@ -7,13 +7,14 @@
 use super::runs::{Run, RunState};
 use super::{Claimed, ConsumerState};
 
-/// After this many lost deliveries a message is isolated, even if it has attempts left. One crash alone slows nothing down.
+/// Number of lost sessions after which a message is delivered alone, even if it has attempts left. A single client
+/// crash does not slow delivery down.
 const LOSSES_BEFORE_ISOLATION: u8 = 2;
-/// The largest count that a record can store.
+/// The largest count of lost deliveries that fits in the storage format.
 const LOSSES_MAX: u8 = 3;
 
 impl Run {
-    /// Returns the run as it is after its session was lost.
+    /// Marks the last delivery of these messages as lost with its session.
     pub(super) fn lost(self) -> Self {
         if self.unconfirmed {
             return self;
@@ -27,13 +28,16 @@ impl Run {
 }
 
 impl ConsumerState {
-    /// Whether lost deliveries are tracked. Without `max_deliver`, they cannot cause a dead letter.
+    /// Returns whether deliveries that end with a lost session are counted. Without `max_deliver` there is no need,
+    /// because no message becomes a dead letter.
     pub(super) fn tracks_losses(&self) -> bool {
         self.level >= 3 && self.spec().max_deliver > 0
     }
 
-    /// Marks the messages of a session as lost deliveries. `received` has the messages whose delivery still counts, as pairs of first
-    /// sequence and count.
+    /// Marks the messages assigned to `session` as possibly never received by the application.
+    ///
+    /// `received` lists the exceptions, whose delivery counts as a normal attempt, as pairs of first sequence and
+    /// count.
     pub(super) fn mark_lost(&mut self, session: u64, received: &[u64]) {
         if !self.tracks_losses() || session == 0 {
             return;
@@ -52,13 +56,14 @@ impl ConsumerState {
         }
     }
 
-    /// Returns whether this attempt must deliver the run one message at a time.
+    /// Returns whether the messages in `run` must be delivered one at a time, because one of them may be crashing its
+    /// clients.
     pub(super) fn needs_isolation(&self, run: &Run, attempt: u32) -> bool {
         let max_deliver = self.spec().max_deliver;
         max_deliver > 0 && (run.losses >= LOSSES_BEFORE_ISOLATION || (run.losses > 0 && attempt >= max_deliver))
     }
 
-    /// Whether the first message of a claim must be delivered alone.
+    /// Returns whether the first message in `claimed` must be delivered alone, because it may be crashing its clients.
     pub(super) fn is_isolated(&self, claimed: &[Claimed]) -> bool {
         let run = claimed.first().and_then(|claimed| self.runs.at(claimed.first.get()));
         run.is_some_and(|run| self.needs_isolation(&run, run.attempt))

@@ -1,8 +1,8 @@
 //! The replicated delivery state of one consumer in one shard.
 //!
-//! Every sequence below `next` has been read by the consumer. Those that still need work are tracked as *runs* of
-//! consecutive messages, and all others are done. The ack floor is derived from the runs, so it cannot disagree with
-//! the pending messages.
+//! The consumer has read every sequence below `next`. Messages that are still unacknowledged or are dead letters are
+//! tracked as *runs*: ranges of consecutive messages in the same state. All other messages are finished. The lowest
+//! unacknowledged sequence is derived from the runs, so the two cannot disagree.
 
 mod ack_times;
 mod claim;
@@ -35,20 +35,24 @@ use runs::{Run, RunState, Runs};
 pub use ack_times::AckTimes;
 pub use status::ConsumerStatus;
 
-/// Part number of the record that holds all consumer state except runs and dead letter reasons.
+/// A consumer is stored as several numbered records. This record holds everything except per-message state and dead
+/// letter reasons.
 const STATE_PART: u64 = 0;
-/// Maximum number of runs, which are kept in memory. At this limit no new messages can be claimed.
+/// Maximum number of message ranges that a consumer tracks in memory. At this limit, the consumer reads no new
+/// messages.
 const RUNS_MAX: usize = 1 << 20;
-/// If an entry's time is further than this behind the consumer's time, an earlier leader's clock was ahead.
+/// If a log entry's timestamp is more than this before the consumer's latest timestamp, an earlier leader's clock was
+/// ahead, and the ack deadlines are moved back.
 const CLOCK_REGRESSION_LIMIT_US: u64 = 30_000_000;
-/// The number of undelivered messages that a keyed consumer reads ahead while it has a key to deliver. See [`deferred`].
+/// Number of undelivered messages that a keyed consumer normally reads ahead. It reads further only if all keys are
+/// blocked; see [`deferred`].
 const READ_AHEAD_MAX: u64 = 65_536;
 /// Maximum number of ranges in [`ConsumerStatus::returned_unused`].
 const RETURNED_UNUSED_MAX: usize = 64;
-/// Maximum number of dead letter runs listed at a time.
+/// Maximum number of dead letter ranges in one listing.
 pub const DEAD_LETTERS_SHOWN: usize = 1_000;
 
-/// A range of messages claimed by a session. It can include messages that do not match the consumer's filters.
+/// A range of messages assigned to a client session. It can include messages that do not match the consumer's filters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claimed {
     pub first: Sequence,
@@ -58,7 +62,7 @@ pub struct Claimed {
 }
 
 impl Claimed {
-    /// Encodes claims for records and RPCs, as triples of first sequence, count and attempt.
+    /// Encodes ranges for storage and RPCs, as triples of first sequence, count and delivery attempt.
     pub fn to_numbers<'a>(claimed: impl IntoIterator<Item = &'a Self>) -> Vec<u64> {
         let numbers = |claimed: &Self| [claimed.first.get(), claimed.count, u64::from(claimed.attempt)];
         claimed.into_iter().flat_map(numbers).collect()
@@ -81,14 +85,15 @@ struct Session {
     time: TimeUs,
 }
 
-/// The outcome of a [`Consume`](pb::Consume).
+/// The result of a [`Consume`](pb::Consume) command, which contains acks and requests for messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Consumed {
-    /// The messages granted to each claim.
+    /// The messages assigned to each of the command's requests for messages.
     pub claims: Vec<Vec<Claimed>>,
-    /// For each claim: whether its first message must be delivered alone, because it may have crashed a client.
+    /// For each element of `claims`, whether its first message must be delivered alone because it may have crashed a
+    /// client.
     pub isolate: Vec<bool>,
-    /// The number of messages affected by each element of the command's `settled`.
+    /// The number of messages affected by each ack, nak or other settlement in the command.
     pub settled: Vec<u64>,
     /// Ack latencies of the messages that this command acknowledged.
     pub times: AckTimes,
@@ -105,13 +110,15 @@ pub fn dead_letters_of<'a>(
     Ok(ConsumerState::load(id, records)?.dead_letters_from(from))
 }
 
-/// The messages that a consumer finished during one apply. The shard may need to delete them.
+/// The messages that a consumer stopped needing while one log entry was applied. The shard may delete them, depending
+/// on its retention policy.
 #[derive(Debug, Default)]
 pub struct Finished {
     pub acknowledged: Vec<Range<u64>>,
     /// Messages that do not match the consumer's filters.
     pub passed: Vec<Range<u64>>,
-    /// The number of claimed messages that were already deleted or did not match the filters.
+    /// The number of messages that the consumer passed without a delivery, because they were deleted or did not match
+    /// its filters.
     undeliverable: u64,
     times: AckTimes,
 }
@@ -135,20 +142,20 @@ pub struct ConsumerState {
     generation: u64,
     delivered: u64,
     acknowledged: u64,
-    /// Messages that were deleted before their delivery.
+    /// Number of messages that were deleted before their delivery.
     skipped: u64,
     time: TimeUs,
-    /// Time at which new messages were last claimed.
+    /// Time at which the consumer last advanced past `next`.
     advanced: TimeUs,
     /// Cached list of the first dead letters.
     dead_letters: Arc<Vec<Claimed>>,
     reasons: Reasons,
     /// The parsed filters of the consumer's settings. Empty if all messages match.
     filters: Vec<Filter>,
-    /// The highest feature level among the consumer's entries, or 0 below level 3. It never decreases, because state
-    /// that was written by the rules of level 3 needs those rules.
+    /// The highest feature level among the log entries applied to this consumer, or 0 if all were below 3. It never
+    /// decreases, because state written at feature level 3 needs that level's rules.
     level: u32,
-    /// Claims start with new messages instead of retries. See [`pass_turn`](Self::pass_turn).
+    /// Whether new messages are currently served before redeliveries. See [`pass_turn`](Self::pass_turn).
     new_first: bool,
     deferred: Deferred,
 }
@@ -182,7 +189,7 @@ impl ConsumerState {
         }
     }
 
-    /// Loads a consumer from its `(part, record)` pairs.
+    /// Loads a consumer from its stored records, each paired with its record number.
     pub fn load<'a>(id: u64, records: impl IntoIterator<Item = (u64, &'a [u8])>) -> Result<Self, LoadError> {
         let fail = |why: String| LoadError::new(format!("consumer {id:016x}"), why);
         let mut loaded = None;
@@ -237,7 +244,8 @@ impl ConsumerState {
         Ok(loaded)
     }
 
-    /// Calls `write` with each part that has changed. A record of `None` deletes the part.
+    /// Calls `write` with the number and contents of each stored record that has changed. `None` means that the record
+    /// must be deleted.
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
         write(STATE_PART, Some(self.state().encode_to_vec()));
         self.runs.write(|chunk, record| write(chunk + 1, record));
@@ -348,7 +356,7 @@ impl ConsumerState {
         self.spec().sharing() == ConsumerSharing::Keyed
     }
 
-    /// Returns whether the consumer may read past `next`.
+    /// Returns whether the consumer has capacity for messages that it has not read yet.
     fn can_read_more(&self) -> bool {
         let has_room = if self.is_keyed() {
             self.runs.new_messages() < READ_AHEAD_MAX || self.is_blocked_by_keys()
@@ -387,7 +395,7 @@ impl ConsumerState {
         letters.collect()
     }
 
-    /// Returns the parts of `range` that this consumer has finished.
+    /// Returns the parts of `range` that this consumer no longer needs, because they were acknowledged or skipped.
     pub fn finished_in(&self, range: Range<u64>) -> Vec<Range<u64>> {
         let end = range.end.min(self.deferred.retained_from().unwrap_or(self.next));
         let mut done = Vec::new();
@@ -410,8 +418,8 @@ impl ConsumerState {
 
     /// Returns the number of deliveries after which a message becomes a dead letter, or 0 for no limit.
     ///
-    /// For a filtered consumer that is not keyed, the client's node enforces the limit instead, because claimed
-    /// messages may not match the filters.
+    /// Returns 0 for a filtered consumer that is not keyed. The shard assigns such messages before they are filtered,
+    /// so the node that serves the client enforces the limit.
     fn deliveries_max(&self) -> u32 {
         if self.spec().filters.is_empty() || self.is_keyed() {
             self.spec().max_deliver
@@ -420,8 +428,8 @@ impl ConsumerState {
         }
     }
 
-    /// Resets the consumer to start at `next`. The generation of an exclusive consumer is kept, because other shards
-    /// compare against it.
+    /// Resets the consumer to start at `next`. Keeps `generation`, the counter that fences former clients of an
+    /// exclusive consumer, because it must stay comparable across shards.
     pub fn reset(&mut self, consumer: pb::ConsumerRecord, next: Sequence) {
         *self = Self {
             generation: self.generation,
@@ -492,7 +500,8 @@ impl ConsumerState {
         });
     }
 
-    /// Applies the acks of a command and then its claims. `floor` and `tail` are the shard's current bounds.
+    /// Applies a command's acks and then assigns messages to the sessions that request them. The shard currently
+    /// retains the sequences `floor..tail`.
     pub fn consume(
         &mut self,
         level: u32,

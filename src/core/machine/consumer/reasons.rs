@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use crate::model::limits::DEAD_REASONS_MAX;
 
-/// The part number of a reason record is this bit combined with the message's sequence.
+/// Marks a stored consumer record as a dead letter reason. The other bits of the record's number are the message's
+/// sequence.
 const REASON_PART_BIT: u64 = 1 << 63;
 
 /// Dead letter reasons by sequence.
@@ -21,7 +22,7 @@ pub(super) struct Reasons {
 }
 
 impl Reasons {
-    /// Loads `record` if `part` identifies a reason, and returns whether it does.
+    /// Loads `record` if its record number `part` marks it as a dead letter reason. Returns false for any other record.
     pub fn load(&mut self, part: u64, record: &[u8]) -> bool {
         if part >= REASON_PART_BIT {
             Arc::make_mut(&mut self.all).insert(part - REASON_PART_BIT, String::from_utf8_lossy(record).into());
@@ -57,7 +58,8 @@ impl Reasons {
         }
     }
 
-    /// Calls `write` with each part that has changed. A record of `None` deletes the part.
+    /// Calls `write` with the record number and text of each reason that has changed. `None` means that the record must
+    /// be deleted.
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
         for sequence in std::mem::take(&mut self.changed) {
             let reason = self.all.get(&sequence);

@@ -10,13 +10,14 @@ use crate::machine::LoadError;
 use crate::model::TimeUs;
 use crate::wire::internal::v1 as pb;
 
-/// Number of sequences covered by one stored record. A run never crosses a chunk boundary.
+/// Number of consecutive sequences whose state is stored in one record. No message range crosses a multiple of this
+/// size.
 const CHUNK: u64 = 1_024;
-/// Number of integers that encode one run.
+/// Number of integers that encode one [`Run`] in storage.
 const FIELDS_PER_RUN: usize = 6;
-/// A run's state and key are stored as `state + KINDS * key`.
+/// A [`Run`] stores its state and key in one integer, as `state + KINDS * key`.
 const KINDS: u64 = 4;
-/// Positions of the flag bits above the state and the key.
+/// Bit positions of [`Run::unconfirmed`] and [`Run::losses`] in the integer that also stores the state and key.
 const UNCONFIRMED_BIT: u32 = 18;
 const LOSSES_SHIFT: u32 = 19;
 
@@ -30,7 +31,7 @@ pub enum RunState {
     Dead,
 }
 
-/// Consecutive messages in the same state.
+/// A range of consecutive messages that have the same delivery state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
     pub count: u64,
@@ -39,15 +40,15 @@ pub struct Run {
     pub state: RunState,
     /// The key bucket of a keyed consumer, from 1 to 4,096. Always 0 for other consumers.
     pub key: u16,
-    /// The application may not have received the last delivery. For a held run, its session was lost. For any other run, its last
-    /// attempt ended without a response from the client.
+    /// Whether the application may have missed the last delivery. If the messages are still assigned, their session was
+    /// lost. Otherwise, their last attempt ended without an ack or nak.
     pub unconfirmed: bool,
     /// The number of deliveries that ended with a lost session since the last nak, up to 3.
     pub losses: u8,
 }
 
 impl Run {
-    /// A run that is ready for its first delivery.
+    /// The state of messages that are ready for their first delivery.
     pub const NEW: Self = Self {
         count: 0,
         attempt: 0,
@@ -62,37 +63,39 @@ impl Run {
         (u64::from(self.unconfirmed) << UNCONFIRMED_BIT) | (u64::from(self.losses) << LOSSES_SHIFT)
     }
 
-    /// Whether its messages were never delivered.
+    /// Returns whether these messages have never been delivered.
     pub fn is_new(&self) -> bool {
         self.attempt == 0 && matches!(self.state, RunState::Waiting { .. })
     }
 }
 
-/// Index entry of a waiting run: whether it was never delivered, its ready time, and its first sequence.
+/// Index key of an unassigned message range: whether it was never delivered, the time from which it can be delivered,
+/// and its first sequence.
 type WaitingEntry = (bool, TimeUs, u64);
 
-/// The runs of a consumer, with indexes by deadline and by key.
+/// A consumer's unacknowledged messages and dead letters, stored as ranges and indexed by deadline and by key.
 #[derive(Debug, Default)]
 pub struct Runs {
     by_sequence: BTreeMap<u64, Run>,
-    /// Held runs by ack deadline.
+    /// The ack deadline and first sequence of each range that is assigned to a session.
     held: BTreeSet<(TimeUs, u64)>,
-    /// Waiting runs without a key, by ready time. Runs that were never delivered come last.
+    /// The unassigned ranges of a consumer that is not keyed, by delivery time. Ranges that were never delivered come
+    /// last.
     waiting: BTreeSet<WaitingEntry>,
-    /// Index of the runs that have a key.
+    /// The per-key index of a keyed consumer.
     keys: Keys,
     /// Number of tracked messages that are not dead letters.
     pending: u64,
     /// Number of pending messages that were never delivered.
     new: u64,
     dead: u64,
-    /// Chunks whose records must be rewritten.
+    /// The numbers of the stored records that must be rewritten. Each covers [`CHUNK`] sequences.
     changed: BTreeSet<u64>,
     dead_changed: bool,
 }
 
 impl Runs {
-    /// Loads the runs of one chunk.
+    /// Loads the message ranges from the stored record with number `chunk`.
     pub fn load(&mut self, chunk: u64, record: &[u8]) -> Result<(), LoadError> {
         let bad = |why: &str| LoadError::new(format!("runs of consumer, part {chunk}"), why);
         let record = pb::ConsumerRuns::decode(record).map_err(|error| bad(&error.to_string()))?;
@@ -129,7 +132,7 @@ impl Runs {
         Ok(())
     }
 
-    /// Returns the number of messages that are neither finished nor dead letters.
+    /// Returns the number of tracked messages that are unacknowledged and are not dead letters.
     pub fn pending(&self) -> u64 {
         self.pending
     }
@@ -143,23 +146,24 @@ impl Runs {
         self.dead
     }
 
-    /// Returns the number of runs, which determines memory use.
+    /// Returns the number of message ranges, which determines memory use.
     pub fn len(&self) -> usize {
         self.by_sequence.len()
     }
 
-    /// Returns the first unfinished sequence.
+    /// Returns the first sequence that is unacknowledged or is a dead letter.
     pub fn first(&self) -> Option<u64> {
         self.by_sequence.keys().next().copied()
     }
 
-    /// Returns the first sequence that is neither finished nor a dead letter.
+    /// Returns the first sequence that is unacknowledged and is not a dead letter.
     pub fn first_pending(&self) -> Option<u64> {
         let mut pending = self.by_sequence.iter().filter(|(_, run)| run.state != RunState::Dead);
         pending.next().map(|(first, _)| *first)
     }
 
-    /// Returns the earliest ack deadline or ready time. Undelivered runs are considered only if `with_new` is true.
+    /// Returns the earliest time at which an ack is due or a message can be delivered. Messages that were never
+    /// delivered count only if `with_new` is true.
     pub fn next_time(&self, with_new: bool) -> Option<TimeUs> {
         let held = self.held.first().map(|(time, _)| *time);
         let (retry, new) = self.first_waiting();
@@ -171,25 +175,27 @@ impl Runs {
             .min()
     }
 
-    /// Returns the first waiting run that was delivered before, and the first that was not.
+    /// Returns the earliest range that is waiting for redelivery, and the earliest that is waiting for its first
+    /// delivery.
     fn first_waiting(&self) -> (Option<WaitingEntry>, Option<WaitingEntry>) {
         let new = (true, TimeUs::new(0), 0);
         let retry = self.waiting.range(..new).next().copied();
         (retry, self.waiting.range(new..).next().copied())
     }
 
-    /// The unkeyed runs that wait for their first delivery.
+    /// Returns the sequence ranges that are waiting for their first delivery, typically because a client returned them
+    /// unprocessed. Empty for a keyed consumer.
     pub fn returned_unused(&self) -> impl Iterator<Item = Range<u64>> {
         let firsts = self.waiting.range((true, TimeUs::new(0), 0)..);
         firsts.filter_map(|(_, _, first)| Some(*first..first + self.by_sequence.get(first)?.count))
     }
 
-    /// Returns the runs that start at or after `sequence`.
+    /// Returns the message ranges that start at or after `sequence`, each with its first sequence.
     pub fn from(&self, sequence: u64) -> impl Iterator<Item = (u64, Run)> {
         self.by_sequence.range(sequence..).map(|(first, run)| (*first, *run))
     }
 
-    /// Returns the run that starts before `sequence` and contains it.
+    /// Returns the message range that starts before `sequence` and contains it.
     pub fn before(&self, sequence: u64) -> Option<(u64, Run)> {
         let (first, run) = self.by_sequence.range(..sequence).next_back()?;
         (first + run.count > sequence).then_some((*first, *run))
@@ -200,13 +206,14 @@ impl Runs {
         self.at(sequence).is_some_and(|run| run.state == RunState::Dead)
     }
 
-    /// Returns the held run with the earliest ack deadline, if that deadline has passed.
+    /// Returns the assigned message range with the earliest ack deadline, if that deadline has passed.
     pub fn overdue(&self, now: TimeUs) -> Option<(u64, Run)> {
         let (due, first) = self.held.first()?;
         (*due <= now).then(|| (*first, self.by_sequence[first]))
     }
 
-    /// Returns the first run that is ready for delivery. Undelivered runs are considered only if `with_new` is true.
+    /// Returns the next message range that can be delivered at `now`. Messages that were never delivered count only if
+    /// `with_new` is true.
     pub fn ready(&self, now: TimeUs, with_new: bool) -> Option<(u64, Run)> {
         let (retry, new) = self.first_waiting();
         let new = if with_new { new } else { None };
@@ -216,30 +223,29 @@ impl Runs {
         Some((first, self.by_sequence[&first]))
     }
 
-    /// The first run that is ready for its first delivery.
+    /// Returns the next message range that is ready for its first delivery.
     pub fn ready_new(&self, now: TimeUs) -> Option<(u64, Run)> {
         let (.., first) = self.first_waiting().1.filter(|(_, from, _)| *from <= now)?;
         Some((first, self.by_sequence[&first]))
     }
 
-    /// The index of the runs that have keys.
     pub(super) fn keys(&self) -> &Keys {
         &self.keys
     }
 
-    /// The first `max` waiting runs of a key.
+    /// Returns the first `max` unassigned message ranges of `key`.
     pub fn waiting_of_key(&self, key: u16, max: usize) -> Vec<(u64, Run)> {
         let firsts = self.keys.waiting(key, max).into_iter();
         firsts.map(|first| (first, self.by_sequence[&first])).collect()
     }
 
-    /// The run that contains a sequence.
+    /// Returns the message range that contains `sequence`.
     pub fn at(&self, sequence: u64) -> Option<Run> {
         let (first, run) = self.by_sequence.range(..=sequence).next_back()?;
         (first + run.count > sequence).then_some(*run)
     }
 
-    /// The sequences that a session holds.
+    /// Returns the sequences that are assigned to `session`.
     pub fn held_by(&self, session: u64) -> Vec<Range<u64>> {
         let held = self.held.iter().map(|(_, first)| (*first, self.by_sequence[first]));
         held.filter(|(_, run)| matches!(run.state, RunState::Held { session: holder, .. } if holder == session))
@@ -254,10 +260,10 @@ impl Runs {
         held.max(delayed.map(|(_, from, _)| *from)).max(self.keys.last_retry())
     }
 
-    /// Returns whether delivering a run is subject to `max_ack_pending`.
+    /// Returns whether delivering the messages in `run` is subject to `max_ack_pending`.
     ///
-    /// A new run is exempt if a message of the same key is waiting for redelivery behind it, which happens when a dead
-    /// letter is replayed. Otherwise neither message might ever be delivered.
+    /// First deliveries are subject to it, unless a later message with the same key is waiting for redelivery, as
+    /// happens when a dead letter is replayed. Without this exception, the two messages could block each other forever.
     pub fn needs_capacity(&self, first: u64, run: &Run) -> bool {
         run.is_new() && !self.keys.blocks_retry(run.key, first)
     }
@@ -297,7 +303,8 @@ impl Runs {
         Some(run)
     }
 
-    /// Inserts a run that lies within one chunk, merging it with its neighbours if possible.
+    /// Inserts a message range that does not cross a multiple of [`CHUNK`], and merges it with adjacent ranges in the
+    /// same state.
     fn put(&mut self, mut first: u64, mut run: Run) {
         let is_same = |other: &Run| {
             Run {
@@ -341,7 +348,8 @@ impl Runs {
         }
     }
 
-    /// Applies `change` to the tracked messages in `range`. If `change` returns `None`, those messages are finished.
+    /// Replaces the state of the tracked messages in `range` with the result of `change`. If `change` returns `None`,
+    /// those messages are no longer tracked.
     pub fn change(&mut self, range: Range<u64>, mut change: impl FnMut(Range<u64>, Run) -> Option<Run>) {
         let begin = self.before(range.start).map_or(range.start, |(first, _)| first);
         let found: Vec<u64> = self
@@ -379,7 +387,8 @@ impl Runs {
         }
     }
 
-    /// Calls `write` with the encoded record of each changed chunk, or with `None` if the chunk is now empty.
+    /// Calls `write` with the number and contents of each stored record that has changed. `None` means that the record
+    /// must be deleted.
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
         for chunk in std::mem::take(&mut self.changed) {
             let begin = chunk * CHUNK;

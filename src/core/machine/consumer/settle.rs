@@ -157,7 +157,8 @@ impl ConsumerState {
         count
     }
 
-    /// Takes back the messages whose ack wait has expired. The `silent` sessions count as lost.
+    /// Requeues the messages whose ack wait has expired. `silent` lists sessions that have stopped responding, whose
+    /// deliveries count as lost.
     pub(super) fn return_overdue(&mut self, silent: &[u64]) {
         if self.runs.overdue(self.time).is_none() {
             return;
@@ -200,10 +201,10 @@ impl ConsumerState {
         }
     }
 
-    /// Returns the sequence below which the application may have seen the held messages.
+    /// Returns the sequence below which the application may have started to process its assigned messages.
     ///
-    /// The client of an exclusive consumer works in order, so it may have seen only the first message that it holds.
-    /// The other messages are redelivered but never become dead letters.
+    /// The client of an exclusive consumer works in order, so it may have started only its first message. Its other
+    /// messages are redelivered but never become dead letters.
     fn seen_below(&self) -> u64 {
         if self.spec().sharing() != ConsumerSharing::Exclusive {
             return u64::MAX;
@@ -213,7 +214,7 @@ impl ConsumerState {
         first.map_or(u64::MAX, |(first, _)| first + 1)
     }
 
-    /// Takes back everything that a session holds.
+    /// Requeues all messages that are assigned to `session`, and returns their number.
     pub(super) fn end_session(&mut self, session: u64) -> u64 {
         let (max_deliver, has_filters) = (self.deliveries_max(), self.has_filters());
         let is_held = |run: &Run| matches!(run.state, RunState::Held { session: holder, .. } if holder == session);
@@ -257,7 +258,7 @@ impl ConsumerState {
     }
 }
 
-/// Requeues a run that the application has not seen. The delivery does not count as an attempt.
+/// Requeues messages that the application has not seen. The delivery does not count as an attempt.
 fn unseen_run(run: Run) -> Run {
     Run {
         attempt: run.attempt.saturating_sub(1),
@@ -267,7 +268,7 @@ fn unseen_run(run: Run) -> Run {
     }
 }
 
-/// Requeues a lost delivery. It counts as an attempt, unless it was the last one allowed.
+/// Requeues messages whose session was lost. The delivery counts as an attempt, unless it was the last one allowed.
 fn requeued(run: Run, from: TimeUs, max_deliver: u32) -> Run {
     if max_deliver > 0 && run.attempt >= max_deliver {
         return unseen_run(run);
@@ -279,8 +280,10 @@ fn requeued(run: Run, from: TimeUs, max_deliver: u32) -> Run {
     }
 }
 
-/// Requeues a run that its client left unsettled. If this attempt reached `tracked_limit`, it can still be reported as
-/// unused later.
+/// Requeues messages that their client neither acked nor naked, or makes them dead letters.
+///
+/// If the delivery count has reached `tracked_limit`, the client can still get the attempt back by reporting that it
+/// never processed them.
 fn abandoned(run: Run, from: TimeUs, max_deliver: u32, tracked_limit: Option<u32>) -> Run {
     let run = returned(run, from, max_deliver);
     Run {
@@ -290,7 +293,8 @@ fn abandoned(run: Run, from: TimeUs, max_deliver: u32, tracked_limit: Option<u32
     }
 }
 
-/// Requeues an unacknowledged run, or makes it a dead letter if it has reached `max_deliver`.
+/// Requeues unacknowledged messages for delivery at `from`, or makes them dead letters if they have reached
+/// `max_deliver`.
 pub(super) fn returned(run: Run, from: TimeUs, max_deliver: u32) -> Run {
     let state = if max_deliver > 0 && run.attempt >= max_deliver {
         RunState::Dead

@@ -18,18 +18,20 @@ pub struct ConsumerStatus {
     pub pending: u64,
     /// Number of pending messages that were never delivered.
     pub new_messages: u64,
-    /// The first ranges of `new_messages`, unless the consumer is keyed. They can include messages that do not match the filters.
+    /// The first few sequence ranges that are pending but were never delivered, typically because a client returned
+    /// them unprocessed. They can include messages that do not match the filters. Empty for a keyed consumer.
     pub returned_unused: Vec<Range<u64>>,
-    /// Messages that were deleted before their delivery, as of the consumer's last entry.
+    /// Number of messages that were deleted before their delivery. Updated only when a command for this consumer is
+    /// applied.
     pub skipped: u64,
     pub dead: u64,
     pub delivered: u64,
     pub acknowledged: u64,
-    /// Each session's id and the number of its last claim.
+    /// The id of each client session, with the number of its last request for messages.
     pub sessions: Vec<(u64, u64)>,
-    /// The session that holds an exclusive consumer, and the generation, which increases when the holder changes.
+    /// The active session of an exclusive consumer, and a counter that increases whenever that session changes.
     pub holder: (u64, u64),
-    /// The first dead letters, up to `DEAD_LETTERS_SHOWN` runs.
+    /// The first dead letters, in up to `DEAD_LETTERS_SHOWN` ranges.
     pub dead_letters: Arc<Vec<Claimed>>,
     /// The reasons that clients gave for dead letters.
     pub reasons: DeadLetterReasons,
@@ -37,13 +39,14 @@ pub struct ConsumerStatus {
     pub next_time: Option<TimeUs>,
     /// Latest ack deadline or end of a redelivery delay.
     pub last_deadline: Option<TimeUs>,
-    /// For a keyed consumer: the sequence from which keys must be read again, because a deferred key is running out of messages.
+    /// For a keyed consumer that has skipped the messages of a blocked key: the sequence from which the leader must
+    /// read messages again, so that this key can continue.
     pub refill_from: Option<u64>,
-    /// Time of the consumer's last entry.
+    /// Timestamp of the last log entry that was applied to this consumer.
     pub time: TimeUs,
-    /// Time at which new messages were last claimed.
+    /// Time at which the consumer last advanced to new messages.
     pub advanced: TimeUs,
-    /// Whether new messages may be claimed.
+    /// Whether the consumer's limits allow it to take new messages.
     pub has_capacity: bool,
 }
 
@@ -70,7 +73,7 @@ impl ConsumerStatus {
             .is_some_and(|spec| spec.sharing() == ConsumerSharing::Keyed)
     }
 
-    /// Returns whether `claim` has already been applied.
+    /// Returns whether this request for messages is a retry of one that has already been applied.
     pub fn has_applied(&self, claim: &pb::Claim) -> bool {
         let last = self.sessions.iter().find(|(session, _)| *session == claim.session);
         last.is_some_and(|(_, number)| *number >= claim.number)
@@ -88,20 +91,20 @@ impl ConsumerStatus {
         paused.is_some_and(|until| now.get() < until)
     }
 
-    /// Returns whether a redelivery is due, or whether the deadlines came from a clock that was ahead. In the second
-    /// case, the next entry corrects them.
+    /// Returns whether the leader should apply a command to this consumer at `now`: either a redelivery is due, or the
+    /// ack deadlines came from a clock that was ahead and need correcting.
     pub fn is_due(&self, now: TimeUs) -> bool {
         let was_ahead = self.pending > 0 && now.plus_us(super::CLOCK_REGRESSION_LIMIT_US) < self.time;
         was_ahead || self.next_time.is_some_and(|time| time <= now)
     }
 
-    /// Returns whether a claim would receive any message, given that the unclaimed messages that may match are
-    /// `first..until`.
+    /// Returns whether a request for messages would receive any. `first..until` are the unread sequences that may match
+    /// the filters.
     pub fn has_any(&self, first: Sequence, until: Sequence, now: TimeUs) -> bool {
         !self.is_paused(now) && (self.is_due(now) || (self.has_capacity && first < until))
     }
 
-    /// Returns whether a claim would receive a newly published message.
+    /// Returns whether a newly published message could be assigned to a session immediately.
     pub fn takes_new(&self, now: TimeUs) -> bool {
         self.has_capacity && !self.is_paused(now)
     }

@@ -1,7 +1,7 @@
-//! Changes the role of the local copy of a stream that is replicated across clusters.
+//! Changes this cluster's role, such as writer or mirror, for a stream that is replicated across clusters.
 //!
-//! The proposer decides from the stream's record and includes that record's revision in the command. The command is
-//! rejected if the revision has changed.
+//! Each command names the revision of the stream record on which it is based, and is rejected if that record has
+//! changed.
 
 use std::sync::Arc;
 
@@ -14,13 +14,14 @@ use crate::wire::v1::{Limits, StreamSpec, StreamState};
 
 type Outcome = Result<MetaOutcome, MetaRejection>;
 
-/// Returns whether the shards of `copy` accept messages from producers.
+/// Returns whether this cluster is the stream's writer. `copy` is `None` for a stream that is not replicated across
+/// clusters.
 pub fn accepts_publishes(copy: Option<&pb::StreamCopy>) -> bool {
     copy.is_none_or(|copy| copy.role() == pb::CopyRole::Writer)
 }
 
-/// Returns the marker of the epoch in which this cluster writes the stream. Returns 0 in the first epoch, or if this
-/// cluster is not the writer.
+/// Returns the unique id of the period in which this cluster is the stream's writer. Returns 0 if the stream has never
+/// failed over, or if this cluster is not the writer.
 pub fn epoch_mark(copy: Option<&pb::StreamCopy>) -> u64 {
     let epoch = copy
         .filter(|copy| copy.role() == pb::CopyRole::Writer)
@@ -28,7 +29,7 @@ pub fn epoch_mark(copy: Option<&pb::StreamCopy>) -> u64 {
     epoch.map_or(0, |epoch| epoch.mark)
 }
 
-/// Returns the properties of `copy` that its shards depend on.
+/// Returns the parts of the cross-cluster role that shards must be notified of when they change.
 fn shard_role(copy: Option<&pb::StreamCopy>) -> (bool, u64) {
     (accepts_publishes(copy), epoch_mark(copy))
 }

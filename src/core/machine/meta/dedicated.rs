@@ -1,9 +1,9 @@
 //! The limit on dedicated Raft groups per node.
 //!
-//! A shard gets a dedicated group if its stream is created with `dedicated`, or when an update gives the stream other replicas or
-//! another placement than the shard's pooled group has. The limit applies when a stream is created or updated. It does not
-//! apply to the planner: replacing a lost replica matters more. A removed stream counts until it is forgotten, so restoring a
-//! stream never exceeds the limit.
+//! A shard gets a dedicated group if its stream is created with `dedicated`, or when an update gives the stream other
+//! replicas or another placement than the shard's shared group has. The limit applies when a stream is created or
+//! updated. It does not apply to the planner: replacing a lost replica matters more. A removed stream counts until it
+//! is forgotten, so restoring a stream never exceeds the limit.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::wire::v1::StreamSpec;
 /// The first cluster version that enforces the limit.
 const LIMITED_FROM: u32 = 3;
 
-/// Replicas of dedicated groups, including those of groups that the planner has yet to create.
+/// Counts the replicas of dedicated Raft groups per node, including groups that the planner has yet to create.
 #[derive(Debug, Default)]
 pub(super) struct DedicatedLoad {
     per_node: BTreeMap<NodeId, u32>,
@@ -30,12 +30,13 @@ impl DedicatedLoad {
         *self.per_node.entry(node).or_default() += 1;
     }
 
-    /// The nodes that have reached the limit.
+    /// Returns the nodes that have reached the limit on dedicated Raft groups.
     pub fn full_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.per_node.keys().copied().filter(|node| self.free(*node) == 0)
     }
 
-    /// Whether this many nodes can hold all replicas, including the unplaced ones.
+    /// Returns whether `nodes` nodes can hold all replicas of dedicated groups, including those not yet assigned to a
+    /// node.
     pub fn fits(&self, nodes: usize) -> bool {
         self.unplaced == 0 || self.total() as usize <= nodes * DEDICATED_GROUPS_PER_NODE_MAX as usize
     }
@@ -60,7 +61,7 @@ pub(super) fn limit_reached() -> MetaRejection {
 }
 
 impl MetaMachine {
-    /// The current load; `None` if the cluster version has no limit.
+    /// Counts the replicas of dedicated groups per node. Returns `None` if the cluster version does not limit them.
     pub(super) fn dedicated_load(&self) -> Option<DedicatedLoad> {
         (self.cluster_version() >= LIMITED_FROM).then(|| self.load_with(None))
     }
@@ -91,7 +92,8 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// The load if the stream with the given id had the given spec.
+    /// Counts the replicas of dedicated groups per node. `update` substitutes a new spec for the stream with the given
+    /// id.
     fn load_with(&self, update: Option<(&str, &StreamSpec)>) -> DedicatedLoad {
         let mut load = DedicatedLoad::default();
         for stream in self.streams.values() {

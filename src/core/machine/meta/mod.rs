@@ -56,7 +56,8 @@ pub struct MetaMachine {
     requests: Requests,
     names: NameIndex,
     moves: MoveIndex,
-    /// Index of the streams whose shards have yet to apply a change that other streams may wait for.
+    /// The streams whose shards have yet to apply a removal, a restore or a loss of subjects. Other streams may be
+    /// waiting to reuse their names or subjects.
     updating: BTreeSet<StreamId>,
 }
 
@@ -181,7 +182,7 @@ impl MetaMachine {
         self.streams.get(&id)
     }
 
-    /// Returns the live stream with this name.
+    /// Returns the stream with this name, unless it is removed.
     pub fn stream_by_name(&self, namespace: &str, name: &str) -> Option<&Arc<pb::StreamRecord>> {
         self.streams.get(&self.names.get(namespace, name)?)
     }

@@ -1,7 +1,8 @@
 //! Moves a shard into a dedicated Raft group on the same nodes.
 //!
-//! A move passes through the steps planned, sealed, adopted and done. Exactly one group owns the shard at any time: the
-//! `group_id` of its placement. See `docs/internals/placement.md`.
+//! A move has four steps: it is planned, the source group freezes the shard (*seal*), the target group takes it over
+//! (*adopt*), and the move is marked done. Exactly one group owns the shard at any time: the `group_id` of its
+//! placement. See `docs/internals/placement.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -83,7 +84,8 @@ impl MetaMachine {
         Ok((stream, at.ok_or_else(not_found)?))
     }
 
-    /// Returns the stream, the shard's index and its move, provided that the move has the id `move_id`.
+    /// Returns the stream's record, the shard's position in that record, and the shard's move. Fails unless the move
+    /// has the id `move_id`.
     fn moving(
         &self,
         stream_id: &str,
@@ -268,7 +270,8 @@ impl MetaMachine {
         })
     }
 
-    /// Records the decision to abort a move. From now on, no seal for this move is accepted.
+    /// Records the decision to abort a shard move. From now on, the catalog rejects any report that the source group
+    /// has frozen the shard for this move.
     pub(super) fn give_up_shard_move(&mut self, sink: &mut dyn ShardSink, abort: &pb::GiveUpShardMove) -> Outcome {
         let (stream, at, mut moving) = self.moving(&abort.stream_id, abort.shard_id, abort.move_id)?;
         match moving.step() {
@@ -284,7 +287,8 @@ impl MetaMachine {
         Ok(MetaOutcome::ShardMoving(stream))
     }
 
-    /// Ends an aborted move. The proposer guarantees that the shard is not sealed in its group and will not be.
+    /// Removes an aborted shard move from the catalog. The proposing node guarantees that the source group has not
+    /// frozen the shard and never will for this move.
     pub(super) fn abort_shard_move(&mut self, sink: &mut dyn ShardSink, abort: &pb::AbortShardMove) -> Outcome {
         let (stream, at, moving) = self.moving(&abort.stream_id, abort.shard_id, abort.move_id)?;
         match moving.step() {
@@ -304,8 +308,8 @@ impl MetaMachine {
         })
     }
 
-    /// Ends the moves of a removed stream whose groups are lost, because no replica is left to complete them. Fails if
-    /// any other move of the stream is in progress.
+    /// Ends the shard moves of a removed stream if their Raft groups have permanently lost their quorum and cannot
+    /// complete them. Fails if the stream has any other move in progress.
     pub(super) fn end_lost_moves(
         &mut self,
         sink: &mut dyn ShardSink,

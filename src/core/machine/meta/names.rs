@@ -1,4 +1,4 @@
-//! Indexes the names and subjects of live streams.
+//! Indexes the names and subjects of the streams that are not removed.
 
 use std::collections::BTreeMap;
 

@@ -119,7 +119,7 @@ pub enum MetaRejection {
     /// No such group.
     #[error("there is no group {group_id}")]
     GroupNotFound { group_id: u64 },
-    /// The command is based on an outdated state.
+    /// The command is based on an outdated version of a Raft group's membership or of a shard move.
     #[error("{what} is at epoch {actual}")]
     StaleEpoch { what: String, actual: u64 },
     /// Another operation must finish first.
@@ -128,7 +128,7 @@ pub enum MetaRejection {
     /// The change is invalid in the current state.
     #[error("{why}")]
     BadChange { why: String },
-    /// A limit on the number of objects has been reached.
+    /// The cluster has reached its limit on the number of nodes or streams.
     #[error("the cluster already has {max} {what} and cannot have more")]
     TooMany { what: &'static str, max: u64 },
     /// A node would exceed its limit of dedicated Raft groups.
@@ -180,13 +180,13 @@ pub enum MetaRejection {
     /// The stream is not in the state that the command requires.
     #[error("stream {name:?} is {state}")]
     WrongState { name: String, state: &'static str },
-    /// The spec is invalid. The proposer should have rejected it.
+    /// The stream spec is invalid. The node that proposed the command should have rejected it.
     #[error("the spec is not valid: {why}")]
     BadSpec { why: String },
     /// The request id was used for another request before.
     #[error("request id {request_id:?} was used for another request")]
     RequestIdReused { request_id: String },
-    /// The table of recent responses is full.
+    /// The catalog cannot remember another request id for deduplicating retries.
     #[error("too many recent request ids are stored; try again later")]
     RequestsFull,
 }

@@ -13,7 +13,7 @@ use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, NodeState};
 use crate::wire::v1::StreamSpec;
 
-/// Nodes and replicas that the proposer knows cannot take new shards.
+/// Nodes and replicas that must not receive new shards, as reported by the node that proposed the command.
 #[derive(Clone, Copy)]
 pub(super) struct Unavailable<'a> {
     /// Nodes that cannot be reached.
@@ -23,7 +23,7 @@ pub(super) struct Unavailable<'a> {
 }
 
 impl MetaMachine {
-    /// Gives each pooled group that has no replica one on `node`, the cluster's first node.
+    /// Places a replica on `node`, the cluster's first node, for each shared Raft group that has no replica yet.
     pub(super) fn give_pool_to(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord, node: NodeId) {
         let unplaced: Vec<pb::GroupRecord> = self
             .groups
@@ -39,7 +39,7 @@ impl MetaMachine {
 
     /// Assigns the shards of a new stream to groups and updates the groups' shard counts.
     ///
-    /// Each shard goes to the least loaded pooled group with the same replica count and placement, or to a new group if
+    /// Each shard goes to the least loaded shared group with the same replica count and placement, or to a new group if
     /// the stream is dedicated. The caller must write the modified `cluster`.
     pub(super) fn place_shards(
         &mut self,
@@ -122,7 +122,8 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Releases the shards of a forgotten stream from their groups, and removes its dedicated groups.
+    /// Decrements the shard counts of the Raft groups that held a permanently deleted stream, and removes its dedicated
+    /// groups.
     pub(super) fn release_shards(&mut self, sink: &mut dyn ShardSink, placements: &[pb::ShardPlacement]) {
         let mut counts: BTreeMap<GroupId, u32> = BTreeMap::new();
         for placement in placements {
@@ -149,11 +150,11 @@ impl MetaMachine {
         })
     }
 
-    /// Removes pooled groups that are lost and hold no shards.
+    /// Removes shared Raft groups that have permanently lost their quorum and hold no shards.
     ///
-    /// A single-replica group is replaced by a group on another node, so that the pool keeps its size. It stays until
-    /// such a node exists. Other groups are recreated when a stream needs them. If `among` is given, only the groups of
-    /// those shards are considered. The caller must write the modified `cluster`.
+    /// A single-replica group is replaced by a new group on another node, so that the pool keeps its size. If no node
+    /// is eligible, the lost group stays for now. Other groups are recreated when a stream needs them. If `among` is
+    /// given, only the groups of those shards are considered. The caller must write the modified `cluster`.
     pub(super) fn replace_lost_pool(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -213,15 +214,16 @@ struct GroupBuilder<'a> {
     /// The nodes with their replica counts, including the groups created so far. Computed only when a group must be
     /// created.
     nodes: Option<Nodes>,
-    /// Set if the new groups count toward the limit of dedicated groups. Includes the groups created so far.
+    /// The per-node counts of dedicated replicas, including the groups created so far. `None` if no limit applies to
+    /// this stream.
     dedicated: Option<DedicatedLoad>,
 }
 
 impl GroupBuilder<'_> {
-    /// Returns the pooled groups that the stream may use.
+    /// Returns the shared groups that the stream may use.
     ///
     /// Creates more groups while the pool is below its target size and has fewer empty groups than the stream has
-    /// shards. The target size is the number of single-replica pooled groups without a placement.
+    /// shards. The target size is the number of single-replica shared groups without a placement.
     fn pool(&mut self, cluster: &mut pb::ClusterRecord) -> BTreeMap<GroupId, pb::GroupRecord> {
         let alike = |group: &pb::GroupRecord| {
             group.pooled && wanted_replicas(group) == self.spec.replicas && group.placement == self.spec.placement

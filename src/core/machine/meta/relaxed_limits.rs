@@ -29,14 +29,16 @@ fn is_looser(old: &StreamSpec, new: &StreamSpec) -> bool {
         || spec::changes_rules(old, new)
 }
 
-/// Returns the shards of a stream that have not yet applied its last relaxing update.
+/// Returns the shards of a stream that have not yet applied the last update that relaxed its limits or changed which
+/// messages it accepts.
 pub fn shards_behind(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::ShardPlacement> {
     let is_behind = move |place: &&pb::ShardPlacement| place.updated_revision < stream.loosened_revision;
     stream.shards.iter().filter(is_behind)
 }
 
 impl MetaMachine {
-    /// Returns the value of `loosened_revision` after an update of the stream.
+    /// Returns the revision that all shards must apply before an update from `old` to `new` completes. It advances only
+    /// if the update relaxes limits or follows a rescue.
     pub(super) fn next_loosened_revision(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
         if self.checks_revisions() && (is_looser(old, new) || stream.rescued_revision != 0) {
             stream.next_revision()

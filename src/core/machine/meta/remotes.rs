@@ -12,7 +12,8 @@ type Outcome = Result<MetaOutcome, MetaRejection>;
 /// The longest host name (255 bytes), a colon and a port.
 const ADDRESS_BYTES_MAX: usize = 261;
 
-/// Maximum number of remembered names of links from configuration files, including removed links.
+/// Maximum number of link names from configuration files that the catalog remembers. The names keep a restart from
+/// recreating a link that an operator has removed.
 const CONFIGURED_MAX: usize = 4 * REMOTES_MAX;
 
 /// The reason why a link to another cluster is invalid.
@@ -118,8 +119,10 @@ impl MetaMachine {
         Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
     }
 
-    /// Records the id and addresses of the cluster that responded under a remote's name. The first id is kept. A node
-    /// that reached a different cluster under that name detects this at its next `Hello`.
+    /// Records the id and addresses of the cluster that responded on a link.
+    ///
+    /// Once recorded, the id does not change. A node that has reached a different cluster on that link detects the
+    /// mismatch at its next handshake.
     pub(super) fn pin_remote(&mut self, sink: &mut dyn ShardSink, pin: &pb::PinRemote) -> Outcome {
         let Some(known) = &self.cluster else {
             return Err(MetaRejection::NotInitialised);

@@ -11,7 +11,7 @@ use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::limits::{REQUEST_MEMORY_US, REQUESTS_BYTES_MAX, REQUESTS_MAX};
 use crate::wire::internal::v1 as pb;
 
-/// Maximum number of expired responses that one entry deletes.
+/// Maximum number of expired responses that one log entry deletes.
 const DROPPED_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
@@ -107,8 +107,8 @@ impl Requests {
 
 /// Returns the response to `op` from a stored request record, unless the record has expired at `time_us`.
 ///
-/// A proposer calls this before it rejects a request, because the first attempt of the same request may have changed
-/// the values that it checks, such as a revision or a name.
+/// A proposing node calls this before it rejects a request, because the first attempt of the same request may have
+/// changed the values that it checks, such as a revision or a name.
 pub fn remembered(record: &[u8], op: &pb::meta_command::Op, time_us: u64) -> Result<Option<MetaOutcome>, LoadError> {
     let mut requests = Requests::default();
     requests.load(record)?;
@@ -118,7 +118,8 @@ pub fn remembered(record: &[u8], op: &pb::meta_command::Op, time_us: u64) -> Res
     Ok(check(&requests, &id, time_us, digest(op)))
 }
 
-/// Like [`remembered`], but does not compare digests. The caller checks whether the outcome belongs to its request.
+/// Like [`remembered`], but does not check that the stored request was the same request. The caller must verify that
+/// from the outcome.
 pub fn remembered_outcome(record: &[u8], time_us: u64) -> Result<Option<MetaOutcome>, LoadError> {
     let mut requests = Requests::default();
     requests.load(record)?;
@@ -130,10 +131,11 @@ fn is_expired(at_us: u64, now_us: u64) -> bool {
     at_us.saturating_add(REQUEST_MEMORY_US) <= now_us
 }
 
-/// Encodes an outcome for storage. The codes are part of the disk format.
+/// Encodes a command's outcome, so that a retry can get the same response. The numeric codes are part of the disk
+/// format.
 ///
-/// Rejections are not stored, so a rejected command can be retried. Joins and completed moves are not stored either,
-/// because the incarnation or the move id identifies a retry.
+/// Rejections are not stored, so a rejected command can be retried. Node joins and completed shard moves are not stored
+/// either, because those commands are idempotent without a request id.
 fn encode_outcome(outcome: &MetaOutcome) -> Option<pb::RequestRecord> {
     let mut record = pb::RequestRecord::default();
     let (code, stream) = match outcome {
@@ -191,7 +193,7 @@ fn decode_outcome(record: &pb::RequestRecord) -> Option<MetaOutcome> {
 }
 
 /// Returns a digest that identifies a request when its id is reused: the kind and the name, and for a new stream the
-/// whole spec. Values that the proposer chooses for each attempt are excluded.
+/// whole spec. Values that the proposing node chooses for each attempt are excluded.
 ///
 /// The digest is stored, so its input must never change.
 pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {

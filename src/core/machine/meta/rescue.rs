@@ -1,7 +1,8 @@
-//! Repairs the catalog after `mainstem rescue`.
+//! Repairs the catalog after `mainstem rescue`, which restarts the catalog from a single replica and can lose committed
+//! log entries.
 //!
-//! The log entries lost in a rescue may have assigned ids and revisions, or restored streams. The catalog therefore
-//! skips a range of ids and revisions, and extends the grace period of removed streams.
+//! The lost entries may have assigned ids and revisions, or restored streams. The catalog therefore skips a range of
+//! ids and revisions, and extends the grace period of removed streams.
 
 use std::sync::Arc;
 
@@ -11,21 +12,23 @@ use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::StreamState;
 
-/// Number of ids and revisions to skip. It exceeds the number that the lost entries can have assigned.
+/// Number of ids and revisions to skip after a rescue. It exceeds the number that the lost log entries can have
+/// assigned.
 const SKIPPED: u64 = 1_000_000_000;
-/// Number of node ids to skip.
+/// Number of node ids to skip after a rescue, because lost log entries may have assigned them.
 const NODE_IDS_SKIPPED: u64 = 10_000;
 /// Minimum time for which removed streams can be restored after a rescue: one week.
 const GRACE_US: u64 = 7 * 24 * 3_600 * 1_000_000;
 
 impl pb::ClusterRecord {
-    /// Returns whether an id of this kind may have been assigned by an entry that was lost in a rescue.
+    /// Returns whether `id` may have been assigned by a log entry that was lost in a rescue. `kind` selects group,
+    /// replica or shard ids.
     pub fn is_skipped(&self, id: u64, kind: impl Fn(&pb::SkippedIds) -> u64) -> bool {
         let mut firsts = self.skipped.iter().map(kind);
         firsts.any(|first| (first..first + SKIPPED).contains(&id))
     }
 
-    /// Returns the highest node id that may have been assigned by entries that were lost in a rescue.
+    /// Returns the highest node id that may have been assigned by log entries that were lost in a rescue.
     pub fn skipped_node_ids(&self) -> u64 {
         self.skipped.len() as u64 * NODE_IDS_SKIPPED
     }
@@ -37,8 +40,8 @@ impl pb::ClusterRecord {
             .is_some_and(|ids| replica < ids.replica_id + SKIPPED)
     }
 
-    /// Returns whether the move into `to_group` was planned before a rescue. If so, the lost entries may have decided
-    /// its outcome.
+    /// Returns whether the shard move into `to_group` was planned before a rescue. If so, log entries that the rescue
+    /// lost may have completed or aborted the move.
     pub fn may_have_moved(&self, to_group: u64) -> bool {
         self.skipped.last().is_some_and(|ids| to_group < ids.group_id + SKIPPED)
     }
@@ -52,8 +55,8 @@ impl pb::StreamRecord {
 }
 
 impl MetaMachine {
-    /// Returns whether the lost entries may have promoted `learner`, whose node could then return with the only copy of
-    /// the data.
+    /// Returns whether log entries that were lost in a rescue may have promoted `learner` to voter. Its node could then
+    /// return with the only copy of the data.
     pub(super) fn may_be_voter(&self, learner: &pb::ReplicaRecord) -> bool {
         let last = self.cluster.as_ref().and_then(|cluster| cluster.skipped.last());
         let node = self.nodes.get(&NodeId::new(learner.node_id));
@@ -64,7 +67,7 @@ impl MetaMachine {
     /// Forgets the most recently created streams if they never became active. Returns the first ids that are unknown to
     /// the catalog afterwards.
     ///
-    /// The entries that created these streams may never have been committed, and lost entries may have assigned the
+    /// The log entries that created these streams may never have been committed, and lost entries may have assigned the
     /// same ids to other streams.
     fn forget_unconfirmed(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord) -> pb::SkippedIds {
         let mut first = pb::SkippedIds {

@@ -16,18 +16,20 @@ type Outcome = Result<MetaOutcome, MetaRejection>;
 /// From this cluster version on, shards check publishes against the stream's revision.
 pub(super) const CHECKED_FROM: u32 = 2;
 
-/// Shards that have yet to apply the last change that affects publishes from nodes with an old view.
+/// Returns the shards that have yet to apply the stream's last removal, restore or loss of subjects. They may still
+/// accept publishes from nodes with a stale catalog.
 pub fn late_shards(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::ShardPlacement> {
     let late = move |place: &&pb::ShardPlacement| place.updated_revision < stream.publish_revision;
     stream.shards.iter().filter(late)
 }
 
-/// Returns whether the stream has [`late_shards`].
+/// Returns whether any shard has yet to apply the stream's last removal, restore or loss of subjects.
 pub fn is_updating(stream: &pb::StreamRecord) -> bool {
     late_shards(stream).next().is_some()
 }
 
-/// Returns whether the late shards of `other` could still accept messages that are meant for a stream with `spec`.
+/// Returns whether `other` used to have the name or a subject of `spec`, so that its lagging shards could accept
+/// messages meant for the new stream.
 fn may_take(other: &pb::StreamRecord, spec: &StreamSpec, filters: &[Filter]) -> bool {
     let theirs = spec_of(other);
     let is_removed = !is_live(other);
@@ -40,10 +42,11 @@ fn may_take(other: &pb::StreamRecord, spec: &StreamSpec, filters: &[Filter]) -> 
     theirs.namespace == spec.namespace && ((is_removed && theirs.name == spec.name) || former.any(overlaps))
 }
 
-/// Describes the shard that a stream must wait for before it takes the name and subjects of `spec`, if there is one.
+/// Checks whether a stream must wait before it takes the name and subjects of `spec`. If so, returns a message that
+/// names the shard of the previous owner that has yet to release them.
 ///
-/// `updating` lists the streams with [late shards](is_updating). Groups that have permanently lost their quorum are
-/// ignored.
+/// `updating` lists the streams with [lagging shards](is_updating). Raft groups that have permanently lost their quorum
+/// are ignored.
 fn reuse_waits_for<'a>(
     stream_id: &str,
     spec: &StreamSpec,
@@ -127,7 +130,7 @@ impl MetaMachine {
         wait.map_or(Ok(()), |what| Err(MetaRejection::InFlight { what }))
     }
 
-    /// Checks that a stream may take the subjects that a new spec adds.
+    /// Checks that the subjects that `new` adds to a stream have been released by every shard of their previous owner.
     pub(super) fn check_added(&self, stream: &pb::StreamRecord, new: &StreamSpec) -> Result<(), MetaRejection> {
         let added = without(&new.subjects, &spec_of(stream).subjects);
         if added.is_empty() || !self.checks_revisions() {
@@ -141,8 +144,10 @@ impl MetaMachine {
         wait.map_or(Ok(()), |what| Err(MetaRejection::InFlight { what }))
     }
 
-    /// Returns the `publish_revision` for a stream whose next revision removes it, restores it or drops subjects. It
-    /// stays unchanged for a stream that was never active, because no node can have a stale view of such a stream.
+    /// Returns the oldest stream revision for which shards will accept publishes, after an update that removes the
+    /// stream, restores it or drops subjects.
+    ///
+    /// The value is unchanged for a stream that was never active, because no node can be publishing to it.
     pub(super) fn next_publish_revision(&self, stream: &pb::StreamRecord) -> u64 {
         let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
         if was_active && self.checks_revisions() {
@@ -152,7 +157,8 @@ impl MetaMachine {
         }
     }
 
-    /// Returns the `publish_revision` and `former_subjects` of a stream after an update.
+    /// Returns the stream's `publish_revision` and `former_subjects` after an update to `new`. They change only if the
+    /// update drops subjects, which other streams must then wait to reuse.
     pub(super) fn lose_subjects(&self, stream: &pb::StreamRecord, new: &StreamSpec) -> (u64, Vec<String>) {
         let mut former = stream.former_subjects.clone();
         let lost = without(&spec_of(stream).subjects, &new.subjects);

@@ -1,4 +1,5 @@
-//! The life cycle of a stream: created, active, updated, removed, restored or forgotten.
+//! The life cycle of a stream in the catalog: creation, activation, updates, removal, restoration and permanent
+//! deletion.
 
 use std::sync::Arc;
 
@@ -186,7 +187,7 @@ impl MetaMachine {
     }
 
     /// Updates the desired replica count and placement of the stream's dedicated groups. The planner moves the stream's
-    /// shards out of pooled groups.
+    /// shards out of shared groups.
     fn retarget_groups(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord, spec: &StreamSpec) {
         for place in &stream.shards {
             let group_id = place.moving.as_ref().map_or(place.group_id, |moving| moving.to_group);
@@ -365,7 +366,8 @@ impl MetaMachine {
         Ok(MetaOutcome::StreamForgotten(stream))
     }
 
-    /// Removes the record of a stream whose name and subjects are free.
+    /// Deletes a stream's record and releases its shards. The caller must already have removed its name and subjects
+    /// from the index.
     pub(super) fn drop_stream(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord) {
         let id = id_of(stream);
         self.streams.remove(&id);
@@ -376,8 +378,8 @@ impl MetaMachine {
 
     /// Returns whether a removed stream can still be restored.
     ///
-    /// From cluster version 2, it can be restored until it is marked `doomed`, which requires the nodes' clocks to
-    /// agree. At version 1, the timestamp of the command decides.
+    /// From cluster version 2, it can be restored until a separate command marks it as permanently deleted (`doomed`),
+    /// so that one fast clock cannot end the grace period. At version 1, the grace period is compared with `time_us`.
     fn can_restore(&self, stream: &pb::StreamRecord, time_us: u64) -> bool {
         !stream.doomed && (self.checks_revisions() || stream.removed_until_us > time_us)
     }

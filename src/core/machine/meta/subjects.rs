@@ -11,9 +11,9 @@ struct Node {
     children: BTreeMap<Box<str>, Node>,
     /// Child node for `*`.
     star: Option<Box<Node>>,
-    /// Owners of the filters that end here.
+    /// The streams with a filter that ends at this trie node.
     end: Vec<StreamId>,
-    /// Owners of the filters that end here with `>`.
+    /// The streams with a filter that ends with `>` after this trie node.
     rest: Vec<StreamId>,
 }
 
@@ -63,7 +63,7 @@ impl Node {
         self.children.values().chain(self.star.as_deref())
     }
 
-    /// Returns the first owner, other than `except`, of a filter that overlaps the remaining tokens.
+    /// Returns the first stream, other than `except`, with a filter that overlaps the remaining `tokens`.
     fn find(&self, tokens: &[&str], except: Option<StreamId>) -> Option<StreamId> {
         let other = |owners: &[StreamId]| owners.iter().copied().find(|owner| Some(*owner) != except);
         let Some((token, after)) = tokens.split_first() else {
@@ -84,7 +84,7 @@ impl Node {
         }
     }
 
-    /// Returns the owner of a filter that matches the rest of a subject.
+    /// Returns the stream with a filter that matches the remaining tokens of a subject.
     fn owner_of(&self, subject: Option<&str>) -> Option<StreamId> {
         let Some(subject) = subject else {
             return self.end.first().copied();

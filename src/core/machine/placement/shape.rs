@@ -22,7 +22,7 @@ pub struct NodeShape {
     /// Whether the node is in maintenance: it hands off its leaderships but keeps its replicas.
     pub leaders_only: bool,
     pub meta_replica: Option<ReplicaId>,
-    /// Whether the node is reachable, according to status reports. Always true in a shape built from records alone.
+    /// Whether the node is reachable, according to status reports. Defaults to true if no reports are available.
     pub live: bool,
     /// Number of data group replicas on the node, including learners.
     pub replicas: u32,
@@ -33,7 +33,7 @@ pub struct NodeShape {
 }
 
 impl NodeShape {
-    /// Builds the shape from a record. The node has no replicas yet and is assumed to be live.
+    /// Reads a node's properties from its catalog record. The load is zero, and the node is assumed to be live.
     pub fn of(record: &pb::NodeRecord) -> Self {
         Self {
             id: NodeId::new(record.node_id),
@@ -208,7 +208,7 @@ impl MoveShape {
     }
 }
 
-/// A shard that must leave its pooled group because its stream needs a different replica count or placement.
+/// A shard that must leave its shared group because its stream needs a different replica count or placement.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SplitShape {
     pub stream: StreamId,
@@ -277,7 +277,7 @@ pub struct ClusterShape {
 }
 
 impl ClusterShape {
-    /// Builds the shape from the catalog's records.
+    /// Builds the placement view of the cluster from the catalog's records.
     pub fn of<'a>(
         cluster: &pb::ClusterRecord,
         nodes: impl IntoIterator<Item = &'a pb::NodeRecord>,

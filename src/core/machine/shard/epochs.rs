@@ -6,16 +6,17 @@
 use crate::model::Sequence;
 use crate::wire::internal::v1::EpochStart;
 
-/// Number of epochs that a shard keeps even after their messages are deleted. Copies that share no stored epoch are
-/// treated as unrelated.
+/// Number of writer changes between clusters that a shard remembers even after their messages are deleted. Copies that
+/// share no remembered writer are treated as unrelated.
 const EPOCHS_KEPT: usize = 32;
-/// Hard limit on the number of stored epochs. The whole list is written with every entry.
+/// Hard limit on the number of remembered writer changes. The whole list is rewritten with every log entry.
 const EPOCHS_MAX: usize = 1_024;
 
-/// The epochs of a shard's messages, oldest first.
+/// The history of which cluster wrote which sequences of a shard, oldest first. Each *epoch* is a period with one
+/// writer, identified by a unique `mark`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Epochs(
-    /// Empty if all messages belong to the first epoch.
+    /// Empty if the stream has never failed over to another cluster.
     Vec<EpochStart>,
 );
 
@@ -27,7 +28,7 @@ impl Epochs {
         Self(stored)
     }
 
-    /// Returns the stored form.
+    /// Returns the list as it is stored, which is empty if the stream has never failed over.
     pub fn stored(&self) -> &[EpochStart] {
         &self.0
     }
@@ -36,31 +37,34 @@ impl Epochs {
         if self.0.is_empty() { &[FIRST] } else { &self.0 }
     }
 
-    /// Returns all epochs, oldest first.
+    /// Returns the id and first sequence of each writer's period, oldest first.
     pub fn starts(&self) -> Vec<EpochStart> {
         self.all().to_vec()
     }
 
-    /// Returns the sequence at which the epoch `mark` ends, or `None` if it is the current epoch or is unknown.
+    /// Returns the sequence at which the next writer took over from the writer period `mark`. Returns `None` if that
+    /// period is the current one or is unknown.
     pub fn end(&self, mark: u64) -> Option<u64> {
         let at = self.all().iter().position(|epoch| epoch.mark == mark)?;
         self.all().get(at + 1).map(|next| next.start)
     }
 
-    /// Returns the marker of the newest epoch.
+    /// Returns the id of the current writer's period, or 0 if the stream has never failed over.
     pub fn newest(&self) -> u64 {
         self.all().last().map_or(0, |epoch| epoch.mark)
     }
 
-    /// Returns the first sequence of the newest epoch.
+    /// Returns the first sequence of the current writer's period.
     pub fn newest_start(&self) -> Sequence {
         self.all()
             .last()
             .map_or(Sequence::FIRST, |epoch| Sequence::new(epoch.start))
     }
 
-    /// Begins an epoch at `tail` and prunes old epochs. The epoch just before `floor` is kept, because a new copy
-    /// starts at the floor and must find it.
+    /// Records that a new writer takes over at sequence `tail`, and forgets old writer periods.
+    ///
+    /// The period just before `floor`, the first retained sequence, is kept. A new mirror starts there and needs a
+    /// period in common with this copy.
     pub(super) fn begin(&mut self, mark: u64, floor: Sequence, tail: Sequence) {
         if self.0.is_empty() {
             self.0.push(FIRST);
@@ -75,7 +79,7 @@ impl Epochs {
         self.0.drain(..excess);
     }
 
-    /// Returns the epochs that start below `tail`.
+    /// Returns the writer periods that start below the sequence `tail`.
     #[must_use]
     pub fn below(&self, tail: Sequence) -> Self {
         let written = self.0.iter().filter(|epoch| epoch.start < tail.get());
@@ -87,20 +91,21 @@ impl Epochs {
         }
     }
 
-    /// Returns the end of the epoch at `index` in a copy whose tail is `tail`.
+    /// Returns the exclusive end of the writer period at `index`, in a copy whose next sequence is `tail`.
     fn end_of(&self, index: usize, tail: Sequence) -> Sequence {
         let next = self.all().get(index + 1);
         next.map_or(tail, |next| Sequence::new(next.start).min(tail))
     }
 
-    /// Returns whether a reader that has read up to `next` in epoch `mark` has seen only messages of this history.
+    /// Returns whether a reader can continue at sequence `next` after reading in the writer period `mark`. It cannot if
+    /// it has read messages that a failover discarded.
     pub fn continues(&self, next: Sequence, mark: u64) -> bool {
         let at = self.all().iter().position(|epoch| epoch.mark == mark);
         at.is_some_and(|at| next <= self.end_of(at, Sequence::new(u64::MAX)))
     }
 
-    /// Returns the sequence up to which this copy, whose tail is `tail`, equals another copy. Returns `None` if they
-    /// have nothing in common. The other copy may be longer if it is the origin.
+    /// Returns the sequence below which this copy of a shard equals another cluster's copy, or `None` if they have
+    /// nothing in common. `tail` and `other_tail` are the next sequences of the two copies.
     pub fn common(&self, tail: Sequence, other: &Self, other_tail: Sequence) -> Option<Sequence> {
         if tail == Sequence::FIRST || other_tail == Sequence::FIRST {
             return Some(Sequence::FIRST);
@@ -119,8 +124,8 @@ impl Epochs {
         Some(self.end_of(index, tail).min(other.end_of(at, other_tail)))
     }
 
-    /// Returns whether this copy, whose tail is `tail`, is a prefix of `other`. The other copy's tail need not be
-    /// known.
+    /// Returns whether this copy, whose next sequence is `tail`, has not diverged from the writer history `other`. The
+    /// length of the other copy need not be known.
     pub fn is_part_of(&self, tail: Sequence, other: &Self) -> bool {
         self.common(tail, other, Sequence::new(u64::MAX)) == Some(tail)
     }

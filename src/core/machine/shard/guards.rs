@@ -45,10 +45,10 @@ impl ShardMachine {
         })
     }
 
-    /// Returns the position of the first record that would exceed its subject's message limit.
+    /// Returns the position of the first record in a batch that would exceed its subject's message limit.
     ///
-    /// `groups` holds the subject group of each record of the item. `subjects` holds the records of the entry's earlier
-    /// items.
+    /// `groups` holds each record's index in `subjects`, which also counts the messages that earlier batches of the
+    /// same log entry have stored.
     pub(super) fn first_over_subject_limit(
         &self,
         view: &dyn ShardView,

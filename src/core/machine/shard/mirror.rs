@@ -23,8 +23,8 @@ thread_local! {
     static SUBJECTS: RefCell<Subjects> = RefCell::default();
 }
 
-/// Expired ids and producers stay on disk for an extra `1 / SLACK` of their lifetime, so that not every entry has to
-/// delete some.
+/// A mirror keeps expired message ids and producers on disk for an extra `1 / SLACK` of their lifetime, so that it can
+/// delete many at a time.
 const SLACK: u64 = 16;
 
 fn stored(batch: &pb::MirroredBatch) -> StoredBatch {
@@ -44,7 +44,7 @@ fn stored(batch: &pb::MirroredBatch) -> StoredBatch {
 }
 
 impl ShardMachine {
-    /// Returns the writer epochs of the shard's messages.
+    /// Returns the history of which cluster wrote which sequences of this shard.
     pub fn epochs(&self) -> &Epochs {
         &self.epochs
     }
@@ -59,7 +59,8 @@ impl ShardMachine {
         self.epochs.newest() != 0 && self.epochs.newest_start() >= self.tail
     }
 
-    /// Begins the epoch named in the settings, if this cluster has just become the writer.
+    /// Records the start of this cluster's period as the stream's writer, if new settings have just promoted it.
+    /// `did_follow` is whether the shard was a mirror before.
     pub(super) fn begin_epoch(&mut self, did_follow: bool) {
         let (mark, newest) = (self.config.epoch_mark, self.epochs.newest());
         if self.config.follows || newest == mark {
@@ -75,9 +76,10 @@ impl ShardMachine {
         }
     }
 
-    /// Stores the next batches and deletes the messages that the origin has deleted.
+    /// Stores batches received from the origin, and deletes the messages that the origin has deleted.
     ///
-    /// The work is bounded. If the outcome has `more` set, the same floor must be proposed again.
+    /// The work per log entry is bounded. If the outcome has `more` set, the caller must repeat the command to finish
+    /// the deletions.
     pub fn apply_mirror(
         &mut self,
         view: &dyn ShardView,
@@ -186,8 +188,8 @@ impl ShardMachine {
         })
     }
 
-    /// Stores the new batches with their postings and message ids. Returns a rejection only for data that passed its
-    /// checksum but is not a valid batch.
+    /// Stores the new batches with their subject index entries and message ids. Returns a rejection only for data that
+    /// passed its checksum but is not a valid batch.
     fn store_mirrored(
         &mut self,
         view: &dyn ShardView,

@@ -1,4 +1,7 @@
-//! The state machine of one shard: ordering, deduplication, producers, expectations and retention.
+//! The state machine of one shard: ordering, deduplication, producers, conditional publishes and retention.
+//!
+//! A shard retains sequences from its *floor* up to, but excluding, its *tail*. A publish command contains *items*,
+//! each of which is one batch. See [`port`](super::port) for the storage terms.
 //!
 //! Every field is either stored in the shard's records or derived from them, so a reloaded machine behaves exactly like
 //! the one that wrote the records. Fields marked as caches never affect the writes or the outcome of an apply.
@@ -48,7 +51,8 @@ use retention::trim::{Head, Rule, Trimmed, WorkBudget};
 use retention::ttl::{ExpiredSubjects, TtlIndex};
 use schedules::ScheduleIndex;
 
-/// If an entry's time is further than this behind the last stamp, an earlier leader's clock was ahead.
+/// If a log entry's timestamp is more than this before the latest timestamp of a message id or producer, an earlier
+/// leader's clock was ahead.
 const CLOCK_REGRESSION_LIMIT_US: u64 = 30_000_000;
 
 /// The effective limits, derived from the shard's config.
@@ -95,7 +99,7 @@ pub struct ShardMachine {
     floor: Sequence,
     /// The next sequence to be assigned. Advanced by publishes.
     tail: Sequence,
-    /// The number of retained messages: those at or above the floor that are not deleted.
+    /// The number of retained messages, excluding those deleted from the middle of the shard.
     messages: u64,
     /// The total size of the retained messages.
     bytes: u64,
@@ -103,7 +107,7 @@ pub struct ShardMachine {
     last_time: TimeUs,
     /// Append time of the oldest retained message.
     first_time: Option<TimeUs>,
-    /// The latest timestamp of any applied entry.
+    /// The latest timestamp of any applied log entry.
     clock: TimeUs,
     /// The time against which message ids and producers expire. While the nodes' clocks disagree, it follows the
     /// slowest.
@@ -124,7 +128,7 @@ pub struct ShardMachine {
     consumers: ConsumerTable,
     /// Sequences that remain to be scanned for messages that no consumer needs.
     unchecked: Range<u64>,
-    /// Cache: the batch that holds the floor.
+    /// Cache: the oldest retained batch.
     head: Option<Head>,
     /// Cache: the location of the last message of recently written subjects.
     last_messages: LastMessageCache,
@@ -134,13 +138,13 @@ pub struct ShardMachine {
 
 #[derive(Debug, Default)]
 struct PendingWrites {
-    /// The entry's feature level inside [`ShardMachine::at_level`], and 0 outside.
+    /// The feature level of the current log entry while [`ShardMachine::at_level`] runs, and 0 otherwise.
     level: u32,
     /// New batches in ascending order. They follow all existing batches.
     batches: Vec<StoredBatch>,
-    /// Deleted offsets, by batch base.
+    /// The offsets of deleted messages, by the first sequence of their batch.
     holes: BTreeMap<Sequence, Vec<u32>>,
-    /// Rewritten batches, by base.
+    /// Batches that were rewritten without their deleted messages, by first sequence.
     replaced: BTreeMap<Sequence, StoredBatch>,
     rollup: RollupState,
 }
@@ -192,7 +196,7 @@ impl ShardMachine {
         }
     }
 
-    /// Moves the floor and tail to the configured first sequence if the shard has never stored a message.
+    /// Starts the shard at the configured first sequence if it has never stored a message.
     fn init_first_sequence(&mut self) {
         if self.tail == Sequence::FIRST {
             (self.floor, self.tail) = (self.first(), self.first());
@@ -280,7 +284,7 @@ impl ShardMachine {
         StreamId::parse(&self.config.stream_id)
     }
 
-    /// Returns the stream's epoch.
+    /// Returns the stream epoch recorded in the shard's config.
     pub fn epoch(&self) -> Epoch {
         Epoch::new(self.config.epoch)
     }
@@ -290,7 +294,7 @@ impl ShardMachine {
         self.revision
     }
 
-    /// Returns the first retained sequence. It equals the tail if the shard is empty.
+    /// Returns the first retained sequence, or the next sequence to be assigned if the shard is empty.
     pub fn floor(&self) -> Sequence {
         self.floor
     }
@@ -331,12 +335,12 @@ impl ShardMachine {
         self.producers.len()
     }
 
-    /// Returns a producer's epoch and its last consumed sequence.
+    /// Returns a producer's current session epoch and the last batch sequence that it has used.
     pub fn producer(&self, id: u64) -> Option<(u64, u64)> {
         self.producers.get(id)
     }
 
-    /// Returns the position reached in each source shard.
+    /// Returns how far this shard has copied from each shard of its source streams.
     pub fn source_positions(&self) -> Vec<pb::SourceStamp> {
         self.sources.to_stamps()
     }
@@ -349,11 +353,11 @@ impl ShardMachine {
     /// Applies an expiry command at feature level `level`.
     ///
     /// Deletes messages that have exceeded the age limit, their TTL, or a lowered size limit. Also expires message ids
-    /// and producers, and delivers scheduled messages that are due. The work per entry is bounded, so the outcome may
-    /// ask for another expiry.
+    /// and producers, and delivers scheduled messages that are due. The work per log entry is bounded, so the outcome
+    /// may ask for another expiry.
     ///
-    /// The proposer chooses the command's time for a specific age limit, because it corrects for append times that are
-    /// known to be wrong. From level 2, age expiry is therefore skipped if the shard's revision has changed.
+    /// The leader adjusts the command's timestamp for wrong clocks, and that adjustment is valid only for the age limit
+    /// it knew. From feature level 2, age expiry is therefore skipped if the shard's settings have changed since.
     pub fn apply_expire(
         &mut self,
         view: &dyn ShardView,
@@ -416,8 +420,8 @@ impl ShardMachine {
         })
     }
 
-    /// Applies new settings. Messages that exceed a lowered limit are deleted up to the work limit of one entry, and
-    /// later expiries delete the rest.
+    /// Applies new settings. Messages that exceed a lowered limit are deleted up to the work limit of one log entry,
+    /// and later expiries delete the rest.
     pub fn apply_update(
         &mut self,
         view: &dyn ShardView,
@@ -465,8 +469,8 @@ impl ShardMachine {
         }
     }
 
-    /// Advances the clocks of message ids and producers. New ones are stamped with `time`, and expiry is measured
-    /// against `earliest`.
+    /// Advances the two times that govern deduplication. New message ids and producers are stamped with `time`, and
+    /// existing ones expire against `earliest`, the slowest clock in the cluster.
     ///
     /// If an earlier leader's clock was ahead, its timestamps are moved back to `time`. Otherwise nothing would expire
     /// until real time had caught up.
@@ -487,7 +491,7 @@ impl ShardMachine {
         self.window = self.window.max(earliest.min(self.stamped));
     }
 
-    /// Returns whether any message at or above the floor was deleted.
+    /// Returns whether any message between the first retained sequence and the end of the shard was deleted.
     fn has_holes(&self) -> bool {
         self.messages < self.tail.since(self.floor)
     }
@@ -502,7 +506,7 @@ impl ShardMachine {
         self.written.holes.insert(base, holes);
     }
 
-    /// Returns the batch with the largest base at or below `sequence`, including batches of the current apply.
+    /// Returns the last batch that starts at or before `sequence`, including batches written by the current apply.
     fn batch_at_or_before(&self, view: &dyn ShardView, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
         let at = self.written.batches.partition_point(|batch| batch.base <= sequence);
         let batch = match at.checked_sub(1) {
@@ -512,7 +516,8 @@ impl ShardMachine {
         Ok(batch.map(|batch| self.written.replaced.get(&batch.base).cloned().unwrap_or(batch)))
     }
 
-    /// Returns the deleted offsets of the batch at `base`, including deletions of the current apply.
+    /// Returns the offsets of the deleted messages in the batch whose first sequence is `base`, including deletions by
+    /// the current apply.
     fn holes(&self, view: &dyn ShardView, base: Sequence) -> Result<Vec<u32>, ViewError> {
         match self.written.holes.get(&base) {
             Some(holes) => Ok(holes.clone()),

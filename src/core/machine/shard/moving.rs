@@ -1,7 +1,8 @@
-//! Moves a shard between two Raft groups on the same nodes: one group seals the shard, and the other adopts it.
+//! Moves a shard between two Raft groups on the same nodes. The source group freezes the shard (*seal*), and the target
+//! group takes it over (*adopt*).
 //!
-//! The storage keys of a shard do not contain the group, so no data is copied. The old group stops writing the shard's
-//! keys at the seal, and the new group starts at the adoption.
+//! The storage keys of a shard do not contain the group, so no data is copied. The source group stops writing those
+//! keys at the seal, and the target group starts at the adoption.
 
 use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
@@ -11,13 +12,15 @@ use crate::machine::port::{ShardSink, ShardState, ShardView, ViewError};
 use crate::model::{GroupId, Sequence, ShardId};
 use crate::wire::internal::v1 as pb;
 
-/// A fatal error while adopting a shard. The replica must stop; the error is not a response to the command.
+/// A fatal error while a Raft group takes over a moving shard. The replica must stop; the error is not a response to
+/// the command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdoptFault {
-    /// The local replica of the old group has not applied the seal. The caller should have waited for it.
+    /// The local replica of the source group has not frozen the shard yet. The caller should have waited for that.
     #[error("shard {shard} is not yet sealed by {from} on this node: its seal must be applied first")]
     NotSealed { shard: ShardId, from: GroupId },
-    /// The local copy does not match the seal, so either this replica or the one that reported the seal is damaged.
+    /// The local copy differs from the state that the source group reported when it froze the shard. Either this
+    /// replica or the reporting one is damaged.
     #[error(
         "shard {shard} has tail {tail} and digest {digest:016x}, but was sealed with {sealed_tail} and \
          {sealed_digest:016x}"
@@ -34,14 +37,15 @@ pub enum AdoptFault {
     Bad { shard: ShardId, why: String },
 }
 
-/// A shard's part in moves between groups.
+/// The state of a shard's moves between Raft groups.
 #[derive(Debug, Default)]
 pub(super) struct MoveState {
-    /// Set once the shard is sealed for a move to another group. A sealed machine must not change.
+    /// Set once the shard is frozen for a move to another Raft group. The shard's state must not change while this is
+    /// set.
     pub seal: Option<pb::ShardSeal>,
-    /// The group from which the shard was adopted.
+    /// The Raft group that owned the shard before its last move.
     pub origin: Option<pb::ShardOrigin>,
-    /// The id of the last aborted move, or 0. Seals for moves up to this id are ignored.
+    /// The id of the last aborted move, or 0. Commands that freeze the shard for this or an earlier move are ignored.
     pub aborted: u64,
 }
 
@@ -56,18 +60,18 @@ impl MoveState {
 }
 
 impl ShardMachine {
-    /// Returns the seal, which names the target group, if this group has applied one.
+    /// Returns the target group and id of the move for which the shard is frozen, if any.
     pub fn seal(&self) -> Option<&pb::ShardSeal> {
         self.moves.seal.as_ref()
     }
 
-    /// Returns the group from which the shard was adopted, or `None` if it was created here.
+    /// Returns the Raft group that owned the shard before its last move, or `None` if the shard has never moved.
     pub fn origin(&self) -> Option<&pb::ShardOrigin> {
         self.moves.origin.as_ref()
     }
 
     /// Returns a digest of the state that must be equal on all replicas: counts, settings, producers, message ids and
-    /// consumers. Sealing does not change the digest.
+    /// consumers. Freezing the shard for a move does not change the digest.
     pub fn digest(&self) -> u64 {
         let mut hash = Xxh3::new();
         let record = pb::ShardRecord {
@@ -82,8 +86,8 @@ impl ShardMachine {
         hash.digest()
     }
 
-    /// Seals the shard, so that this group no longer changes it. Returns false and does nothing if the move was
-    /// aborted.
+    /// Freezes the shard for a move to group `to`, so that this group no longer changes it. Returns false and does
+    /// nothing if the move was already aborted.
     pub fn apply_seal(&mut self, sink: &mut dyn ShardSink, to: GroupId, move_id: u64) -> bool {
         if move_id <= self.moves.aborted {
             return false;
@@ -96,7 +100,7 @@ impl ShardMachine {
         true
     }
 
-    /// Aborts a move. The shard is open afterwards, whether or not it was sealed, and a late seal for this move is
+    /// Aborts a shard move. The shard accepts commands again, and a delayed command to freeze it for this move is
     /// ignored.
     pub fn apply_unseal(&mut self, sink: &mut dyn ShardSink, move_id: u64) {
         self.moves.seal = self.moves.seal.take().filter(|seal| seal.move_id > move_id);
@@ -104,19 +108,20 @@ impl ShardMachine {
         self.write(sink);
     }
 
-    /// Returns the target group of the seal in an encoded shard record. Returns `None` if there is no seal or the
-    /// record is invalid.
+    /// Returns the Raft group to which a shard is moving, given its encoded `ShardRecord`. Returns `None` if the shard
+    /// is not frozen for a move or the record is invalid.
     pub fn target_in(record: &[u8]) -> Option<GroupId> {
         let seal = pb::ShardRecord::decode(record).ok()?.seal?;
         Some(GroupId::new(seal.to_group))
     }
 
-    /// Returns the move id of the seal in an encoded shard record.
+    /// Returns the id of the move for which a shard is frozen, given its encoded `ShardRecord`.
     pub fn move_in(record: &[u8]) -> Option<u64> {
         Some(pb::ShardRecord::decode(record).ok()?.seal?.move_id)
     }
 
-    /// Returns whether the shard is stored locally and sealed for this move, or has already been adopted.
+    /// Returns whether the shard is stored locally and frozen for the move in `adopt`, or has already completed that
+    /// move.
     pub fn is_adoptable(view: &dyn ShardView, adopt: &pb::AdoptShard) -> Result<bool, ViewError> {
         let Some((group, record)) = view.shard_summary(ShardId::new(adopt.shard_id))? else {
             return Ok(false);
@@ -129,7 +134,8 @@ impl ShardMachine {
         Ok(adopted || (sealed && group.get() == adopt.from_group))
     }
 
-    /// Returns whether a later move has adopted the shard. If so, `adopt` comes from a leader with a stale view.
+    /// Returns whether the shard has completed a later move than the one in `adopt`. If so, the command comes from a
+    /// leader with a stale view.
     pub fn is_superseded(view: &dyn ShardView, adopt: &pb::AdoptShard) -> Result<bool, ViewError> {
         let found = view.shard_summary(ShardId::new(adopt.shard_id))?;
         // If the record cannot be read, the adoption itself reports it.
@@ -138,7 +144,7 @@ impl ShardMachine {
         Ok(origin.is_some_and(|origin| origin.move_id > adopt.move_id))
     }
 
-    /// Loads the shard into its new group from the applied state that the old group left.
+    /// Takes over a moving shard in `group`, by loading the state that the source group left in local storage.
     pub fn apply_adopt(
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,

@@ -1,7 +1,7 @@
 //! Delivers scheduled messages.
 //!
-//! A scheduled message is stored like any other and listed in a timer index. When it is due, an expiry entry appends a
-//! copy as a new message and deletes the original, unless the schedule repeats.
+//! A scheduled message is stored like any other and listed in a timer index. When it is due, an expiry log entry
+//! appends a copy as a new message and deletes the original, unless the schedule repeats.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,13 +20,13 @@ use crate::model::schedule::{TARGET, is_of_schedule, value_of, waits};
 use crate::model::{OF_SCHEDULE, ProducerNumber, Sequence, ShardId, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
 
-/// An entry stops delivering once it has delivered this many bytes.
+/// Number of bytes of scheduled messages after which delivery stops and continues in the next log entry.
 const DELIVERY_BYTES_MAX: usize = 8 << 20;
 
 /// A writer cluster with a correct clock delivers each message within this time of its deadline.
 const DELIVERY_DELAY_MAX_US: u64 = 2_000_000;
 
-/// The stream revision of items that the shard generates itself.
+/// The stream revision assigned to batches that the shard generates itself, so that they are never rejected as stale.
 pub(super) const OWN_REVISION: u64 = u64::MAX;
 
 /// The timing and options of a schedule. See [`pb::Schedule`].
@@ -50,7 +50,7 @@ impl Timing {
         }
     }
 
-    /// Returns the schedule that applies this timing to the messages in `runs`.
+    /// Returns a schedule with this timing for the messages in `runs`, which holds `(offset, length)` pairs.
     pub fn with(self, runs: Vec<u32>) -> pb::Schedule {
         pb::Schedule {
             at_us: self.at_us,
@@ -85,14 +85,15 @@ impl Timing {
     }
 }
 
-/// A shard's side of the delivery timer index, whose records are in storage.
+/// The in-memory state of a shard's timers for scheduled messages. The timers themselves are in storage.
 #[derive(Debug, Default)]
 pub(super) struct ScheduleIndex {
     /// The earliest delivery time. That message may already have been deleted.
     next_delivery: Option<TimeUs>,
-    /// The previous writer cluster has delivered all repeating schedules up to this time.
+    /// After a failover, the time up to which the previous writer cluster has delivered all repeating schedules.
     repeated_until: TimeUs,
-    /// The scheduled messages that the current entry has stored, as ascending sequence ranges by append time and timing.
+    /// The scheduled messages that the current log entry has stored, as ascending sequence ranges by append time and
+    /// timing.
     pending: BTreeMap<(TimeUs, Timing), Vec<Range<u64>>>,
 }
 
@@ -121,7 +122,8 @@ impl ScheduleIndex {
         }
     }
 
-    /// Writes the collected messages to the index. `posting` is the base of the entry's postings.
+    /// Writes timers for the collected messages. `posting` is the first sequence of the current log entry, which
+    /// locates their subject index entries.
     pub fn flush(&mut self, sink: &mut dyn ShardSink, shard: ShardId, posting: Sequence) {
         for ((stamped, timing), ranges) in std::mem::take(&mut self.pending) {
             self.put(sink, shard, timing.first(stamped), (stamped, posting, timing), ranges);
@@ -161,7 +163,8 @@ impl ScheduleIndex {
         self.repeated_until = self.repeated_until.max(TimeUs::new(before));
     }
 
-    /// Records the deliveries in mirrored batches, and returns the originals that the origin deleted for them.
+    /// Records which schedules a mirror's origin has delivered in `batches`. Returns the sequences of the one-time
+    /// scheduled messages that the mirror must now delete.
     pub fn follow(&mut self, batches: &[pb::MirroredBatch]) -> Vec<Range<u64>> {
         let mut originals = Vec::new();
         for batch in batches {
@@ -177,23 +180,24 @@ impl ScheduleIndex {
     }
 }
 
-/// The messages that an entry delivers.
+/// The copies of due scheduled messages that the current log entry appends.
 #[derive(Default)]
 pub(super) struct Delivery {
     pub items: Vec<pb::PublishItem>,
-    /// More messages are due than one entry may deliver.
+    /// Whether more messages are due than fit in one log entry.
     pub more: bool,
     /// Whether the stream allows TTLs.
     allows_ttl: bool,
     bytes: usize,
     batch: BatchBuilder,
-    /// The timing of the messages in `batch`, and the sequence of the first original.
+    /// The timing of the messages in `batch`, and the sequence of the scheduled message from which the first was
+    /// copied.
     current: Option<(Timing, u64)>,
 }
 
 impl Delivery {
-    /// Adds the delivered copy of a message. The originals of a batch are always consecutive, so that a mirror can
-    /// derive them from the batch.
+    /// Adds the copy of a due scheduled message. Each batch holds copies of consecutive messages, so that a mirror can
+    /// tell from the batch which scheduled messages to delete.
     fn push(&mut self, sequence: Sequence, record: &RecordView<'_>, timing: Timing) -> Result<(), BuildError> {
         let fits = |(current, first): (Timing, u64)| {
             let is_next = first + u64::from(self.batch.len()) == sequence.get();
@@ -268,7 +272,7 @@ impl OpenBatch {
 /// The result of processing due messages in one batch.
 #[derive(Default)]
 struct Processed {
-    /// The originals to delete because they were delivered or replaced, with their subjects.
+    /// The sequences and subjects of the scheduled messages to delete, because they were delivered or replaced.
     gone: Vec<(u64, String)>,
     /// The repeating messages, which must be scheduled again.
     repeating: Vec<Range<u64>>,
@@ -296,7 +300,8 @@ impl ShardMachine {
         if delivers { self.schedules.next_delivery } else { None }
     }
 
-    /// Deletes the originals of due messages, and returns the copies that this entry must store.
+    /// Deletes the one-time scheduled messages that are due and reschedules the repeating ones. Returns the copies to
+    /// append to the shard.
     pub(super) fn take_due(
         &mut self,
         view: &dyn ShardView,
@@ -448,8 +453,8 @@ impl ShardMachine {
         Ok(processed)
     }
 
-    /// Deletes named schedules that a new schedule with the same subject replaces. The entry's postings, which start at
-    /// `base`, are not written yet.
+    /// Deletes the schedules that are replaced by a new schedule with the same name, which is the message's subject.
+    /// The new messages start at sequence `base` and are not in the subject index yet.
     pub(super) fn drop_replaced_schedules(
         &mut self,
         view: &dyn ShardView,
@@ -542,7 +547,8 @@ impl ShardMachine {
         self.config.allow_schedules || self.schedules.next_delivery.is_some()
     }
 
-    /// Decodes the delivery record at `due` into the append time, the posting base and the schedule.
+    /// Decodes a timer of scheduled messages. Returns their append time, the starting sequence of their subject index
+    /// entries, and their schedule.
     fn schedule_of(&self, due: TimeUs, raw: &[u8]) -> Result<((TimeUs, Sequence), pb::Schedule), ViewError> {
         let record = pb::WaitingRecord::decode(raw).map_err(|error| {
             ViewError(format!(
@@ -555,7 +561,8 @@ impl ShardMachine {
     }
 }
 
-/// Encodes the originals of a delivered batch as a producer number, which is stored with the batch.
+/// Records which scheduled messages a generated batch delivers. The information is stored in the batch's producer
+/// field, where mirrors read it.
 pub(super) fn delivery_number(item: &pb::PublishItem) -> Option<ProducerNumber> {
     item.waited.map(|waited| ProducerNumber {
         producer: waited.first,
@@ -564,8 +571,8 @@ pub(super) fn delivery_number(item: &pb::PublishItem) -> Option<ProducerNumber> 
     })
 }
 
-/// Returns whether an item replaces existing messages: a one-time scheduled delivery, or a delete marker. Such an item
-/// is exempt from the size limits.
+/// Returns whether a batch replaces existing messages, as a one-time scheduled delivery or a delete marker does. Such a
+/// batch is exempt from the size limits.
 pub(super) fn replaces_existing(item: &pb::PublishItem) -> bool {
     match item.waited {
         Some(waited) => waited.count > 0,

@@ -58,7 +58,8 @@ pub(super) fn check_combinations(spec: &StreamSpec) -> Result<(), SpecError> {
     Ok(())
 }
 
-/// Checks that a transform's filter overlaps the stream's subjects, and that its output belongs to the stream.
+/// Checks that a subject transform's filter overlaps the stream's subjects, and that the transformed subjects belong to
+/// the stream.
 fn check_transform(spec: &StreamSpec) -> Result<(), SpecError> {
     let Some(transform) = &spec.transform else {
         return Ok(());

@@ -1,5 +1,5 @@
 //! Deletes the messages that are no longer needed after a consumer is removed or reset, or after a mirror is promoted.
-//! In a large shard, the scan takes several entries.
+//! In a large shard, the scan takes several log entries.
 
 use std::ops::Range;
 
@@ -10,7 +10,8 @@ use crate::model::Sequence;
 use crate::wire::v1::RetentionPolicy;
 
 impl ShardMachine {
-    /// Starts a cleanup scan if the stream has interest retention.
+    /// Starts a scan for deletable messages if the stream retains messages only until all consumers have acknowledged
+    /// them.
     pub(super) fn clean_up_if_interest(
         &mut self,
         view: &dyn ShardView,
@@ -22,7 +23,8 @@ impl ShardMachine {
         }
     }
 
-    /// Starts a scan of the whole shard for messages that consumers have finished. Later expiry entries continue it.
+    /// Starts a scan of the whole shard that deletes messages which no consumer needs any more. Later expiry commands
+    /// continue the scan.
     pub(crate) fn start_cleanup(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
         if self.config.follows {
             return Ok(());
@@ -34,18 +36,18 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Returns whether an expiry entry has work to do regardless of the time: enforcing limits, advancing the floor
-    /// past deleted batches, or continuing a cleanup scan.
+    /// Returns whether an expiry command has work to do regardless of the time: enforcing size limits, trimming fully
+    /// deleted batches, or continuing a scan for messages that no consumer needs.
     pub(crate) fn has_pending_work(&self) -> bool {
         Rule::Limits.wants(self) || self.is_unsettled() || self.is_cleaning_up()
     }
 
-    /// Returns whether a cleanup scan is in progress.
+    /// Returns whether a scan for messages that no consumer needs is in progress.
     pub(crate) fn is_cleaning_up(&self) -> bool {
         !self.unchecked.is_empty()
     }
 
-    /// Continues the cleanup scan as far as the budget allows.
+    /// Continues the scan for messages that no consumer needs, as far as the work budget allows.
     pub(crate) fn continue_cleanup(
         &mut self,
         view: &dyn ShardView,

@@ -22,7 +22,7 @@ use crate::wire::v1::RetentionPolicy;
 pub use table::ConsumerConflict;
 
 impl ShardMachine {
-    /// Loads the shard's consumers from records sorted by consumer id and part.
+    /// Loads the shard's consumers from their stored records, which must be sorted by consumer id and record number.
     pub fn with_consumers(mut self, records: &[((u64, u64), Bytes)]) -> Result<Self, LoadError> {
         for records in records.chunk_by(|((one, _), _), ((other, _), _)| one == other) {
             let Some(((id, _), _)) = records.first() else { continue };
@@ -110,7 +110,7 @@ impl ShardMachine {
         Ok(existed)
     }
 
-    /// Returns whether the consumer existed.
+    /// Deletes a consumer's state and remembers its removal. Returns whether the consumer existed.
     fn drop_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) -> bool {
         if self.consumers.record_removal(id) {
             self.write(sink);
@@ -122,7 +122,8 @@ impl ShardMachine {
         existed
     }
 
-    /// Applies a consumer's acks and claims. Returns `None` if the consumer does not exist in this shard.
+    /// Applies a consumer's acks and assigns messages to the sessions that request them. Returns `None` if the consumer
+    /// does not exist in this shard.
     pub fn apply_consume(
         &mut self,
         view: &dyn ShardView,
@@ -166,7 +167,8 @@ impl ShardMachine {
         }
     }
 
-    /// Returns the messages in `ranges` that every consumer has either finished or filtered out.
+    /// Returns the messages in `ranges` that no consumer needs, because each has either acknowledged them or does not
+    /// match them.
     pub(super) fn finished_by_all(
         &self,
         view: &dyn ShardView,
@@ -182,7 +184,8 @@ impl ShardMachine {
         })
     }
 
-    /// Returns the messages in `range` that a matching consumer has finished. The result may contain a message twice.
+    /// Returns the messages in `range` that at least one matching consumer has acknowledged or skipped. The result may
+    /// contain a message twice.
     pub(super) fn finished_by_any(
         &self,
         view: &dyn ShardView,
@@ -245,7 +248,8 @@ impl ShardMachine {
         Ok(found)
     }
 
-    /// Under interest retention, deletes the newly published messages from `base` on that match no consumer.
+    /// Deletes the newly published messages, from sequence `base` on, that match no consumer. Applies only to streams
+    /// that retain messages just for their consumers.
     pub(super) fn drop_unwanted(
         &mut self,
         view: &dyn ShardView,
@@ -262,10 +266,9 @@ impl ShardMachine {
         self.delete_ranges(view, sink, gone)
     }
 
-    /// Deletes the messages in `ranges`.
+    /// Deletes all messages in `ranges`, without a work limit, because no later command would look for them.
     ///
-    /// All of them are deleted in this entry, because no later entry would look for them. Advancing the floor past
-    /// earlier deletions may take several entries.
+    /// Reclaiming batches that were already empty may be left to later expiry commands.
     pub(super) fn delete_ranges(
         &mut self,
         view: &dyn ShardView,
@@ -344,8 +347,8 @@ impl ShardMachine {
     }
 }
 
-/// Returns the offsets and sizes of the messages to delete from the first affected batch, provided that all of them are
-/// in `known`.
+/// Returns the offset and size of each message to delete from the first affected batch, so that the batch need not be
+/// read. Returns `None` unless `known` has the locations of all those messages.
 fn located_in_first_batch(
     left: &[Range<Sequence>],
     known: &[MessageLocation],

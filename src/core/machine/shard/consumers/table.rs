@@ -34,7 +34,8 @@ fn name_of(consumer: &pb::ConsumerRecord) -> &str {
     consumer.spec.as_ref().map_or("", |spec| &spec.name)
 }
 
-/// The indexes are derived from the states. They stay valid because a consumer's name and filters never change.
+/// The consumers of a shard, indexed by name and by filter. The indexes stay valid across updates because a consumer's
+/// name and filters never change.
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerTable {
     states: BTreeMap<u64, ConsumerState>,
@@ -46,7 +47,7 @@ pub(crate) struct ConsumerTable {
 }
 
 impl ConsumerTable {
-    /// Creates a table without consumers that remembers the given removals.
+    /// Creates a table without consumers. `removed` lists the ids of recently removed consumers.
     pub fn with_removed(removed: Vec<u64>) -> Self {
         Self {
             removed,
@@ -160,7 +161,7 @@ impl ConsumerTable {
         (named.id != consumer.id).then_some(named)
     }
 
-    /// Returns the messages in `ranges` that every unfiltered consumer has finished.
+    /// Returns the messages in `ranges` that no consumer without filters still needs.
     pub fn finished_by_unfiltered(&self, ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
         self.unfiltered().fold(ranges, |ranges, state| {
             ranges.into_iter().flat_map(|range| state.finished_in(range)).collect()
@@ -180,7 +181,7 @@ impl ConsumerTable {
         self.states.insert(id, state);
     }
 
-    /// Returns whether the consumer existed.
+    /// Removes a consumer and returns whether it existed.
     pub fn remove(&mut self, id: u64) -> bool {
         let Some(state) = self.states.remove(&id) else {
             return false;

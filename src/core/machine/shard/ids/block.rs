@@ -69,7 +69,8 @@ pub(in crate::machine::shard) fn encode_runs(ranges: impl IntoIterator<Item = Ra
     runs
 }
 
-/// The texts of a block's ids, concatenated. Feature levels 1 and 2 store them, and include them in the shard's digest.
+/// The full text of a block's message ids, concatenated. Feature levels 1 and 2 store the text instead of a
+/// fingerprint, and include it in the shard's digest.
 #[derive(Debug, Default)]
 pub(super) struct Texts {
     text: String,
@@ -95,18 +96,20 @@ impl Texts {
 
 #[derive(Debug)]
 pub(super) struct Block {
-    /// The record's key. The ids belong to messages from here up to the key of the next block.
+    /// The sequence under which the block is stored. The block's ids belong to messages from this sequence up to the
+    /// start of the next block.
     pub at: Sequence,
     pub time: TimeUs,
-    /// The ordinal of the first id. A purged id keeps its place, so that the index stays valid.
+    /// The insertion number of the block's first id, by which the hash index refers to it. A purged id keeps its slot,
+    /// so that later numbers stay valid.
     pub first_ordinal: u64,
     ids: Box<[Fingerprint]>,
-    /// The distance of each id's sequence from `at`. Empty if it equals the id's position, as it does when every
-    /// message has an id.
+    /// The offset of each id's message from `at`. Empty if the offsets are 0, 1, 2 and so on, as when every message has
+    /// an id.
     offsets: Box<[u32]>,
     /// The number of ids that are not purged.
     live: usize,
-    /// `None` if the block was written at feature level 3 or later.
+    /// The full text of the ids, or `None` if the block was written at feature level 3 or later.
     texts: Option<Box<Texts>>,
     /// The hash of the record, so that a digest of the shard need not read millions of fingerprints.
     checksum: u64,
@@ -173,7 +176,7 @@ impl Block {
         self.live
     }
 
-    /// The fingerprints by ordinal.
+    /// Returns the fingerprints in insertion order, including the tombstones of purged ids.
     pub fn fingerprints(&self) -> &[Fingerprint] {
         &self.ids
     }
@@ -183,7 +186,7 @@ impl Block {
         self.at.plus(offset.unwrap_or(position as u64))
     }
 
-    /// The position of the first id at or after a sequence.
+    /// Returns the position in the block of the first id whose message is at or after `sequence`.
     fn position(&self, sequence: u64) -> usize {
         let offset = sequence.saturating_sub(self.at.get());
         if self.offsets.is_empty() {
@@ -202,7 +205,7 @@ impl Block {
         self.live_positions().next_back().map(|last| self.sequence(last))
     }
 
-    /// Returns the sequence of `id` if the block holds it at `ordinal`.
+    /// Returns the sequence of the message with `id`, if the block holds that id under the insertion number `ordinal`.
     pub fn sequence_of(&self, ordinal: u64, id: Fingerprint) -> Option<Sequence> {
         let position = usize::try_from(ordinal.checked_sub(self.first_ordinal)?).ok()?;
         (self.ids.get(position) == Some(&id)).then(|| self.sequence(position))
@@ -227,7 +230,7 @@ impl Block {
         before - self.live
     }
 
-    /// Encodes the record. Every change of the block must be followed by a call, which also updates the checksum.
+    /// Encodes the block for storage and updates its checksum. This must be called after every change to the block.
     pub fn encode(&mut self) -> Vec<u8> {
         let mut record = pb::IdBlock {
             time_us: self.time.get(),
@@ -253,8 +256,10 @@ impl Block {
         encoded
     }
 
-    /// Adds the block to the shard's digest. For a block with texts, and for an empty block, the bytes must stay those
-    /// of feature level 2: replicas of different versions compare their digests.
+    /// Adds the block to the shard's digest.
+    ///
+    /// Blocks from feature levels 1 and 2, and empty blocks, must hash exactly as they did at feature level 2, because
+    /// replicas of different releases compare their digests.
     pub fn digest(&self, hash: &mut Xxh3) {
         hash.update(&self.at.get().to_le_bytes());
         hash.update(&self.time.get().to_le_bytes());

@@ -22,7 +22,7 @@ const GROWTH: usize = 4;
 /// An open-addressing table with linear probing. An empty slot is 0.
 #[derive(Debug)]
 struct Table {
-    /// The ordinal of the first id.
+    /// The insertion number of the table's first id.
     first: u64,
     len: u32,
     slots: Box<[u32]>,
@@ -36,7 +36,7 @@ impl Table {
 
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    /// Oldest first.
+    /// The hash tables, oldest first.
     tables: VecDeque<Table>,
     next_ordinal: u64,
     /// Randomly seeded, because clients choose the ids. The seed does not affect any result.
@@ -44,18 +44,19 @@ pub(super) struct Index {
 }
 
 impl Index {
-    /// The ordinal that the next id gets.
+    /// Returns the insertion number that the next id will get.
     pub fn next_ordinal(&self) -> u64 {
         self.next_ordinal
     }
 
-    /// The start of the probe sequence, and the hash bits that a slot stores.
+    /// Returns the start of the id's probe sequence, and the hash bits to store in its slot.
     fn hash(&self, id: Fingerprint) -> (usize, u32) {
         let hash = self.hasher.hash_one(id);
         (hash as usize, (hash >> 32) as u32 & !POSITION_MASK)
     }
 
-    /// Adds an id under the next ordinal. `remembered` is the current number of ids, which sizes a new table.
+    /// Adds an id under the next insertion number. `remembered` is the current number of ids, which determines the size
+    /// of a new table.
     pub fn push(&mut self, id: Fingerprint, remembered: usize) {
         if self.tables.back().is_none_or(Table::is_full) {
             let slots = (remembered * GROWTH).clamp(SLOTS_MIN, SLOTS_MAX).next_power_of_two();
@@ -76,7 +77,8 @@ impl Index {
         self.next_ordinal += 1;
     }
 
-    /// Calls `verify` with each ordinal that the id may have, and returns its first result.
+    /// Calls `verify` with the insertion number of each candidate match for `id`, and returns the first result that is
+    /// `Some`.
     pub fn find<T>(&self, id: Fingerprint, verify: impl Fn(u64) -> Option<T>) -> Option<T> {
         let (start, tag) = self.hash(id);
         for table in self.tables.iter().rev() {
@@ -95,7 +97,7 @@ impl Index {
         None
     }
 
-    /// Frees the tables that hold only ordinals below this one.
+    /// Frees the tables in which all ids have insertion numbers below `ordinal`.
     pub fn drop_below(&mut self, ordinal: u64) {
         let is_expired = |table: &Table| table.first + u64::from(table.len) <= ordinal;
         while self.tables.front().is_some_and(is_expired) {

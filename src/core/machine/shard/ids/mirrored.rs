@@ -46,19 +46,19 @@ pub fn known_ids(blocks: &[(Sequence, Bytes)], upto: Sequence, purged: u64) -> R
     })
 }
 
-/// Tracks which id purges have been sent to a mirror.
+/// Tracks whether a mirror's deduplication window reflects the purges at its origin.
 #[derive(Debug, Default)]
 pub struct PurgesSent {
-    /// The shard's count of purged ids when ids were last sent.
+    /// The origin's count of purged message ids when it last sent its ids to the mirror.
     purged: u64,
-    /// Those ids covered the sequences below this one. When the mirror receives such messages, the ids must be sent
-    /// again.
+    /// The origin's next sequence at that time. Batches below it may contain purged ids, so they must be sent together
+    /// with the current ids.
     below: u64,
 }
 
 impl PurgesSent {
-    /// Returns whether the ids must accompany the next transfer. `purged` is the shard's count of purged ids, and
-    /// `first` is the first batch of the transfer.
+    /// Returns whether the origin must include its current message ids in the next transfer to the mirror. `purged` is
+    /// the shard's count of purged ids, and `first` is the first batch of the transfer.
     pub fn needs_ids(&self, purged: u64, first: Option<&pb::MirroredBatch>) -> bool {
         purged > self.purged || first.is_some_and(|first| first.base < self.below)
     }
@@ -71,7 +71,7 @@ impl PurgesSent {
     }
 }
 
-/// The sequences whose ids are in the origin's deduplication window.
+/// The messages whose ids are still in the deduplication window of a mirror's origin.
 #[derive(Debug, Default)]
 pub(crate) struct OriginIds {
     upto: u64,
@@ -113,7 +113,8 @@ impl ShardMachine {
         self.ids_purged
     }
 
-    /// Forgets the ids of purged messages. `forget` passes each changed block to its second argument.
+    /// Runs `forget`, which removes purged ids from the deduplication window, and counts the removed ids. `forget`
+    /// receives the window, and a callback that it must call to store each block that it changes.
     pub(crate) fn purge_ids(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -124,7 +125,8 @@ impl ShardMachine {
         self.ids_purged += (before - self.ids.len()) as u64;
     }
 
-    /// Forgets the ids that the origin has forgotten. Returns the ids that the origin still has.
+    /// Removes from a mirror's deduplication window the ids that its origin no longer has. Returns the origin's
+    /// remaining ids.
     pub(crate) fn follow_ids(&mut self, sink: &mut dyn ShardSink, ids: Option<&pb::KnownIds>) -> OriginIds {
         let Some(ids) = ids else { return OriginIds::default() };
         let known = OriginIds::of(ids);

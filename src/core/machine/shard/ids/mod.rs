@@ -1,8 +1,8 @@
 //! The message ids of the deduplication window.
 //!
 //! Memory always holds exactly the stored ids with `time + window > clock`, so a reloaded machine behaves like one that
-//! kept running. Expired ids stay on disk until an expiry entry or a change of the window drops them, because dropping
-//! them on every publish would cost a range delete each time.
+//! kept running. Expired ids stay on disk until an expiry log entry or a change of the window drops them, because
+//! dropping them on every publish would cost a range delete each time.
 //!
 //! From feature level 3 on, an id takes about 24 bytes of memory whatever its length. Forgetting ids costs one step per
 //! block, not per id.
@@ -27,25 +27,26 @@ use crate::machine::LoadError;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 
-/// The ids of the entry that is being applied. They enter the index only when the entry is complete, because the ids of
-/// a rejected item are rolled back.
+/// The message ids of the log entry that is being applied. They enter the index only at the end of the log entry,
+/// because the ids of a rejected batch are rolled back.
 #[derive(Debug, Default)]
 struct Fresh {
     ids: Vec<(Fingerprint, Sequence)>,
     sequences: HashMap<Fingerprint, Sequence, RandomState>,
-    /// Only below feature level 3.
+    /// The full text of the ids. Stored only below feature level 3.
     texts: Option<Box<Texts>>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct IdWindow {
     index: Index,
-    /// Oldest first.
+    /// The ids in the window, in one block per log entry, oldest first.
     blocks: VecDeque<Block>,
     /// The number of ids in `blocks`.
     stored: usize,
     fresh: Fresh,
-    /// The key below which blocks have expired but are still on disk, and the time of the oldest such block.
+    /// Describes the expired blocks that are still on disk: the sequence below which they lie, and the time of the
+    /// oldest.
     undropped: Option<(Sequence, TimeUs)>,
 }
 
@@ -105,8 +106,8 @@ impl IdWindow {
         })
     }
 
-    /// Adds an id of the entry being applied at feature level `level`. If the id is a duplicate, returns `Err` with the
-    /// sequence of the earlier message.
+    /// Adds an id of the log entry being applied at feature level `level`. If the id is a duplicate, returns `Err` with
+    /// the sequence of the earlier message.
     pub fn insert(&mut self, level: u32, id: &str, sequence: Sequence) -> Result<(), Sequence> {
         let fingerprint = Fingerprint::of(id);
         if let Some(original) = self.find_stored(fingerprint) {
@@ -123,12 +124,12 @@ impl IdWindow {
         Ok(())
     }
 
-    /// Returns the number of ids that the current entry has added so far.
+    /// Returns the number of ids that the current log entry has added so far.
     pub fn fresh(&self) -> usize {
         self.fresh.ids.len()
     }
 
-    /// Keeps only the first `fresh` ids of the current entry. The others belong to a rejected item.
+    /// Keeps only the first `fresh` ids of the current log entry. The others belong to a rejected batch.
     pub fn roll_back(&mut self, fresh: usize) {
         for (id, _) in self.fresh.ids.drain(fresh..) {
             self.fresh.sequences.remove(&id);
@@ -138,7 +139,7 @@ impl IdWindow {
         }
     }
 
-    /// Moves the ids of the current entry into a new block and returns its encoding. Returns `None` if there are no
+    /// Moves the ids of the current log entry into a new block and returns its encoding. Returns `None` if there are no
     /// such ids.
     pub fn close_block(&mut self, at: Sequence, time: TimeUs) -> Option<Vec<u8>> {
         let Fresh { ids, texts, .. } = std::mem::take(&mut self.fresh);
@@ -171,7 +172,7 @@ impl IdWindow {
         }
     }
 
-    /// Forgets the oldest blocks while at least `count` ids would remain.
+    /// Removes the oldest blocks of ids from memory, as long as at least `count` ids remain.
     pub fn forget_beyond(&mut self, count: usize) {
         while self
             .blocks
@@ -182,7 +183,8 @@ impl IdWindow {
         }
     }
 
-    /// Moves timestamps later than `time` back to `time`. Passes each changed block to `rewrite`.
+    /// Moves the timestamps of ids that are later than `time` back to `time`, after a clock that was ahead. Calls
+    /// `rewrite` to store each changed block.
     pub fn backdate(&mut self, time: TimeUs, mut rewrite: impl FnMut(Sequence, &[u8])) {
         let from = self.blocks.partition_point(|block| block.time <= time);
         for block in self.blocks.range_mut(from..) {
@@ -191,7 +193,8 @@ impl IdWindow {
         }
     }
 
-    /// Forgets the oldest block, which stays on disk.
+    /// Removes the oldest block of ids from memory. The block stays on disk until the caller acts on
+    /// [`take_undropped`](Self::take_undropped).
     fn forget_front(&mut self) {
         let Some(block) = self.blocks.pop_front() else { return };
         self.stored -= block.len();
@@ -237,7 +240,7 @@ impl IdWindow {
         }
     }
 
-    /// Returns the key below which the caller must now drop blocks from disk.
+    /// Returns the sequence below which the caller must now delete expired blocks of ids from disk.
     pub fn take_undropped(&mut self) -> Option<Sequence> {
         self.undropped.take().map(|(below, _)| below)
     }

@@ -1,7 +1,7 @@
 //! Caches the location of each subject's last message, for streams that keep one message per subject.
 //!
 //! A hit lets a publish replace that message without a disk read. A miss falls back to the subject index, and the
-//! outcome of an entry is the same either way.
+//! outcome of a log entry is the same either way.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,13 +10,14 @@ use foldhash::fast::RandomState;
 
 use crate::model::Sequence;
 
-/// Maximum number of subjects in each of a shard's two cache generations.
+/// Maximum number of subjects in a shard's `recent` map. When that map is full, it replaces the `earlier` map, whose
+/// subjects are evicted.
 const SUBJECTS_MAX: usize = 1 << 18;
 /// Maximum number of cached subjects in the whole process, at about 100 bytes each.
 const PROCESS_SUBJECTS_MAX: usize = 1 << 19;
-/// Size of a shard's cache generations once the process-wide limit is reached.
+/// Number of subjects that a shard's `recent` map may still hold once the process-wide limit is reached.
 const SUBJECTS_MIN: usize = 64;
-/// Maximum number of tracked deletions. Beyond this, the cache is cleared.
+/// Maximum number of deleted sequences to track. Beyond this, the whole cache is cleared.
 const DELETED_MAX: usize = 1 << 14;
 
 static PROCESS_SUBJECTS: AtomicUsize = AtomicUsize::new(0);
@@ -26,11 +27,11 @@ static PROCESS_SUBJECTS: AtomicUsize = AtomicUsize::new(0);
 pub(crate) struct MessageLocation {
     pub sequence: Sequence,
     pub size: u32,
-    /// Number of messages that its batch was stored with.
+    /// Number of messages in the message's batch, including any that were deleted later.
     pub stored: u32,
-    /// The base of its batch.
+    /// The first sequence of the message's batch.
     pub batch: Sequence,
-    /// The base of its posting, in which it is the last message.
+    /// The starting sequence of the subject index entry that lists this message last.
     pub posting: Sequence,
 }
 
@@ -45,12 +46,12 @@ impl MessageLocation {
 pub(crate) struct LastMessageCache {
     recent: HashMap<Box<str>, MessageLocation, RandomState>,
     earlier: HashMap<Box<str>, MessageLocation, RandomState>,
-    /// Sequences that were deleted without being replaced.
+    /// Sequences of deleted messages. Cached locations with these sequences are invalid.
     deleted: HashSet<Sequence>,
 }
 
 impl LastMessageCache {
-    /// Removes and returns the cached last message of `subject`. The message may be below the floor.
+    /// Removes and returns the cached last message of `subject`. The message may have been trimmed since.
     pub fn take(&mut self, subject: &str) -> Option<MessageLocation> {
         let (recent, earlier) = (&mut self.recent, &mut self.earlier);
         let last = recent.remove(subject).or_else(|| earlier.remove(subject))?;

@@ -1,7 +1,7 @@
-//! Finds the last messages of a subject by walking its postings backwards.
+//! Finds the last messages of a subject by walking its subject index entries backwards.
 //!
-//! A purge by subject leaves the postings of deleted messages in place. There can be a million of them above the wanted
-//! message, so skipping one must cost no more than a search in a cached list of deleted offsets.
+//! A purge by subject leaves the subject index entries of deleted messages in place. There can be a million of them
+//! above the wanted message, so skipping one must cost no more than a search in a cached list of deleted offsets.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use super::cache::MessageLocation;
 use crate::machine::port::{Posting, ShardView, ViewError};
 use crate::model::{Sequence, ShardId};
 
-/// The base of a batch and the offsets of its deleted records.
+/// The first sequence of a batch, and the offsets of the batch's deleted messages from that sequence.
 type Holes = (Sequence, Vec<u32>);
 
-/// Returns the last retained message of `subject`. Wildcards are not expanded.
+/// Returns the sequence of the last retained message of `subject`. Wildcards are not expanded.
 ///
-/// `place` is the shard and its floor. `written` holds the deletions that the view may not reflect yet, or is `None` if
-/// the shard has no deleted messages.
+/// `place` is the shard's id and its first retained sequence. `written` holds the deletions of the current apply, which
+/// the view may not reflect yet. It is `None` if the shard has no deleted messages at all.
 pub fn last_of_subject(
     view: &dyn ShardView,
     place: (ShardId, Sequence),
@@ -30,11 +30,11 @@ pub fn last_of_subject(
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SubjectMessage {
     pub sequence: Sequence,
-    /// The base of the posting that lists the message.
+    /// The starting sequence of the subject index entry that lists the message.
     pub posting: Sequence,
-    /// Whether this is the last message of that posting.
+    /// Whether this is the last message in its subject index entry.
     pub is_last: bool,
-    /// The message's batch and size, if the posting stores them.
+    /// The message's batch and size, if the subject index entry stores them.
     pub located: Option<MessageLocation>,
 }
 
@@ -82,13 +82,13 @@ pub(crate) fn newest_of_subject(
     Ok(found)
 }
 
-/// The retained messages and postings of a subject.
+/// The retained messages and subject index entries of a subject.
 #[derive(Debug, Default)]
 pub(crate) struct SubjectHistory {
     pub messages: Vec<Sequence>,
     /// The messages whose batch and size are known.
     pub located: Vec<MessageLocation>,
-    /// The bases of the subject's postings, including those whose messages are all deleted.
+    /// The starting sequences of the subject's index entries, including entries whose messages are all deleted.
     pub postings: Vec<Sequence>,
 }
 
@@ -131,8 +131,8 @@ pub fn messages_of_subject(
     walk(view, place, subject, written, |_| (), |found| each(found.sequence))
 }
 
-/// Calls `pass` for each visited posting and `each` for each retained message, newest first, until `each` returns
-/// false.
+/// Calls `pass` for each visited subject index entry and `each` for each retained message, newest first, until `each`
+/// returns false.
 fn walk(
     view: &dyn ShardView,
     (shard, floor): (ShardId, Sequence),

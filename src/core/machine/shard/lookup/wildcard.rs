@@ -4,8 +4,8 @@ use crate::machine::port::{ShardView, ViewError};
 use crate::model::subject::Filter;
 use crate::model::{Sequence, ShardId};
 
-/// The maximum number of retained subjects that a read, or the expectations of one publish, may examine. A filter examines the
-/// subjects that begin with its tokens before the first wildcard.
+/// Maximum number of subjects that a wildcard lookup may examine, per read or per conditional publish. A lookup
+/// examines every retained subject that starts with the filter's tokens before the first wildcard.
 pub const WILDCARD_SUBJECTS_MAX: usize = 1_000;
 
 /// Parses `subject` as a filter if it is valid and contains a wildcard.
@@ -16,8 +16,8 @@ pub fn wildcard_filter(subject: &str) -> Option<Filter> {
     Filter::parse(subject).ok()
 }
 
-/// Returns the matching subjects that may have a message at or above `floor`. Each examined subject is deducted from
-/// `budget`. Returns `None` if the budget runs out.
+/// Returns the subjects that match `filter` and may still have a retained message. `floor` is the shard's first
+/// retained sequence. Each examined subject is deducted from `budget`, and the result is `None` if the budget runs out.
 pub fn matching_subjects(
     view: &dyn ShardView,
     (shard, floor): (ShardId, Sequence),

@@ -19,7 +19,7 @@ fn total_in(payload: &[u8]) -> i64 {
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// A publish item after its increments were applied.
+/// A published batch after its increments were added to the counters.
 pub(crate) struct Counted {
     /// The batch to store in place of the producer's batch.
     pub view: BatchView,
@@ -28,8 +28,8 @@ pub(crate) struct Counted {
 }
 
 impl ShardMachine {
-    /// Returns the current total of each subject group. `base` is the base of the entry's postings, which are not
-    /// written yet.
+    /// Returns the current total of each subject in `groups`, which holds indexes into `subjects`. Messages of the
+    /// current log entry, which starts at sequence `base`, are included.
     fn totals(
         &self,
         view: &dyn ShardView,
@@ -75,7 +75,8 @@ impl ShardMachine {
         Ok(totals)
     }
 
-    /// Applies the increments of an item, which has one increment per record.
+    /// Adds the increment of each record in a batch to its subject's counter, and rewrites the batch with the new
+    /// totals as payloads.
     pub(crate) fn count(
         &self,
         view: &dyn ShardView,

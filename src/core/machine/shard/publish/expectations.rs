@@ -49,8 +49,8 @@ impl ShardMachine {
         Ok(None)
     }
 
-    /// Returns the last sequence of a subject or, from level 3, of a wildcard filter. The sequence is 0 if no such
-    /// message is retained. Returns `None` if the filter would examine more subjects than `budget` allows.
+    /// Returns the last sequence of a subject or, from feature level 3, of a wildcard filter. The sequence is 0 if no
+    /// such message is retained. Returns `None` if the filter would examine more subjects than `budget` allows.
     fn last_expected(
         &self,
         entry: &Entry<'_>,
@@ -84,7 +84,7 @@ impl ShardMachine {
         Ok(Some(last.unwrap_or(Sequence::new(0))))
     }
 
-    /// Returns the last retained message of `subject`, as of the previous entry. Wildcards are not expanded.
+    /// Returns the last retained message of `subject`, as of the previous log entry. Wildcards are not expanded.
     pub fn last_by_subject(&self, view: &dyn ShardView, subject: &str) -> Result<Option<Sequence>, ViewError> {
         if let Some(last) = self.last_messages.get(subject) {
             return Ok(Some(last).filter(|last| *last >= self.floor));

@@ -27,13 +27,14 @@ use subjects::Subjects;
 #[derive(Default)]
 struct Scratch {
     subjects: Subjects,
-    /// The subject group of each record of the current item.
+    /// For each record of the current batch, the index of its subject in `subjects`.
     groups: Vec<u32>,
-    /// The size of each record of the current item.
+    /// The size of each record of the current batch.
     sizes: Vec<u32>,
 }
 
-/// Returns the producer, source or schedule number to store with an item's batch.
+/// Returns the provenance to store with a batch: its producer and batch sequence, its position in a source stream, or
+/// the scheduled messages that it delivers.
 fn number_of(item: &pb::PublishItem) -> Option<ProducerNumber> {
     let of_source = item.source.as_ref().map(|stamp| ProducerNumber {
         producer: stamp.source,
@@ -53,22 +54,22 @@ thread_local! {
     static SCRATCH: RefCell<Scratch> = RefCell::default();
 }
 
-/// The values that all items of an entry have in common.
+/// The context shared by all batches of one publish log entry.
 struct Entry<'a> {
     pub view: &'a dyn ShardView,
-    /// The feature level at which the entry was written.
+    /// The feature level at which the log entry was written.
     pub level: u32,
     term: Term,
-    /// The first sequence of the entry, which is the base of its postings.
+    /// The first sequence that this log entry assigns. Its subject index entries store offsets from this sequence.
     pub base: Sequence,
 }
 
-/// The result of scanning an item's records.
+/// The result of scanning the records of a published batch.
 struct ScannedItem {
     view: BatchView,
     duplicates: Vec<Duplicate>,
     duplicate_bytes: u64,
-    /// Number of fresh message ids before this item.
+    /// Number of message ids that earlier batches of the same log entry have added.
     fresh_before: usize,
     /// For a counter stream, the total of each record.
     totals: Vec<i64>,
@@ -95,13 +96,13 @@ fn partial_duplicate(item: &pb::PublishItem, duplicates: &[Duplicate], messages:
 }
 
 impl ShardMachine {
-    /// Applies the items of a publish in order.
+    /// Applies the batches of a publish command in order.
     ///
-    /// Each item is stored entirely, except for duplicate records, or not at all. Regardless of the number of items,
-    /// the entry writes at most one posting per subject, one block of ids and the shard's record.
+    /// Each batch is stored entirely, except for duplicate records, or not at all. Regardless of the number of batches,
+    /// the command writes one subject index entry per subject, one block of message ids and the shard's record.
     ///
-    /// An item whose message ids are all duplicates is reported as a duplicate even if its expectation no longer holds,
-    /// because it is a retry of an item that was stored.
+    /// A batch whose message ids are all duplicates is reported as a duplicate even if its expected sequence no longer
+    /// matches, because it is a retry of a batch that was stored.
     pub fn apply_publish(
         &mut self,
         view: &dyn ShardView,
@@ -123,7 +124,8 @@ impl ShardMachine {
         })
     }
 
-    /// Runs a part of an apply with the entry's feature level in `written.level`, for the rules that choose a storage format.
+    /// Runs `apply` with `written.level` set to `level`, so that nested code can choose the storage format of that
+    /// feature level.
     pub(super) fn at_level<T>(&mut self, level: u32, apply: impl FnOnce(&mut Self) -> T) -> T {
         let outer = std::mem::replace(&mut self.written.level, level);
         let result = apply(self);
@@ -131,7 +133,7 @@ impl ShardMachine {
         result
     }
 
-    /// Runs `store` with empty buffers, for an entry that starts at the current tail.
+    /// Runs `store` with empty scratch buffers and a context that starts at the shard's next sequence.
     fn in_entry<T>(
         &mut self,
         view: &dyn ShardView,
@@ -176,7 +178,7 @@ impl ShardMachine {
         self.store_all(entry, sink, &publish.items, scratch)
     }
 
-    /// Stores items that the shard generates itself, such as delete markers, at the shard's current time.
+    /// Stores batches that the shard generates itself, such as delete markers, at the shard's current time.
     pub(super) fn publish_own(
         &mut self,
         view: &dyn ShardView,
@@ -189,7 +191,7 @@ impl ShardMachine {
         })
     }
 
-    /// Stores items, then updates the indexes and enforces the limits.
+    /// Stores batches, then updates the indexes and enforces the retention limits.
     fn store_all(
         &mut self,
         entry: &Entry<'_>,
@@ -222,7 +224,7 @@ impl ShardMachine {
         Ok(outcomes)
     }
 
-    /// Writes one posting for each subject of an entry.
+    /// Writes one subject index entry for each subject of a log entry.
     pub(super) fn put_postings(&self, sink: &mut dyn ShardSink, subjects: &mut Subjects, base: Sequence) {
         for (subject, offsets, size) in subjects.sorted() {
             if let Some(location) = self.location_of_last(base, offsets, size) {
@@ -313,7 +315,7 @@ impl ShardMachine {
         Ok(outcome)
     }
 
-    /// Rejects an item that was validated against different stream settings.
+    /// Rejects a batch that the sending node validated against stream settings that differ from the shard's.
     ///
     /// In the sender's view, the stream may not have been removed yet, may have had subjects that now belong to another
     /// stream, or may have allowed a feature that this shard does not allow.
@@ -326,7 +328,7 @@ impl ShardMachine {
         })
     }
 
-    /// Stores an item or rejects it. A rejection changes nothing.
+    /// Stores a batch or rejects it. A rejection changes nothing.
     fn store(
         &mut self,
         entry: &Entry<'_>,
@@ -381,7 +383,7 @@ impl ShardMachine {
         })
     }
 
-    /// Scans each record once for its size, subject group and message id.
+    /// Scans a batch once to check record sizes, group the records by subject, and detect duplicate message ids.
     fn scan(
         &mut self,
         item: &pb::PublishItem,
@@ -456,7 +458,7 @@ impl ShardMachine {
         }))
     }
 
-    /// Checks a well-formed item against the stream's rules and limits.
+    /// Checks a well-formed batch against the stream's rules and limits.
     fn check(
         &mut self,
         entry: &Entry<'_>,
@@ -508,7 +510,7 @@ impl ShardMachine {
         Ok(too_large.map(|position| PublishRejection::RollupTooLarge { position, divisible }))
     }
 
-    /// Assigns sequences to an accepted item and stores it.
+    /// Assigns sequences to an accepted batch and stores it.
     fn commit(
         &mut self,
         entry: &Entry<'_>,

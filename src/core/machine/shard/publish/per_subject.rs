@@ -25,8 +25,8 @@ impl ShardMachine {
         u32::try_from(sequence.since(*base)).is_ok_and(|offset| holes.binary_search(&offset).is_ok())
     }
 
-    /// Deletes the messages that exceed the limit for each subject of an entry. The entry's postings, which start at
-    /// `base`, are not written yet.
+    /// Deletes the oldest messages of each subject in `subjects` until `max_per_subject` is met. The new messages start
+    /// at sequence `base` and are not in the subject index yet.
     pub(super) fn keep_newest(
         &mut self,
         view: &dyn ShardView,
@@ -98,9 +98,10 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Returns the location to store in a posting of this entry, if later messages may replace the posting's last
-    /// message. Without it, an entry that replaces messages all over a large shard would have to read one batch per
-    /// message.
+    /// Returns the batch and size of a subject's last new message, to be stored in the subject index. Returns `None` if
+    /// the stream never replaces messages.
+    ///
+    /// The stored location lets a later publish delete the message without reading its batch.
     pub(super) fn location_of_last(&self, base: Sequence, offsets: &[u32], size: u32) -> Option<Location> {
         let config = &self.config;
         // The stored size of a counter's message is not the size that was sent.
@@ -116,7 +117,7 @@ impl ShardMachine {
         })
     }
 
-    /// Returns the location of a message of this entry, given its offset from the posting's `base`.
+    /// Returns the location of the message at sequence `base + offset`, which the current log entry has stored.
     fn locate(&self, base: Sequence, offset: u32, size: u32) -> Option<MessageLocation> {
         let sequence = base.plus(u64::from(offset));
         let batches = &self.written.batches;

@@ -18,7 +18,7 @@ use crate::wire::internal::v1 as pb;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BatchResponse {
     /// `count` messages were stored starting at `first`. If `count` is 0, all were duplicates, and `first` was the
-    /// tail.
+    /// shard's next sequence.
     Stored {
         first: Sequence,
         count: u64,
@@ -35,10 +35,11 @@ pub(crate) enum BatchResponse {
 pub(crate) struct Digest(u64);
 
 impl Digest {
-    /// The digest of a batch written at feature level 1, or of an empty placeholder that carries no digest.
+    /// Stands for a missing digest, and matches any batch. Feature level 1 stores no digests, and an empty batch that
+    /// only uses up a producer sequence may have none.
     pub const UNKNOWN: Self = Self(0);
 
-    /// Returns the digest of the batch that the producer sent, for an entry at feature level `level`.
+    /// Returns the digest of the batch that the producer sent, for a log entry at feature level `level`.
     pub fn of(level: u32, item: &pb::PublishItem) -> Self {
         match item.digest {
             _ if level < 2 => Self::UNKNOWN,
@@ -64,24 +65,24 @@ pub fn batch_digest(batch: &[u8]) -> u64 {
     xxh3_64(batch).max(1)
 }
 
-/// How long a closed producer is safe from eviction. No publish stays in flight this long, because forwarded requests
-/// time out.
+/// How long a producer that has closed its session is safe from eviction. No publish stays in flight this long, because
+/// forwarded requests time out.
 const CLOSED_EVICTION_DELAY_US: u64 = 20_000_000;
 
 /// The limits on the producers that a shard tracks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProducerLimits {
-    /// Feature level of the entry. Level 1 never evicts a producer to admit a new one.
+    /// Feature level of the log entry. Feature level 1 never evicts a producer to admit a new one.
     pub level: u32,
     pub max: u32,
     /// A producer expires after this idle time, even if the table is not full.
     pub idle_us: u64,
-    /// The time of the slowest clock, against which the idle time of open producers is measured. It can stall for
-    /// hours.
+    /// The time of the cluster's slowest clock, against which the idle time of producers with an open session is
+    /// measured. It can stall for hours.
     pub slowest: TimeUs,
 }
 
-/// The result of checking a batch's producer stamp.
+/// The result of checking a batch's producer id, epoch and sequence.
 pub(crate) enum Check {
     /// The batch has the next sequence and should be applied.
     Next,
@@ -94,14 +95,14 @@ pub(crate) enum Check {
 #[derive(Debug)]
 struct Producer {
     epoch: u64,
-    /// The last consumed sequence.
+    /// The sequence of the producer's last batch that was stored or permanently rejected.
     sequence: u64,
     time: TimeUs,
     /// The responses to `sequence`, `sequence - 1`, and so on, each with the digest of its batch.
     responses: VecDeque<(BatchResponse, Digest)>,
     /// The producer closed its session after receiving all responses, and has sent nothing since.
     closed: bool,
-    /// Changed by the publish being applied.
+    /// Whether the current log entry has changed this producer, so that its record must be written.
     dirty: bool,
 }
 
@@ -109,7 +110,7 @@ struct Producer {
 pub(crate) struct Producers {
     known: HashMap<u64, Producer>,
     by_time: BTreeSet<(TimeUs, u64)>,
-    /// The closed producers.
+    /// The producers that have closed their session, by last activity time.
     closed: BTreeSet<(TimeUs, u64)>,
     /// Producers that were evicted but are still on disk.
     evicted: Vec<u64>,
@@ -162,15 +163,15 @@ impl Producers {
         self.known.len()
     }
 
-    /// Returns a producer's epoch and its last consumed sequence.
+    /// Returns a producer's current session epoch and the last batch sequence that it has used.
     pub fn get(&self, id: u64) -> Option<(u64, u64)> {
         self.known.get(&id).map(|producer| (producer.epoch, producer.sequence))
     }
 
-    /// Decides whether a batch with this stamp should be applied.
+    /// Decides from a batch's producer id, epoch and sequence whether the batch is new, a retry, or must be rejected.
     ///
-    /// A new producer or epoch is registered even if the batch is later rejected without consuming its sequence, so
-    /// that the following batches are detected as out of order.
+    /// A new producer or epoch is registered even if the batch later fails with a retriable error, so that the
+    /// following batches are detected as out of order.
     pub fn check(&mut self, stamp: &pb::ProducerStamp, digest: Digest, time: TimeUs, limits: ProducerLimits) -> Check {
         let pb::ProducerStamp {
             producer_id,
@@ -287,7 +288,8 @@ impl Producers {
         }
     }
 
-    /// Marks a producer as closed. It has ended its session and received all responses up to `stamp`.
+    /// Marks a producer as closed, which makes it the first choice for eviction. `stamp` identifies the last batch for
+    /// which it received a response before ending its session.
     pub fn close(&mut self, stamp: &pb::ProducerStamp) {
         let Some(producer) = self.known.get_mut(&stamp.producer_id) else {
             return;
@@ -397,7 +399,7 @@ impl Producers {
         count
     }
 
-    /// Moves activity timestamps later than `time` back to `time`.
+    /// Moves activity timestamps that are later than `time` back to `time`, after a clock that was ahead.
     pub fn backdate(&mut self, time: TimeUs) {
         let later: Vec<u64> = self.by_time.range((time.plus_us(1), 0)..).map(|(_, id)| *id).collect();
         for id in later {

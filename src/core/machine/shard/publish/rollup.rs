@@ -1,6 +1,6 @@
 //! Rollups: messages that replace the earlier messages of their subject or of the whole shard.
 //!
-//! The earlier messages are deleted in the entry that stores the rollup, so readers see both changes atomically.
+//! The earlier messages are deleted in the log entry that stores the rollup, so readers see both changes atomically.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -17,10 +17,11 @@ use crate::machine::shard::retention::ttl::positions;
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
-/// The messages that the rollups of the current entry replace.
+/// The messages that the rollups of the current log entry replace.
 #[derive(Debug, Default)]
 pub(crate) struct RollupState {
-    /// The messages that each subject had before the entry. A subject's history is emptied when it moves to `gone`.
+    /// The messages that each subject had before the current log entry. They move to `gone` once a rollup replaces
+    /// them.
     before: BTreeMap<String, SubjectHistory>,
     gone: Vec<Range<u64>>,
     /// The messages of `gone` that can be deleted without reading their batches.
@@ -38,8 +39,8 @@ impl ShardMachine {
         replaces(instructions) && !self.config.allow_rollup
     }
 
-    /// Finds the messages of earlier entries that an item replaces. Returns the position of the first rollup at which
-    /// their number exceeds the limit for one publish.
+    /// Finds the previously stored messages that the rollups in a batch replace. If they exceed the limit for one
+    /// publish, returns the position of the record that crosses the limit.
     pub(super) fn find_replaced(
         &mut self,
         view: &dyn ShardView,
@@ -85,8 +86,8 @@ impl ShardMachine {
         Ok(None)
     }
 
-    /// Deletes all messages if the item that is about to be stored contains a whole-shard rollup. Returns the position
-    /// of the last such rollup.
+    /// Deletes all messages if the batch that is about to be stored contains a rollup of the whole shard. Returns the
+    /// position of the last such record.
     pub(super) fn clear_for_rollup(
         &mut self,
         view: &dyn ShardView,
@@ -108,10 +109,10 @@ impl ShardMachine {
         Ok(last)
     }
 
-    /// Applies the rollups of an item whose batch has just been stored.
+    /// Applies the rollups in a batch that has just been stored.
     ///
-    /// Messages replaced by subject are collected and deleted at the end of the entry, whose postings start at `base`.
-    /// `all` is the position of the last whole-shard rollup.
+    /// Messages replaced by subject are collected here and deleted at the end of the log entry, whose first sequence is
+    /// `base`. `all` is the position of the last record that replaces the whole shard.
     pub(super) fn apply_rollups(
         &mut self,
         view: &dyn ShardView,
@@ -151,7 +152,7 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Deletes the messages that the entry's rollups have replaced.
+    /// Deletes the messages that the log entry's rollups have replaced.
     pub(super) fn remove_replaced(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
         let RollupState { gone, mut located, .. } = std::mem::take(&mut self.written.rollup);
         if gone.is_empty() {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::machine::outcome::PublishRejection;
 use crate::wire::internal::v1::SourceStamp;
 
-/// The position reached in each source shard.
+/// How far a shard has copied from each shard of its source streams.
 #[derive(Debug, Default)]
 pub(crate) struct SourcePositions(BTreeMap<u64, u64>);
 
@@ -17,7 +17,7 @@ impl SourcePositions {
         Self(stored.iter().map(|stamp| (stamp.source, stamp.upto)).collect())
     }
 
-    /// Returns the stored form.
+    /// Returns the positions in the format of the shard's record.
     pub fn to_stamps(&self) -> Vec<SourceStamp> {
         let stamp = |(source, upto): (&u64, &u64)| SourceStamp {
             source: *source,

@@ -1,4 +1,4 @@
-//! Groups the records of one publish by subject, so that each subject gets one posting.
+//! Groups the records of one publish by subject, so that each subject gets one subject index entry.
 //!
 //! This is on the hot path of every record. The tables are reused between publishes, so there is no allocation per
 //! record.
@@ -9,7 +9,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::model::subject::Filter;
 
-/// Maximum number of groups kept between publishes, so that a burst of subjects does not hold memory forever.
+/// Maximum number of per-subject buffers kept between publishes, so that a burst of subjects does not hold memory
+/// forever.
 const GROUPS_KEPT: usize = 4_096;
 const OFFSETS_KEPT: usize = 1_024;
 
@@ -25,18 +26,18 @@ struct Group {
 #[derive(Debug, Clone, Copy, Default)]
 struct Slot {
     hash: u64,
-    /// Index of the group plus one, or 0 for a free slot.
+    /// The subject's index in `groups` plus one, or 0 for a free slot.
     group: u32,
 }
 
-/// A hash table of subjects that is filled and cleared for each publish.
+/// Groups the records of one publish by subject. The table is cleared and reused for each publish.
 #[derive(Debug)]
 pub(crate) struct Subjects {
     /// Open addressing; the size is a power of two, and at most half is used.
     slots: Vec<Slot>,
     groups: Vec<Group>,
     used: usize,
-    /// Groups in the order of their subjects, filled by `sorted`.
+    /// Indexes into `groups`, sorted by subject. Filled by `sorted`.
     order: Vec<u32>,
     /// Whether `order` is up to date.
     is_sorted: bool,
@@ -59,7 +60,8 @@ impl Default for Subjects {
 }
 
 impl Subjects {
-    /// Returns the group of `subject`, creating it if needed. Fails if the subject is not UTF-8.
+    /// Returns the index that identifies `subject` in this table, adding the subject if needed. Fails if the subject is
+    /// not UTF-8.
     #[inline]
     pub fn group(&mut self, subject: &[u8]) -> Result<u32, std::str::Utf8Error> {
         let hash = xxh3_64_with_seed(subject, self.seed);
@@ -115,7 +117,8 @@ impl Subjects {
         }
     }
 
-    /// Adds a record to a group. Offsets must be added in ascending order.
+    /// Adds a record to the subject with index `group`. `offset` is relative to the first sequence of the publish, and
+    /// must increase with each call.
     #[inline]
     pub fn push(&mut self, group: u32, offset: u32, size: u32) {
         self.is_sorted = false;
@@ -124,20 +127,20 @@ impl Subjects {
         group.size = size;
     }
 
-    /// Returns the subject of a group and its number of records.
+    /// Returns the subject with index `group` and its number of records.
     pub fn of_group(&self, group: u32) -> (&str, usize) {
         let group = &self.groups[group as usize];
         (&group.subject, group.offsets.len())
     }
 
-    /// Removes and returns the offsets of a group that are below `offset`.
+    /// Removes and returns the offsets below `offset` of the subject with index `group`.
     pub fn take_before(&mut self, group: u32, offset: u32) -> impl Iterator<Item = u32> {
         let offsets = &mut self.groups[group as usize].offsets;
         let end = offsets.partition_point(|at| *at < offset);
         offsets.drain(..end)
     }
 
-    /// Drops the records before this offset from all groups.
+    /// Removes the records below `offset` from all subjects.
     pub fn drop_before(&mut self, offset: u32) {
         (0..self.used as u32).for_each(|group| drop(self.take_before(group, offset)));
     }
@@ -167,11 +170,11 @@ impl Subjects {
         }
     }
 
-    /// Returns each subject with its offsets and the size of its last record, in subject order. Subjects that occur
-    /// only in rejected items are omitted.
+    /// Returns each subject with the offsets of its records and the size of its last record, sorted by subject.
+    /// Subjects that occur only in rejected batches are omitted.
     ///
-    /// Subject order is also key order, and the storage engine inserts a thousand sorted keys several times faster than
-    /// unsorted ones.
+    /// Subject order is also storage key order, and the storage engine inserts a thousand sorted keys several times
+    /// faster than unsorted ones.
     pub fn sorted(&mut self) -> impl Iterator<Item = (&str, &[u32], u32)> {
         let groups = &self.groups[..self.used];
         let is_used = |index: &u32| !groups[*index as usize].offsets.is_empty();

@@ -1,18 +1,18 @@
-//! Tells the leader when to propose the next expiry entry.
+//! Tells the leader when to propose the next expiry log entry.
 
 use crate::machine::shard::ShardMachine;
 use crate::model::TimeUs;
 
-/// Maximum delay after the first message or id is due. Expiry waits for a sixteenth of the age limit, up to this value,
-/// so that one entry deletes many messages.
+/// Upper bound on how long expiry is postponed after the first message or id is due. The delay is a sixteenth of the
+/// age limit, and lets one log entry delete many messages.
 const EXPIRY_SLACK_MAX_US: u64 = 1_000_000;
 
 /// The next deadline for each kind of expiry, or `None` if there is none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ExpiryDeadlines {
-    /// Messages that exceed the age limit or another limit.
+    /// When messages must next be deleted because of the age limit or a size limit.
     pub messages: Option<TimeUs>,
-    /// TTLs and scheduled deliveries.
+    /// When the next TTL expires or the next scheduled message is due.
     pub timed: Option<TimeUs>,
     pub ids: Option<TimeUs>,
     pub producers: Option<TimeUs>,
@@ -30,7 +30,7 @@ impl ExpiryDeadlines {
 impl ShardMachine {
     /// Returns the times at which an expiry would delete enough to justify a log entry.
     ///
-    /// The leader should propose `Expire` with its current time once a deadline has passed. Any applied entry can
+    /// The leader should propose `Expire` with its current time once a deadline has passed. Any applied log entry can
     /// change the deadlines.
     pub fn due(&self) -> ExpiryDeadlines {
         // A mirror deletes only what its origin has deleted.

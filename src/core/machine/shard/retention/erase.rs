@@ -11,9 +11,10 @@ use crate::machine::shard::ShardMachine;
 use crate::model::batch::erased_batch;
 use crate::model::{Sequence, StoredBatch};
 
-/// Smaller batches are not rewritten, because they cost little more than the storage engine's overhead.
+/// Minimum size of a batch that is worth rewriting without its deleted messages. A smaller batch costs little more than
+/// the storage engine's overhead.
 const BATCH_BYTES_MIN: usize = 512;
-/// Smaller batches are not replaced by a stub.
+/// Minimum size of a fully deleted batch that is worth replacing with a small placeholder.
 const STUBBED_BYTES_MIN: usize = 128;
 
 /// Returns whether a batch of `all` messages should be rewritten now that `left` remain instead of `before`.
@@ -25,8 +26,8 @@ fn is_due(all: u64, before: u64, left: u64) -> bool {
 }
 
 impl ShardMachine {
-    /// Returns whether a batch should be rewritten, size permitting. It was stored with `all` messages. `holes` lists
-    /// the deleted ones, of which `new` were just deleted.
+    /// Returns whether the batch at sequence `base` should be rewritten without its deleted messages. The batch
+    /// originally had `all` messages. `holes` lists the deleted ones, of which `new` were just deleted.
     pub(super) fn should_erase(&self, base: Sequence, all: u64, holes: &[u32], new: usize) -> bool {
         let left = all.saturating_sub(holes.len() as u64);
         // The batch at the floor will be dropped soon anyway.

@@ -14,7 +14,7 @@ use crate::model::Sequence;
 use crate::model::batch::RecordView;
 use crate::model::instruction::is_removal;
 
-/// The subjects whose delete markers an entry expires, each with the sequence of its newest such marker.
+/// The subjects whose delete markers are expiring, each with the sequence of its newest expiring marker.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiredMarkers(BTreeMap<String, Sequence>);
 
@@ -29,7 +29,7 @@ impl ExpiredMarkers {
 }
 
 impl ShardMachine {
-    /// Completes the expiry of markers that the current entry has removed.
+    /// Deletes the older values that the expired delete markers were hiding, and records the highest expired marker.
     pub(crate) fn finish_markers(
         &mut self,
         view: &dyn ShardView,

@@ -22,7 +22,7 @@ enum Keep {
 #[derive(Clone, Copy)]
 pub(crate) enum AffectedBatch<'a> {
     Read(&'a StoredBatch),
-    /// A batch that has not been read: its base, and the number of messages that it was stored with.
+    /// A batch that has not been read from storage: its first sequence, and its original number of messages.
     Known(Sequence, u64),
 }
 
@@ -107,7 +107,8 @@ impl ShardMachine {
         }))
     }
 
-    /// Finds the start of the last `keep` matching messages below a sequence.
+    /// Finds the sequence below which a purge must delete in order to keep the last `keep` matching messages before
+    /// `below`.
     fn find_kept(
         &self,
         view: &dyn ShardView,

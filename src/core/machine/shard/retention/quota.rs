@@ -1,12 +1,13 @@
-//! Limits the subjects whose messages one entry expires or delivers. Each subject costs several index lookups, and a
-//! single batch can have 100,000 subjects.
+//! Limits the number of subjects whose messages are expired or delivered per log entry. Each subject costs several
+//! index lookups, and a single batch can have 100,000 subjects.
 
 use std::collections::HashSet;
 
 use super::trim::WorkBudget;
 use crate::model::Sequence;
 
-/// Admits messages in ascending order, until one has a subject that exceeds the entry's quota.
+/// Decides which due messages the current log entry processes. Messages are admitted in sequence order until the limit
+/// on distinct subjects is reached.
 pub(crate) struct SubjectQuota {
     limit: usize,
     admitted: HashSet<Box<str>>,
@@ -15,8 +16,8 @@ pub(crate) struct SubjectQuota {
 }
 
 impl SubjectQuota {
-    /// Creates a quota from an entry's remaining budget. It admits at least one subject, so that every entry makes
-    /// progress.
+    /// Creates a quota from a log entry's remaining budget. It admits at least one subject, so that every log entry
+    /// makes progress.
     pub fn new(work: &WorkBudget) -> Self {
         Self {
             limit: work.subjects_left().max(1),
@@ -25,7 +26,8 @@ impl SubjectQuota {
         }
     }
 
-    /// Returns whether this entry handles the message. Once it has returned false, it always does.
+    /// Returns whether the message may be processed in the current log entry. After the first `false`, all later
+    /// messages are left for the next log entry too.
     pub fn admits(&mut self, sequence: Sequence, subject: &str) -> bool {
         if self.cut.is_none() && !self.admitted.contains(subject) {
             if self.admitted.len() < self.limit {
@@ -37,7 +39,8 @@ impl SubjectQuota {
         self.cut.is_none()
     }
 
-    /// Charges the admitted subjects to the entry. Returns the first message that is left for the next entry.
+    /// Charges the admitted subjects to `work`. Returns the sequence of the first message that is left for the next log
+    /// entry.
     pub fn finish(self, work: &mut WorkBudget) -> Option<Sequence> {
         work.add_subjects(self.admitted.len());
         self.cut

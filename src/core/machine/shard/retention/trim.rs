@@ -1,5 +1,5 @@
-//! Advances a shard's floor by age, by size limits, or up to a sequence. Trimming is exact to the message, even within
-//! a batch.
+//! Deletes a shard's oldest messages by age, by size limits, or up to a sequence. Trimming is exact to the message,
+//! even within a batch.
 
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::ShardMachine;
@@ -17,7 +17,7 @@ pub(crate) enum Rule {
     Age { now: TimeUs },
     /// Messages below this sequence.
     Below(Sequence),
-    /// Like `Below`, but the floor need not advance past the deleted messages that follow.
+    /// Like `Below`, but stops there even if the following batches contain only deleted messages.
     Done(Sequence),
 }
 
@@ -52,34 +52,36 @@ impl Rule {
     }
 }
 
-/// Returns the maximum number of stored batches that one entry may read.
+/// Returns the maximum number of stored batches that one log entry may read.
 pub(crate) fn batches_max(config: &pb::ShardConfig) -> usize {
     config
         .trim_batches_max
         .map_or(TRIM_BATCHES_MAX, |max| max.max(1) as usize)
 }
 
-/// The work budget of one entry.
+/// The work budget of one log entry.
 ///
 /// The budget keeps a purge of a large shard from stalling its Raft group. Every replica must stop at the same batch,
 /// so the counts must not depend on cached state.
 #[derive(Debug)]
 pub(crate) struct WorkBudget {
-    /// Feature level of the entry.
+    /// Feature level of the log entry.
     level: u32,
     batches: usize,
     bytes: usize,
-    /// The records of the batches that were read. Limited from level 3 on.
+    /// Number of records in the batches that were read. Limited from feature level 3.
     records: usize,
-    /// The subjects that need index lookups because a message expired or was delivered. Limited from level 3 on.
+    /// Number of subjects that need index lookups because a message expired or was delivered. Limited from feature
+    /// level 3.
     subjects: usize,
     batches_max: usize,
-    /// The batch limit for advancing the floor past deleted messages, which a later entry can always continue.
+    /// Maximum number of fully deleted batches to skip at the start of the shard. This applies even to an otherwise
+    /// unlimited budget, because a later log entry can continue the skipping.
     passed_max: usize,
 }
 
 impl WorkBudget {
-    /// Creates the budget for an entry at feature level `level`.
+    /// Creates the budget for a log entry at feature level `level`.
     pub fn of(level: u32, config: &pb::ShardConfig) -> Self {
         let batches_max = batches_max(config);
         Self {
@@ -93,8 +95,8 @@ impl WorkBudget {
         }
     }
 
-    /// Creates a budget for deletions that must complete within the entry. Only advancing the floor past deleted
-    /// messages is limited.
+    /// Creates a budget for deletions that must complete within one log entry. It limits only the skipping of fully
+    /// deleted batches, which can continue later.
     pub fn unlimited(config: &pb::ShardConfig) -> Self {
         Self {
             batches_max: usize::MAX,
@@ -106,7 +108,7 @@ impl WorkBudget {
         self.level
     }
 
-    /// Charges a batch that was read. From level 2, its decompressed size counts.
+    /// Charges a batch that was read to the budget. From feature level 2, the batch's decompressed size counts.
     pub fn add(&mut self, batch: &StoredBatch) {
         self.batches += 1;
         self.records += batch.record_count as usize;
@@ -121,7 +123,7 @@ impl WorkBudget {
             .max(header.map_or(0, |header| header.body_bytes as usize));
     }
 
-    /// Charges the read of a small record.
+    /// Charges the read of a timer record, which counts as one batch.
     pub fn add_lookup(&mut self) {
         self.batches += 1;
     }
@@ -131,7 +133,7 @@ impl WorkBudget {
         self.subjects += count;
     }
 
-    /// Returns how many more subjects the entry may look up.
+    /// Returns how many more subjects the log entry may look up.
     pub fn subjects_left(&self) -> usize {
         if self.level >= 3 {
             EXPIRE_SUBJECTS_MAX.saturating_sub(self.subjects)
@@ -140,7 +142,7 @@ impl WorkBudget {
         }
     }
 
-    /// Returns whether the remaining work must wait for the next entry.
+    /// Returns whether the remaining work must wait for the next log entry.
     pub fn is_spent(&self) -> bool {
         self.batches_max < usize::MAX && (self.has_passed_enough() || self.subjects_left() == 0)
     }
@@ -152,7 +154,7 @@ impl WorkBudget {
     }
 }
 
-/// The batch that holds the floor.
+/// A summary of the shard's oldest retained batch.
 #[derive(Debug)]
 pub(crate) struct Head {
     base: Sequence,
@@ -163,15 +165,14 @@ pub(crate) struct Head {
     messages: u64,
     /// The total size of those messages.
     bytes: u64,
-    /// Message sizes by offset from the base, with 0 for a deleted message. Loaded when the floor first moves into the
-    /// batch.
+    /// The size of each message in the batch, or 0 for a deleted message. Loaded only when the batch is partly trimmed.
     sizes: Option<Vec<u32>>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Trimmed {
     pub messages: u64,
-    /// The work limit of one entry was reached before the rule was satisfied.
+    /// The work limit of one log entry was reached before the rule was satisfied.
     pub more: bool,
 }
 
@@ -188,7 +189,8 @@ impl ShardMachine {
         )
     }
 
-    /// Advances the floor as far as the rule requires, and drops the batches that are wholly below it.
+    /// Deletes the oldest messages as far as `rule` requires and the budget allows, and drops the batches that become
+    /// empty.
     pub(crate) fn trim(
         &mut self,
         view: &dyn ShardView,
@@ -234,7 +236,7 @@ impl ShardMachine {
         })
     }
 
-    /// Drops the batches that are wholly below the floor, starting from the one at `start`.
+    /// Drops the batches from sequence `start` on that lie entirely before the first retained sequence.
     pub(crate) fn drop_below_floor(&self, sink: &mut dyn ShardSink, start: Sequence) {
         let first_needed = match &self.head {
             Some(head) => head.base,
@@ -246,7 +248,7 @@ impl ShardMachine {
         }
     }
 
-    /// Advances the floor record by record, and keeps the head.
+    /// Trims the oldest batch message by message, and keeps its summary cached.
     fn trim_within(&mut self, view: &dyn ShardView, rule: Rule, mut head: Head) -> Result<(), ViewError> {
         let sizes = match head.sizes.take() {
             Some(sizes) => sizes,
@@ -270,14 +272,14 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Returns whether the floor has yet to advance past fully deleted batches, because there were more than one entry
-    /// may read. The next expiry continues.
+    /// Returns whether the shard still starts with fully deleted batches, because there were too many to skip in one
+    /// log entry. The next expiry continues.
     pub(crate) fn is_unsettled(&self) -> bool {
         self.messages > 0 && self.first_time.is_none()
     }
 
-    /// Advances the floor to the first retained message, as far as the budget allows, and updates `first_time` and the
-    /// cached head.
+    /// Advances `floor` past deleted messages to the first retained one, as far as the budget allows. Updates
+    /// `first_time` and the cached summary of the oldest batch.
     pub(crate) fn settle(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<(), ViewError> {
         while self.messages > 0 {
             let mut head = match self.head.take() {
@@ -315,12 +317,12 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Drops the cached head after its batch has changed.
+    /// Drops the cached summary of the oldest batch after that batch has changed.
     pub(crate) fn forget_head(&mut self) {
         self.head = None;
     }
 
-    /// Returns the base of the batch that holds the floor.
+    /// Returns the first sequence of the oldest retained batch.
     pub(crate) fn head_base(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<Sequence, ViewError> {
         let head = self.first_head(view, work)?;
         let base = head.base;
@@ -328,10 +330,10 @@ impl ShardMachine {
         Ok(base)
     }
 
-    /// Takes the head as it was before the entry.
+    /// Returns the summary of the oldest retained batch at the start of a log entry, from the cache or from storage.
     ///
-    /// A freshly loaded machine must read the head while other replicas have it cached, so the read is not charged to
-    /// the budget. Level 1 entries keep their original rule, which does charge it.
+    /// The read is not charged to the budget, because only replicas without a cached summary need it. Feature level 1
+    /// keeps its original rule, which does charge the read.
     fn first_head(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<Head, ViewError> {
         if let Some(head) = self.head.take() {
             return Ok(head);
@@ -354,7 +356,7 @@ impl ShardMachine {
         }
     }
 
-    /// Returns the batch at `base`, which must have retained messages.
+    /// Returns the batch whose first sequence is `base`. The batch must have retained messages.
     pub(super) fn batch_with(&self, view: &dyn ShardView, base: Sequence) -> Result<StoredBatch, ViewError> {
         if let Some(batch) = self.written.replaced.get(&base) {
             return Ok(batch.clone());
@@ -386,7 +388,7 @@ impl ShardMachine {
         Ok((head, batch))
     }
 
-    /// Returns the sizes of a batch's messages by offset from its base, with 0 for a deleted message.
+    /// Returns the size of each message in a batch in sequence order, with 0 for a deleted message.
     fn record_sizes(&self, view: &dyn ShardView, batch: &StoredBatch) -> Result<Vec<u32>, ViewError> {
         let mut sizes = Vec::with_capacity(batch.stored_count() as usize);
         let mut rejected = batch.rejected.iter().copied().peekable();

@@ -18,12 +18,13 @@ use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordFields, RecordV
 use crate::model::{Sequence, ShardId, StoredBatch, TimeUs, instruction};
 use crate::wire::internal::v1 as pb;
 
-/// A shard's side of the TTL timer index, whose records are in storage.
+/// The in-memory state of a shard's TTL timers. The timers themselves are in storage.
 #[derive(Debug, Default)]
 pub(crate) struct TtlIndex {
-    /// The earliest deadline. Its messages may already have been deleted.
+    /// The earliest TTL deadline. Its messages may already have been deleted for another reason.
     next_deadline: Option<TimeUs>,
-    /// The messages with a TTL that the current entry has stored, as ascending sequence ranges by append time and TTL.
+    /// The messages with a TTL that the current log entry has stored, as ascending sequence ranges by append time and
+    /// TTL.
     pending: BTreeMap<(TimeUs, u64), Vec<Range<u64>>>,
 }
 
@@ -47,7 +48,8 @@ impl TtlIndex {
         }
     }
 
-    /// Writes the collected messages to the index. `posting` is the base of the entry's postings.
+    /// Writes timers for the collected messages. `posting` is the first sequence of the current log entry, which
+    /// locates their subject index entries.
     pub fn flush(&mut self, sink: &mut dyn ShardSink, shard: ShardId, posting: Sequence) {
         for ((stamped, ttl_us), ranges) in std::mem::take(&mut self.pending) {
             let Some(first) = ranges.first().map(|range| Sequence::new(range.start)) else {
@@ -71,7 +73,7 @@ impl TtlIndex {
     }
 }
 
-/// Appends `sequence` to ascending ranges.
+/// Appends `sequence` to a list of ascending ranges, extending the last range if they are adjacent.
 pub(crate) fn push_sequence(ranges: &mut Vec<Range<u64>>, sequence: u64) {
     match ranges.last_mut() {
         Some(last) if last.end == sequence => last.end += 1,
@@ -85,7 +87,8 @@ pub(crate) fn positions(runs: &[u32], count: u32) -> impl DoubleEndedIterator<It
     runs.chunks_exact(2).flat_map(run)
 }
 
-/// Appends the sequences of the stored messages at the positions in `runs`.
+/// Appends to `ranges` the sequences of the records that `runs` selects from `batch`. `runs` holds `(position, length)`
+/// pairs. Duplicates were not stored and are skipped.
 pub(crate) fn add_runs(ranges: &mut Vec<Range<u64>>, batch: &StoredBatch, runs: &[u32]) {
     // A duplicate has no sequence.
     let stored = positions(runs, batch.record_count).filter_map(|position| batch.sequence_of(position));
@@ -107,7 +110,7 @@ pub(crate) fn stamp_correction(early: &[pb::EarlyStamp], stamped_us: u64) -> u64
     found.map_or(0, |early| early.by_us)
 }
 
-/// The subjects whose messages an entry has expired.
+/// The subjects that have lost messages in the current expiry, and may need a delete marker.
 #[derive(Default)]
 pub(crate) struct ExpiredSubjects {
     /// Each subject with its newest expired message that is not a delete marker.
@@ -129,7 +132,7 @@ fn record_expired(emptied: &mut ExpiredSubjects, sequence: Sequence, record: &Re
     }
 }
 
-/// The sequences of deleted messages, by the subject and base of their posting.
+/// The sequences of deleted messages, by the subject and starting sequence of the subject index entry that lists them.
 pub(crate) type Postings = BTreeMap<(String, Sequence), Vec<u64>>;
 
 impl ShardMachine {
@@ -149,7 +152,7 @@ impl ShardMachine {
         }
     }
 
-    /// Writes the collected messages to the timer indexes. `posting` is the base of the entry's postings.
+    /// Writes timers for the collected TTLs and schedules. `posting` is the first sequence of the current log entry.
     pub(crate) fn put_timers(&mut self, sink: &mut dyn ShardSink, posting: Sequence) {
         self.ttls.flush(sink, self.shard, posting);
         self.schedules.flush(sink, self.shard, posting);
@@ -165,7 +168,7 @@ impl ShardMachine {
     }
 
     /// Deletes messages whose TTL has expired, and adds their subjects to `emptied`. Returns true if more are due than
-    /// one entry may delete.
+    /// one log entry may delete.
     pub(crate) fn expire_ttls(
         &mut self,
         view: &dyn ShardView,
@@ -229,7 +232,7 @@ impl ShardMachine {
         Ok(next.is_some_and(|next| next <= now))
     }
 
-    /// Returns the ranges of a timer record, clipped to the shard's floor and tail.
+    /// Decodes the `(offset, length)` pairs of a timer into sequence ranges, omitting messages that have been trimmed.
     pub(crate) fn retained_of(&self, first: Sequence, runs: &[u32]) -> Vec<Range<u64>> {
         let range = |run: &[u32]| {
             let start = first.get() + u64::from(run[0]);
@@ -239,7 +242,8 @@ impl ShardMachine {
         ranges.filter(|range| !range.is_empty()).collect()
     }
 
-    /// Calls `each` with every retained message in `ranges`, which must be ascending and at or above the floor.
+    /// Calls `each` with every retained message in `ranges`. The ranges must be ascending and must not start before the
+    /// first retained sequence.
     pub(crate) fn each_record(
         &self,
         view: &dyn ShardView,
@@ -269,8 +273,8 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Drops the postings whose messages were all deleted, so that lookups of a subject's last message need not skip
-    /// them.
+    /// Drops the subject index entries whose messages were all deleted, so that lookups of a subject's last message
+    /// need not skip them.
     pub(crate) fn drop_postings(
         &self,
         view: &dyn ShardView,
@@ -393,7 +397,7 @@ impl ShardMachine {
     }
 }
 
-/// Builds a publish item from `markers`, each with a TTL of `ttl_us`.
+/// Builds a batch to publish from the delete markers in `markers`, and gives each a TTL of `ttl_us`.
 fn marker_item(markers: &mut BatchBuilder, ttl_us: u64) -> Option<pb::PublishItem> {
     let count = markers.len();
     Some(pb::PublishItem {
