@@ -1,5 +1,5 @@
-//! Errors of the data plane, one enum per operation. Each error has a reason and a retry class, which the `api` module
-//! converts to a gRPC status.
+//! Errors of the data plane, one enum per operation. Each error has a reason and a retry class, which the frontend
+//! reports to the client.
 
 use std::time::Duration;
 
@@ -120,8 +120,8 @@ pub enum PublishError {
     /// The shard's state machine rejected the batch.
     #[error("{0}")]
     Refused(PublishRejection),
-    /// The state machine rejected this attempt, but an earlier attempt was forwarded without a response and may still
-    /// be stored.
+    /// The state machine rejected this attempt to store the batch. The outcome is still unknown, because an earlier
+    /// attempt was forwarded to another node, got no response, and may yet be stored.
     #[error("{0}; an earlier attempt of this batch may still be stored: resend it with the same producer sequence")]
     Undecided(PublishRejection),
     #[error("{0}")]
@@ -148,7 +148,8 @@ pub enum PublishError {
         reach.needed
     )]
     Unconfirmed { group: GroupId, reach: Reachability },
-    /// The producer must first resend an earlier batch, so that acks stay in order.
+    /// An earlier batch of the same producer has an unknown outcome. The producer must resend that batch first, so that
+    /// acks stay in order.
     #[error(
         "the outcome of an earlier batch of this producer is unknown; this batch was not stored: resend the earlier \
          batch first"
@@ -211,7 +212,8 @@ impl PublishError {
         refusal.record()
     }
 
-    /// Returns the actual value if the error is a mismatch with an expected value.
+    /// If the publish failed because an expectation such as the last sequence did not hold, returns the value that the
+    /// shard actually has.
     pub fn actual(&self) -> Option<u64> {
         if let PublishError::MapChanged { current, .. } = self {
             return Some(*current);

@@ -48,7 +48,8 @@ impl Default for BrokerMetrics {
 }
 
 impl BrokerMetrics {
-    /// Records the outcome of a batch. A batch that was submitted to its shard must be counted only here.
+    /// Records the outcome of a batch that was submitted to its shard. To avoid counting the batch twice, do not also
+    /// record it as a rejection.
     pub(super) fn record_outcome(&self, submitted: Instant, bytes: usize, outcome: &Outcome) {
         self.publish_duration.record(submitted.elapsed().as_secs_f64());
         match outcome {

@@ -21,13 +21,13 @@ const DELETED_MAX: usize = 100_000;
 
 /// A range of a shard's batches in their stored form.
 pub struct ShardChunk {
-    /// Consecutive batches. Empty if the reader is at the tail.
+    /// Consecutive batches. Empty if the reader has reached the end of the shard.
     pub batches: Vec<pb::MirroredBatch>,
-    /// Writer epochs that cover at least these batches.
+    /// The history of which cluster wrote which sequences. Covers at least these batches.
     pub epochs: Epochs,
-    /// The shard's positions before the batches were read.
+    /// The shard's first retained sequence, tail and counters, sampled before the batches were read.
     pub at: Positions,
-    /// Highest sequence of an expired delete marker, sampled after the batches were read.
+    /// Highest sequence of a key-value delete marker that has expired, sampled after the batches were read.
     pub expired_marker: u64,
 }
 
@@ -37,7 +37,7 @@ pub struct ChunkReader {
 }
 
 impl ChunkReader {
-    /// Returns the positions as of the last applied entry.
+    /// Returns the shard's first retained sequence, tail and counters, as of the last applied log entry.
     pub fn positions(&self) -> Positions {
         self.reader.positions()
     }
@@ -80,8 +80,8 @@ impl ChunkReader {
         }
     }
 
-    /// Returns the progress of each source of this stream, and a tail that covers all sourced messages. Valid after
-    /// [`next`](Self::next).
+    /// Returns how far this stream has copied each of its source streams, and a sequence below which all copied
+    /// messages lie. Valid after [`next`](Self::next).
     pub fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
         self.reader.source_progress()
     }
@@ -92,7 +92,8 @@ impl ChunkReader {
     }
 }
 
-/// Returns the number of records in `batch` that were assigned a sequence.
+/// Returns the number of records in `batch` that were stored as messages. Records that were dropped as duplicates do
+/// not count.
 pub fn stored_count(batch: &pb::MirroredBatch) -> u64 {
     u64::from(batch.record_count) - batch.rejected.len() as u64
 }
@@ -144,7 +145,7 @@ impl Mirroring {
         }
     }
 
-    /// Returns the writer epochs of a shard.
+    /// Returns the shard's writer epochs: the history of which cluster wrote which sequences.
     pub async fn epochs_of(&self, access: &ShardAccess) -> Result<Epochs, ReadError> {
         match &access.source {
             ShardSource::Local { shared, .. } => Ok(shared.epochs().0),

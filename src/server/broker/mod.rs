@@ -45,7 +45,7 @@ pub use self::read::lookup::{Consistency, Lookups};
 pub use self::read::remote::RemoteShard;
 pub(crate) use self::router::READ_TIMEOUT;
 
-/// A resolved shard: its placement, and the replica that this node reads it from.
+/// A resolved shard: the Raft group that stores it, and the replica that this node reads it from.
 #[derive(Clone)]
 pub struct ShardAccess {
     pub place: ShardPlace,
@@ -63,7 +63,7 @@ pub enum ShardSource {
 }
 
 impl ShardAccess {
-    /// Returns the latest positions known to this node.
+    /// Returns the shard's first retained sequence, tail and counters, as last known to this node.
     pub fn positions(&self) -> Positions {
         match &self.source {
             ShardSource::Local { shared, .. } => shared.positions(),
@@ -273,7 +273,8 @@ impl Broker {
         Ok(self.shard(stream, stream.map.shard(slot))?)
     }
 
-    /// Checks that an expectation, whose subjects may contain wildcards, can be evaluated by this shard of the stream.
+    /// Checks that this shard has the data to evaluate the conditions of a conditional publish. The subjects in the
+    /// conditions may contain wildcards.
     pub fn check_expectation(
         &self,
         stream: &StreamView,

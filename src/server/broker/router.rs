@@ -20,7 +20,7 @@ use crate::wire::internal as pb;
 
 /// A local replica that has had no leader for this long may be partitioned, so other nodes are tried.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// A leader that has had no response from a quorum for this long is considered to have lost it.
+/// A leader is considered to have lost its quorum after this long without a response from a majority.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shorter timeout that applies if too few voters are connected to form a quorum.
 const DISCONNECTED_QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
@@ -178,7 +178,7 @@ impl Router {
         self.hints.lock().insert(group, node);
     }
 
-    /// Stops trying `node` first, because it did not respond as the leader.
+    /// Forgets `node` as the group's likely leader, after it failed to respond as the leader.
     pub fn clear_leader_hint(&self, group: GroupId, node: NodeId) {
         let mut hints = self.hints.lock();
         if hints.get(&group) == Some(&node) {
@@ -252,11 +252,11 @@ impl Router {
         })
     }
 
-    /// Returns the group's reachability if it appears to have no quorum.
+    /// If the group appears to have no quorum, returns how many of its voters are reachable.
     ///
     /// A local leader decides from the responses of its followers; any other node decides from its connections. The
-    /// catalog is not authoritative during a membership change, so a leader that receives responses always counts as
-    /// having a quorum.
+    /// catalog's list of voters may be outdated during a membership change, so a leader that receives responses always
+    /// counts as having a quorum.
     pub fn without_quorum(&self, group: GroupId) -> Option<Reachability> {
         self.peers.as_ref()?;
         let Some(local) = self.groups.serving(group).filter(Group::is_leader) else {

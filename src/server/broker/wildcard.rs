@@ -1,5 +1,5 @@
-//! Wildcards in `last_by_subject` and in expectations. Sequences are per shard, so a filter has a last message only if
-//! all matching subjects are in one shard.
+//! Wildcard filters in `last_by_subject` reads and in publish conditions (expectations). Sequences are per shard, so a
+//! filter has a last message only if all matching subjects are in one shard.
 
 use super::error::PublishError;
 use super::publish::validate;
@@ -10,7 +10,8 @@ use crate::model::partition::PartitionError;
 use crate::model::subject::Filter;
 use crate::wire::v1;
 
-/// The maximum number of wildcard subjects in one expectation: each is compared with every subject of its log entry.
+/// Maximum number of wildcard filters in the conditions of one publish. Each filter is compared with every subject in
+/// the same log entry.
 const EXPECTED_FILTERS_MAX: usize = 16;
 
 /// The reason that a wildcard filter does not map to a single shard.
@@ -53,7 +54,8 @@ pub(super) fn shard_of_filter(feature_level: u32, stream: &StreamView, filter: &
     Ok(stream.map.shard(partitioning.slot(text, None)?))
 }
 
-/// Checks that an expectation, whose subjects may contain wildcards, can be evaluated by this shard of the stream.
+/// Checks that this shard has the data to evaluate the conditions of a conditional publish. The subjects in the
+/// conditions may contain wildcards.
 pub fn check_expectation(
     feature_level: u32,
     stream: &StreamView,

@@ -58,9 +58,9 @@ impl Admission {
         self.ensure_member(context)
     }
 
-    /// Like [`ensure_accepting`](Self::ensure_accepting), but also rejects changes right after a process pause. The
-    /// client may have retried on another node during the pause, and its request ID or message IDs may have left the
-    /// deduplication window.
+    /// Like [`ensure_accepting`](Self::ensure_accepting), but also rejects writes right after this process was paused.
+    /// During the pause, the client may have retried on another node, so long ago that deduplication would no longer
+    /// catch this copy of the request.
     pub fn ensure_accepting_changes(&self, context: &RequestContext) -> Result<(), ServiceError> {
         self.ensure_accepting(context)?;
         if self.clock.has_just_resumed() {
@@ -98,7 +98,7 @@ impl Admission {
         permit.ok_or_else(|| ReadError::NoMemory.into())
     }
 
-    /// Resizes a permit to the actual size of the response.
+    /// Resizes a memory reservation to the actual size of the response.
     pub fn resize_permit(&self, memory: &mut BytePermit, bytes: usize) -> Result<(), ServiceError> {
         match bytes.checked_sub(memory.bytes()) {
             None => memory.shrink_to(bytes),
@@ -167,8 +167,8 @@ impl Drop for SessionPermit {
     }
 }
 
-/// The response stream of a session, together with its permit. A session counts as open until its client has received
-/// all frames.
+/// The response stream of a session, together with its slot in the node's session limit. A session counts as open until
+/// its client has received all frames.
 pub struct SessionStream<S> {
     pub(super) responses: S,
     pub(super) _permit: SessionPermit,

@@ -67,7 +67,7 @@ impl ServiceError {
         Self::new(reason::NOT_THIS_CLUSTER, message)
     }
 
-    /// The client's certificate is valid but has no name, so no permission can be granted to it.
+    /// The client's certificate is valid but contains no name, so no permission can be granted to the client.
     pub fn nameless() -> Self {
         let message = "the client certificate has neither a common name nor an alternative name";
         Self::new(reason::NAMELESS_CERTIFICATE, message)
@@ -79,7 +79,7 @@ impl ServiceError {
         Self::new(reason::TIMED_OUT, message)
     }
 
-    /// The connection exceeds the connection limit. It receives only this error.
+    /// The node has reached its connection limit. Every request on the excess connection receives this error.
     pub fn too_many_connections(max: u32) -> Self {
         let message = format!(
             "the node has reached its limit of {max} client connections (limits.connections_max); nothing was done: \

@@ -173,8 +173,8 @@ impl Service {
         })
     }
 
-    /// Rejects a request that is meant for the cluster with another ID. A node that does not know its cluster yet
-    /// accepts it, and the operation then fails with its own error.
+    /// Rejects a request if the cluster ID that the client expects is not this node's. A node that has not joined a
+    /// cluster yet accepts the request, and the operation then fails with its own error.
     pub fn check_cluster_id(&self, expected: &[u8]) -> Result<(), ServiceError> {
         match self.broker.view().cluster() {
             Some(own) if own.cluster_id.as_bytes() != expected => Err(ServiceError::other_cluster(&own.cluster_name)),

@@ -25,8 +25,8 @@ use crate::base::budget::{ByteBudget, BytePermit};
 
 /// Maximum number of frames queued for one client.
 const QUEUED_FRAMES_MAX: usize = 4;
-/// Limit on the bytes in flight to one client. A new frame needs half of this to be free, or all of it if memory is
-/// scarce.
+/// Limit on the bytes in flight to one client. A new frame is built only when half of this limit is free, or all of it
+/// if the node is short of memory.
 const SESSION_BYTES: u32 = 2 << 20;
 const SESSION_STEP: u32 = SESSION_BYTES / 2;
 
@@ -81,7 +81,7 @@ impl FramePermit {
 
 struct State<T> {
     queue: VecDeque<(T, Option<FramePermit>)>,
-    /// Memory of the frame that the transport took last.
+    /// Memory reserved for the frame that the transport is currently sending.
     sending: Option<FramePermit>,
     /// Time at which the transport last took a frame, or a frame was added to the empty queue.
     taken: Instant,
@@ -105,8 +105,8 @@ pub(super) struct Sender<T> {
     session_bytes: Arc<Semaphore>,
 }
 
-/// The client's end of the queue, which is the response body. It holds the session permit, because only the session
-/// limit bounds the memory of frames in the transport.
+/// The client's end of the queue, which is the response body. It holds the session's slot in the session limit, because
+/// that limit is the only bound on the memory of frames inside the transport.
 pub struct Frames<T> {
     shared: Arc<Shared<T>>,
     _permit: SessionPermit,
@@ -183,8 +183,8 @@ impl<T> Sender<T> {
         permit.expect("the request is within the budget's limit")
     }
 
-    /// Resizes a permit to the actual size of the frame, which is usually smaller. A frame with a single large message
-    /// waits for more memory.
+    /// Resizes a memory reservation to the actual size of the frame, which is usually smaller. A frame with a single
+    /// large message waits for more memory.
     pub(super) async fn fit(&self, permit: FramePermit, bytes: usize) -> Result<FramePermit, Disconnected> {
         let FramePermit { mut node, mut session } = permit;
         let size = u32::try_from(bytes).unwrap_or(u32::MAX).min(SESSION_BYTES);

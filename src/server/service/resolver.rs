@@ -45,7 +45,8 @@ fn is_failing_over(stream: &StreamView) -> bool {
     })
 }
 
-/// Returns the error for a write to a copy in `role`. The error redirects to `cluster`.
+/// Fails if a stream with this `role`, such as a mirror, cannot be written in this cluster. The error redirects the
+/// client to `cluster`.
 fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), ServiceError> {
     let redirect = |message: String| {
         Err(ServiceError {
@@ -68,8 +69,8 @@ fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), ServiceEr
     }
 }
 
-/// Returns a token that is cancelled when a read with this consistency must stop using this cluster's copy of the
-/// stream.
+/// Returns a cancellation token that fires when another cluster takes over the stream and a read with this consistency
+/// must stop using the local copy.
 pub(super) fn takeover_token(stream: &StreamView, consistency: Consistency) -> CancellationToken {
     match consistency {
         Consistency::Linearizable => stream.takeover.clone(),
@@ -130,8 +131,9 @@ impl StreamResolver {
         Err(ServiceError::new(reason::NOT_READY, message))
     }
 
-    /// Rejects reads of a copy that another cluster has taken over. The error names that cluster, and clients retry
-    /// there. Only local state is consulted, so a read never waits for another cluster.
+    /// Rejects reads of a stream that another cluster has taken over in a region failover, because the local copy is
+    /// outdated. The error names that cluster, and clients retry there. Only local state is consulted, so a read never
+    /// waits for another cluster.
     pub fn check_current(&self, stream: &StreamView) -> Result<(), ServiceError> {
         let writer = stream.taken_over_by().map(str::to_owned);
         let Some(writer) = writer.or_else(|| self.operations.taken_over_by(stream)) else {
@@ -148,8 +150,8 @@ impl StreamResolver {
         })
     }
 
-    /// Looks up a stream for a read. Only a read with local consistency, which accepts stale data, may use a copy that
-    /// was taken over.
+    /// Looks up a stream for a read. If another cluster has taken over the stream, the local copy is outdated, and only
+    /// a read with local consistency may use it.
     pub async fn stream_to_read(
         &self,
         namespace: &str,
@@ -192,16 +194,17 @@ impl StreamResolver {
         }
     }
 
-    /// Returns the current view of a stream, after waiting briefly for a planned region failover to finish. A producer
-    /// that was rejected earlier would have to poll for the result.
+    /// Returns the current view of a stream, after waiting briefly for a planned region failover to finish. Without the
+    /// wait, the publish would be rejected and the producer would have to poll.
     pub async fn await_failover(&self, stream: &Arc<StreamView>) -> Arc<StreamView> {
         let view = self.broker.view();
         let decided = view.stream_when(stream.id, FAILOVER_TIMEOUT, |stream| !is_failing_over(stream));
         decided.await.unwrap_or_else(|| stream.clone())
     }
 
-    /// Waits until the stream's shards have applied its role from the catalog, or a timeout expires. In a region that
-    /// has just started, the catalog may learn of a takeover before the shards have leaders.
+    /// Waits until the stream's shards have applied the stream's role (writer or mirror) from the catalog, or a timeout
+    /// expires. In a region that has just started, the catalog may learn that another cluster has taken over before the
+    /// shards have leaders.
     pub async fn with_copy_settled(&self, stream: Arc<StreamView>) -> Arc<StreamView> {
         let view = self.broker.view();
         let settled = view.stream_when(stream.id, SETTLE_TIMEOUT, StreamView::is_copy_settled);

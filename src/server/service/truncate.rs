@@ -1,16 +1,18 @@
 //! Limits the length of error messages.
 //!
-//! A message is sent twice in the response trailers: percent-encoded, and in base64 in the details. Clients reject
-//! trailers over 8 KiB and then show no error at all.
+//! gRPC sends an error message twice in the response trailers: percent-encoded, and in base64 in the details. Clients
+//! reject trailers over 8 KiB and then show no error at all.
 
-/// Maximum encoded size of a message in the trailers, for both copies together.
+/// Maximum encoded size of an error message in the gRPC trailers, which contain it twice: percent-encoded and in
+/// base64.
 const TEXT_BYTES: usize = 5 << 10;
 /// Maximum size of a value in the error details, which is sent once.
 pub const VALUE_BYTES: usize = 256;
 /// Bytes reserved for the note that replaces the middle of a truncated message.
 const GAP_BYTES: usize = 100;
 
-/// Returns the encoded size of a character in both copies, in thirds of a byte.
+/// Returns the bytes that a character takes in the gRPC trailers, percent-encoded plus base64. The result is multiplied
+/// by three, because base64 uses 4/3 bytes per byte.
 fn thirds(c: char) -> usize {
     let encoded = match c {
         'a'..='z' | 'A'..='Z' | '0'..='9' | '.' | ',' | ':' | ';' | '-' | '_' | '/' | '=' | '(' | ')' => 1,

@@ -1,7 +1,7 @@
-//! Proposes expiry for the shards that this node leads.
+//! Deletes expired messages in the shards that this node leads, by proposing an expiry command to their Raft log.
 //!
-//! An expiry is proposed only if something is due, and only while the cluster's clocks agree, so that a wrong clock
-//! cannot empty a stream. See `docs/internals/time.md`.
+//! The command is proposed only if a deadline has passed, and only while the cluster's clocks agree, so that a wrong
+//! clock cannot empty a stream. See `docs/internals/time.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +21,15 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A leader that has had no response from a quorum for this long proposes nothing. The proposal would block and delay
 /// all other shards.
 const QUORUM_SILENCE_LIMIT: Duration = Duration::from_secs(1);
-/// Time to wait for an expiry to be applied before moving to the next shard. It is harmless if it is applied later.
+/// Time to wait for an expiry command to be applied before moving on to the next shard. A command that is applied later
+/// does no harm.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs the expiry loop.
+/// Periodically proposes expiry commands for the shards that this node leads.
 ///
-/// `catch_up` synchronizes with the catalog. A raised age limit takes effect when the catalog commits it, even if the
-/// shard has not applied it yet. Age-based retention therefore stops while the catalog is unreachable, but TTLs and
-/// scheduled messages still run.
+/// `catch_up` brings this node's view of the catalog up to date. It runs before messages are deleted by age, because
+/// the stream's age limit may have been raised without the shard knowing yet. Age-based retention therefore stops while
+/// the catalog is unreachable. TTLs and scheduled messages are not affected.
 pub(crate) async fn run<F>(broker: Arc<Broker>, catch_up: impl Fn() -> F + Send, token: CancellationToken)
 where
     F: Future<Output = bool> + Send,
@@ -90,8 +91,8 @@ fn has_due_timer(shard: &ShardHandle, expiry: &Expiry) -> bool {
         .is_some_and(|due| due.get() <= expiry.now_us())
 }
 
-/// Returns `true` if the shard has applied the current revision of its stream. Otherwise it is about to be updated or
-/// removed.
+/// Returns `true` if the shard has applied the latest revision of its stream's settings. If it has not, the shard is
+/// about to be updated or removed.
 fn has_current_revision(broker: &Broker, shard: &ShardHandle) -> bool {
     let wanted = broker.view.revision_of(shard.shard);
     wanted.is_some_and(|wanted| shard.positions().revision >= wanted)
@@ -105,7 +106,8 @@ fn early(shift: Correction) -> pb::EarlyStamp {
     }
 }
 
-/// Proposes one expiry. Returns `true` if more is due than one log entry may remove.
+/// Proposes one expiry command. Returns `true` if expired messages remain, because one log entry removes a limited
+/// number.
 async fn expire(
     group: &Group,
     shard: &ShardHandle,

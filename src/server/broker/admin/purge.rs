@@ -21,10 +21,10 @@ use pb::relay_purged::Result as Reply;
 /// Time to wait for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Time to wait for one purge entry. After that, its outcome is unknown.
+/// Time to wait for one purge command to be applied. After that, its outcome is unknown.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Purges shards.
+/// Deletes messages from shards on request.
 pub struct Purger {
     pub(in crate::broker) router: Arc<Router>,
 }
@@ -118,7 +118,8 @@ impl Purger {
         Err(PublishError::NoLeader { group, waited })
     }
 
-    /// Returns `true` if the shard's stream exists and this cluster is its writer.
+    /// Returns `true` if the shard's stream exists and accepts writes in this cluster, as opposed to being a read-only
+    /// mirror.
     fn is_written_here(&self, shard: ShardId) -> bool {
         let stream = self.router.view.stream_of(shard);
         stream.is_some_and(|stream| {
@@ -126,7 +127,7 @@ impl Purger {
         })
     }
 
-    /// Proposes one purge entry to the local replica.
+    /// Proposes one purge command to the local replica.
     async fn purge_local(&self, group: &Group, purge: pb::Purge) -> Result<Reply, CallFailure> {
         let op = pb::group_command::Op::Purge(purge);
         let outcome = group.execute(self.router.view.feature_level(), op).await;
@@ -149,7 +150,8 @@ impl Purger {
     }
 }
 
-/// Converts a denial from the wire. Returns `None` for a value that this version does not know.
+/// Decodes the reason that another node rejected a forwarded purge. Returns `None` for a reason that this version does
+/// not know.
 fn denial_from_pb(denied: i32) -> Option<PublishError> {
     Some(PublishError::PurgeRefused(
         match pb::RelayPurgeDenied::try_from(denied).ok()? {
@@ -172,7 +174,7 @@ fn rejection_to_pb(refusal: &PurgeRejection) -> Reply {
     Reply::Denied(denied.into())
 }
 
-/// Serves a forwarded purge: proposes one entry if this node leads the group.
+/// Serves a purge that another node forwarded. Proposes one purge command if this node leads the shard's group.
 pub(crate) async fn serve(purger: Arc<Purger>, payload: Bytes) -> CallResult {
     let call = pb::RelayPurge::decode(payload).map_err(malformed)?;
     let purge = call.purge.ok_or_else(|| malformed("the purge is missing"))?;

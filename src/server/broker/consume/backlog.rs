@@ -1,7 +1,8 @@
-//! Counts the undelivered messages that match consumers' filters.
+//! Counts the backlog of consumers: the undelivered messages that match their filters.
 //!
-//! One scan serves any number of consumers: it keeps a running count per distinct set of filters, and a consumer's backlog is the
-//! difference of that count between the ends of its undelivered ranges.
+//! One scan of the shard serves any number of consumers. The scan keeps a running count of matches for each distinct
+//! set of filters. The number of matches in a range of sequences is then the count at the range's end minus the count
+//! at its start.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,9 +25,10 @@ const REPORT_TIME_LIMIT: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Backlog {
     pub messages: u64,
-    /// The scan stopped early, and the remaining sequences were assumed to match.
+    /// The count may be too high, because the scan stopped early and assumed that all remaining messages match.
     pub is_upper_bound: bool,
-    /// Undelivered sequences before the first match. Only meaningful if the scan was for one consumer.
+    /// Number of undelivered sequences before the first message that matches the filters. Only meaningful if the scan
+    /// was for one consumer.
     pub before_first_match: u64,
 }
 
@@ -42,11 +44,12 @@ pub(super) struct ScanLimit {
 #[derive(Default)]
 struct Counter {
     count: u64,
-    /// The last sequence counted: several filters of the set can match one message.
+    /// The last sequence that was counted. Prevents counting a message twice if several filters of the set match it.
     last: u64,
-    /// Sequences at which the count is needed and not yet known, in descending order.
+    /// Checkpoints that the scan has not reached yet, in descending order. A checkpoint is a sequence at which the
+    /// running count must be recorded.
     checkpoints: Vec<u64>,
-    /// The number of matches below each checkpoint that the scan has passed.
+    /// For each sequence at which the running count was recorded, the number of matches below that sequence.
     below: BTreeMap<u64, u64>,
 }
 
@@ -64,7 +67,8 @@ impl Counter {
     }
 }
 
-/// Returns the first sequence that the consumer has not claimed and that may match its filters.
+/// Returns the first sequence that has not been assigned to any of the consumer's sessions and that may match its
+/// filters.
 pub(super) fn first_unclaimed(shard: &ShardHandle, status: &ConsumerStatus, at: &Positions) -> Sequence {
     let next = Sequence::new(status.next).max(at.floor);
     shard.subscriptions.first_candidate(status.consumer.id, next, at.tail)

@@ -10,7 +10,8 @@ use tokio_util::sync::CancellationToken;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Long polls that are waiting on this leader, by consumer. Dropping the sender wakes them.
+/// Wakes the requests that wait for a consumer to change. Holds one channel per consumer ID; dropping its sender wakes
+/// the requests.
 #[derive(Default)]
 pub(super) struct Changes(Mutex<HashMap<u64, watch::Sender<()>>>);
 
@@ -27,7 +28,7 @@ impl Changes {
         self.0.lock().remove(&consumer);
     }
 
-    /// Removes entries that have no waiting poll.
+    /// Removes the channels that no request is waiting on.
     pub fn prune(&self) {
         self.0.lock().retain(|_, sender| !sender.is_closed());
     }

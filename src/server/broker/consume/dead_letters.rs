@@ -1,4 +1,4 @@
-//! Lists dead letters beyond those that a shard's leader keeps in memory.
+//! Reads a consumer's dead letters from storage. The shard's leader keeps only some of them in memory.
 
 use crate::machine::{Claimed, DEAD_LETTERS_SHOWN, dead_letters_of};
 use crate::raft::transport::CallFailure;
@@ -7,7 +7,7 @@ use crate::wire::internal as pb;
 
 use super::rejected;
 
-/// Reads the dead letters for `found` from storage if the in-memory list may be incomplete.
+/// Fills in the dead letters of the response `found` from storage, if the list in memory may be incomplete.
 pub(super) async fn load(
     groups: &Groups,
     shared: &ShardHandle,

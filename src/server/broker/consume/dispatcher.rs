@@ -1,7 +1,8 @@
 //! Assigns a shard's messages to the sessions of one consumer. Runs on the shard's leader.
 //!
-//! Concurrent claims and acks are combined into one log entry. Nothing is written while sessions only wait for
-//! messages.
+//! A session asks for messages with a *claim*, and reports processed messages with acks. It sends both to the
+//! dispatcher in a *call*. The dispatcher combines concurrent calls into one Raft log entry. Nothing is written while
+//! sessions only wait for messages.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -24,21 +25,21 @@ use crate::raft::{Applied, Group, Pending, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
 use crate::wire::settled::{ENTRY_WEIGHT, weight};
 
-/// Maximum number of queued calls.
+/// Maximum number of requests from sessions that are queued for one dispatcher.
 pub(super) const CALLS_MAX: usize = 4_096;
-/// Maximum number of calls in one log entry.
+/// Maximum number of requests from sessions that are combined into one log entry.
 const ENTRY_CALLS: usize = 1_024;
-/// Time to wait for the outcome of in-flight entries after losing leadership.
+/// Time to wait for the outcome of log entries that were already proposed when this node lost leadership.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of entries that are proposed but not applied. Pipelining keeps each call from waiting for the
-/// previous one.
+/// Maximum number of log entries that are proposed but not yet applied. With more than one, a session's request need
+/// not wait for the previous request to commit.
 const ENTRIES_IN_FLIGHT: usize = 3;
-/// The dispatcher exits after this long without a call.
+/// The dispatcher exits after this long without a request from any session.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A session is considered dead after this long without a call. Another session may then take over an exclusive
+/// A session is considered dead after this long without a request. Another session may then take over an exclusive
 /// consumer.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay after new messages could not be read.
+/// Delay before retrying after an error while reading new messages.
 pub(super) const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The outcome of a [`Call`].
@@ -48,11 +49,11 @@ pub(super) enum CallOutcome {
     NoConsumer,
     /// This node is not the leader, or the shard has moved.
     NotLeader,
-    /// The call may or may not have been applied.
+    /// The request may or may not have been applied.
     Unknown,
 }
 
-/// A claim or acks from the node that serves a session.
+/// A session's request to the dispatcher. It asks for messages (a claim), reports acks, or both.
 pub(super) struct Call {
     pub consume: pb::RelayConsume,
     pub deadline: Instant,
@@ -74,26 +75,28 @@ pub(super) struct Dispatcher {
     pub calls: mpsc::Receiver<Call>,
     /// Cancelled when the node shuts down.
     pub stop: CancellationToken,
-    /// Time of each session's last call.
+    /// Time of each session's last request, by session ID.
     pub last_seen: HashMap<u64, Instant>,
     pub started: Instant,
-    /// The session that held an exclusive consumer at the last check.
+    /// ID of the session that held the exclusive consumer when the dispatcher last checked.
     pub holder: u64,
-    /// Number of publishes proposed before the last claim. See [`Supply::has_in_flight`].
+    /// Number of publishes that the shard had proposed when messages were last assigned to a session. A higher count
+    /// means that a newer publish may be in flight. See [`Supply::has_in_flight`].
     pub publishes_at_last_claim: u64,
-    /// Sessions with a claim in flight. A retry of that claim must wait, so that it receives the same result.
+    /// Sessions whose request for messages is proposed but not yet applied. A retry of the request must wait, so that
+    /// it receives the same messages.
     pub claiming: HashSet<u64>,
 }
 
-/// Calls whose entry has been proposed.
+/// Requests from sessions that were proposed together as one log entry.
 struct Proposed {
     calls: Vec<Call>,
-    /// Upper bound on the messages that these calls claim.
+    /// Upper bound on the number of messages that the log entry will assign to sessions.
     claimed: u64,
     pending: Pending,
 }
 
-/// Waits for the outcome of the oldest proposed entry. Never completes if there is none. Cancel safe.
+/// Waits for the outcome of the oldest proposed log entry. Never completes if `proposed` is empty. Cancel safe.
 async fn next_outcome(proposed: &mut VecDeque<Proposed>) -> (Vec<Call>, Result<Applied, ProposeError>) {
     let Some(first) = proposed.front_mut() else {
         return std::future::pending().await;
@@ -104,7 +107,7 @@ async fn next_outcome(proposed: &mut VecDeque<Proposed>) -> (Vec<Call>, Result<A
 }
 
 impl Dispatcher {
-    /// Serves calls until the dispatcher is idle or this node stops being the leader.
+    /// Serves the sessions' requests until the dispatcher is idle or this node stops being the leader.
     pub async fn run(mut self) {
         let mut waiting: VecDeque<Call> = VecDeque::new();
         let mut proposed = VecDeque::new();
@@ -199,7 +202,8 @@ impl Dispatcher {
         is_here && consumers.is_some_and(|consumers| consumers.router.without_quorum(self.group.id).is_none())
     }
 
-    /// Returns the pipeline depth. It is 1 if a claim depends on the result of the previous claim.
+    /// Returns how many log entries may be in flight at once. The limit is 1 if the next assignment of messages depends
+    /// on the result of the previous assignment.
     fn in_flight_max(&self, status: &ConsumerStatus) -> usize {
         if self.is_simple(status) && !status.is_exclusive() {
             ENTRIES_IN_FLIGHT
@@ -208,8 +212,8 @@ impl Dispatcher {
         }
     }
 
-    /// Moves received calls to `waiting`. Blocks for the first call if the dispatcher is idle, and returns `None` if
-    /// the idle timeout expires.
+    /// Moves newly received requests to `waiting`. If the dispatcher is idle, waits for the first request, and returns
+    /// `None` if none arrives within the idle timeout.
     async fn receive_calls(&mut self, waiting: &mut VecDeque<Call>, is_idle: bool) -> Option<()> {
         waiting.retain(|call| !call.reply.is_closed() || !call.consume.settled.is_empty());
         if waiting.is_empty() && is_idle {
@@ -230,10 +234,10 @@ impl Dispatcher {
         Some(())
     }
 
-    /// Queues a call and cancels any earlier claim of the same session.
+    /// Queues a session's request, and cancels that session's earlier request for messages if one is still queued.
     ///
-    /// A session has one claim at a time, so the earlier one has been abandoned. Its messages would not be redelivered
-    /// until the ack wait expires.
+    /// A session asks for messages only once at a time, so it has abandoned the earlier request. Messages assigned to
+    /// that request would reach no client until their ack wait expired.
     fn enqueue(&self, call: Call, waiting: &mut VecDeque<Call>) {
         let session = call
             .consume
@@ -269,8 +273,8 @@ impl Dispatcher {
         TimeUs::new(self.clock.window_us())
     }
 
-    /// Selects the calls for the next entry: all that carry acks, and as many claims as there are messages for.
-    /// Responds directly to calls that only wait for messages to become available.
+    /// Selects the requests for the next log entry: all requests with acks, and as many requests for messages as can be
+    /// satisfied. Requests that only ask whether messages are available get a response without a log entry.
     fn choose(&mut self, waiting: &mut VecDeque<Call>, status: &ConsumerStatus, supply: &Supply) -> Vec<Call> {
         let behind = supply.until.get().saturating_sub(supply.first.get());
         let new = if status.has_capacity { behind } else { 0 };
@@ -353,13 +357,13 @@ impl Dispatcher {
         chosen
     }
 
-    /// Returns `true` if the call's session has a claim in flight.
+    /// Returns `true` if the calling session already has a request for messages that is proposed but not yet applied.
     fn is_claiming(&self, call: &Call) -> bool {
         let session = call.consume.claim.map_or(0, |claim| claim.session);
         session != 0 && self.claiming.contains(&session)
     }
 
-    /// Returns the number of messages that the claim's session may receive now.
+    /// Returns the number of messages that the requesting session may receive now.
     fn allowance(&self, claim: &pb::Claim, status: &ConsumerStatus, load: Load) -> u64 {
         let now = Instant::now();
         if !status.is_exclusive() {
@@ -374,7 +378,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns `true` if another live session holds the exclusive consumer, or if the claim has an outdated generation.
+    /// Returns `true` if the consumer is exclusive and the requesting session may not use it. Either another live
+    /// session holds the consumer, or the request's generation shows that the holder has changed since.
     fn is_held_by_other(&self, claim: &pb::Claim, status: &ConsumerStatus) -> bool {
         let (holder, generation) = status.holder;
         if claim.generation != 0 {
@@ -409,7 +414,7 @@ impl Dispatcher {
         }
     }
 
-    /// Responds to calls that have timed out, then waits until there may be new work.
+    /// Responds to the requests that have timed out, then waits until there may be new work.
     async fn wait(&mut self, waiting: &mut VecDeque<Call>, supply: &Supply) {
         let now = Instant::now();
         // A call with acks never times out, because the acks must be committed.
@@ -441,7 +446,7 @@ impl Dispatcher {
         }
     }
 
-    /// Proposes the selected calls as one log entry.
+    /// Proposes the selected requests as one log entry.
     async fn propose(&mut self, chosen: &[Call], supply: &Supply) -> Result<Pending, ProposeError> {
         let holder = self.shared.consumer(self.consumer).map_or(0, |status| status.holder.0);
         let max_useful = self.claim_limit();
@@ -487,7 +492,8 @@ impl Dispatcher {
         self.group.submit(self.view.feature_level(), op).await
     }
 
-    /// Responds to the calls of an entry that has an outcome. Claims that received nothing may return to `waiting`.
+    /// Responds to the requests in a log entry once its outcome is known. A request that received no messages may go
+    /// back to `waiting`.
     fn finish(&mut self, calls: Vec<Call>, outcome: Result<Applied, ProposeError>, waiting: &mut VecDeque<Call>) {
         for claim in calls.iter().filter_map(|call| call.consume.claim) {
             self.claiming.remove(&claim.session);
@@ -501,7 +507,8 @@ impl Dispatcher {
         respond_all(calls, answer);
     }
 
-    /// Estimates how many messages the rate limit allows a claim to deliver. Any more would only be returned.
+    /// Estimates how many messages one session can send under the rate limit. If more were assigned, the session would
+    /// have to give them back.
     fn claim_limit(&self) -> u64 {
         let Some(rate) = &self.pace.rate else {
             return u64::MAX;

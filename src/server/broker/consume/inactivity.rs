@@ -13,9 +13,11 @@ use crate::wire::internal as pb;
 const QUORUM_SILENCE_LIMIT: Duration = Duration::from_secs(1);
 
 impl Consumers {
-    /// Returns the time since a consumer's last request, or since its last ack wait, nak delay or pause ended. The
-    /// timer restarts when this node becomes the leader or resumes from a process pause, because earlier requests are
-    /// unknown.
+    /// Returns how long a consumer has been inactive: the time since its last request, or since its last ack wait, nak
+    /// delay or pause ended.
+    ///
+    /// The timer restarts when this node becomes the leader or resumes after its process was paused, because the node
+    /// cannot know about requests made before then.
     pub(super) fn unused_for(&self, group: &Group, shared: &ShardHandle, consumer: u64) -> Duration {
         let last = self.last_used.lock().get(&consumer).copied();
         let since = self.clock.last_pause();
@@ -81,7 +83,7 @@ impl Consumers {
         consumers.map(|status| status.consumer.clone()).collect()
     }
 
-    /// Returns `true` if this node leads the shard and the shard has exactly this consumer record.
+    /// Returns `true` if this node leads the shard and the shard's record of the consumer equals `consumer`.
     pub fn has_consumer(&self, shard: ShardId, consumer: &pb::ConsumerRecord) -> bool {
         let status = self
             .confirmed_local_leader(shard)

@@ -1,5 +1,6 @@
-//! Reads the keys of new messages for keyed consumers. The leader does this before it proposes an entry, so that
-//! applying the entry needs no disk reads.
+//! Reads the ordering keys of new messages for keyed consumers, which send all messages with the same key to one
+//! session at a time. The leader reads the keys before it proposes a log entry, so that applying the entry needs no
+//! disk reads.
 
 use std::sync::Arc;
 
@@ -16,12 +17,13 @@ use crate::model::subject::FilterSet;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Limits on the messages read for one entry.
+/// Limits on the messages whose keys are read for one log entry.
 const MESSAGES_MAX: u64 = 4_096;
 const BYTES_MAX: u64 = 4 << 20;
 const BATCHES_MAX: usize = 64;
 
-/// Returns the key slot, from 1 to 4,096, by which a keyed consumer assigns a message to a session.
+/// Hashes a message's ordering key to a number from 1 to 4,096. A keyed consumer treats messages with the same number
+/// as having the same key.
 pub fn key_of(partitioning: &Partitioning, subject: &str, key: Option<&[u8]>) -> u32 {
     1 + partitioning.slot(subject, key).map_or(0, Slot::get)
 }
@@ -32,7 +34,7 @@ pub(super) struct KeyReader {
 }
 
 impl KeyReader {
-    /// Returns `None` if the stream is not in this node's view yet.
+    /// Creates the reader. Returns `None` if the stream is not in this node's view of the catalog yet.
     pub fn new(
         consumers: &Consumers,
         shared: &Arc<ShardHandle>,
@@ -89,7 +91,8 @@ impl KeyReader {
 }
 
 impl Dispatcher {
-    /// Reads the keys that a keyed consumer needs for its next claims: those of new messages, and those of its deferred messages.
+    /// Reads the ordering keys that a keyed consumer needs before it can assign more messages. Covers new messages, and
+    /// messages that were passed over earlier because their key was busy.
     pub(super) async fn read_keys(
         &mut self,
         unmatched: Option<pb::Unmatched>,

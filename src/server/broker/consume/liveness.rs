@@ -10,11 +10,12 @@ use crate::wire::v1::ConsumerSpec;
 const SILENCE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 const SILENCE_TIMEOUT_MAX: Duration = Duration::from_secs(6);
 
-/// Returns how long a session may go without calling a leader before its expiring deliveries count as lost, or `None`
-/// if the consumer has no `max_deliver`.
+/// Returns how long a session may go without contacting the leader before it is considered lost. An ack wait that
+/// expires in a lost session does not make the message a dead letter. Returns `None` if the consumer has no
+/// `max_deliver`.
 ///
-/// Clients return prefetched messages after about two thirds of the ack wait. If their node failed before that, it has
-/// been silent for the last third.
+/// A live client gives prefetched messages back after about two thirds of the ack wait. If its node failed before that,
+/// the session has been silent for at least the last third.
 pub fn silence_timeout(spec: &ConsumerSpec) -> Option<Duration> {
     let shortest = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
     let ack_wait = Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US));
@@ -22,8 +23,8 @@ pub fn silence_timeout(spec: &ConsumerSpec) -> Option<Duration> {
 }
 
 impl Dispatcher {
-    /// Returns the sessions that have not called recently, if an ack wait may expire at `now`. On a new leader, this
-    /// includes sessions that have not called it yet.
+    /// Returns the sessions that have not contacted this leader recently, provided that some ack wait may expire at
+    /// `now`. On a new leader, the result includes sessions that have not contacted it at all.
     pub(super) fn silent_sessions(&self, now: TimeUs) -> Vec<u64> {
         let Some(status) = self.shared.consumer(self.consumer).filter(|status| status.is_due(now)) else {
             return Vec::new();

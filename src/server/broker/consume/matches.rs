@@ -1,4 +1,5 @@
-//! The dispatcher's view of a filtered consumer's matching messages.
+//! Tracks which of a shard's messages match a consumer's filters, so that the dispatcher can skip the rest and count
+//! the backlog.
 
 use std::time::{Duration, Instant};
 
@@ -10,26 +11,29 @@ use crate::model::Sequence;
 use crate::raft::{Positions, ShardHandle, Subscription};
 use crate::wire::internal as pb;
 
-/// Minimum interval between backlog counts for sessions with `min_behind`.
+/// Minimum interval between two counts of the backlog. The count is needed for sessions that receive messages only
+/// while the backlog is at least `min_behind`.
 pub(super) const RECOUNT_INTERVAL: Duration = Duration::from_millis(100);
-/// Time limit for one count, which delays the consumer's other sessions.
+/// Time limit for counting the backlog. The dispatcher serves no session while it counts.
 const COUNT_TIME_LIMIT: Duration = Duration::from_millis(30);
-/// Matches counted beyond the highest `min_behind`, which also limits the size of one claim by such a session.
+/// The backlog count stops this many messages above the highest `min_behind` threshold of any session. This also limits
+/// how many messages such a session receives at once.
 const COUNT_MARGIN: u64 = 1_024;
-/// Time that an exiting dispatcher waits for its last entry.
+/// Time that an exiting dispatcher waits for its last log entry to be applied.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Counted {
     backlog: Backlog,
     at: Instant,
-    /// The consumer's `next`, `new_messages` and revision, the shard's tail and message count, and the threshold at that time.
+    /// The inputs of the count: the consumer's position, new message count and revision, the shard's tail and message
+    /// count, and the backlog threshold. The count is valid while they are unchanged.
     version: [u64; 6],
     delivered: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Matches {
-    /// Absent for a consumer without filters.
+    /// Reports new messages that match the consumer's filters. `None` if the consumer has no filters.
     subscription: Option<Subscription>,
     counted: Option<Counted>,
 }
@@ -45,7 +49,8 @@ impl Matches {
 }
 
 impl Dispatcher {
-    /// Returns the first unclaimed sequence that may match. Subscribes to the consumer's filters on first use.
+    /// Returns the first sequence that is not assigned to a session yet and may match the consumer's filters. The first
+    /// call subscribes to matching messages.
     pub(super) fn first_candidate(&mut self, status: &ConsumerStatus, at: &Positions) -> Sequence {
         if self.matches.subscription.is_none() && !status.filters().is_empty() {
             let filters = filters_of(&status.consumer);
@@ -60,7 +65,8 @@ impl Dispatcher {
         subscription.is_none_or(Subscription::expects_match)
     }
 
-    /// Returns the range of non-matching messages that the next entry can skip.
+    /// Returns a range of messages that are known not to match the filters. The next log entry moves the consumer past
+    /// that range.
     pub(super) fn unmatched(&self) -> Option<pb::Unmatched> {
         if self.matches.subscription.is_none() || self.view.feature_level() < 3 {
             return None;
@@ -71,8 +77,8 @@ impl Dispatcher {
         (from < upto).then_some(pb::Unmatched { from, upto })
     }
 
-    /// Commits the progress that exists only in memory, before the subscription ends. If this fails, the messages are
-    /// scanned again later.
+    /// Commits the consumer's progress past non-matching messages, which is otherwise kept only in memory. Runs before
+    /// the dispatcher exits. If the commit fails, the messages are scanned again later.
     pub(super) async fn flush_unmatched(&self) {
         let Some(unmatched) = self.unmatched() else { return };
         let op = pb::group_command::Op::Consume(pb::Consume {
@@ -86,8 +92,8 @@ impl Dispatcher {
         let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.stop.run_until_cancelled(flush)).await;
     }
 
-    /// Returns the backlog of a filtered consumer and whether the count is stale, or `None` if no session uses
-    /// `min_behind`.
+    /// Returns the backlog of a filtered consumer, and whether that count is stale. Returns `None` if no session has a
+    /// backlog threshold (`min_behind`).
     pub(super) async fn counted_backlog(&mut self, status: &ConsumerStatus, at: &Positions) -> Option<(Backlog, bool)> {
         let threshold = self.priorities.min_behind_max();
         if threshold == 0 || self.matches.subscription.is_none() {

@@ -67,7 +67,7 @@ pub struct Consumers {
     clock: Clock,
     tasks: Tasks,
     metrics: Arc<BrokerMetrics>,
-    /// The call queue of each running dispatcher, by shard and consumer.
+    /// The request queue of each running dispatcher, by shard and consumer ID.
     dispatchers: Mutex<HashMap<(ShardId, u64), mpsc::Sender<Call>>>,
     /// Time of the last request to each consumer. Pruned to the consumers that have an inactivity timeout.
     last_used: Mutex<BTreeMap<u64, Instant>>,

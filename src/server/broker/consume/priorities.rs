@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use crate::wire::internal as pb;
 use pb::SettledKind;
 
-/// A session that has not called for this long no longer blocks lower priorities.
+/// A session that has sent no request for this long no longer keeps messages from sessions of lower priority.
 const ACTIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A session that has not called for this long is forgotten.
+/// A session that has sent no request for this long is forgotten.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Claims within this interval are treated as competing for the same burst of messages.
+/// Sessions that ask for messages within this interval are treated as competing for the same burst of messages.
 const BURST_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The outstanding work of a consumer in one shard.
@@ -28,7 +28,7 @@ struct SessionState {
     /// Number of messages that the client can still accept.
     credit: u64,
     standing: pb::Standing,
-    /// Number of claims in the current burst.
+    /// Number of times that the session has asked for messages during the current burst.
     claims: u32,
 }
 
@@ -37,7 +37,9 @@ impl SessionState {
         self.credit > 0 && now.saturating_duration_since(self.last_call) <= ACTIVE_TIMEOUT
     }
 
-    /// Returns the number of messages that the session's thresholds allow under this load.
+    /// Returns the number of messages that the session may receive under this load. A session can ask to receive
+    /// messages only while the backlog (`min_behind`) or the unacknowledged messages (`min_ack_pending`) reach a
+    /// threshold.
     fn wants(&self, load: Load) -> u64 {
         let (behind, unacknowledged) = (self.standing.min_behind, self.standing.min_ack_pending);
         match (behind, unacknowledged) {
@@ -56,7 +58,7 @@ pub(super) struct Priorities {
 }
 
 impl Priorities {
-    /// Updates a session's state from one of its calls.
+    /// Updates a session's priority, thresholds and credit from its latest request.
     pub fn record_call(&mut self, consume: &pb::RelayConsume, now: Instant) {
         for settled in &consume.settled {
             if matches!(settled.kind(), SettledKind::Ended | SettledKind::Left) {
@@ -82,7 +84,7 @@ impl Priorities {
         }
     }
 
-    /// Deducts claimed messages from a session's credit.
+    /// Deducts `count` newly assigned messages from the number that the session's client can still accept.
     pub fn record_claim(&mut self, session: u64, count: u64) {
         if let Some(known) = self.sessions.get_mut(&session) {
             known.credit = known.credit.saturating_sub(count);
@@ -98,7 +100,7 @@ impl Priorities {
         self.sessions.values().any(|known| known.standing.priority > 0)
     }
 
-    /// Returns the highest `min_behind` among the sessions.
+    /// Returns the highest backlog threshold (`min_behind`) of any session.
     pub fn min_behind_max(&self) -> u64 {
         self.sessions
             .values()
@@ -107,7 +109,7 @@ impl Priorities {
             .unwrap_or(0)
     }
 
-    /// Returns `true` if no session has a priority or a threshold.
+    /// Returns `true` if no session has a priority or a load threshold, so that all are served alike.
     pub fn are_equal(&self) -> bool {
         let is_plain = |standing: &pb::Standing| {
             standing.priority == 0 && standing.min_behind == 0 && standing.min_ack_pending == 0
@@ -141,11 +143,12 @@ impl Priorities {
         }
     }
 
-    /// Returns a session's share of the `available` messages, so that one claim does not take a whole burst while other
-    /// sessions are idle.
+    /// Returns a session's share of the `available` messages, so that one session does not take a whole burst while
+    /// others are idle.
     ///
-    /// Nothing is reserved for the others, because their credit may have gone to another shard. The share doubles with each further claim
-    /// until they have all claimed, which bounds the number of log entries for a burst.
+    /// No messages are reserved for the other sessions, because they may be busy with another shard. Instead, the share
+    /// doubles with each further request until every session has asked. This bounds the number of log entries for a
+    /// burst.
     pub fn share(&mut self, session: u64, available: u64, load: Load, now: Instant) -> u64 {
         let Some(priority) = self.sessions.get(&session).map(|own| own.standing.priority) else {
             return u64::MAX;

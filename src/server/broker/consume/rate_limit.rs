@@ -1,5 +1,5 @@
-//! The token bucket that enforces a consumer's rate limit in one shard. Each claim receives a share of the tokens, and
-//! the session refunds the bytes that it does not use.
+//! The token bucket that enforces a consumer's rate limit in one shard. A session receives a share of the tokens along
+//! with its messages, and refunds the bytes that it does not send.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,8 @@ const BURST_SECONDS: f64 = 0.25;
 
 pub(super) struct RateLimiter {
     per_second: f64,
-    /// Available tokens, in bytes. Negative after a message that exceeded its share.
+    /// Available tokens, in bytes. Negative if a session has sent a message that was larger than its share of the
+    /// tokens.
     level: f64,
     at: Instant,
 }
@@ -42,20 +43,21 @@ impl RateLimiter {
         (missing > 0.0).then(|| Duration::from_secs_f64((missing / self.per_second).min(1e6)))
     }
 
-    /// Divides the tokens among `claims` claims and returns one share. A share is at least one byte, which allows one
-    /// message.
+    /// Divides the available tokens among `claims` requests for messages, and returns one share in bytes. A share is at
+    /// least one byte, which lets the session send one message.
     pub fn take(&mut self, claims: usize) -> u64 {
         let part = (self.level / claims.max(1) as f64).max(1.0);
         self.level -= part * claims as f64;
         part as u64
     }
 
-    /// Estimates how many messages of the average `size` are worth claiming.
+    /// Estimates how many messages of the average `size` the available tokens allow.
     pub fn messages(&self, size: f64) -> u64 {
         (2.0 * self.level / size.max(1.0)).max(1.0) as u64
     }
 
-    /// Refunds the unused part of a share. `unspent` is negative if the share was exceeded.
+    /// Returns the bytes that a session did not send to the bucket. `unspent` is negative if the session sent more than
+    /// its share.
     pub fn refund(&mut self, unspent: i64) {
         self.level = (self.level + unspent as f64).min(self.per_second * BURST_SECONDS);
     }

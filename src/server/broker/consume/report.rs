@@ -56,8 +56,8 @@ pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLoo
     }
 }
 
-/// Builds the report of one consumer. A list omits the start positions, because a page can have a thousand consumers
-/// with a thousand shards each.
+/// Builds the report of one consumer. The start positions are omitted when consumers are listed, because a page can
+/// have a thousand consumers with a thousand shards each.
 fn consumer_report(
     shared: &ShardHandle,
     status: &ConsumerStatus,

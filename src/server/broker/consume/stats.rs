@@ -10,7 +10,8 @@ use crate::model::ShardId;
 use crate::raft::{ShardDirectory, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Length of one window of ack times. Reports cover the current window and the previous one.
+/// Length of the window over which the time from delivery to ack is collected. Reports cover the current window and the
+/// previous window.
 const WINDOW_DURATION: Duration = Duration::from_secs(300);
 
 struct Entry {
@@ -55,7 +56,7 @@ impl ConsumerStats {
         change(entry);
     }
 
-    /// Removes the entries of consumers that no longer exist on this node.
+    /// Removes the statistics of consumers that no longer exist on this node.
     pub fn prune(&self, shards: &ShardDirectory) {
         let is_here = |shard, consumer| {
             shards
@@ -73,7 +74,7 @@ impl ConsumerStats {
         self.update(shard, consumer, |known| known.times.merge(times));
     }
 
-    /// Adds the holder and the ack times to a consumer's report.
+    /// Adds the client that holds an exclusive consumer, and the times from delivery to ack, to a consumer's report.
     pub fn fill_report(&self, shared: &ShardHandle, figures: &mut pb::ConsumerFigures) {
         let id = figures.consumer.as_ref().map_or(0, |consumer| consumer.id);
         let mut known = self.0.lock();

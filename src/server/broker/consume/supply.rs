@@ -17,23 +17,24 @@ use crate::wire::v1::ReplayPolicy;
 pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Supply {
-    /// The shard's tail.
+    /// The sequence that the shard's next message will get.
     pub tail: Sequence,
-    /// First deliveries are limited to sequences below this one.
+    /// A message that has never been delivered is deliverable only if its sequence is below this bound.
     pub until: Sequence,
-    /// The first unclaimed sequence that may match the consumer's filters.
+    /// The first sequence that is not assigned to a session yet and may match the consumer's filters.
     pub first: Sequence,
-    /// Set if a filtered consumer has a session with `min_behind`.
+    /// The number of undelivered matching messages. Counted only for a filtered consumer with a session that has a
+    /// backlog threshold (`min_behind`).
     pub backlog: Option<Backlog>,
     pub has_any: bool,
     /// Some messages are due for redelivery.
     pub is_due: bool,
-    /// A publish is in flight. A claim proposed now is applied after it and receives its messages, which saves one
-    /// quorum round trip.
+    /// A publish is proposed but not yet applied. A request for messages that is proposed now follows the publish in
+    /// the log and receives its messages, which saves one quorum round trip.
     pub has_in_flight: bool,
-    /// Upper bound on the messages that in-flight claims will take.
+    /// Upper bound on the number of messages that log entries already in flight will assign to sessions.
     pub claimed: u64,
-    /// Number of publishes proposed when the supply was computed.
+    /// Number of publishes that the shard had proposed when this struct was computed.
     pub proposed: u64,
     /// The rate limit currently allows no delivery.
     pub is_paused: bool,
@@ -56,8 +57,8 @@ impl Pace {
 }
 
 impl Dispatcher {
-    /// Returns `true` if any session may receive any message without delay: there is no rate limit, replay, key or
-    /// priority.
+    /// Returns `true` if any session may receive any message without delay. That requires a consumer without a rate
+    /// limit, paced replay, ordering keys or priorities.
     pub(super) fn is_simple(&self, status: &ConsumerStatus) -> bool {
         let has_pace = self.pace.rate.is_some() || self.pace.is_replaying();
         !has_pace && !status.is_keyed() && self.priorities.are_equal()

@@ -15,8 +15,8 @@ pub fn needs_marker_policy(spec: &StreamSpec) -> bool {
     is_bucket && spec.delete_marker_ttl_us.is_some() && !spec.metadata.contains_key(EXPIRE_DELETE_MARKERS)
 }
 
-/// Enables the expiry of delete markers for a new bucket. An existing bucket keeps its setting, so that the create
-/// request is idempotent.
+/// Enables the expiry of delete markers in the spec of a new bucket. If the bucket already exists, copies its setting
+/// instead, so that repeating the create request succeeds.
 pub fn set_marker_policy(spec: &mut StreamSpec, existing: Option<&StreamView>) {
     let policy = match existing {
         Some(stream) => stream.spec.metadata.get(EXPIRE_DELETE_MARKERS).cloned(),

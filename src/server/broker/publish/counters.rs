@@ -46,7 +46,8 @@ pub(crate) fn check_increment(stream: &StreamView, record: &RecordView<'_>) -> R
     }
 }
 
-/// Checks that the batch stays within the size limit after the counter totals are written into it.
+/// Checks that a batch for a counter stream will stay within the size limit once the shard has written each counter's
+/// new total into the messages.
 pub(crate) fn check_size_with_totals(stream: &StreamView, batch: &Bytes) -> Result<(), PublishError> {
     let header = BatchHeader::peek(batch).map_err(|error| PublishError::BadBatch(error.to_string()))?;
     let bytes = header.body_bytes as usize + header.count as usize * TOTAL_BYTES_MAX + 1_024;

@@ -18,13 +18,15 @@ use crate::wire::internal as pb;
 pub(crate) enum EntryOutcome {
     Each(Vec<Outcome>),
     All(PublishError),
-    /// Like `All`, but the other node never responded and may still store the batches.
+    /// All batches of the entry failed with this error because the leader's node never responded. That node may still
+    /// store them.
     NoResponse(PublishError),
     /// The group does not own the shard. Nothing was stored.
     NoShard,
 }
 
-/// Interprets the leader's response to a forwarded entry, and updates the router's leader hint.
+/// Interprets the response to batches that were forwarded to the leader's node, and updates the router's record of who
+/// leads the group.
 pub(crate) fn forwarded_outcome(
     router: &Router,
     node: NodeId,

@@ -1,5 +1,5 @@
-//! The publish queue of a shard: a bounded mailbox in front of the `Worker`, which proposes batches locally or forwards
-//! them to the leader.
+//! The publish queue of a shard. Batches wait in a bounded mailbox until the shard's `Worker` proposes them locally or
+//! forwards them to the leader.
 
 pub mod work;
 
@@ -24,7 +24,8 @@ use crate::wire::internal as pb;
 
 /// Maximum number of batches queued per shard. Further publishes are rejected and are safe to retry.
 pub const MAILBOX_BATCHES: usize = 1_024;
-/// Producer sequence that marks an item as a query for the last sequence that the producer has used.
+/// A reserved producer sequence that marks a queued item as a query instead of a batch. A resuming producer sends this
+/// query to learn the last producer sequence that it used.
 ///
 /// The query is queued behind the producer's batches and changes no state, at any feature level.
 pub(crate) const QUERY_SEQUENCE: u64 = u64::MAX;
@@ -57,7 +58,7 @@ impl ReplyTo {
 /// Options that control how a batch is stored.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct BatchOptions {
-    /// The producer is able to split the batch.
+    /// The producer can split the batch and resend the parts if the whole batch is rejected.
     pub divisible: bool,
     /// Store all messages or none, even if some message IDs are duplicates.
     pub atomic: bool,
@@ -65,7 +66,7 @@ pub struct BatchOptions {
     pub increments: Vec<i64>,
     /// TTLs, schedules and rollups parsed from the message headers.
     pub instructions: Option<pb::Instructions>,
-    /// The result of [`work::of_records`]; 0: assume the worst case.
+    /// Estimated cost of applying the records, from [`work::of_records`]. If 0, the worst case is assumed.
     pub work: u32,
 }
 
@@ -85,27 +86,29 @@ impl BatchOptions {
 /// A validated batch that is queued for a shard.
 pub struct Item {
     pub batch: Bytes,
-    /// Digest of the original bytes, if `batch` was emptied because it is permanently rejected.
+    /// Set if the batch failed validation and was replaced by an empty placeholder, which only uses up its producer
+    /// sequence. Holds the digest of the original bytes.
     pub digest: Option<u64>,
     pub producer: Option<pb::ProducerStamp>,
     pub expect: Option<crate::wire::v1::Expectation>,
     /// The stream revision that the batch was validated against.
     pub stream_revision: Revision,
-    /// Set if the batch was copied from a source stream.
+    /// The source stream and position that the batch was copied from, if it was not published directly.
     pub source: Option<pb::SourceStamp>,
     pub options: BatchOptions,
     /// Memory reserved for the batch, released when the outcome is known.
     pub permit: BytePermit,
-    /// The batch was forwarded by another node, which handles retries. It is either proposed locally or failed
+    /// The batch was forwarded by another node, which handles retries. This node either proposes the batch or fails it
     /// immediately.
     pub relayed: bool,
-    /// The batch is not proposed after this time, because an earlier attempt may be stored and its message IDs may have
-    /// left the deduplication window.
+    /// For a retried publish, the time after which the batch must not be proposed. By then the shard may have forgotten
+    /// the message IDs of an earlier attempt, and would store duplicates.
     pub deadline: Option<Instant>,
     pub reply: ReplyTo,
 }
 
-/// Returns `true` if the stamp marks a query from a resuming producer.
+/// Returns `true` if the producer fields mark an item as a resuming producer's query for its last used sequence,
+/// instead of a batch.
 pub(crate) fn is_query(producer: Option<&pb::ProducerStamp>) -> bool {
     producer.is_some_and(|stamp| stamp.sequence == QUERY_SEQUENCE)
 }
@@ -126,8 +129,8 @@ impl Reservation<'_> {
     }
 }
 
-/// Producers that closed their sessions with no batch in flight, and their last sequences. They are piggybacked on the
-/// shard's next log entry.
+/// Producers that closed their sessions with no batch in flight, each with its last producer sequence. The list is
+/// added to the shard's next log entry, so that the shard can forget these producers sooner.
 #[derive(Clone, Default)]
 pub(crate) struct ClosedProducers(Arc<Mutex<Vec<pb::ProducerStamp>>>);
 
@@ -170,8 +173,8 @@ impl Ingest {
         (ingest, worker.run(token))
     }
 
-    /// Records that these producers closed their sessions after receiving a response to every batch up to the given
-    /// sequence.
+    /// Records that these producers have closed their sessions cleanly. Each received a response to every batch up to
+    /// the producer sequence in its stamp.
     pub fn mark_closed(&self, stamps: impl IntoIterator<Item = pb::ProducerStamp>) {
         let mut closed = self.closed.0.lock();
         let room = CLOSED_MAX.saturating_sub(closed.len());
@@ -208,8 +211,8 @@ fn reject(metrics: &BrokerMetrics, item: Item, why: PublishError) {
     send_outcome(metrics, counted, item.reply, item.permit, Err(why));
 }
 
-/// Records an outcome in the metrics, sends it, and releases the batch's memory. Forwarded batches are counted by the
-/// node that received them, and queries are not counted.
+/// Sends the outcome of a batch to its caller, records the outcome in the metrics, and releases the batch's memory. The
+/// metrics exclude queries from resuming producers, and batches forwarded by another node, which that node counts.
 pub(crate) fn send_outcome(
     metrics: &BrokerMetrics,
     counted: bool,

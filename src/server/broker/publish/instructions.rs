@@ -19,17 +19,18 @@ use crate::model::limits::MAX_AGE_MIN_US;
 use crate::model::schedule::{SCHEDULE, value_of, waits};
 use crate::wire::internal as pb;
 
-/// Collects the instructions of a batch, record by record.
+/// Collects the TTLs, schedules and rollups from the headers of a batch, record by record.
 #[derive(Default)]
 pub struct InstructionsBuilder {
-    /// Runs of record positions, by TTL. See [`pb::TimeToLive`].
+    /// For each TTL, the records that have it, as `(first position, count)` pairs. See [`pb::TimeToLive`].
     ttls: BTreeMap<u64, Vec<u32>>,
-    /// Runs of record positions, by schedule.
+    /// For each delivery schedule, the records that have it, as `(first position, count)` pairs.
     waits: BTreeMap<Timing, Vec<u32>>,
     rollups: Rollups,
 }
 
-/// Appends `position` to a list of `(first, count)` runs. Positions must be pushed in ascending order.
+/// Adds a record position to a flat list of `(first position, count)` pairs. Positions must be pushed in ascending
+/// order.
 pub(crate) fn push_run(runs: &mut Vec<u32>, position: u32) {
     if let [.., first, count] = runs.as_mut_slice()
         && *first + *count == position
@@ -108,7 +109,7 @@ impl InstructionsBuilder {
         push_run(runs, position);
     }
 
-    /// Returns the instructions, or `None` if no record has any.
+    /// Returns the collected TTLs, schedules and rollups, or `None` if no record has any.
     pub fn instructions(self) -> Option<pb::Instructions> {
         let ttls = self.ttls.into_iter();
         let ttls: Vec<_> = ttls.map(|(ttl_us, runs)| pb::TimeToLive { ttl_us, runs }).collect();
@@ -123,7 +124,7 @@ impl InstructionsBuilder {
     }
 }
 
-/// Derives the instructions for a batch that another stream or cluster has already accepted.
+/// Parses the TTL, schedule and rollup headers of a batch that another stream or cluster has already accepted.
 ///
 /// Invalid headers are ignored, because they had no effect at the origin either. `has_schedules` is `true` if the
 /// origin may contain scheduled messages.

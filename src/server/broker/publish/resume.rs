@@ -1,7 +1,7 @@
-//! Finds the sequences that a resuming producer has already used.
+//! Finds the producer sequences that a resuming producer has already used.
 //!
-//! The applied state is not sufficient, because a batch from the producer's previous session may still be in flight.
-//! The query therefore goes through the publish path, behind any such batch.
+//! Reading the shard's state is not sufficient, because a batch from the producer's previous session may still be in
+//! flight. The query therefore goes through the publish queue and the Raft log, behind any such batch.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,20 +21,22 @@ use crate::wire::internal as pb;
 /// Time to wait for further shards after the first one has responded, if a partial result is allowed.
 const REMAINING_SHARDS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The sequences that a producer has used in one epoch.
+/// The producer sequences that a producer has used under one producer epoch.
 #[derive(Debug, Default)]
 pub struct UsedSequences {
-    /// Last used sequence by shard index. Shards that have none are omitted.
+    /// The last producer sequence used in each shard, by shard index. Shards that the producer has not written to are
+    /// omitted.
     pub used: BTreeMap<u32, u64>,
     /// Shards that did not respond.
     pub unanswered: Vec<u32>,
 }
 
 impl Publishes {
-    /// Returns the sequences that a producer has used in `epoch`.
+    /// Returns the last producer sequence that a producer has used in each shard under the producer epoch `epoch`.
     ///
-    /// On return, every batch that the producer had in flight on this node or at the shard leaders has been decided.
-    /// Fails if a shard has seen a higher epoch. Unless `allow_partial` is set, also fails if a shard does not respond.
+    /// On return, every batch that the producer had in flight on this node or at the shard leaders is either stored or
+    /// rejected. Fails if a shard has seen the producer with a higher epoch. Unless `allow_partial` is set, also fails
+    /// if a shard does not respond.
     pub async fn producer_sequences(
         &self,
         stream: &StreamView,
@@ -116,7 +118,8 @@ fn is_unavailable(error: &PublishError) -> bool {
     ) && error.retry_class() == RetryClass::DidNotHappen
 }
 
-/// Interprets the outcome of a query. A query changes no state, so an unknown outcome is safe to retry.
+/// Extracts the last used producer sequence from a shard's response to the query. The query changes no state, so it is
+/// safe to retry if its outcome is unknown.
 fn last_used(group: GroupId, submitted: Instant, outcome: Outcome) -> Result<Option<u64>, PublishError> {
     let no_answer = || PublishError::NoLeader {
         group,

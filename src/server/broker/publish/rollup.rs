@@ -8,7 +8,7 @@ use crate::model::rollup::{ROLLUP, Rollup};
 use crate::model::schedule::value_of;
 use crate::wire::internal as pb;
 
-/// The rollup messages of a batch, as runs of record positions.
+/// The positions of the rollup messages in a batch, as `(first position, count)` pairs.
 #[derive(Default)]
 pub(crate) struct Rollups {
     subject: Vec<u32>,
@@ -50,7 +50,7 @@ impl Rollups {
         Ok(())
     }
 
-    /// Adds the rollups to the batch's instructions.
+    /// Adds the collected rollups to the instructions that are stored in the log with the batch.
     pub fn fill(self, instructions: &mut pb::Instructions) {
         instructions.replace_subject = self.subject;
         instructions.replace_all = self.all;

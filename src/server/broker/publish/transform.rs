@@ -38,7 +38,7 @@ pub(crate) fn check_stored_subject(stream: &StreamView, subject: &str) -> Result
     }
 }
 
-/// Returns the partition slot of a message, which determines its shard.
+/// Returns the hash slot of a message. Each slot belongs to one shard.
 pub fn slot_of(stream: &StreamView, subject: &str, key: Option<&[u8]>) -> Result<Slot, PublishError> {
     let subject = stored_subject(stream, subject)?;
     let slot = stream.partitioning.slot(&subject, key);
@@ -67,7 +67,8 @@ pub fn transform_batch(stream: &StreamView, batch: &Bytes) -> Result<Option<Byte
     changed.map(Some).map_err(|error| bad(&error))
 }
 
-/// Transforms the subjects in an expectation that also occur in `batch`. `batch` must be untransformed.
+/// Applies the stream's subject transform to the subjects in a publish condition, but only to those that also occur in
+/// `batch`. `batch` must be untransformed.
 pub fn transform_expectation<'a>(
     stream: &StreamView,
     batch: &Bytes,

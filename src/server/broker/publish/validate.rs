@@ -50,7 +50,7 @@ fn map_parse_error(batch: &Bytes, e: BatchError) -> PublishError {
 /// The reason that a batch failed validation.
 #[derive(Debug)]
 pub struct BatchFault {
-    /// The error. If records are invalid, this is the error of the first one.
+    /// The error for the batch as a whole, or for its first invalid record.
     pub error: PublishError,
     /// Positions of the invalid records, ascending. Empty if the batch itself is invalid.
     pub records: Vec<u32>,
@@ -63,7 +63,8 @@ impl From<PublishError> for BatchFault {
     }
 }
 
-/// Validates every record of a batch for the given shard, and returns the instructions parsed from the headers.
+/// Validates every record of a batch for the given shard, and returns the TTLs, schedules and rollups parsed from the
+/// headers.
 pub fn validate_batch(
     stream: &StreamView,
     shard: u32,
@@ -135,8 +136,8 @@ fn check_record(stream: &StreamView, record: &RecordView<'_>, max: u64, checked:
     check_increment(stream, record)
 }
 
-/// Returns `true` if the batch would be rejected even by an empty stream, because it exceeds the limits of a stream
-/// that discards new messages or has more IDs than the stream keeps.
+/// Returns `true` if even an empty stream would reject the batch. That happens if the batch exceeds the limits of a
+/// stream that discards new messages, or has more message IDs than the stream keeps for deduplication.
 pub fn is_larger_than_stream(stream: &StreamView, batch: &Bytes) -> bool {
     let limits = stream.spec.limits.unwrap_or_default();
     let Ok(header) = BatchHeader::peek(batch) else {
@@ -171,8 +172,8 @@ pub fn check_subject(stream: &StreamView, subject: &str) -> Result<(), PublishEr
     Ok(())
 }
 
-/// Checks that the shard can evaluate an expectation. An expectation on a subject requires all messages of that subject
-/// to be in one shard.
+/// Checks that the shard has the data to evaluate the conditions of a conditional publish. A condition on a subject
+/// requires all messages of that subject to be in one shard.
 pub fn check_expectation(stream: &StreamView, shard: u32, expect: &v1::Expectation) -> Result<(), PublishError> {
     if expect.subjects.len() > PUBLISH_MESSAGES_MAX {
         return Err(PublishError::BadExpectation(format!(

@@ -23,9 +23,10 @@
 //!
 //! # Shard moves
 //!
-//! A shard that is sealed for a move rejects batches as moved. They are resent as soon as the catalog shows that the
-//! new group owns the shard. Order and deduplication are preserved, because the seal follows all stored batches in the
-//! old group's log, and producer sequences move with the shard.
+//! To move a shard, its old Raft group commits a *seal* entry and rejects all later batches as moved. The worker
+//! resends these batches as soon as the catalog shows that the new group owns the shard. Order and deduplication are
+//! preserved, because the seal follows all stored batches in the old group's log, and producer sequences move with the
+//! shard.
 
 mod entry;
 mod linger;
@@ -75,33 +76,34 @@ const DISCONNECTED_SEND_TIMEOUT: Duration = Duration::from_millis(200);
 /// Initial delay between attempts. It doubles up to [`RETRY_DELAY_MAX`], and a new leader ends it early.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
-/// Time to wait for the new group to adopt a sealed shard before trying the old group again.
+/// During a shard move, the time to wait for the new Raft group to take over the shard before trying the old group
+/// again.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which in-flight entries are checked for progress.
+/// Interval at which in-flight log entries are checked for progress.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A batch that the worker has taken from the mailbox.
 struct PendingBatch {
     item: pb::PublishItem,
     submitted: std::time::Instant,
-    /// `None` once the response has been sent.
+    /// The channel for the outcome, and the batch's reserved memory. `None` once the outcome has been sent.
     reply: Option<(ReplyTo, BytePermit)>,
     relayed: bool,
-    /// See [`Item::deadline`].
+    /// The time after which the batch must not be proposed. See [`Item::deadline`].
     deadline: Option<std::time::Instant>,
-    /// The item is a query from a resuming producer, not a batch.
+    /// This is not a batch, but a resuming producer's query for its last used producer sequence.
     is_query: bool,
     /// An earlier attempt may have stored the batch.
     uncertain: bool,
     /// The batch was forwarded without a response, so the other node may still store it later.
     may_be_in_transit: bool,
-    /// Estimated work of applying the batch. Set when it is added to an entry.
+    /// Estimated work of applying the batch. Set when the batch is added to a log entry.
     work: u32,
 }
 
 impl PendingBatch {
-    /// Returns the producer stamp of a batch that a client sent to this node, or `None` for forwarded batches and
-    /// queries.
+    /// Returns the producer ID, epoch and sequence of a batch that a client sent to this node. Returns `None` for
+    /// batches forwarded by another node and for producer queries.
     fn stamp(&self) -> Option<&pb::ProducerStamp> {
         if self.relayed || self.is_query {
             return None;
@@ -115,7 +117,8 @@ impl PendingBatch {
         !self.uncertain && reply.is_some_and(|(reply, _)| reply.is_abandoned())
     }
 
-    /// See [`pb::RelayPublish::within_us`].
+    /// Returns the time left until the batch's deadline, for the leader that it is forwarded to. See
+    /// [`pb::RelayPublish::within_us`].
     fn within_us(&self) -> u64 {
         let left = |until: std::time::Instant| until.saturating_duration_since(std::time::Instant::now());
         self.deadline.map_or(0, |until| micros(left(until)).max(1))
@@ -189,7 +192,7 @@ pub(crate) struct Worker {
     retries: VecDeque<PendingBatch>,
     /// Nothing is sent before this time.
     resume: Option<Instant>,
-    /// Nothing is sent until this group has adopted the shard.
+    /// During a shard move, the new Raft group. Nothing is sent until that group owns the shard.
     target: Option<GroupId>,
     backoff: Backoff,
     /// Number of consecutive checks that found the leader or quorum unreachable.
@@ -306,7 +309,7 @@ impl Worker {
             .is_some_and(|stamp| self.unknown_outcomes.is_blocked(stamp))
     }
 
-    /// Prepares a batch for sending. If its outcome was unknown before, it may be stored regardless of this attempt.
+    /// Prepares a batch for sending. If an earlier attempt had an unknown outcome, marks the batch as possibly stored.
     fn begin_attempt(&mut self, mut waiting: PendingBatch) -> PendingBatch {
         let was_unknown = waiting.stamp().is_some_and(|stamp| self.unknown_outcomes.take(stamp));
         waiting.uncertain |= was_unknown;
@@ -318,7 +321,8 @@ impl Worker {
         ProposeError::NotLeader { group, leader: None }.into()
     }
 
-    /// Builds and sends one entry. `first` must be `None` if there are retries.
+    /// Combines waiting batches into one log entry, and proposes or forwards it. `first` is a batch just taken from the
+    /// mailbox, and must be `None` if retries are waiting.
     async fn send(&mut self, first: Option<PendingBatch>) {
         let group = self.group();
         let waiting = self.build_entry(first);
@@ -364,7 +368,8 @@ impl Worker {
         own
     }
 
-    /// Converts batches to the items of an entry. The first item also carries the closed producers.
+    /// Converts batches to their form in a log entry. The list of producers that have closed their sessions is attached
+    /// to the first batch.
     fn items_of(&self, waiting: &mut [PendingBatch]) -> Vec<pb::PublishItem> {
         let mut items: Vec<_> = waiting.iter_mut().map(|w| std::mem::take(&mut w.item)).collect();
         if let Some(first) = items.first_mut() {
@@ -454,7 +459,8 @@ impl Worker {
         }
     }
 
-    /// Queues the failure of an entry that could not be sent, so that responses stay in order.
+    /// Fails batches that could not be sent. The failure is queued behind the log entries in flight, so that responses
+    /// stay in order.
     fn enqueue_send_failure(&mut self, waiting: Vec<PendingBatch>, group: GroupId, error: PublishError) {
         self.in_flight.push_back(InFlight {
             group,
@@ -508,7 +514,7 @@ impl Worker {
         }
     }
 
-    /// Returns the error for a shard that its group does not have: it was either moved or removed.
+    /// Returns the error for a shard that is not in the expected Raft group, because the shard was moved or removed.
     fn missing_shard_error(&self) -> PublishError {
         let view = &self.router.view;
         match view.owner_of(self.shard) {
@@ -518,7 +524,7 @@ impl Worker {
     }
 }
 
-/// Waits for the outcome of the oldest in-flight entry. Never completes if there is none.
+/// Waits for the outcome of the oldest in-flight log entry. Never completes if `in_flight` is empty.
 async fn next_outcome(in_flight: &mut VecDeque<InFlight>) -> (Vec<PendingBatch>, GroupId, EntryOutcome) {
     let Some(front) = in_flight.front_mut() else {
         return std::future::pending().await;

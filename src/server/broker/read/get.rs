@@ -361,7 +361,8 @@ impl PointReads {
     }
 }
 
-/// Waits briefly, then returns whether a read that lost its replica still has time to retry.
+/// Waits briefly after a read's replica became unavailable. Returns `true` if the read, which started at `begun`, still
+/// has time for another attempt.
 async fn wait_for_retry(begun: Instant) -> bool {
     tokio::time::sleep(READ_RETRY_DELAY).await;
     begun.elapsed() < READ_TIMEOUT

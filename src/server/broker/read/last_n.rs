@@ -13,11 +13,13 @@ use crate::raft::{Positions, ShardHandle};
 use crate::storage::StateDb;
 use crate::wire::internal as pb;
 
-/// Time limit for the scan. Messages that it does not reach are assumed not to be deleted.
+/// Time limit for the backward scan. The part of the shard that the scan does not reach is assumed to have no deleted
+/// messages.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Lookups {
-    /// Returns the sequence of the `n`th message from the end, or the floor if the shard has fewer messages.
+    /// Returns the sequence of the `n`th message from the end, or the first retained sequence if the shard has fewer
+    /// messages.
     pub(crate) async fn last(&self, access: &ShardAccess, n: u64) -> Result<Sequence, ReadError> {
         let at = access.positions();
         if let Some(known) = start_from_positions(&at, n) {
@@ -51,7 +53,8 @@ impl Lookups {
     }
 }
 
-/// Computes the result without a scan, which is possible if `n` covers all messages or none was deleted.
+/// Returns the sequence at which the last `n` messages start, if it can be computed without a scan. That is the case if
+/// `n` covers all messages or no message was deleted.
 fn start_from_positions(at: &Positions, n: u64) -> Option<Sequence> {
     if n >= at.messages {
         return Some(at.floor);

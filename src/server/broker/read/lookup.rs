@@ -45,8 +45,8 @@ impl Lookups {
         Self { view, groups }
     }
 
-    /// Fails if the local replica has been removed. Call this after a read: "not found" is only valid if the replica
-    /// still exists.
+    /// Fails if the local replica has been removed from this node. Call this after a read, because a read of a removed
+    /// replica wrongly finds nothing.
     pub(crate) fn ensure_still_local(&self, shared: &ShardHandle) -> Result<(), ReadError> {
         if self.groups.is_serving(shared.group()) {
             Ok(())
@@ -123,8 +123,9 @@ impl Lookups {
         found
     }
 
-    /// Returns the last sequence of a producer epoch that the local replica has applied. Only nodes of cluster version
-    /// 1 request this; later versions use [`producer_sequences`](crate::broker::Publishes::producer_sequences).
+    /// Returns the last producer sequence that the local replica has applied for a producer ID and epoch. Only nodes of
+    /// cluster version 1 request this; later versions use
+    /// [`producer_sequences`](crate::broker::Publishes::producer_sequences).
     pub(crate) fn producer_sequence_local(
         &self,
         shared: &ShardHandle,
@@ -155,8 +156,8 @@ fn last_matching(state: &StateDb, place: (ShardId, Sequence), subject: &str) -> 
     Ok(last)
 }
 
-/// Fails if the shard is closed or removed. After a barrier, the shard's state takes precedence over this node's view
-/// of the catalog.
+/// Fails if the shard is closed or removed. After a read barrier, the shard's own state is more current than this
+/// node's view of the catalog.
 pub(crate) fn ensure_open(at: &Positions) -> Result<(), ReadError> {
     if at.closed || at.removed {
         Err(ReadError::Removed)

@@ -54,7 +54,7 @@ const SUBJECTS_MAX: usize = 512;
 /// The result of [`ShardReader::step`].
 #[derive(Debug)]
 pub enum Step {
-    /// Messages to deliver. The reader's position is now after them.
+    /// Messages to deliver. The reader has advanced past these messages.
     Deliver(Delivery),
     /// The examined range had nothing to deliver, but the tail has not been reached.
     Skipped,
@@ -79,18 +79,19 @@ pub(crate) fn storage(e: StorageError) -> ReadError {
 /// A batch that was read ahead.
 struct Prefetched {
     batch: StoredBatch,
-    /// See [`Selected::offsets`].
+    /// Set if `batch` was reduced to the records that match the filter. Holds each record's sequence as an offset from
+    /// the batch's first sequence. See [`Selected::offsets`].
     offsets: Option<Vec<u32>>,
-    /// Offsets of the records that were deleted when a remote batch was fetched. For a local batch, deletions are
-    /// looked up at delivery.
+    /// For a batch from another node, the offsets of the records that had been deleted when it was fetched. For a local
+    /// batch, deletions are looked up at delivery.
     holes: Option<Vec<u32>>,
 }
 
 /// The contents of the shard at a reader's position.
 enum Found {
-    /// Messages to deliver, and the position after them.
+    /// Messages to deliver, and the sequence at which the reader continues.
     Delivery(Delivery, Sequence),
-    /// A batch without a match, and its end.
+    /// A batch without a matching message. Holds the sequence after the batch.
     Nothing(Sequence),
     /// Everything below this sequence was trimmed.
     Trimmed(Sequence),
@@ -120,25 +121,28 @@ pub struct ShardReader {
     positions: Receiver<Positions>,
     /// Next sequence to examine.
     next: Sequence,
-    /// Epoch token of a resumed position that has not been verified against the shard's history yet.
+    /// For a reader that resumed from a cursor, the cursor's epoch token, which identifies the cluster that wrote the
+    /// last message read. Cleared once this shard is known to contain the same message.
     unverified_epoch: Option<u64>,
     /// Exclusive upper bound of the sequences to deliver.
     until: Sequence,
     /// If not empty, only messages in these ascending ranges are delivered.
     only: Vec<(Sequence, Sequence)>,
     filters: Option<Arc<FilterSet>>,
-    /// The reader may have skipped deleted messages. See [`sync_tail`](Self::sync_tail).
+    /// The reader may have skipped a deleted message whose replacement it has not seen yet. See
+    /// [`sync_tail`](Self::sync_tail).
     skipped_deleted: bool,
     /// Number of consecutive batches without a match.
     misses: usize,
-    /// Number of misses after which the subject index is used.
+    /// Number of consecutive batches without a match after which the subject index is used.
     misses_before_index: usize,
     /// Batches read ahead, starting with the one that contains `next`.
     ahead: VecDeque<Prefetched>,
-    /// End of the last read.
+    /// The sequence up to which batches have been read ahead.
     read_to: Sequence,
     scan: Scan,
-    /// The deletions that the prefetched remote batches reflect.
+    /// Identifies the deletions that had happened when the read-ahead was fetched from another node. After further
+    /// deletions, the batches are fetched again.
     ahead_as_of: DeletionVersion,
     fill_bytes: usize,
     /// Disables read-ahead.
@@ -196,7 +200,7 @@ impl ShardReader {
         self
     }
 
-    /// Disables the subject index.
+    /// Makes the reader scan every batch instead of using the subject index to skip ahead.
     #[cfg(test)]
     pub(crate) fn scanning(mut self) -> Self {
         self.misses_before_index = usize::MAX;
@@ -215,7 +219,7 @@ impl ShardReader {
         self.ahead.clear();
     }
 
-    /// Restricts the reader to `from..until`. It reports the tail at the end of the range.
+    /// Restricts the reader to `from..until`. At the end of the range, the reader returns [`Step::AtTail`].
     pub fn read_range(&mut self, from: Sequence, until: Sequence) {
         if from < self.next {
             self.ahead.clear();
@@ -224,8 +228,8 @@ impl ShardReader {
         self.only.clear();
     }
 
-    /// Restricts the reader to `ranges`, which must be ascending and not empty. It reports the tail after the last
-    /// range.
+    /// Restricts the reader to `ranges`, which must be ascending and not empty. After the last range, the reader
+    /// returns [`Step::AtTail`].
     pub fn read_ranges(&mut self, ranges: &[(Sequence, Sequence)]) {
         if let (Some((from, _)), Some((_, until))) = (ranges.first(), ranges.last()) {
             self.read_range(*from, *until);
@@ -282,7 +286,8 @@ impl ShardReader {
         self.next
     }
 
-    /// Returns the token of the writer epoch of the message before the reader's position.
+    /// Returns the epoch token for a cursor at the reader's position. The token identifies the cluster that wrote the
+    /// preceding message, so that a resumed read can detect diverged histories.
     pub fn epoch_token(&self) -> u64 {
         if let Some(mark) = self.unverified_epoch {
             return mark;
@@ -294,7 +299,8 @@ impl ShardReader {
         epochs.below(self.next).newest()
     }
 
-    /// Returns the progress of each source of this stream, and a tail that covers all sourced messages.
+    /// Returns how far this stream has copied each of its source streams, and a sequence below which all copied
+    /// messages lie.
     pub(crate) fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
         match &self.source {
             Source::Local { shared, .. } => shared.source_positions_and_tail(),
@@ -302,7 +308,7 @@ impl ShardReader {
         }
     }
 
-    /// Returns the positions as of the last applied entry.
+    /// Returns the shard's first retained sequence, tail and counters, as of the last applied log entry.
     pub fn positions(&self) -> Positions {
         *self.positions.borrow()
     }
@@ -313,8 +319,8 @@ impl ShardReader {
         let _ = self.positions.changed().await;
     }
 
-    /// Advances the reader. `messages` and `bytes` limit the delivery, but it always contains at least one whole
-    /// message.
+    /// Advances the reader. `messages` and `bytes` limit the size of a delivery, but a delivery always contains at
+    /// least one whole message.
     pub async fn step(&mut self, messages: u64, bytes: u64) -> Result<Step, ReadError> {
         match self.snapshot_end() {
             // Boxed, so that the futures of other readers stay small.
@@ -418,7 +424,7 @@ impl ShardReader {
         Ok(None)
     }
 
-    /// Skips trimmed messages, and returns the gap.
+    /// Moves the reader past messages that retention has removed, and returns the step that reports the gap.
     fn truncated(&mut self, to: Sequence) -> Step {
         let from = std::mem::replace(&mut self.next, to);
         self.skipped_deleted = true;
@@ -426,8 +432,8 @@ impl ShardReader {
         Step::Truncated { from, to }
     }
 
-    /// Examines the batch at `next`. The shard may have been trimmed since `at` was sampled, or since the batch was
-    /// read.
+    /// Examines the batch at the reader's position. Retention may have removed the batch since `at` was sampled, or
+    /// since the batch was read ahead.
     fn examine_next(&mut self, at: &Positions, messages: u64, bytes: u64) -> Result<Found, ReadError> {
         let Some(ahead) = self.ahead.front() else {
             return Ok(Found::Trimmed(at.tail));
@@ -454,10 +460,11 @@ impl ShardReader {
         self.switch_replica().await
     }
 
-    /// Waits for a concurrent apply to publish its tail. Call this before treating the tail as the end of the shard.
+    /// Waits until a log entry that is being applied has updated the shard's tail. Call this before treating the tail
+    /// as the end of the shard.
     ///
-    /// An entry is written before its tail is published. The reader may therefore have skipped a message that the entry
-    /// replaced without seeing the replacement yet.
+    /// Applying an entry writes to storage first and updates the tail afterwards. In between, the reader may skip a
+    /// message that the entry replaced, without seeing the replacement.
     pub async fn sync_tail(&mut self) {
         if let Source::Local { shared, groups } = &self.source
             && self.skipped_deleted
@@ -495,7 +502,8 @@ impl ShardReader {
         Ok(())
     }
 
-    /// Returns the shard with the replica that is currently read, which may differ from the initial one.
+    /// Returns the shard together with the replica that the reader currently uses. The reader may have switched
+    /// replicas since it was created.
     pub fn access(&self, place: ShardPlace) -> Result<ShardAccess, ReadError> {
         let source = match &self.source {
             Source::Local { shared, groups } => ShardSource::Local {

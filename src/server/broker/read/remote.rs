@@ -1,5 +1,5 @@
-//! Reads a shard from a replica on another node. The shard's positions are long-polled while it has readers, and its
-//! batches are fetched on demand.
+//! Reads a shard from a replica on another node. While the shard has readers, this node long-polls its *positions*: the
+//! tail, the first retained sequence and related counters. Batches are fetched on demand.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -37,12 +37,12 @@ pub(crate) struct Fetched {
     /// The batches, each with the offsets of its deleted records.
     pub batches: Vec<(StoredBatch, Vec<u32>)>,
     pub as_of: DeletionVersion,
-    /// Writer epochs, and the sequence below which they are complete.
+    /// The history of which cluster wrote which sequences, and the sequence below which that history is complete.
     pub epochs: (Epochs, Sequence),
 }
 
-/// The number of messages that had been removed from the shard when batches were fetched. It identifies the deletions
-/// that the batches reflect. `None` if the node did not report it.
+/// The number of messages that had been removed from the shard when batches were fetched. If the number has grown
+/// since, the batches may contain deleted messages. `None` if the other node did not report it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DeletionVersion(Option<u64>);
 
@@ -53,21 +53,22 @@ pub struct RemoteShard {
     fallback_group: GroupId,
     router: Arc<Router>,
     positions: watch::Sender<Positions>,
-    /// Group and read index of the last barrier. A replica must apply this index before it responds.
+    /// Raft group and read index of the last read barrier. A replica must apply this index before it responds.
     applied: Mutex<(GroupId, u64)>,
     /// Freshness reported by the last replica that responded, and the time of the report.
     fresh: Mutex<Option<(pb::RelayFreshness, Instant)>>,
-    /// The latest writer epochs, and the sequence below which they are complete.
+    /// The history of which cluster wrote which sequences, and the sequence below which that history is complete.
     epochs: Mutex<(Epochs, u64)>,
-    /// Progress of each source as of the last fetch, and a tail that covers all sourced messages.
+    /// How far this stream had copied each of its source streams at the last fetch, and a sequence below which all
+    /// copied messages lie.
     source_progress: Mutex<(Arc<[pb::SourceStamp]>, Sequence)>,
-    /// Time of the last poll response, if that replica reports deletions immediately.
+    /// Time of the last long-poll response. Set only if the responding node also ends a poll when messages are deleted.
     deletions_reported: Mutex<Option<Instant>>,
     /// Highest sequence of an expired delete marker reported by any fetch.
     expired_marker: AtomicU64,
 }
 
-/// Returns `true` if `at` is ahead of `known`. Positions from a lagging replica are not.
+/// Returns `true` if the shard state `at` is newer than `known`. A lagging replica may report an older state.
 pub(crate) fn has_advanced(at: &Positions, known: &Positions) -> bool {
     at.tail > known.tail
         || at.floor > known.floor
@@ -103,17 +104,17 @@ impl RemoteShard {
         if of == group { index } else { 0 }
     }
 
-    /// Returns the latest positions reported by any replica.
+    /// Returns the newest tail, first retained sequence and counters that any replica has reported.
     pub fn positions(&self) -> Positions {
         *self.positions.borrow()
     }
 
-    /// Subscribes to position changes.
+    /// Subscribes to changes of the shard's tail, first retained sequence and counters.
     pub fn watch(&self) -> watch::Receiver<Positions> {
         self.positions.subscribe()
     }
 
-    /// Handles a response to `RelayWatch`.
+    /// Handles the response to a long poll for changes to the shard.
     fn on_watch_response(&self, at: &pb::RelayPositions, fresh: Option<pb::RelayFreshness>) {
         if let Some(fresh) = fresh {
             *self.fresh.lock() = Some((fresh, Instant::now()));
@@ -122,15 +123,15 @@ impl RemoteShard {
         self.update_positions(&positions_from_pb(at));
     }
 
-    /// Returns `true` if the polled replica reports deletions immediately.
+    /// Returns `true` if the polled replica notifies this node as soon as messages are deleted.
     pub(crate) fn reports_deletions(&self) -> bool {
         self.deletions_reported
             .lock()
             .is_some_and(|at| at.elapsed() < POLL_TIMEOUT)
     }
 
-    /// Returns `true` if nothing has been deleted since the batches were fetched. If that is unknown, returns `false`,
-    /// so that they are fetched again.
+    /// Returns `true` if no message has been deleted since batches were fetched at `as_of`. Returns `false` if that is
+    /// unknown, so that the batches are fetched again.
     pub(crate) fn is_current(&self, as_of: DeletionVersion) -> bool {
         let last = self.positions().last_deletion;
         as_of.0.is_some_and(|gone| gone >= last) && self.reports_deletions()
@@ -141,7 +142,7 @@ impl RemoteShard {
         self.expired_marker.load(Ordering::Acquire)
     }
 
-    /// Returns the writer epochs of the fetched batches.
+    /// Returns the history of which cluster wrote which sequences, as of the last fetch.
     pub(crate) fn epochs(&self) -> Epochs {
         self.epochs.lock().0.clone()
     }
@@ -162,7 +163,7 @@ impl RemoteShard {
         Some((NodeId::new(fresh.node_id), freshness))
     }
 
-    /// Fetches the current positions from any replica.
+    /// Fetches the shard's current tail, first retained sequence and counters from any replica.
     pub(crate) async fn refresh(&self) -> Result<(), ReadError> {
         let (group, router) = (self.group(), &self.router);
         let call = pb::RelayWatch {
@@ -184,7 +185,8 @@ impl RemoteShard {
         Ok(())
     }
 
-    /// Merges positions from a response. Replicas differ in their progress, so positions never move backwards.
+    /// Merges the tail, first retained sequence and counters from a response into the known values. The values never
+    /// move backwards, even if the response is from a lagging replica.
     fn update_positions(&self, at: &Positions) {
         self.positions.send_if_modified(|known| {
             let changed = has_advanced(at, known);
@@ -307,7 +309,8 @@ impl RemoteShard {
         })
     }
 
-    /// Runs a lookup that returns a number, or `None` if nothing matches.
+    /// Sends a query to any replica, and returns its numeric result, such as a sequence. Returns `None` if nothing
+    /// matches.
     pub(crate) async fn look_up(&self, what: pb::relay_lookup::What) -> Result<Option<u64>, ReadError> {
         let found = self.find(what).await?;
         if found.filter_too_broad {
@@ -316,7 +319,7 @@ impl RemoteShard {
         Ok(found.number)
     }
 
-    /// Runs a lookup on any replica.
+    /// Sends a query to any replica, and returns the whole response.
     pub(crate) async fn find(&self, what: pb::relay_lookup::What) -> Result<pb::RelayFound, ReadError> {
         let (group, known) = (self.group(), self.positions());
         let call = pb::RelayLookup {
@@ -399,7 +402,8 @@ fn batch_from_pb(batch: pb::RelayBatch) -> Result<(StoredBatch, Vec<u32>), ReadE
     Ok((stored, batch.holes))
 }
 
-/// Long-polls the positions of a shard until its last reader is dropped.
+/// Long-polls another node for changes to a shard's tail and first retained sequence, until the shard's last reader is
+/// dropped.
 pub(crate) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token: CancellationToken) {
     // The first poll returns immediately and shows whether the replica reports deletions.
     let mut is_first = true;

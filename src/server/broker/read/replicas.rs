@@ -136,8 +136,8 @@ impl Replicas {
         Some(self.source(shard, self.view.owner_of(shard)?)?.1)
     }
 
-    /// Returns the handle for reading a shard from another node. Its positions are polled until the last handle is
-    /// dropped.
+    /// Returns the handle for reading a shard from another node. That node is polled for changes until the last handle
+    /// is dropped.
     fn remote(&self, shard: ShardId, group: GroupId) -> Arc<RemoteShard> {
         let mut remotes = self.remotes.lock();
         let known = remotes.get(&shard).and_then(Weak::upgrade);
@@ -199,7 +199,8 @@ impl Replicas {
         Err(ReadError::Unreachable("the shard keeps moving between groups".into()).into())
     }
 
-    /// Returns the running instance of `replica`, which may have been restarted since it was looked up.
+    /// Returns the running instance of `replica`. The replica may have been restarted since the caller obtained its
+    /// handle.
     fn current_instance(&self, replica: &Group) -> Group {
         self.groups.get(replica.id).unwrap_or_else(|| replica.clone())
     }

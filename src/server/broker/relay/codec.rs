@@ -1,5 +1,5 @@
-//! Converts outcomes and positions to and from the messages in `relay.proto`. The conversion is lossless, so a client
-//! receives the same response from any node.
+//! Converts publish outcomes and shard positions (the tail, the first retained sequence and counters) to and from the
+//! messages in `relay.proto`. The conversion is lossless, so a client receives the same response from any node.
 
 use crate::broker::error::{PublishError, Reachability};
 use crate::broker::publish::ingest::Outcome;
@@ -314,7 +314,8 @@ pub(crate) fn stamp_to_pb(number: ProducerNumber) -> pb::ProducerStamp {
     }
 }
 
-/// Encodes positions. Expiry deadlines are omitted, because only the leader needs them.
+/// Encodes a shard's tail, first retained sequence and counters. Expiry deadlines are omitted, because only the leader
+/// needs them.
 pub(crate) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
     pb::RelayPositions {
         floor: at.floor.get(),
@@ -333,7 +334,8 @@ pub(crate) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
     }
 }
 
-/// Decodes positions. If the node does not report deletions, every removed message is assumed to be one.
+/// Decodes a shard's tail, first retained sequence and counters. If the other node does not count individual deletions
+/// separately, all removed messages count as deletions.
 pub(crate) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
     let positions = Positions {
         floor: Sequence::new(at.floor),

@@ -41,7 +41,7 @@ pub(super) struct Relay {
     fetches: Arc<Semaphore>,
 }
 
-/// An encoded fetch response that holds its permit until it has been sent.
+/// An encoded fetch response. It counts towards the limit on concurrent fetches until it has been sent.
 struct FetchResponse {
     bytes: Vec<u8>,
     _permit: OwnedSemaphorePermit,
@@ -157,7 +157,8 @@ impl PeerService for Relay {
     }
 }
 
-/// Serves a forwarded publish. The items are queued before this function returns, which preserves the order of calls.
+/// Serves a publish that another node forwarded. The batches are queued before this function returns, so they keep the
+/// order in which the requests arrived.
 fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResult> {
     let call = match pb::RelayPublish::decode(payload) {
         Ok(call) if call.items.len() <= ENTRY_ITEMS_MAX => call,

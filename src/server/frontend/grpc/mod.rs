@@ -73,7 +73,8 @@ macro_rules! grpc {
 /// Implements the stream service. Each method names the field of its response that contains streams.
 ///
 /// For clients, the default of `duplicate_ids_max` is filled in, like every other default. A linked cluster receives
-/// the spec as it is stored, because an earlier version would reject the value when it creates a mirror.
+/// the spec as it is stored, because a cluster that runs an earlier version would reject the filled-in value when it
+/// creates a mirror.
 macro_rules! stream_service {
     ($($call:ident: $request:ident -> $response:ident.$streams:ident;)*) => {
         #[tonic::async_trait]

@@ -59,7 +59,7 @@ struct Inner {
     started_us: u64,
     started_monotonic_us: u64,
     source: RwLock<Option<Arc<dyn StatusSource>>>,
-    /// The mirrors and sourcing streams in the last scrape.
+    /// The mirrors and streams with sources whose lag was reported in the last metrics scrape.
     copies: Mutex<Vec<CopyReport>>,
 }
 
@@ -193,8 +193,8 @@ impl Monitor {
         self.inner.recorder.render()
     }
 
-    /// Updates the lag gauges of mirrors and sources. A stream that this node no longer replicates is set to 0, because
-    /// another node now reports it.
+    /// Updates the lag gauges of mirrors and of streams with sources. The gauge is set to 0 for a stream that this node
+    /// no longer replicates, because another node now reports it.
     fn update_copy_gauges(&self) {
         let copies = self.source().map(|source| source.copies()).unwrap_or_default();
         let mut noted = self.inner.copies.lock();

@@ -101,8 +101,8 @@ pub struct Report {
 
 #[derive(Debug, Clone, Serialize)]
 pub struct ClockReport {
-    /// Whether the wall clock agrees with the node's own clock, and that clock agrees with the other nodes. Nothing
-    /// expires otherwise.
+    /// Whether the system's wall clock agrees with the clock that the node maintains, and that clock agrees with the
+    /// other nodes. While they disagree, no message expires.
     pub agrees: bool,
     /// Offset of the wall clock from the node's own clock, in microseconds. Positive if the wall clock is ahead.
     pub wall_ahead_us: i64,

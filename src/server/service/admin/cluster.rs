@@ -21,7 +21,8 @@ use crate::service::{ServiceError, SessionKind, SessionStream, drained};
 use crate::wire::{internal as pb, v1};
 
 const DEFAULT_PAGE_SIZE: u32 = PAGE_SIZE_MAX;
-/// Largest page size that a client may request, for compatibility. The page is still capped at `PAGE_SIZE_MAX`.
+/// Largest page size that a client may request. Sizes above `PAGE_SIZE_MAX` are accepted for compatibility, but the
+/// page is still capped at `PAGE_SIZE_MAX`.
 const REQUESTED_PAGE_SIZE_MAX: u32 = 10_000;
 /// Maximum number of events buffered for one client.
 const EVENTS_MAX: usize = 256;

@@ -28,7 +28,8 @@ use crate::wire::{internal as pb, spec, v1};
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that a planned promotion waits for a lagging mirror.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
-/// Number of epochs that a forced promotion skips after a rescue. It exceeds the number that a rescue can have lost.
+/// Each promotion raises the stream's writer epoch. After a cluster was rescued from a lost quorum, a forced promotion
+/// raises it by this much, so that it cannot reuse an epoch that the rescue lost.
 const EPOCHS_SKIPPED: u64 = 1_000;
 /// Maximum lag for a planned promotion. The stream cannot be written until the mirror has caught up.
 const LAG_US_MAX: u64 = 5_000_000;

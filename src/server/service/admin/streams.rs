@@ -241,8 +241,9 @@ impl StreamHandler {
         })
     }
 
-    /// Returns the shards to purge, each with its tail after a read barrier. The barrier detects a stale view of the
-    /// stream's name. Messages after the tail are kept, however late the purge is applied.
+    /// Returns the shards to purge, each with its current tail. Messages published after that tail are kept, however
+    /// late the purge is applied. A read barrier ensures that the name does not refer to a stream that has since been
+    /// replaced.
     async fn shards_to_purge(
         &self,
         request: &v1::PurgeStreamRequest,
@@ -338,7 +339,8 @@ impl StreamHandler {
         }
     }
 
-    /// Completes the spec of a bucket that is about to be created. Other specs are returned unchanged.
+    /// Adds the server's defaults to the spec of a key-value bucket that is about to be created. Other specs are
+    /// returned unchanged.
     async fn with_bucket_defaults(&self, mut spec: v1::StreamSpec) -> Result<v1::StreamSpec, ServiceError> {
         if !needs_marker_policy(&spec) {
             return Ok(spec);

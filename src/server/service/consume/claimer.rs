@@ -1,6 +1,7 @@
-//! Claims messages from one shard's leader for a client, and reads them.
+//! Obtains messages of one shard for a consumer's client.
 //!
-//! The leader assigns only sequences. The claimer reports back those that do not match the consumer's filters or have
+//! The claimer asks the shard's leader to assign it ranges of sequences, which is called a *claim*, and then reads the
+//! messages from any replica. It tells the leader which of those sequences do not match the consumer's filters or have
 //! been deleted.
 
 use std::collections::VecDeque;
@@ -20,17 +21,19 @@ use pb::SettledKind;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
 
-/// Initial and maximum number of sequences per claim of a filtered consumer. The window adapts to the match rate.
+/// Minimum and maximum number of sequences that a filtered consumer requests from the leader at once. The number adapts
+/// to how many of the messages match.
 const WINDOW_MIN: u64 = 1_024;
 const WINDOW_MAX: u64 = 1 << 20;
-/// Claimed runs are read in one pass if the gap between them is at most this many sequences.
+/// Two assigned ranges of sequences are read in one pass if the gap between them is at most this many sequences.
 const GAP_MAX: u64 = 4_096;
 /// Time to wait for the replica to apply the messages that the leader has assigned.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit for scanning a claim for matching messages.
+/// Time limit for scanning the assigned sequences for messages that match the filters.
 const SCAN_TIME_LIMIT: Duration = Duration::from_secs(3);
-/// A claim that takes longer than both this and a tenth of the ack wait is returned and made again. Clients measure the
-/// ack wait from the arrival of a message, and allow only that much margin.
+/// If a request for messages takes longer than both this and a tenth of the ack wait, the messages are given back and
+/// requested again. Their ack wait has already started, but the client measures it from their arrival and allows only
+/// that much margin.
 const CLAIM_DURATION_LIMIT: Duration = Duration::from_secs(1);
 
 pub(super) enum ClaimError {
@@ -58,7 +61,7 @@ pub(super) struct ClaimedBatch {
     pub attempt: u32,
 }
 
-/// Claims and reads the messages of one shard for one client.
+/// Requests messages of one shard from its leader, and reads them for one client.
 pub(super) struct Claimer {
     broker: Arc<Broker>,
     pub access: ShardAccess,
@@ -70,32 +73,36 @@ pub(super) struct Claimer {
     has_filters: bool,
     window: u64,
     claimed: VecDeque<Claimed>,
-    /// Earliest time at which the ack wait of the last claim can have started.
+    /// Earliest time at which the ack wait of the most recently assigned messages can have started.
     pub claimed_at: Instant,
     ack_wait: Duration,
-    /// Number of deliveries after which a message becomes a dead letter, or 0 for no limit. Also 0 without filters,
-    /// because the leader then enforces the limit.
+    /// Number of deliveries after which a message becomes a dead letter, or 0 for no limit. Also 0 for a consumer
+    /// without filters, because the leader then enforces the limit itself.
     max_deliver: u32,
-    /// Ranges that do not match, to be reported with the next claim together with the dead letters in `dead`.
+    /// Assigned ranges that had no matching message. The next request reports them to the leader, together with the
+    /// dead letters in `dead`.
     skipped: Vec<u64>,
     dead: Vec<u64>,
-    /// Ranges that were claimed but not delivered, until the leader confirms their return.
+    /// Ranges that the leader assigned but that were not sent to the client. Kept until the leader has taken them back.
     unused: Vec<u64>,
-    /// Number of messages of the current claim that may still be delivered. A filtered consumer claims more sequences
-    /// than `max_ack_pending` allows messages.
+    /// Number of the currently assigned messages that may still be sent without exceeding `max_ack_pending`. A filtered
+    /// consumer is assigned more sequences than that, because only some match.
     deliverable: u64,
     pending_max: u64,
-    /// The generation and start time of a claim that got no response.
+    /// Set if a request for messages got no response, so that the leader may have assigned messages. Holds the
+    /// request's generation (for an exclusive consumer) and start time.
     unconfirmed_claim: Option<(u64, Instant)>,
-    /// Bytes that the rate limit still allows for the current claim. The last message may exceed it.
+    /// Bytes that the rate limit still allows for the currently assigned messages. The last message may exceed this
+    /// amount.
     allowed: Option<i64>,
-    /// The session's priority, thresholds and credit.
+    /// The session's priority, load thresholds and credit, which are reported to the leader.
     pub standing: Option<pb::Standing>,
     /// The leader's last response.
     pub last_response: pb::RelayConsumed,
-    /// The consumer's revision at the last claim. Acks for that claim are ignored after a reset.
+    /// The consumer's revision when messages were last assigned. Acks carry this revision, so that the leader can
+    /// ignore them if the consumer has been reset since.
     claim_revision: u64,
-    /// Number of consecutive calls that did not reach the leader.
+    /// Number of consecutive requests that did not reach the leader.
     pub failed_calls: u32,
 }
 
@@ -213,8 +220,8 @@ impl Claimer {
         Ok(self.last_response.has_any)
     }
 
-    /// Claims up to `messages` messages, waiting up to `wait`. Returns `false` if there were none. See [`pb::Claim`]
-    /// for `generation`.
+    /// Asks the leader to assign up to `messages` messages, waiting up to `wait`. Returns `false` if there were none.
+    /// `generation` applies to exclusive consumers; see [`pb::Claim`].
     pub async fn claim(&mut self, messages: u64, generation: u64, wait: Duration) -> Result<bool, ClaimError> {
         if !self.claimed.is_empty() {
             return Ok(true);
@@ -269,22 +276,22 @@ impl Claimer {
         self.dead.clear();
     }
 
-    /// Returns `true` if there are undelivered messages whose ack wait has not expired.
+    /// Returns `true` if some assigned messages have not been sent yet and their ack wait has not expired.
     pub fn has_any(&self) -> bool {
         !self.claimed.is_empty() && !self.is_overdue()
     }
 
-    /// Returns `true` if the ack wait of the last claim has expired.
+    /// Returns `true` if the ack wait of the most recently assigned messages has expired.
     pub fn is_overdue(&self) -> bool {
         self.claimed_at.elapsed() >= self.ack_wait
     }
 
-    /// Drops the claimed messages, which will be redelivered to another client.
+    /// Drops the assigned messages without telling the leader, which redelivers them after the ack wait.
     pub fn forget(&mut self) {
         self.claimed.clear();
     }
 
-    /// Drops the claimed messages if their ack wait has expired, because another client may have received or
+    /// Drops the assigned messages if their ack wait has expired, because another client may have received or
     /// acknowledged them. Call this after every await.
     pub fn forget_if_overdue(&mut self) -> bool {
         let is_overdue = self.is_overdue();
@@ -321,7 +328,7 @@ impl Claimer {
         }
     }
 
-    /// Returns the next claimed ranges that can be read in one pass.
+    /// Returns the next assigned ranges that are close enough together to be read in one pass.
     fn next_ranges(&self) -> Vec<(Sequence, Sequence)> {
         let mut ranges: Vec<(Sequence, Sequence)> = Vec::new();
         let mut attempt = None;
@@ -338,8 +345,9 @@ impl Claimer {
         ranges
     }
 
-    /// Records the parts of `ranges` below `next` that were not delivered. Gaps between the ranges are left alone,
-    /// because the client may hold those messages.
+    /// Records the sequences in `ranges` below `next` for which the reader delivered no message, so that the leader can
+    /// mark them as finished. Sequences between the ranges are not recorded, because the client may still be processing
+    /// those messages.
     fn record_skipped(&mut self, ranges: &[(Sequence, Sequence)], next: Sequence, delivered: &[(Sequence, Sequence)]) {
         let mut delivered = delivered.iter().copied().peekable();
         for (first, end) in ranges {
@@ -356,19 +364,19 @@ impl Claimer {
         }
     }
 
-    /// Returns `true` if the claim's share of the rate limit is used up.
+    /// Returns `true` if the bytes that the rate limit allows for the currently assigned messages are used up.
     pub fn is_spent(&self) -> bool {
         matches!(self.allowed, Some(..=0))
     }
 
-    /// Charges sent bytes to the claim's share of the rate limit.
+    /// Deducts sent bytes from the amount that the rate limit allows for the currently assigned messages.
     pub fn sent(&mut self, bytes: u64) {
         if let Some(allowed) = &mut self.allowed {
             *allowed = allowed.saturating_sub_unsigned(bytes);
         }
     }
 
-    /// Reads the next claimed messages. Returns `None` if none are left or the rate limit allows no more.
+    /// Reads the next assigned messages. Returns `None` if none are left or the rate limit allows no more.
     pub async fn next(&mut self, messages: u64, bytes: u64) -> Result<Option<ClaimedBatch>, ClaimError> {
         self.forget_if_overdue();
         let bytes = match self.allowed {
@@ -450,7 +458,7 @@ impl Claimer {
         Ok(None)
     }
 
-    /// Removes everything below `next` from the first `runs` claimed runs, which are in ascending order.
+    /// Removes the sequences below `next` from the first `runs` assigned ranges, which are in ascending order.
     fn advance(&mut self, runs: usize, next: Sequence) {
         for _ in 0..runs {
             let Some(run) = self.claimed.front_mut().filter(|run| run.first < next) else {
@@ -465,7 +473,7 @@ impl Claimer {
         }
     }
 
-    /// Puts messages that were read but not delivered back at the front of the claim.
+    /// Puts messages that were read but not sent back at the front of the assigned ranges.
     pub fn put_back(&mut self, first: Sequence, end: Sequence, attempt: u32) {
         self.claimed.push_front(Claimed {
             first,
@@ -474,7 +482,8 @@ impl Claimer {
         });
     }
 
-    /// Reports the skipped ranges to the leader, and returns the undelivered messages to it.
+    /// Gives the assigned messages that were not sent back to the leader, and reports the ranges that had no matching
+    /// message.
     pub async fn give_back(&mut self) -> Result<(), ClaimError> {
         let mut settled = self.pending_reports();
         // Never deliver them after this point: the leader may reassign them even if its response is lost. In that case
@@ -495,13 +504,13 @@ impl Claimer {
         Ok(())
     }
 
-    /// Like [`give_back`](Self::give_back), but also returns `ranges`, which were read but never reached the client.
+    /// Like [`give_back`](Self::give_back), but also gives back `ranges`, which were read but never reached the client.
     pub async fn give_back_with(&mut self, ranges: Vec<u64>) -> Result<(), ClaimError> {
         self.unused.extend(ranges);
         self.give_back().await
     }
 
-    /// Drops the read-ahead while nothing is claimed.
+    /// Drops the reader's read-ahead if no messages are assigned.
     pub fn drop_read_ahead(&mut self) {
         self.reader.drop_read_ahead();
     }
@@ -515,7 +524,8 @@ impl Claimer {
         Ok(())
     }
 
-    /// Returns everything that was claimed and not sent, including a claim whose response was lost.
+    /// Gives all assigned messages that were not sent back to the leader, including any from a request whose response
+    /// was lost.
     pub async fn return_unsent(&mut self) -> Result<(), ClaimError> {
         if let Some((generation, _)) = self.unconfirmed_claim {
             // Repeat the claim to learn its result.
@@ -524,7 +534,8 @@ impl Claimer {
         self.give_back().await
     }
 
-    /// Ends the session with these kinds of [`pb::Settled`]. `received` is a message that the application is known to have received.
+    /// Tells the leader that the session has ended. `kinds` says how it ended; see [`pb::Settled`]. `received` is a
+    /// message that the application is known to have received.
     pub async fn end(&mut self, kinds: &[SettledKind], received: Option<u64>) -> Result<(), ClaimError> {
         self.return_unsent().await?;
         let ranges = received.map_or_else(Vec::new, |sequence| vec![sequence, 1]);

@@ -1,6 +1,7 @@
 //! Expands cumulative acks (ack policy `all`) to the messages that they cover.
 //!
-//! Only the session can do this: claimed messages may not have been sent yet, and redeliveries are sent out of order.
+//! Only the session can do this: messages that the leader has assigned to it may not have been sent yet, and
+//! redeliveries are sent out of order.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,7 +12,8 @@ use crate::wire::v1::{Ack, AckKind};
 
 #[derive(Default)]
 pub(super) struct SentMessages {
-    /// Unacknowledged sequences, each with the number of the frame that first contained it.
+    /// The sequences that were sent but not acknowledged. Each maps to the index of the frame in which it was first
+    /// sent.
     open: BTreeMap<u64, u64>,
     frames: u64,
 }
@@ -29,8 +31,8 @@ impl SentMessages {
         }
     }
 
-    /// Records an ack, and returns acks for the earlier messages that it covers. An ack for another session's message
-    /// covers none.
+    /// Records an ack, and returns acks for the messages that this session sent before the acknowledged message.
+    /// Returns none if the acknowledged message was sent by another session.
     pub(super) fn earlier(&mut self, ack: &Ack, session: u64) -> Vec<Ack> {
         if ack.kind() == AckKind::InProgress {
             return Vec::new();

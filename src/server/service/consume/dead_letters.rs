@@ -155,7 +155,8 @@ impl DeadLetterHandler {
         }
     }
 
-    /// Replays or drops dead letters, and adds their number to `settled` even if a later step fails.
+    /// Replays or drops dead letters. Adds the number that were replayed or dropped to `settled`, even if a later step
+    /// fails.
     async fn settle_letters(
         &self,
         resolved: &ResolvedConsumer,

@@ -23,7 +23,8 @@ use pb::relay_consumer_set::Conflict;
 /// Maximum number of subjects per shard for a consumer that starts with the last message of each subject.
 const LAST_PER_SUBJECT_MAX: usize = 100_000;
 
-/// Returns the error for a change that is committed in the first shard but has not reached the `silent` shards.
+/// Returns the error for a consumer change that is committed in the stream's first shard but has not reached the shards
+/// in `silent`.
 fn not_settled(silent: &[u32]) -> ServiceError {
     let shards: Vec<String> = silent.iter().map(u32::to_string).collect();
     let message = format!(
@@ -34,7 +35,8 @@ fn not_settled(silent: &[u32]) -> ServiceError {
     ServiceError::new(reason::NOT_SETTLED, message)
 }
 
-/// Looks up consumers, and applies changes to the first shard and then to the others.
+/// Looks up and changes consumers. The stream's first shard is authoritative, so a change is applied there before the
+/// other shards.
 pub(in crate::service) struct ConsumerDirectory {
     pub broker: Arc<Broker>,
     pub resolver: Arc<StreamResolver>,
@@ -168,7 +170,7 @@ impl ConsumerDirectory {
         }
     }
 
-    /// Returns `true` if the first shard of this shard's stream does not have the consumer.
+    /// Returns `true` if the consumer has been deleted, according to the stream's first shard, which is authoritative.
     async fn is_removed(&self, access: &ShardAccess, id: u64) -> Result<bool, ServiceError> {
         let stream = self.broker.view().stream_of(access.place.shard);
         let first = self.broker.shards_of(&*stream.ok_or_else(unexpected)?, &[0])?;
@@ -241,8 +243,8 @@ impl ConsumerDirectory {
         Ok(starts.iter().map(|start| start.get()).collect())
     }
 
-    /// Returns the last message of each subject below `below`, as `(first, count)` runs. For a keyed consumer, also
-    /// returns the key of each run.
+    /// Returns the last message of each subject below the sequence `below`, as `(first sequence, count)` pairs. For a
+    /// keyed consumer, also returns the ordering key of each pair.
     async fn last_messages(
         &self,
         access: &ShardAccess,
@@ -315,7 +317,8 @@ impl ConsumerDirectory {
         }
     }
 
-    /// Deletes a consumer. The first shard decides; any shard that misses the deletion finds out during reconciliation.
+    /// Deletes a consumer. The deletion takes effect when the stream's first shard commits it. Any other shard that
+    /// misses it catches up during periodic reconciliation.
     pub async fn remove_consumer(&self, shards: &[ShardAccess], consumer: u64) -> Result<(), ServiceError> {
         let (first, others) = shards.split_first().ok_or_else(unexpected)?;
         self.remove_from(first, consumer).await?;

@@ -1,4 +1,5 @@
-//! Flow control of a consumer session: the client's credit, and the ack frames that await confirmation.
+//! Flow control of a consumer session. Tracks how many messages the client accepts (its credit), and which of the
+//! client's acks are committed and can be confirmed to it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,14 +10,14 @@ use tokio::sync::Notify;
 
 use crate::wire::v1::{ConsumeAcked, ReadCredit};
 
-/// The credit that the client has granted, shared by all shards.
+/// The number of messages and bytes that the client is willing to receive, shared by all shards.
 #[derive(Default)]
 pub(super) struct Credit {
     left: Mutex<ReadCredit>,
     /// The client has asked for no more messages.
     is_stopped: AtomicBool,
     more: Notify,
-    /// Queues the shards in FIFO order, so that none takes all the credit.
+    /// Makes the shards take credit in FIFO order, so that no shard is starved.
     queue: tokio::sync::Mutex<()>,
 }
 
@@ -75,13 +76,15 @@ impl Credit {
 
 #[derive(Default)]
 struct Frames {
-    /// The client's number for each frame, and the number of shards that have not confirmed it. Oldest first.
+    /// The client's ack frames that are not fully committed, oldest first. Each has the frame number that the client
+    /// chose, and the count of shards that have yet to commit its acks.
     open: VecDeque<(u64, usize)>,
-    /// The ticket of the oldest open frame.
+    /// The ticket of the first frame in `open`. Tickets are consecutive IDs that the server gives to ack frames.
     first: u64,
-    /// All frames up to this client number are confirmed.
+    /// The highest client-chosen frame number up to which all ack frames are committed.
     through: u64,
-    /// For each shard, the client number through which its acks are durable, if not yet reported to the client.
+    /// For each shard that is ahead of the others, the client's frame number up to which it has committed the acks.
+    /// Removed once reported to the client.
     by_shard: BTreeMap<u32, u64>,
 }
 
@@ -94,15 +97,16 @@ pub(super) struct Confirmations {
 }
 
 impl Confirmations {
-    /// Adds a frame that `shards` shards must confirm, and returns its ticket.
+    /// Starts tracking the client's ack frame `number`, whose acks must be committed by `shards` shards. Returns a
+    /// ticket that identifies the frame in [`confirm`](Self::confirm).
     pub fn add(&self, number: u64, shards: usize) -> u64 {
         let mut frames = self.frames.lock();
         frames.open.push_back((number, shards));
         frames.first + frames.open.len() as u64 - 1
     }
 
-    /// Records one shard's confirmation of these frames. Returns the client number through which all frames are
-    /// confirmed, if it has advanced.
+    /// Records that one shard has committed its acks from the frames with these tickets. If that completes the oldest
+    /// frames, returns the client's frame number up to which all acks are now committed.
     pub fn confirm(&self, tickets: &[u64]) -> Option<u64> {
         let mut frames = self.frames.lock();
         for ticket in tickets {
@@ -135,7 +139,8 @@ impl Confirmations {
         }
     }
 
-    /// Waits until a shard is ahead of the others, and returns the confirmations that are still held back after `delay`.
+    /// Waits until some shard has committed acks ahead of the others, and then for `delay`. Returns a separate
+    /// confirmation for each shard that is still ahead.
     pub async fn held_back(&self, delay: Duration) -> Vec<ConsumeAcked> {
         self.shard_ahead.notified().await;
         let ahead = std::mem::take(&mut self.frames.lock().by_shard);
@@ -150,7 +155,7 @@ impl Confirmations {
         ahead.map(acked).collect()
     }
 
-    /// Waits until all frames are confirmed.
+    /// Waits until all of the client's acks are committed.
     pub async fn all(&self) {
         loop {
             let changed = self.changed.notified();

@@ -1,7 +1,7 @@
 //! Consumer administration, and the node side of consumer sessions.
 //!
-//! The first shard of a stream is authoritative for its consumers. The node that serves a change applies it there first
-//! and then to the other shards. See `docs/internals/consumers.md`.
+//! The first shard of a stream is authoritative for its consumers. A change to a consumer is applied to the first
+//! shard, and then to the other shards. See `docs/internals/consumers.md`.
 
 mod admin;
 mod claimer;

@@ -16,7 +16,7 @@ use crate::wire::internal as pb;
 
 /// Interval between checks for inactive ephemeral consumers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of checks between two reconciliations of each stream's consumers.
+/// The consumers of each stream are compared across its shards once per this many inactivity checks.
 const CHECKS_PER_RECONCILE: u32 = 6;
 
 /// The background task that deletes inactive consumers and repairs shards that missed a change.
@@ -48,8 +48,8 @@ impl ConsumerReconciler {
         }
     }
 
-    /// Deletes a consumer if all shards agree that it is inactive. A client may be able to reach only some of the
-    /// leaders.
+    /// Deletes a consumer if all shards agree that it is inactive. One shard is not enough, because an active client
+    /// may be able to reach only some of the shard leaders.
     async fn remove_if_unused(&self, stream: &StreamView, consumer: &pb::ConsumerRecord) {
         let spec = consumer.spec.clone().unwrap_or_default();
         let Ok(shards) = self.broker.shards_of(stream, &[]) else {
@@ -87,8 +87,9 @@ impl ConsumerReconciler {
         }
     }
 
-    /// Reconciles the consumers of a locally led shard. The first shard sends the others any create, change or reset
-    /// that they missed. The other shards check whether their consumers still exist in the first.
+    /// Repairs the consumers of a shard that this node leads. If it is the stream's first shard, which is
+    /// authoritative, sends the other shards any create, change or reset that they missed. Otherwise, checks whether
+    /// its consumers still exist in the first shard.
     async fn reconcile_consumers(&self, shard: ShardId) {
         let consumers = self.broker.consumers().consumers_of(shard);
         let Some(stream) = self.broker.view().stream_of(shard) else {

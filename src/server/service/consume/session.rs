@@ -1,6 +1,7 @@
 //! A consumer session: receives credit and acks, and sends messages.
 //!
-//! Each shard has one future that claims messages and another that forwards acks, so that neither waits for the other.
+//! Each shard has one future that requests messages from the shard's leader and another that forwards acks, so that
+//! neither waits for the other.
 
 mod deliver;
 mod isolation;
@@ -40,7 +41,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of consecutive failed calls to a leader, each of which takes seconds, after which the client is sent to
 /// another node.
 const FAILED_CALLS_MAX: u32 = 2;
-/// How long the other shards get to catch up before a shard's acks are confirmed separately.
+/// Time that a shard which has committed the client's acks waits for the other shards. After that, its acks are
+/// confirmed to the client separately.
 const SHARD_CONFIRMATION_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of ack frames queued per shard. When the queue is full, the session stops reading from the client.
 const QUEUED_ACKS_MAX: usize = 1_024;
@@ -48,7 +50,8 @@ const QUEUED_ACKS_MAX: usize = 1_024;
 /// The `go_away` reason that tells the client of an exclusive consumer to stop processing its prefetched messages.
 const TAKEN_AWAY: &str = "the exclusive consumer was taken away";
 const OUT_OF_REACH: &str = "this node cannot reach the leaders of the stream";
-/// The `go_away` reason that makes the client reload the consumer's settings, which it also depends on.
+/// The `go_away` reason that makes the client reconnect and reload the consumer's settings. The client uses some of the
+/// settings itself.
 const CHANGED: &str = "the consumer's settings were changed";
 
 type SessionResponse = Result<v1::ConsumeSessionResponse, ServiceError>;
@@ -81,24 +84,27 @@ struct Session {
     spec: v1::ConsumerSpec,
     id: u64,
     output: Output,
-    /// The session's priority and thresholds. The credit is filled in for each call.
+    /// The session's priority and load thresholds, which are sent to the leaders. The client's credit is filled in for
+    /// each request.
     standing: pb::Standing,
     credit: Credit,
     confirmations: Confirmations,
-    /// For an exclusive consumer, the generation in which this session holds it in the first shard, or 0 if it does
-    /// not.
+    /// For an exclusive consumer, the generation under which this session holds the consumer, or 0 if it does not. The
+    /// first shard raises the generation whenever the holder changes.
     generation: watch::Sender<u64>,
     /// Delivery state, by shard.
     shard_states: Vec<ShardState>,
-    /// Set only for a consumer with `max_deliver` and acks.
+    /// Delivers messages that may crash the client one at a time. Set only for a consumer with `max_deliver` and acks.
     isolation: Option<Isolation>,
-    /// Set to ask the client to leave, without interrupting its acks.
+    /// Set to a reason to ask the client to disconnect. The client's acks are still processed.
     go_away: watch::Sender<Option<&'static str>>,
-    /// The consumer has changed since the session opened. It may have been reset, so no more acks are confirmed.
+    /// The consumer has changed since the session opened. The change may be a reset, after which this session's acks
+    /// are ignored, so the client gets no more ack confirmations.
     is_outdated: AtomicBool,
 }
 
-/// Acks for one shard, with the ticket and the client's number of their frame.
+/// The acks for one shard from one client frame, followed by the server's ID (ticket) and the client's number for that
+/// frame.
 type ShardAcks = (Vec<pb::Settled>, u64, u64);
 
 impl DeliveryHandler {
@@ -263,7 +269,8 @@ impl Session {
         }
     }
 
-    /// Confirms acks shard by shard while an unavailable shard holds up the confirmation of whole frames.
+    /// Tells the client which acks each shard has committed, while an unavailable shard keeps whole ack frames from
+    /// being confirmed.
     async fn confirm_by_shard(&self) -> End {
         loop {
             for acked in self.confirmations.held_back(SHARD_CONFIRMATION_DELAY).await {

@@ -117,8 +117,8 @@ impl ResolvedConsumer {
         }
     }
 
-    /// Converts an error from one shard. Only the first shard is authoritative for whether the consumer exists; the
-    /// others catch up soon.
+    /// Converts an error from one shard. Only the stream's first shard is authoritative for whether the consumer
+    /// exists; the other shards may lag behind it.
     pub(super) fn shard_claim_error(&self, shard: u32, error: ClaimError) -> ServiceError {
         match error {
             ClaimError::NoConsumer if shard > 0 => ServiceError::new(
@@ -130,13 +130,13 @@ impl ResolvedConsumer {
     }
 }
 
-/// Time that a request keeps collecting messages after it has the first one.
+/// Time that a request keeps collecting messages after it has received its first message.
 const FILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A `Consume` response under construction.
 struct Page {
     deliveries: Vec<v1::Delivery>,
-    /// Time at which the first message was claimed, which starts its ack wait.
+    /// Time at which the leader assigned the page's first message, which starts that message's ack wait.
     claimed_at: Option<Instant>,
     /// Time after `claimed_at` at which the page is closed.
     fill_timeout: Duration,
@@ -185,8 +185,8 @@ impl Page {
     }
 }
 
-/// The claimers of one request. Dropping this returns their undelivered messages, even if the client cancelled the
-/// request.
+/// The per-shard state of one `Consume` request. Dropping this gives the messages that were assigned but not sent back
+/// to the leaders, even if the client cancelled the request.
 struct Claimers<'a> {
     all: Vec<Claimer>,
     tasks: &'a Tasks,

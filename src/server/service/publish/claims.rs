@@ -1,8 +1,10 @@
 //! Ensures that only a producer's most recently opened session on this node can publish.
 //!
-//! Batches that an earlier session still has in its connection are rejected, so the last sequence reported to the new
-//! session remains correct. If the later session is a reconnect and ends without publishing, the earlier one becomes
-//! valid again, because an `open` that the client abandoned may arrive after its replacement.
+//! Batches that are still arriving from an earlier session are rejected, so the last producer sequence reported to the
+//! new session remains correct.
+//!
+//! If the newer session is a reconnect and ends without publishing, the earlier session may publish again. The reason
+//! is that an `open` request which the client abandoned can arrive after the request that replaced it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +17,8 @@ use crate::model::StreamId;
 /// Stream, producer ID and epoch.
 type Producer = (StreamId, u64, u64);
 
-/// The sessions of each producer, in the order in which they were opened.
+/// For each producer, one flag per session that says whether the session may still publish. Sessions are in the order
+/// in which they were opened.
 #[derive(Debug, Default)]
 pub(crate) struct Claims(Mutex<HashMap<Producer, Vec<Arc<Mutex<bool>>>>>);
 
@@ -23,13 +26,14 @@ pub(crate) struct Claims(Mutex<HashMap<Producer, Vec<Arc<Mutex<bool>>>>>);
 pub(crate) struct Claim {
     claims: Arc<Claims>,
     producer: Producer,
-    /// Whether the claim is still valid. Locked while a batch is submitted.
+    /// Whether this session may still publish for the producer. Locked while a batch is submitted.
     is_valid: Arc<Mutex<bool>>,
     is_used: AtomicBool,
 }
 
 impl Claims {
-    /// Claims a producer for a new session. Once this returns, earlier sessions cannot submit any more batches.
+    /// Makes a new session the only one that may publish for a producer. Once this returns, earlier sessions cannot
+    /// submit any more batches.
     pub fn take_over(self: &Arc<Self>, producer: Producer) -> Claim {
         let is_valid = Arc::new(Mutex::new(true));
         let mut claims = self.0.lock();
@@ -48,7 +52,7 @@ impl Claims {
 }
 
 impl Claim {
-    /// Returns a guard that blocks a takeover, or `None` if another session has taken over.
+    /// Returns a guard that keeps other sessions from taking over the producer, or `None` if one already has.
     pub fn hold(&self) -> Option<MutexGuard<'_, bool>> {
         let held = Some(self.is_valid.lock()).filter(|speaks| **speaks)?;
         self.is_used.store(true, Ordering::Relaxed);

@@ -38,7 +38,8 @@ use crate::wire::{internal as pb, v1};
 
 /// Maximum number of frames queued for one client.
 const QUEUED_FRAMES_MAX: usize = 64;
-/// Time allowed for a message to reach its shard, in microseconds.
+/// Time allowed for a retried message to reach its shard, in microseconds. The retry must arrive while the shard still
+/// remembers the message ID.
 const TRANSIT_US_MAX: u64 = 10_000_000;
 
 /// The messages of a request that go to one shard, with their positions in the request.
@@ -48,7 +49,7 @@ struct Part {
     builder: BatchBuilder,
 }
 
-/// A validated part with its memory reserved.
+/// The messages of a request that go to one shard, validated and with their memory reserved.
 struct PreparedPart {
     shard: u32,
     positions: Vec<usize>,
@@ -220,8 +221,8 @@ impl PublishHandler {
         })
     }
 
-    /// Validates every part and reserves its memory before any is submitted, so that an error here means that nothing
-    /// was stored.
+    /// Validates the batch for each shard and reserves its memory. Runs before any batch is submitted, so an error here
+    /// means that nothing was stored.
     fn prepare(
         &self,
         stream: &StreamView,
@@ -271,8 +272,8 @@ impl PublishHandler {
         Ok(ready)
     }
 
-    /// Submits all parts, or none if a shard's mailbox is full. Returns each part's shard and positions, indexed by
-    /// tag.
+    /// Submits the batch for each shard, or no batch at all if any shard's queue is full. Returns each batch's shard
+    /// and the positions of its messages in the request, indexed by the tag of its reply.
     fn submit_all(
         &self,
         ready: Vec<PreparedPart>,
@@ -322,8 +323,8 @@ impl PublishHandler {
     }
 }
 
-/// Rejects a retry whose first attempt may be stored if its message IDs may have left the deduplication window. Returns
-/// the deadline for proposing the messages, or `None` for a first attempt.
+/// Rejects a retry that comes too late for deduplication: the first attempt may be stored, and the shard may have
+/// forgotten its message IDs. Otherwise returns the deadline for proposing the messages, or `None` for a first attempt.
 fn retry_deadline(
     stream: &StreamView,
     request: &v1::PublishRequest,
@@ -348,12 +349,12 @@ fn retry_deadline(
     Err(ServiceError::new(reason::TOO_LATE_TO_REPEAT, message))
 }
 
-/// Returns `true` if the expectation has conditions that nodes of cluster version 1 do not support.
+/// Returns `true` if a conditional publish uses conditions that nodes of cluster version 1 do not support.
 pub(super) fn has_new_expectations(expect: Option<&v1::Expectation>) -> bool {
     expect.is_some_and(|expect| !expect.subjects.is_empty())
 }
 
-/// Describes which of several subject expectations failed.
+/// Describes which condition failed, for a conditional publish with conditions on several subjects.
 fn describe_failed_expectation(expect: &v1::Expectation, error: &PublishError) -> Option<String> {
     let PublishError::Refused(machine::PublishRejection::OneOfSubjects { index, actual }) = error else {
         return None;
@@ -371,10 +372,10 @@ fn lost_outcome() -> PublishError {
     })
 }
 
-/// Combines the failures of a publish's parts into one error, or returns `None` if there are none.
+/// Combines the failures from the shards of one publish into one error, or returns `None` if no shard failed.
 ///
-/// A permanent error takes precedence. If any part was or may have been stored, the result is "may have happened", so
-/// that the client retries only with the same message IDs.
+/// A permanent error takes precedence. If any shard has or may have stored its messages, the error's retry class is
+/// "may have happened", so that the client retries only with the same message IDs.
 fn combine_failures(failures: Vec<PublishError>, stored: bool) -> Option<ServiceError> {
     let unknown = failures.iter().any(|e| e.retry_class() == RetryClass::MayHaveHappened);
     let worst = failures.into_iter().min_by_key(|e| match e.retry_class() {
@@ -460,7 +461,7 @@ fn split(stream: &StreamView, messages: &[v1::Message]) -> Result<Vec<Part>, Ser
     Ok(parts)
 }
 
-/// Returns one ack for each message of a part.
+/// Returns one ack for each message that a request sent to `shard`.
 fn message_acks(shard: u32, places: &[usize], outcome: Outcome) -> Result<Vec<(usize, v1::MessageAck)>, PublishError> {
     let (mut next, tail, term, append_time, duplicates, totals) = match outcome? {
         ItemOutcome::Stored(stored) => (
@@ -514,8 +515,8 @@ fn message_acks(shard: u32, places: &[usize], outcome: Outcome) -> Result<Vec<(u
 mod tests {
     use super::*;
 
-    /// A part that may be stored is reported as such, in any order of outcomes and even if another part certainly
-    /// failed.
+    /// If one shard may have stored its messages, the publish is reported as possibly stored, in any order of outcomes
+    /// and even if another shard certainly failed.
     #[test]
     fn possibly_stored_part_is_never_reported_as_not_stored() {
         let full = || PublishError::Overloaded { what: "a test" };

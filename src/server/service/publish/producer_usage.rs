@@ -1,8 +1,8 @@
-//! Tracks which shards may know a session's producer.
+//! Tracks which shards may have stored batches from a session's producer, to interpret their "unknown producer" errors.
 //!
-//! If the session assigned the producer ID, nothing was sent under that ID before. If all its batches to a shard were
-//! then rejected as not processed, "unknown producer" from that shard only means that there is a gap in the sequences,
-//! and not that the shard has forgotten stored batches.
+//! That error normally means that the shard has forgotten the producer and its stored batches. But suppose that this
+//! session assigned the producer ID, and all its earlier batches to the shard were rejected without being processed.
+//! The shard then never knew the producer, and the error only means that there is a gap in the producer sequences.
 
 use std::collections::HashSet;
 
@@ -14,7 +14,7 @@ use crate::machine::{ItemOutcome, PublishRejection};
 pub(crate) struct ProducerUsage {
     /// This session assigned the producer ID.
     is_new: bool,
-    /// Shards that may have consumed one of the producer's sequences.
+    /// Shards that may have processed a batch of this producer, and so may know the producer.
     shards: HashSet<u32>,
 }
 
@@ -44,7 +44,8 @@ impl ProducerUsage {
     }
 }
 
-/// Returns `true` if a batch with this outcome has consumed its producer sequence.
+/// Returns `true` if a batch with this outcome has used up its producer sequence, so that the shard now expects the
+/// next one.
 pub(crate) fn consumes_sequence(outcome: &Outcome) -> bool {
     match outcome {
         Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => true,

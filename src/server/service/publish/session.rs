@@ -1,6 +1,7 @@
 //! A publish session: receives batches and returns acks, in order per shard.
 //!
-//! The session never holds more than its window. If the client stops reading acks, the session stops reading batches.
+//! The number and size of unacknowledged batches are limited by the session's window. If the client stops reading acks,
+//! the session stops reading batches.
 
 mod open;
 
@@ -190,25 +191,31 @@ struct Session {
     claim: Arc<Claim>,
     shards: HashMap<u32, ShardAccess>,
     next_tag: u64,
-    /// Shard, producer sequence and size of each in-flight batch, by tag.
+    /// Shard, producer sequence and size of each in-flight batch, by the tag that its outcome will carry.
     in_flight: BTreeMap<u64, (u32, u64, u64)>,
     bytes_in_flight: u64,
-    /// Errors of the rejected batches that were submitted as empty placeholders, by tag.
+    /// Validation errors to report to the client, by the tag of the batch. An invalid batch is submitted as an empty
+    /// placeholder, so that it still uses up its producer sequence.
     placeholder_errors: HashMap<u64, ServiceError>,
-    /// Positions of the invalid records in the current batch, if it can be split.
+    /// Positions of the invalid records in the current batch. They are reported so that the producer can resend the
+    /// batch without them.
     invalid_records: Vec<u32>,
-    /// The current batch and its expectation after the subject transform, if that changed them.
+    /// The current batch and its publish conditions after the stream's subject transform. `None` if the transform
+    /// changed nothing.
     transformed: Option<(Bytes, Option<v1::Expectation>)>,
-    /// The last consumed producer sequence, by shard.
+    /// The last producer sequence that each shard has used up, by shard index.
     used: BTreeMap<u32, u64>,
     usage: ProducerUsage,
-    /// The term of the last stored batch and the leader last sent to the client, by shard.
+    /// For each shard, the Raft term in which its last batch was stored, and the leader that was last reported to the
+    /// client.
     leaders: HashMap<u32, (u64, u64)>,
     /// A leader change that has not been sent to the client yet.
     new_leader: Option<v1::ShardLeader>,
-    /// This node's view is stale: a shard has rejected a batch because its stream has changed.
+    /// This node's view of the catalog is stale: a shard has rejected a batch because the stream's settings have
+    /// changed.
     is_view_stale: bool,
-    /// Arrival time of the current batch. The worker rejects the batch if the process pauses after this time.
+    /// Arrival time of the current batch. The batch is rejected if this process is paused between then and its
+    /// proposal, because the client may have retried elsewhere.
     received: Instant,
     /// The stream has been removed, according to an up-to-date view.
     is_removed: bool,
@@ -255,10 +262,11 @@ impl Session {
         self.try_submit(batch, replies, true).map(drop)
     }
 
-    /// Validates a batch and submits it to its shard. An error means that the batch was not processed. Unless
-    /// `is_newest` is set, returns the batch if it may have failed only because of a stale view.
+    /// Validates a batch and submits it to its shard. An error means that the batch was not processed. If validation
+    /// may have failed only because this node's view of the catalog is stale, hands the batch back for another attempt,
+    /// unless `is_newest` says that the view is current.
     ///
-    /// A permanently rejected batch must still consume its producer sequence, so that later batches can proceed. It is
+    /// A permanently rejected batch must still use up its producer sequence, so that later batches can proceed. It is
     /// submitted as an empty placeholder, and the client receives the original error.
     fn try_submit(
         &mut self,
@@ -466,7 +474,8 @@ impl Session {
         }
     }
 
-    /// Tells the shards that the producer closed cleanly after receiving every response, so they can forget it sooner.
+    /// Tells the shards that the producer closed cleanly after receiving every response, so that they can forget the
+    /// producer sooner.
     fn close(&self) {
         let Some(_claim) = self.claim.hold() else { return };
         for (shard, &sequence) in &self.used {

@@ -11,18 +11,19 @@ use crate::wire::v1;
 /// A client may return credit one message at a time. Using it immediately would slice each message into a frame of its
 /// own.
 const COALESCE_DELAY: Duration = Duration::from_millis(5);
-/// Accumulation ends early once the credit reaches the peak credit divided by this number.
+/// A session that ran out of credit resumes without delay once its credit reaches the highest credit so far divided by
+/// this number.
 const RESUME_DIVISOR: u64 = 4;
 
-/// The credit of one session.
+/// The number of messages and bytes that the client of a read session is willing to receive.
 #[derive(Debug)]
 pub(crate) struct Credit {
     left: v1::ReadCredit,
     /// The highest credit so far, in messages and in bytes.
     peak: v1::ReadCredit,
-    /// The credit was exhausted, and too little has been granted since.
+    /// The credit ran out, and the client has not yet granted enough for sending to resume without delay.
     is_scarce: bool,
-    /// Time at which scarce credit is used anyway.
+    /// Time at which sending resumes even if the client has granted only a little credit.
     coalesce_until: Option<Instant>,
 }
 

@@ -52,7 +52,7 @@ pub struct ReadHandler {
 }
 
 impl ReadHandler {
-    /// Reads a page of messages. Hold the returned permit until the response has been sent.
+    /// Reads a page of messages. Hold the returned memory permit until the response has been sent.
     pub async fn fetch(
         &self,
         context: &RequestContext,
@@ -303,8 +303,8 @@ pub async fn resolve_start(
     Ok(out)
 }
 
-/// Returns the cursor's epoch token if its position is beyond the local tail, which happens after reading in another
-/// cluster.
+/// Returns the epoch token of a cursor whose position is beyond this shard's tail, which happens if the client last
+/// read from another cluster. The token lets the reader check later that both clusters have the same history.
 pub fn unverified_epoch(start: Option<&v1::StartPosition>, access: &ShardAccess, next: Sequence) -> Option<u64> {
     let Some(v1::start_position::At::Cursor(raw)) = start?.at.as_ref() else {
         return None;
@@ -315,8 +315,8 @@ pub fn unverified_epoch(start: Option<&v1::StartPosition>, access: &ShardAccess,
     (next > access.positions().tail).then_some(token)
 }
 
-/// Rejects a cursor that is past the point at which another cluster was promoted. The reader would miss the messages
-/// that the new writer stored at those sequences.
+/// Rejects a cursor from a history that this stream no longer has. If a mirror was promoted at an earlier sequence, it
+/// has stored different messages below the cursor, and the reader would miss them.
 async fn check_epochs(
     broker: &Broker,
     stream: &StreamView,
@@ -349,7 +349,7 @@ fn all_at_tail(readers: &[(ShardPlace, ShardReader)]) -> bool {
     readers.iter().all(|(_, r)| r.next() >= r.positions().tail)
 }
 
-/// Returns the shard that a page starts with, which is the first one in the previous page's cursor.
+/// Returns the shard that a page reads first. The previous page lists that shard first in its cursor.
 fn first_shard_of(start: Option<&v1::StartPosition>) -> Option<u32> {
     match start?.at.as_ref()? {
         v1::start_position::At::Cursor(raw) => Some(Cursor::decode(raw).ok()?.next.first()?.0),

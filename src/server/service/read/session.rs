@@ -34,7 +34,8 @@ use crate::wire::v1::read_session_request::Frame as In;
 use crate::wire::v1::read_session_response::Frame as Out;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of consecutive unconfirmed heartbeats after which the client is sent to another node.
+/// With each heartbeat, the session checks that it can reach the shard leaders. After this many consecutive heartbeats
+/// without a successful check, the client is sent to another node.
 const UNCONFIRMED_MAX: u32 = 2;
 /// A session that waits this long for its client or for memory drops its read-ahead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -106,7 +107,7 @@ async fn send(output: &Output, frame: Out) -> Result<(), End> {
     unless_stalled(output, output.send(Ok(response(frame)), None)).await
 }
 
-/// Waits for queue capacity or memory, but ends the session if its client stalls.
+/// One reader for each shard, with the shard's index.
 async fn unless_stalled<T>(output: &Output, waited: impl Future<Output = Result<T, Disconnected>>) -> Result<T, End> {
     let mut waited = std::pin::pin!(waited);
     loop {
@@ -215,7 +216,8 @@ async fn open(
     Ok(session)
 }
 
-/// Returns the end of a watch's snapshot in a shard that is read from `next`.
+/// For a watch that reads a shard from `next`, returns the sequence at which the snapshot of current values ends and
+/// live changes begin.
 fn snapshot_end(
     watch: &v1::ReadWatch,
     start: Option<&v1::StartPosition>,
@@ -344,7 +346,7 @@ impl Session {
         }
     }
 
-    /// Checks that the client and the leaders are still reachable, and sends the tails to the client.
+    /// Checks that the client and the shard leaders are still reachable, and sends each shard's tail to the client.
     async fn send_heartbeat(&mut self, tail_check: &mut TailCheck, output: &Output) -> Result<(), End> {
         end_if_stalled(output)?;
         let confirmed = tail_check.for_heartbeat(&self.handler.broker, self.accesses()).await;
@@ -370,7 +372,7 @@ impl Session {
         }
     }
 
-    /// Returns the shards with the replicas that are currently read.
+    /// Returns each shard together with the replica that the session currently reads it from.
     fn accesses(&self) -> Result<Vec<ShardAccess>, ReadError> {
         let readers = self.places.iter().zip(&self.readers);
         readers.map(|(place, (_, reader))| reader.access(*place)).collect()
@@ -535,7 +537,7 @@ impl Session {
         }
     }
 
-    /// Runs one step in each shard. Returns `true` if any reader advanced.
+    /// Advances the reader of each shard by one step. Returns `true` if any reader made progress.
     async fn round(&mut self, output: &Output) -> Result<bool, End> {
         let mut moved = false;
         let count = self.readers.len();

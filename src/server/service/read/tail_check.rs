@@ -1,4 +1,5 @@
-//! Confirms with the shard leaders that a reader has really reached the tail, throughout its session.
+//! Checks with the shard leaders, through read barriers, that a reader at the end of its replica has really seen every
+//! acknowledged message. The check is repeated throughout the session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +11,17 @@ use crate::broker::Consistency;
 use crate::broker::error::ReadError;
 use crate::broker::{Broker, ShardAccess};
 
-/// Minimum interval between two checks, for a reader that catches up repeatedly.
+/// Minimum interval between two read barriers, for a reader that reaches the tail repeatedly.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// Time for which a confirmation stays valid. A reader that is delivering the messages that arrived meanwhile need not
-/// check again.
+/// Time for which a successful read barrier counts as proof that the replica is current. A reader that is still
+/// delivering the messages that arrived meanwhile needs no new barrier.
 pub(crate) const CONFIRMATION_AGE_LIMIT: Duration = Duration::from_secs(1);
-/// A check that takes longer is repeated, because the process may have been paused after the response arrived.
+/// A read barrier that takes longer than this is repeated, because the process may have been paused after the leader
+/// responded.
 const CHECK_DURATION_LIMIT: Duration = Duration::from_secs(10);
-/// Delay after a failed check.
+/// Delay after a failed read barrier.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time that a heartbeat waits for a check, so that it can report the leaders' tails.
+/// Time that a heartbeat waits for a read barrier, so that it can report current tails.
 const HEARTBEAT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs read barriers on all shards of a session. Without them, a partitioned or paused replica would report its own
@@ -27,15 +29,15 @@ const HEARTBEAT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct TailCheck {
     consistency: Consistency,
     in_flight: Option<BoxFuture<'static, Result<(), ReadError>>>,
-    /// Time of the last successful check. The check started after the session opened and after the last "caught up"
-    /// frame, and the replicas have everything that was acknowledged before it.
+    /// Time of the last successful read barrier. That barrier started after the session opened and after the last
+    /// "caught up" frame, so the replicas have every message that was acknowledged before then.
     confirmed: Option<tokio::time::Instant>,
     not_before: tokio::time::Instant,
-    /// Number of heartbeats since the last successful check.
+    /// Number of heartbeats since the last successful read barrier.
     unconfirmed: u32,
-    /// Number of failed checks since the last successful one.
+    /// Number of consecutive failed read barriers.
     failed: u32,
-    /// Time at which the last check ended.
+    /// Time at which the last read barrier ended.
     ended: tokio::time::Instant,
 }
 
@@ -52,27 +54,27 @@ impl TailCheck {
         }
     }
 
-    /// Returns `true` if a recent check succeeded, so that a reader at the tail has caught up.
+    /// Returns `true` if a recent read barrier succeeded, so that a reader at its replica's tail has really caught up.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.consistency == Consistency::Local
             || self.confirmed.is_some_and(|at| at.elapsed() <= CONFIRMATION_AGE_LIMIT)
     }
 
-    /// Consumes the confirmation after a "caught up" frame was sent. The next frame needs a new one.
+    /// Forgets the last read barrier after a "caught up" frame was sent. The next such frame needs a new barrier.
     pub(crate) fn reset(&mut self) {
         self.confirmed = None;
         self.in_flight = None;
         self.not_before = tokio::time::Instant::now() + CHECK_INTERVAL_MIN;
     }
 
-    /// Collects the result of the check if it is ready. A busy reader calls this regularly, because the age of a
-    /// confirmation counts from when it is collected.
+    /// Collects the result of the running read barrier, if it has finished. A busy reader must call this regularly,
+    /// because the age of a result is measured from when it is collected.
     fn poll_result(&mut self) {
         // The error can be ignored, because the reader checks again when it reaches the tail.
         let _ = self.wait().now_or_never();
     }
 
-    /// Starts a check unless one is in flight.
+    /// Starts a read barrier on all shards, unless one is already running.
     pub(crate) fn begin(&mut self, broker: &Arc<Broker>, accesses: Result<Vec<ShardAccess>, ReadError>) {
         let broker = broker.clone();
         self.start(async move { broker.replicas().barriers(&accesses?).await });
@@ -95,9 +97,10 @@ impl TailCheck {
         }));
     }
 
-    /// Runs a check for a heartbeat, and returns the number of consecutive unconfirmed heartbeats, including this one.
+    /// Runs a read barrier for a heartbeat. Returns the number of heartbeats since the last successful barrier, which
+    /// is 0 if this barrier succeeds.
     ///
-    /// Local reads and standalone nodes need no check. Fails if the stream was removed.
+    /// Reads with local consistency and standalone nodes need no barrier. Fails if the stream was removed.
     pub(crate) async fn for_heartbeat(
         &mut self,
         broker: &Arc<Broker>,
@@ -115,7 +118,7 @@ impl TailCheck {
         }
     }
 
-    /// Runs a check in the background at the given interval, and returns the number of consecutive failures.
+    /// Runs a read barrier in the background at the given interval, and returns the number of consecutive failures.
     ///
     /// This is for a reader that gets no heartbeats because one shard keeps it busy, while another shard may be
     /// unreachable.
@@ -133,7 +136,7 @@ impl TailCheck {
         self.failed
     }
 
-    /// Waits for the result of the check. Never completes if no check is in flight. Cancel safe.
+    /// Waits for the result of the running read barrier. Never completes if no barrier is running. Cancel safe.
     pub(crate) async fn wait(&mut self) -> Result<(), ReadError> {
         let Some(check) = &mut self.in_flight else {
             return std::future::pending().await;

@@ -1,8 +1,8 @@
-//! Estimates the work of applying a batch.
+//! Estimates the work of applying a batch to a shard. A unit of work is roughly a microsecond.
 //!
-//! The shards of a Raft group share one apply loop, so a slow entry delays unrelated streams. Bytes are a poor measure
-//! of that time: a megabyte can hold one message, or 50,000 keys that each need an index lookup. A unit of work is
-//! roughly a microsecond. The estimate decides only how batches are grouped into entries, never what an entry does.
+//! The shards of a Raft group share one apply loop, so a slow log entry delays unrelated streams. Bytes are a poor
+//! measure of that time: a megabyte can hold one message, or 50,000 keys that each need an index lookup. The estimate
+//! only decides how batches are grouped into log entries, and never affects what is stored.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -19,14 +19,16 @@ const ID: u32 = 1;
 const INDEX_WRITE: u32 = 2;
 /// Cost of finding and deleting the previous message of a subject.
 const LOOKUP: u32 = 10;
-/// An expectation with a wildcard checks many subjects.
+/// Cost of a publish condition on a wildcard filter, which has to check many subjects.
 const WILDCARD_LOOKUP: u32 = 256 * LOOKUP;
-/// A batch with rollups may replace thousands of messages, unless the stream limits the messages per subject.
+/// Cost of a batch with rollup messages, which may replace thousands of earlier messages unless the stream limits the
+/// messages per subject.
 const ROLLUP: u32 = 8_192;
 
-/// With records of this size, an entry reaches its byte limit before its work limit, unless it needs lookups.
+/// Records of at least this size fill a log entry's byte limit before its work limit, unless applying them needs index
+/// lookups.
 const LARGE_RECORD_BYTES: u32 = 128;
-/// The size of the table that recognises repeated subjects.
+/// Size of the hash table that is used to count the distinct subjects in a batch.
 const SUBJECT_SLOTS: usize = 4_096;
 
 /// The contents of a batch that determine its work.
@@ -34,12 +36,12 @@ const SUBJECT_SLOTS: usize = 4_096;
 struct Counts {
     records: u32,
     ids: u32,
-    /// An upper bound of the distinct subjects.
+    /// Upper bound on the number of distinct subjects.
     subjects: u32,
 }
 
 impl Counts {
-    /// Assumes that every record has an id and its own subject.
+    /// Returns the worst case for a batch of `records` records: each has a message ID and its own subject.
     fn upper_bound(records: u32) -> Self {
         Self {
             records,
@@ -108,7 +110,8 @@ pub fn is_excessive(spec: &v1::StreamSpec, batch: &Bytes, instructions: Option<&
         && of_records(spec, batch, instructions) > BATCH_WORK_MAX
 }
 
-/// Returns the work of applying an item: its records, expectations and instructions.
+/// Returns the work of applying one batch of a log entry, including its publish conditions, TTLs, schedules and
+/// rollups.
 pub(in crate::broker) fn of_item(spec: &v1::StreamSpec, item: &pb::PublishItem) -> u32 {
     let instructions = item.instructions.as_ref();
     let records = match item.work {

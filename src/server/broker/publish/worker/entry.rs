@@ -10,17 +10,18 @@ use crate::model::batch::BatchHeader;
 use crate::model::limits::{ENTRY_ITEMS_MAX, ENTRY_WORK_MAX, IN_FLIGHT_WORK_MAX};
 use crate::wire::internal as pb;
 
-/// Batches are added to an entry until it reaches this size. A single batch may exceed it.
+/// Batches are added to a log entry until it reaches this size. A single batch may be larger.
 const ENTRY_BYTES: usize = 1 << 20;
 /// Limit on the decompressed size of an entry's batches, because applying the entry decompresses each.
 const ENTRY_BODY_BYTES: usize = 16 << 20;
-/// Minimum size charged for a batch with rollups, because applying it must look up the replaced messages.
+/// A batch with rollups counts as at least this many decompressed bytes, because applying it must look up the messages
+/// that it replaces.
 const ROLLUP_BODY_BYTES: usize = ENTRY_BODY_BYTES / 16;
 /// Maximum number of entries per shard that are proposed or forwarded but not yet applied.
 const ENTRIES_IN_FLIGHT: usize = 3;
 
 impl Worker {
-    /// Returns `true` if the next entry has to wait for one that is in flight.
+    /// Returns `true` if no further log entry may be sent until an in-flight entry completes.
     pub(super) fn is_pipeline_full(&self) -> bool {
         let batches = self.in_flight.iter().flat_map(|entry| &entry.batches);
         let work: u64 = batches.map(|waiting| u64::from(waiting.work)).sum();

@@ -1,16 +1,16 @@
-//! Decides when small batches linger to share a log entry.
+//! Decides when small batches wait briefly (linger) so that more of them share one log entry.
 //!
-//! An entry costs each replica about as much as a hundred small messages, so with many concurrent callers, fewer and
-//! larger entries lower the latency for all. With few callers, batches never linger.
+//! A log entry costs each replica about as much as a hundred small messages. With many concurrent callers, fewer and
+//! larger entries therefore lower the latency for all. With few callers, batches never linger.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The next entry does not linger after an entry larger than this.
+/// After a log entry larger than this, the next entry is sent without lingering.
 const SMALL_BYTES: usize = 32 << 10;
-/// Maximum time to linger. An entry that takes longer is waiting for disk or network, and the next one can overlap with
-/// it.
+/// Maximum time that batches wait for the previous log entry. If that entry takes longer, it is waiting for disk or
+/// network, and the next entry can overlap with it.
 const LINGER_LIMIT: Duration = Duration::from_millis(5);
 /// Number of consecutive single-batch entries after which lingering stops.
 const LONE_ENTRIES: u8 = 4;
@@ -18,7 +18,8 @@ const LONE_ENTRIES: u8 = 4;
 /// Linger state of a shard, derived from its recent entries.
 #[derive(Debug, Default)]
 pub(super) struct Linger {
-    /// Counts down from the last entry that had several batches.
+    /// Set to `LONE_ENTRIES` by a log entry with several batches, and decremented by each entry with a single batch.
+    /// Batches linger only while it is above zero.
     crowded: u8,
     until: Option<Instant>,
 }
@@ -33,7 +34,8 @@ impl Linger {
         self.until = (self.crowded > 0 && bytes <= SMALL_BYTES).then(|| now + LINGER_LIMIT);
     }
 
-    /// Returns the time until which the next entry waits for the one in flight, if any.
+    /// Returns the time until which the next log entry should wait for the entry in flight, or `None` if it need not
+    /// wait.
     pub fn waits_until(&self, now: Instant) -> Option<Instant> {
         self.until.filter(|until| now < *until)
     }

@@ -61,8 +61,8 @@ impl Worker {
         }
     }
 
-    /// Returns how long a batch with this outcome is retried. A batch with a producer sequence outlasts typical
-    /// failovers, because its producer would only resend it.
+    /// Returns how long a batch with this outcome is retried. A batch with a producer sequence is retried for longer
+    /// than a typical failover, because its producer would resend it anyway.
     fn timeout(&self, waiting: &PendingBatch, outcome: &Outcome) -> Duration {
         if reported_reach(outcome).is_some() || self.router.without_quorum(self.group()).is_some() {
             NO_QUORUM_TIMEOUT
@@ -78,7 +78,7 @@ impl Worker {
         self.complete(waiting, Err(self.no_leader()));
     }
 
-    /// Rejects a batch that follows one of the same producer with an unknown outcome.
+    /// Rejects a batch because an earlier batch of the same producer has an unknown outcome and must be resent first.
     pub(super) fn reject_blocked(&mut self, waiting: PendingBatch) {
         let group = self.group();
         let why = match self.router.without_quorum(group) {
@@ -146,9 +146,9 @@ impl Worker {
 /// The meaning of a rejection for a batch that an earlier attempt may have stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finality {
-    /// No attempt is stored or ever will be.
+    /// No attempt to publish the batch has been stored, and none ever will be.
     Final,
-    /// No attempt is stored yet, but one may be stored later.
+    /// No attempt to publish the batch has been stored yet, but one may be stored later.
     Provisional,
     /// The rejection says nothing about earlier attempts.
     Inconclusive,
@@ -202,7 +202,7 @@ Finality::Final
     }
 }
 
-/// Returns the reachability that the leader reported if it had no quorum.
+/// If the batch failed because the leader had no quorum, returns how many voters the leader could reach.
 fn reported_reach(outcome: &Outcome) -> Option<Reachability> {
     match outcome {
         Err(PublishError::NoQuorum { reach, .. } | PublishError::Unconfirmed { reach, .. }) => Some(*reach),
@@ -223,7 +223,7 @@ fn may_be_stored(outcome: &Outcome) -> bool {
 mod tests {
     use super::*;
 
-    /// A sequence that is reported as free must not be taken by a late attempt.
+    /// A producer sequence must not be reported as unused while a delayed attempt could still store a batch under it.
     #[test]
     fn sequence_is_free_only_without_attempts_in_transit() {
         let free = [

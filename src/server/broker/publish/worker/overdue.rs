@@ -51,8 +51,8 @@ impl Worker {
         }
     }
 
-    /// Responds to callers that have waited for `NO_QUORUM_TIMEOUT`. Their entries stay in the in-flight queue to
-    /// preserve the order.
+    /// Fails the batches whose callers have waited for `NO_QUORUM_TIMEOUT`. Their log entries stay in the in-flight
+    /// queue to preserve the order.
     fn fail_overdue(&mut self) {
         let is_late = |waiting: &PendingBatch| waiting.submitted.elapsed() >= NO_QUORUM_TIMEOUT;
         while let Ok(Some(item)) = self.inbox.try_recv() {
@@ -76,8 +76,8 @@ impl Worker {
         }
     }
 
-    /// Fails the producer's in-flight batches that follow a batch with an unknown outcome. They must not be
-    /// acknowledged before that batch is resent.
+    /// Fails the producer's in-flight batches that come after the batch `stamp`, whose outcome is unknown. They must
+    /// not be acknowledged before that batch is resent.
     pub(super) fn fail_later_batches(&mut self, stamp: &pb::ProducerStamp) {
         let is_later = |waiting: &PendingBatch| {
             waiting.stamp().is_some_and(|other| {

@@ -1,8 +1,7 @@
 //! Tracks producers that have a batch with an unknown outcome.
 //!
-//! A later batch could be acknowledged before the unknown one is resent, even though the log has them in order. Later
-//! batches are therefore rejected until the resend. The unknown batch may be stored regardless of how its next attempt
-//! ends.
+//! Acks must reach a producer in order, so its later batches are rejected until it has resent that batch. The batch
+//! also remains marked as possibly stored, even if the resend fails.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -14,22 +13,22 @@ use crate::wire::internal as pb;
 /// Time that a producer has to resend a batch with an unknown outcome. After that, its later batches are accepted
 /// again.
 const RESEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that an unknown outcome is remembered, unless the batch gets a definite one.
+/// Time for which a batch is remembered as possibly stored, unless a resend settles its outcome.
 const RETENTION_LIMIT: Duration = Duration::from_secs(600);
-/// Number of producers at which expired entries are removed. If that is not enough, entries that no longer block later
-/// batches are removed too.
+/// When this many producers are tracked, expired producers are removed. If that is not enough, producers whose later
+/// batches are no longer blocked are removed too.
 const PRUNE_THRESHOLD: usize = 1_024;
 
 #[derive(Debug)]
 struct UnknownRange {
-    /// The next sequence that must be resent.
+    /// The producer sequence of the next batch that must be resent.
     next: u64,
-    /// The highest sequence with an unknown outcome.
+    /// The highest producer sequence of a batch with an unknown outcome.
     last: u64,
     since: Instant,
 }
 
-/// Ranges of sequences with an unknown outcome, by producer and epoch.
+/// The range of producer sequences whose batches have an unknown outcome, by producer ID and epoch.
 #[derive(Debug, Default)]
 pub(super) struct UnknownOutcomes(HashMap<(u64, u64), UnknownRange>);
 
@@ -56,7 +55,7 @@ impl UnknownOutcomes {
         is_first
     }
 
-    /// Returns `true` if an earlier batch must be resent before this one.
+    /// Returns `true` if the producer must resend an earlier batch before the batch `stamp` is accepted.
     pub fn is_blocked(&self, stamp: &pb::ProducerStamp) -> bool {
         self.range(stamp)
             .is_some_and(|mark| stamp.sequence > mark.next && mark.since.elapsed() < RESEND_TIMEOUT)
@@ -70,8 +69,8 @@ impl UnknownOutcomes {
         self.0.get(&(stamp.producer_id, stamp.epoch))
     }
 
-    /// Records that an unblocked batch is being sent, which unblocks the next one. Returns `true` if its outcome was
-    /// unknown before.
+    /// Records that the batch `stamp` is being sent, which unblocks the producer's next batch. Returns `true` if an
+    /// earlier attempt of this batch had an unknown outcome.
     pub fn take(&mut self, stamp: &pb::ProducerStamp) -> bool {
         if self.0.is_empty() {
             return false;
@@ -88,12 +87,14 @@ impl UnknownOutcomes {
         self.range(stamp).is_some_and(|mark| stamp.sequence <= mark.last)
     }
 
-    /// Forgets a producer epoch that has queried its used sequences, which resolves all its unknown outcomes.
+    /// Forgets a producer that has resumed. Its query for the last used producer sequence tells it the outcome of all
+    /// earlier batches.
     pub fn on_resume(&mut self, producer: (u64, u64)) {
         self.0.remove(&producer);
     }
 
-    /// Records a definite outcome. The producer is forgotten after its last unknown batch is resolved.
+    /// Records that a batch is now known to be stored or rejected. The producer is forgotten once none of its batches
+    /// has an unknown outcome.
     pub fn on_outcome(&mut self, stamp: &pb::ProducerStamp) {
         let producer = (stamp.producer_id, stamp.epoch);
         if !self.0.is_empty() && self.0.get(&producer).is_some_and(|mark| stamp.sequence >= mark.last) {

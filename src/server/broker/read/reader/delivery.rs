@@ -10,17 +10,19 @@ use crate::model::{Sequence, Term, TimeUs};
 /// A stored batch, or a slice of one, that is ready to be sent to a client.
 #[derive(Debug, Clone)]
 pub struct Delivery {
-    /// Sequence of the first record that has one.
+    /// Sequence of the batch's first stored message.
     pub base: Sequence,
     pub append_time: TimeUs,
     pub term: Term,
     /// The encoded batch, either as stored or sliced.
     pub batch: Bytes,
-    /// For a stored batch, the positions of records that have no sequence.
+    /// For a batch that is sent as stored, the positions of the records that are not messages. They were dropped as
+    /// duplicates at publish time, and got no sequence.
     pub absent: Vec<u32>,
-    /// For a sliced batch, each record's sequence as an offset from `base`. Empty for a stored batch.
+    /// For a batch that was sliced to some of its records, each record's sequence minus `base`. Empty for a batch that
+    /// is sent as stored.
     pub offsets: Vec<u32>,
-    /// The client must skip records below this sequence.
+    /// Set if the batch starts before the reader's position. The client must skip the records below this sequence.
     pub skip_below: Option<Sequence>,
     /// Number of messages delivered.
     pub messages: u64,

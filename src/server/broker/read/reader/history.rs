@@ -8,8 +8,8 @@ use crate::broker::error::ReadError;
 use crate::model::Sequence;
 
 impl ShardReader {
-    /// Sets the epoch token of the message before the reader's position, if this replica does not have that message
-    /// yet.
+    /// Sets the epoch token from the cursor that the reader resumes from. The reader checks the token once this replica
+    /// has the last message that was read, to detect diverged histories.
     pub fn with_unverified_epoch(mut self, token: Option<u64>) -> Self {
         self.unverified_epoch = token;
         self

@@ -11,14 +11,14 @@ use crate::model::subject::FilterSet;
 use crate::model::{Sequence, ShardId};
 use crate::storage::{Selected, StateDb, StorageError};
 
-/// Number of ranges that are searched concurrently.
+/// Number of ranges of the shard that are searched concurrently.
 const PARTS: usize = 3;
 
 /// The ranges that are being searched, in sequence order.
 #[derive(Default)]
 pub(super) struct Scan {
     parts: VecDeque<JoinHandle<Result<Vec<Selected>, StorageError>>>,
-    /// End of the last range.
+    /// The sequence after the last range that is being searched.
     end: Option<Sequence>,
     /// Average message size in the last read.
     message_bytes: usize,
@@ -30,10 +30,10 @@ impl Scan {
         self.parts.len() * fill_bytes
     }
 
-    /// Returns the prefetched batches, starting with the one that contains `next`.
+    /// Returns the prefetched batches, starting with the batch that contains `next`.
     ///
-    /// If there are none, drops all prefetched ranges and returns nothing. Either the reader has moved, or it must read
-    /// the range itself to get the error.
+    /// Returns nothing, and drops all prefetched ranges, if the reader has moved elsewhere or the prefetch failed. The
+    /// reader then reads the range itself, and reports any error.
     pub(super) async fn take(&mut self, next: Sequence) -> Vec<Prefetched> {
         while let Some(part) = self.parts.front_mut() {
             let read = part.await;

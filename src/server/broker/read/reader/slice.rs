@@ -12,7 +12,8 @@ const POSITION_BYTES: usize = 3;
 const _: () = assert!(BATCH_RECORDS_MAX < 1 << (7 * POSITION_BYTES));
 
 impl ShardReader {
-    /// Returns the part of a batch to deliver and the position after it, or `None` if no record qualifies.
+    /// Returns the part of a batch to deliver and the sequence at which the reader continues, or `None` if the reader
+    /// wants none of its records.
     pub(super) fn slice(
         &self,
         ahead: &Prefetched,

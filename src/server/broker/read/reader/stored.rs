@@ -6,10 +6,10 @@ use crate::machine::Epochs;
 use crate::model::{Sequence, StoredBatch};
 
 impl ShardReader {
-    /// Reads whole batches from the reader's position, or from `floor` if that is later.
+    /// Reads whole batches from the reader's position, or from the first retained sequence `floor` if that is later.
     ///
-    /// Returns the batches with the offsets of their deleted records, the writer epochs, and the sequence below which
-    /// the epochs are complete.
+    /// Returns the batches with the offsets of their deleted records, the writer epochs (which cluster wrote which
+    /// sequences), and the sequence below which those epochs are complete.
     pub(in crate::broker) async fn read_stored(
         &mut self,
         floor: Sequence,

@@ -141,7 +141,7 @@ impl TestBroker {
         }
     }
 
-    /// Publishes one batch. Times are multiples of the maximum age.
+    /// Publishes one batch. `time` is in multiples of the stream's maximum age.
     pub(crate) async fn publish(&self, subjects: &[&str], time: u64) {
         let mut builder = BatchBuilder::new();
         for subject in subjects {
@@ -198,8 +198,8 @@ impl TestBroker {
         self.broker.groups().directory().get(SHARD).unwrap().positions()
     }
 
-    /// Returns a reader at the start of the shard that sees only the positions that the test sends. This simulates a
-    /// reader that is delayed after sampling its positions.
+    /// Returns a reader at the start of the shard, and a channel through which the test controls the tail and first
+    /// retained sequence that the reader sees. This simulates a reader that works with outdated values.
     fn reader(&self, filter: Option<&str>) -> (ShardReader, tokio::sync::watch::Sender<Positions>) {
         let access = self.broker.shard(&self.broker.stream("", "s").unwrap(), 0).unwrap();
         let filters = filter.map(|filter| FilterSet::parse(&[filter.to_owned()]).unwrap());
@@ -334,7 +334,7 @@ async fn get_many_stops_at_byte_limit() {
     lab.shutdown().await;
 }
 
-/// An entry that removes a message may also store its replacement.
+/// A log entry that removes a message may also store its replacement.
 #[tokio::test(flavor = "multi_thread")]
 async fn tail_sync_waits_for_concurrent_apply() {
     let lab = TestBroker::start(0).await;

@@ -19,7 +19,7 @@ use crate::wire::internal as pb;
 
 /// The number of subjects that one step lists.
 const PAGE_SUBJECTS: u32 = 2_048;
-/// The maximum number of sequences in a plan. A larger snapshot takes several passes over the subject index.
+/// Maximum number of sequences that one pass over the subject index collects. A larger snapshot takes several passes.
 const PLAN_MAX: usize = 1 << 20;
 /// Scanning is cheaper than the subject index as long as there are at most this many sequences per retained message.
 const SCAN_RATIO_MAX: u64 = 16;
@@ -42,13 +42,14 @@ enum Mode {
     Index(Plan),
 }
 
-/// The last sequence of each subject, at or after the reader's position.
+/// The sequences that a watch's snapshot will deliver next: the last message of each subject, at or after the reader's
+/// position.
 struct Plan {
-    /// Ascending once the listing is complete.
+    /// The collected sequences. Sorted once all subjects have been listed.
     sequences: Vec<Sequence>,
-    /// The plan covers the sequences below this one.
+    /// Only sequences below this bound are collected. The rest need another pass over the subject index.
     end: Sequence,
-    /// The subject after which the listing continues; `None` once it is complete.
+    /// The last subject that was listed, or `None` once all subjects have been listed.
     after: Option<String>,
 }
 
@@ -61,7 +62,7 @@ impl Plan {
         }
     }
 
-    /// Sorts the sequences, and leaves those over the limit to the next plan.
+    /// Sorts the sequences and keeps the lowest `max`. The rest are left to the next pass over the subject index.
     fn limit_to(&mut self, max: usize) {
         self.sequences.sort_unstable();
         if let Some(first_omitted) = self.sequences.get(max) {
@@ -71,8 +72,8 @@ impl Plan {
     }
 }
 
-/// Returns the highest sequence of a delete marker that has expired in the local replica, or 0. It is written
-/// atomically with the expiry, so it covers every gap that was read before this call.
+/// Returns the highest sequence of a key-value delete marker that has expired in the local replica, or 0. The value is
+/// written atomically with the expiry, so it accounts for every missing message that a reader noticed before this call.
 pub(in crate::broker) fn expired_marker(state: &StateDb, shard: ShardId) -> Result<u64, ReadError> {
     let (_, record) = state
         .shard_record(shard)
@@ -111,12 +112,13 @@ impl ShardReader {
         self.watch.as_ref().map(|watch| watch.snapshot_end)
     }
 
-    /// Returns `true` if the reader is in a snapshot, and so cannot deliver batches as they are stored.
+    /// Returns `true` if the reader is a watch that is still delivering its initial snapshot of current values. It must
+    /// then select records individually instead of sending whole batches.
     pub(super) fn is_in_snapshot(&self) -> bool {
         self.snapshot_end().is_some_and(|end| self.next < end)
     }
 
-    /// Returns `true` if a record is excluded from the snapshot.
+    /// Returns `true` if a watch leaves this record out of its initial snapshot of current values.
     pub(super) fn omits(&self, sequence: Sequence, record: &RecordView<'_>) -> bool {
         let Some(watch) = self.watch.as_ref().filter(|watch| sequence < watch.snapshot_end) else {
             return false;
@@ -128,7 +130,8 @@ impl ShardReader {
         }
     }
 
-    /// Advances a watch. Gaps are not reported, but the watch fails if a gap may have contained a delete marker.
+    /// Advances a watch. Messages that retention has removed are skipped silently. The watch fails if they may have
+    /// included a delete marker, because the client would keep a deleted key.
     pub(super) async fn step_watch(&mut self, end: Sequence, messages: u64, bytes: u64) -> Result<Step, ReadError> {
         if self.next >= end {
             self.until = Sequence::new(u64::MAX);
@@ -172,7 +175,8 @@ impl ShardReader {
         }
     }
 
-    /// Moves to the next message of the snapshot, which ends before `end`. Returns false if that takes another step.
+    /// Moves to the next message of a watch's initial snapshot, which ends before `end`. Returns `false` if the search
+    /// is not finished and needs another step.
     async fn seek_in_snapshot(&mut self, end: Sequence) -> Result<bool, ReadError> {
         let next = self.next;
         self.until = end;
@@ -192,7 +196,8 @@ impl ShardReader {
         Ok(found.is_some())
     }
 
-    /// Adds one page of the subject index to the plan.
+    /// Lists one page of subjects, and adds the last message of each to the messages that the watch's snapshot will
+    /// deliver.
     async fn extend_plan(&mut self, place: ShardPlace, after: &str) -> Result<(), ReadError> {
         self.find_replica().await?;
         let lookups = self.replicas.upgrade().ok_or_else(replica_unavailable)?.lookups();

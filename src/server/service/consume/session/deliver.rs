@@ -1,4 +1,4 @@
-//! Claims the messages of one shard, and sends them to the session's client.
+//! Requests the messages of one shard from its leader, and sends them to the session's client.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,12 +23,14 @@ use crate::wire::v1::{self, AckPolicy, ConsumerSharing};
 
 /// Duration of one long poll to a leader.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between attempts to acquire an exclusive consumer, or to use a shard that has not caught up.
+/// Interval between attempts to acquire an exclusive consumer, or to use a shard that has not yet applied a change to
+/// the consumer.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval at which a session that is waiting for its client calls the leaders.
+/// Interval at which a session contacts the shard leaders while it waits for its client, so that they do not consider
+/// it lost.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
-/// Time that a claim waits for messages, which saves a call if one arrives soon. It is short, because the claim holds
-/// credit that another shard could use.
+/// Time that a request for messages waits at the leader, which saves a round trip if a message arrives soon. It is
+/// short, because the request holds client credit that another shard could use.
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(20);
 /// Upper bound on the size of a frame without its batch.
 const FRAME_OVERHEAD: usize = 6;
@@ -153,7 +155,8 @@ impl Session {
         }
     }
 
-    /// Returns `true` if a shard at `revision` has yet to apply a reset or a pause that the first shard has applied.
+    /// Returns `true` if a shard that has the consumer at `revision` has yet to apply a reset or a pause that the
+    /// stream's first shard has applied.
     fn is_behind(&self, revision: u64) -> bool {
         let (consumer, clock) = (&self.consumer.record, self.handler.broker.clock());
         let is_paused = self.spec.paused_until_us.is_some_and(|until| clock.now_us() < until);
@@ -178,8 +181,8 @@ impl Session {
         (claimer.last_response.revision > self.consumer.record.revision).then_some(End::GoAway(CHANGED))
     }
 
-    /// Returns `true` if the session has lost an exclusive consumer that it held. A delayed release may be visible in
-    /// only one shard.
+    /// Returns `true` if the session no longer holds an exclusive consumer that it held before. Every shard is checked,
+    /// because a delayed release may be visible in only one of them.
     fn has_lost_exclusive(&self, claimer: &Claimer) -> bool {
         let (known, response) = (*self.generation.borrow(), &claimer.last_response);
         let is_others = claimer.access.place.index == 0 && response.holder != self.id;
@@ -239,8 +242,8 @@ impl Session {
         }
     }
 
-    /// Sends claimed messages within the credit, and returns the rest to the leader. Returns `false` if the client has
-    /// disconnected.
+    /// Sends as many of the assigned messages as the client's credit allows, and gives the rest back to the leader.
+    /// Returns `false` if the client has disconnected.
     async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, ClaimError> {
         let metrics = self.handler.broker.metrics();
         let state = &self.shard_states[claimer.access.place.index as usize];

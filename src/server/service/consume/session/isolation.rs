@@ -1,5 +1,8 @@
-//! Tracks the unsettled messages of a session across its shards, to deliver a suspected poison message alone and to tell whether a lost
-//! client was processing it.
+//! Isolates poison messages, which crash the client that processes them.
+//!
+//! A session tracks its *unsettled* messages across all shards: those that were sent and have no ack or nak yet. A
+//! suspected message is sent only when no other message is unsettled. If the client is then lost, that message is the
+//! cause.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +15,7 @@ use crate::machine::consumer::ack_wait_us;
 use crate::model::Sequence;
 use crate::wire::v1::{Ack, AckKind, AckPolicy, ConsumerSpec};
 
-/// Expired messages are removed once at least this many messages are tracked.
+/// Messages whose ack wait has expired are removed from tracking once at least this many messages are tracked.
 const PRUNE_MIN: usize = 1_024;
 /// Longer ack waits are shortened to this, so that deadlines cannot overflow.
 const ACK_WAIT_LIMIT: Duration = Duration::from_secs(365 * 86_400);
@@ -35,13 +38,15 @@ impl Unsettled {
 pub(super) struct Isolation {
     unsettled: Mutex<Unsettled>,
     emptied: Notify,
-    /// Each shard holds this while it claims and sends.
+    /// Each shard holds this lock while it requests and sends messages. A shard that sends a suspected poison message
+    /// holds it exclusively.
     gate: RwLock<()>,
-    /// Bounds each wait for unsettled messages, which a client can keep in progress indefinitely.
+    /// Time limit for waiting until the client has responded to its outstanding messages. A client can extend their ack
+    /// wait indefinitely.
     timeout: Duration,
 }
 
-/// Allows a shard to claim and send messages.
+/// Allows a shard to request messages from its leader and send them.
 pub(super) enum Permit<'a> {
     Shared {
         _guard: RwLockReadGuard<'a, ()>,
@@ -57,7 +62,8 @@ impl Permit<'_> {
         matches!(self, Self::Exclusive { .. })
     }
 
-    /// Keeps all shards from sending until the isolated message is settled.
+    /// Keeps all shards from sending until the client has responded to the suspected poison message that was sent
+    /// alone.
     pub async fn release_when_settled(self) {
         if let Self::Exclusive { isolation, .. } = &self {
             isolation.all_settled().await;
@@ -66,7 +72,8 @@ impl Permit<'_> {
 }
 
 impl Isolation {
-    /// Returns `None` if a lost session cannot make a message of this consumer a dead letter.
+    /// Creates the tracker. Returns `None` if the consumer needs none, because losing a session cannot make its
+    /// messages dead letters.
     pub fn of(spec: &ConsumerSpec) -> Option<Self> {
         (spec.max_deliver > 0 && spec.ack() != AckPolicy::None).then(|| Self {
             unsettled: Mutex::default(),
@@ -76,8 +83,8 @@ impl Isolation {
         })
     }
 
-    /// Acquires a permit. An exclusive permit stops the other shards, and waits until the client has settled its
-    /// messages.
+    /// Acquires permission to send messages. An exclusive permit stops the other shards, and waits until the client has
+    /// responded to all messages that it holds.
     pub async fn permit(&self, is_exclusive: bool) -> Permit<'_> {
         if !is_exclusive {
             let _guard = self.gate.read().await;
@@ -140,8 +147,8 @@ impl Isolation {
         }
     }
 
-    /// Returns the shard and sequence of the client's only unsettled message. That message must have reached the
-    /// application, because no other was ahead of it.
+    /// If the client holds exactly one unacknowledged message, returns its shard and sequence. That message must have
+    /// reached the application, because no other message was queued ahead of it.
     pub fn sole_message(&self) -> Option<(u32, u64)> {
         let mut unsettled = self.unsettled.lock();
         unsettled.prune();

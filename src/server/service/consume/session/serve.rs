@@ -15,14 +15,16 @@ use crate::service::{Input, drained};
 use crate::wire::internal::{self as pb, SettledKind};
 use crate::wire::v1::{self, ConsumerSharing};
 
-/// Time limit for each call to the leaders after `go_away`. The client must leave even if they are unreachable.
+/// Time limit for each request to the shard leaders after the client was sent `go_away`. The session must end even if
+/// the leaders are unreachable.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which acks are accepted after `go_away`. Some gRPC libraries drop unread frames if a write fails because
 /// the call has ended.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Duration of one long poll for changes to the consumer.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum interval between polls, for errors and for older leaders, which respond immediately.
+/// Minimum interval between polls for changes to the consumer. Prevents a busy loop after errors, and with leaders of
+/// older versions, which respond immediately.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Session {
@@ -88,7 +90,7 @@ impl Session {
         }
     }
 
-    /// Returns when the consumer is changed or deleted. The first shard decides both.
+    /// Returns when the consumer is changed or deleted. Watches only the stream's first shard, which is authoritative.
     async fn watch_consumer(&self) -> End {
         let look = pb::RelayConsumerLook {
             ids: vec![self.consumer.record.id],
@@ -112,7 +114,8 @@ impl Session {
         }
     }
 
-    /// Sends `go_away`, and keeps serving `acks` until the client closes its side, so that it can return its prefetched messages.
+    /// Sends `go_away`, and keeps running the `acks` future until the client closes its side. This lets the client give
+    /// back its prefetched messages.
     async fn send_away(
         &self,
         reason: &'static str,
@@ -143,12 +146,12 @@ impl Session {
         }
     }
 
-    /// Tells the leaders that the session has ended.
+    /// Tells the shard leaders that the session has ended.
     ///
-    /// A client that has sent `stop` and closed its side has returned its unused messages, and the rest are redelivered
-    /// immediately. Any other client may still process its messages and acknowledge them in its next session, so they
-    /// are not redelivered until the ack wait expires. An exclusive consumer always passes to the next client without
-    /// that delay.
+    /// If the client sent `stop` and closed its side, it has given back its prefetched messages, and any other
+    /// unacknowledged messages are redelivered immediately. Otherwise the client may still acknowledge its messages in
+    /// its next session, so they are not redelivered until the ack wait expires. An exclusive consumer always passes to
+    /// the next client without that delay.
     async fn release(&self, end: &End, claimers: &[Mutex<Claimer>]) {
         let kinds: &[SettledKind] = if matches!(end, End::Closed) && self.credit.is_stopped() {
             &[SettledKind::Ended]

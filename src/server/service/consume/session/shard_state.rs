@@ -8,13 +8,14 @@ use crate::service::consume::cumulative_acks::SentMessages;
 
 #[derive(Default)]
 pub(super) struct ShardState {
-    /// Held during a claim, and while unused messages are returned. A return may be retried, and the retry must not
-    /// undo a new claim of the same messages.
+    /// Held while the session requests messages from the leader, and while it gives unused messages back. Giving back
+    /// may be retried, and the retry must not undo a new assignment of the same messages.
     pub unused: Mutex<()>,
-    /// For a keyed consumer: the client has sent a nak since the last send. The rest of the current claim must not be
-    /// sent before the redelivery.
+    /// For a keyed consumer: the client has sent a nak since messages were last sent. The remaining assigned messages
+    /// must not be sent before the redelivery, to keep each key in order.
     pub has_new_nak: AtomicBool,
-    /// Held during a send. The client also returns any message that it receives before its nak is confirmed.
+    /// Held while messages are sent, so that a nak is not confirmed during a send. The client of a keyed consumer
+    /// relies on this: it also gives back the messages that arrive before its nak is confirmed.
     pub sending: Mutex<()>,
     /// Sent messages, for a consumer with cumulative acks.
     pub sent: parking_lot::Mutex<SentMessages>,

@@ -15,7 +15,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a stopping node waits for the client.
 const STOPPING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends `away` as the last frame, if there is one, and discards the client's frames until the client closes its side.
+/// Sends the `go_away` frame, if `away` is set, and discards the client's frames until the client closes its side.
 pub(super) async fn until_closed(
     handler: &ReadHandler,
     input: &mut Input<v1::ReadSessionRequest>,
