@@ -4,6 +4,7 @@ pub(super) mod admin;
 pub(super) mod admission;
 pub(super) mod cluster;
 pub(super) mod grpc;
+pub(super) mod malformed_batches;
 pub(super) mod message_ids;
 pub(super) mod producers;
 pub(super) mod readers;

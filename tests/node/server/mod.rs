@@ -1,6 +1,7 @@
 //! Tests of the server process: configuration, lifecycle, metrics and fault handling.
 
 pub(super) mod config_file;
+pub(super) mod corruption;
 pub(super) mod faults;
 pub(super) mod lifecycle;
 pub(super) mod metrics;

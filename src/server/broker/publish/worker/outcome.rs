@@ -183,17 +183,13 @@ fn finality(refusal: PublishRejection, may_be_in_transit: bool) -> Finality {
         | PublishRejection::SubjectFull { divisible: true, .. }
         | PublishRejection::RollupTooLarge { divisible: true, .. }
         | PublishRejection::CounterFull { divisible: true, .. }
-        | PublishRejection::IdsFull { .. } => if may_be_in_transit {
-Finality::Provisional
-} else {
-Finality::Final
-},
+        | PublishRejection::IdsFull { .. } => {
+            if may_be_in_transit { Finality::Provisional } else { Finality::Final }
+        }
         // A client that receives this error renumbers the batch.
-        PublishRejection::UnknownProducer => if may_be_in_transit {
-Finality::Inconclusive
-} else {
-Finality::Final
-},
+        PublishRejection::UnknownProducer => {
+            if may_be_in_transit { Finality::Inconclusive } else { Finality::Final }
+        }
         // These are also returned for the retry of a batch that was stored.
         PublishRejection::SourceAt { .. }
         | PublishRejection::Fenced { .. }
