@@ -150,7 +150,7 @@ fn detects_stored_batch_that_was_rejected() {
     let (number, records) = send(&history, 0, 1);
     history.refused(number);
     store(&mut stored, &records);
-    assert_detects(&history, &stored, "Refused before, now 1 records at 7..=7");
+    assert_detects(&history, &stored, "Rejected before, now 1 records at 7..=7");
 }
 
 #[test]
