@@ -104,12 +104,13 @@ test-computing:
 	output=$$({ $(CARGO_TEST) --test simulation same_seed && \
 	    nice -n 19 $(CARGO_TEST) $(addprefix --test ,$(COMPUTING)) -- --skip same_seed; } 2>&1) || { echo "$$output"; exit 1; }; echo "$$output"
 
-# These tests mostly wait for server processes, so they run with more threads than there are cores.
+# These tests mostly wait for server processes, so they run with more threads than there are cores. The Python tests
+# use the least CPU time, so they run first, while the CPU-bound tests are still running.
 test-waiting: export RUST_TEST_THREADS ?= $(shell echo $$(($$(nproc) * 2)))
 test-waiting:
+	$(MAKE) test-python
 	$(CARGO_TEST) --lib --bins $(addprefix --test ,$(filter-out $(COMPUTING),$(TEST_PROGRAMS)))
 	$(CARGO_TEST) --doc
-	$(MAKE) test-python
 
 test-python: ## Test the Python client and the manual against the binary from `make test`
 	MAINSTEM_PROGRAM="$(MAINSTEM_DEV)" MAINSTEM_SCENARIO_WORKER="$(CARGO_TARGET_DIR)/debug/examples/scenario-worker" src/python/check.sh
@@ -127,11 +128,11 @@ check: deps ## Check formatting, lints and API documentation
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 	cargo check --locked --package mainstem-client # without the features that other crates enable
-	cargo test --locked --workspace --quiet --test house tidy::
+	cargo test --locked --workspace --quiet --test conventions tidy::
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --document-private-items
 
 tidy: ## Check only the project's own lint rules
-	cargo test --locked --workspace --test house tidy::
+	cargo test --locked --workspace --test conventions tidy::
 
 fix: ## Format the code and apply clippy's suggestions
 	cargo fmt --all
