@@ -1,7 +1,7 @@
 //! The server of Mainstem, a Raft-replicated, persistent stream store.
 //!
 //! The modules form layers, listed here from the top down. A module may import only from the layers below it, which
-//! `tests/house/tidy.rs` checks.
+//! `tests/conventions/tidy.rs` checks.
 //!
 //! | Module | Crate | Responsibility |
 //! |---|---|---|

@@ -56,7 +56,7 @@ macro_rules! metric_table {
 }
 
 // To add a metric, define it here, use its constant, and run
-// `UPDATE_DOCS=1 cargo test --workspace --test house docs_sync`.
+// `UPDATE_DOCS=1 cargo test --workspace --test conventions docs_sync`.
 metric_table! {
     API_REQUESTS_TOTAL = "api_requests_total", Counter, "requests", ["method", "code"],
         "Completed gRPC requests, by method and status code. A session counts when it ends.";
@@ -290,7 +290,7 @@ pub fn reference() -> String {
          Names have the form `mainstem_<area>_<noun>_<unit>[_total]`. For compatibility, each metric is also served \
          without the `mainstem_` prefix. Use the prefixed name in new dashboards and alerts.\n\n\
          No metric is labelled by subject or address. Only the mirror and source metrics are labelled by stream.\n\n\
-         <!-- Generated from src/core/base/metric_names.rs by `UPDATE_DOCS=1 cargo test --workspace --test house docs_sync`. -->\n\n\
+         <!-- Generated from src/core/base/metric_names.rs by `UPDATE_DOCS=1 cargo test --workspace --test conventions docs_sync`. -->\n\n\
          | name | kind | unit | labels | description |\n|---|---|---|---|---|\n",
     );
     let mut metrics: Vec<_> = ALL.iter().collect();

@@ -306,7 +306,7 @@ pub fn reference() -> String {
          The value `none` unsets an optional setting that a lower-priority source has set.\n\n\
          In the file, a list may be a TOML array (`join = [\"a:7412\", \"b:7412\"]`), and `tags` may be a table \
          (`tags = { disk = \"ssd\" }`). A leading `~` in a path is the home directory.\n\n\
-         <!-- Generated from src/server/node/config/table.rs by `UPDATE_DOCS=1 cargo test --workspace --test house docs_sync`. -->\n",
+         <!-- Generated from src/server/node/config/table.rs by `UPDATE_DOCS=1 cargo test --workspace --test conventions docs_sync`. -->\n",
     );
     for (section, about) in SECTIONS {
         write!(

@@ -1,5 +1,5 @@
 //! Checks that the generated reference pages and the metric table match the code.
-//! `UPDATE_DOCS=1 cargo test --workspace --test house docs_sync` regenerates the pages.
+//! `UPDATE_DOCS=1 cargo test --workspace --test conventions docs_sync` regenerates the pages.
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,7 @@ pub(super) fn in_sync(page: &str, expected: &str) {
     let line = line.unwrap_or_else(|| found.lines().count().min(expected.lines().count()));
     panic!(
         "{page} differs from the code at line {}:\n  page: {:?}\n  code: {:?}\nregenerate it with UPDATE_DOCS=1 \
-         cargo test --workspace --test house docs_sync",
+         cargo test --workspace --test conventions docs_sync",
         line + 1,
         found.lines().nth(line),
         expected.lines().nth(line),

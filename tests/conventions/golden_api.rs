@@ -1,7 +1,7 @@
 //! Checks that the public protocol stays backward compatible with older clients.
 //!
 //! `tests/golden/mainstem.v1.bin` is the last accepted protocol, as an encoded `FileDescriptorSet` without comments.
-//! Additions pass. `UPDATE=1 cargo test --workspace --test house golden_api` rewrites the file, so that the additions
+//! Additions pass. `UPDATE=1 cargo test --workspace --test conventions golden_api` rewrites the file, so that the additions
 //! are protected too. It also accepts breaking changes, which must never happen after a release: review every change to
 //! that file.
 
@@ -203,7 +203,7 @@ fn protocol_is_backward_compatible() {
     );
     if golden != current {
         println!(
-            "the protocol has additions; protect them with UPDATE=1 cargo test --workspace --test house golden_api"
+            "the protocol has additions; protect them with UPDATE=1 cargo test --workspace --test conventions golden_api"
         );
     }
 }

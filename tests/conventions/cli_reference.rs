@@ -1,5 +1,5 @@
 //! Checks that `docs/reference/cli.md` matches the binary, and tests commands that need no server. `UPDATE_DOCS=1 cargo
-//! test --workspace --test house cli_reference` regenerates the page.
+//! test --workspace --test conventions cli_reference` regenerates the page.
 
 use std::process::Command;
 
@@ -22,7 +22,7 @@ fn cli_reference_is_up_to_date() {
     for (at, (written, generated)) in (1..).zip(written.lines().zip(reference().lines())) {
         assert_eq!(
             written, generated,
-            "line {at} differs; regenerate the page with `UPDATE_DOCS=1 cargo test --workspace --test house \
+            "line {at} differs; regenerate the page with `UPDATE_DOCS=1 cargo test --workspace --test conventions \
              cli_reference`"
         );
     }

@@ -316,7 +316,7 @@ fn nothing_is_left_unfinished() {
     let mut found = Vec::new();
     for path in ["src", "tests", "bench"].iter().flat_map(|d| rust_files(d)) {
         let s = read(&path);
-        for (number, line) in s.code.iter().filter(|_| s.path != "tests/house/tidy.rs") {
+        for (number, line) in s.code.iter().filter(|_| s.path != "tests/conventions/tidy.rs") {
             if ["todo!(", "unimplemented!(", "dbg!("].iter().any(|w| line.contains(w)) {
                 found.push(format!("{}:{number}: {}", s.path, line.trim()));
             }
