@@ -39,8 +39,8 @@ const CONNECTION_WINDOW: u32 = 8 << 20;
 const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before each probe of a peer's listener after its session has ended.
 const PROBE_DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(5), Duration::from_millis(15)];
-/// Time to wait for a peer's inbound sessions to close. An exiting process closes all its connections together, but this
-/// node may notice them at slightly different times.
+/// Time to wait for a peer's inbound sessions to close. An exiting process closes all its connections together, but
+/// this node may notice them at slightly different times.
 const INBOUND_CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Capacity of the channel that reports exited peers.
 const EXIT_EVENTS_MAX: usize = 64;

@@ -93,8 +93,8 @@ impl PeerConnection {
         let Content::Pinned(pin) = snapshot.snapshot.content else {
             return Err(SendError::NoView);
         };
-        // The receiver may already have adopted and changed a sealed shard in its new group. The shard never needs to be
-        // sent, because every node already has the data that the adoption needs.
+        // The receiver may already have adopted and changed a sealed shard in its new group. The shard never needs to
+        // be sent, because every node already has the data that the adoption needs.
         if let Some(shard) = pin.sealed {
             return Err(SendError::ShardMoving(shard));
         }
