@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -137,7 +138,10 @@ def test_an_offline_shard_does_not_hold_up_the_acks_of_others(cluster: list[Serv
         client.create_consumer("s", "c", ack_wait=600)
         consumer = client.consumer("s", "c")
         by_shard = {message.shard: message for message in (next(consumer) for _ in range(60))}
-        cluster[2].kill()
+        # `consumer_info` needs shard 0, and the client uses only n1. Kill a node that is neither.
+        shards = json.loads(cli(cluster[0].address, "shard", "ls", "s", "--json"))["shards"]
+        first = next(shard for shard in shards if shard["index"] == 0)
+        cluster[1 if first["leader_node"] == 3 else 2].kill()
         offline = {shard.index for shard in client.consumer_info("s", "c").proto.shards if shard.silent}
         assert offline and offline != set(by_shard), cli(cluster[0].address, "stream", "info", "s")
         for shard in offline:
