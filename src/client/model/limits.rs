@@ -30,11 +30,11 @@ macro_rules! limits {
 
 limits! {
     // ---- messages and batches
-    SUBJECT_BYTES_MAX: usize = 255, "subject_bytes_max", "Length of a subject. The batch format stores it in one byte.";
+    SUBJECT_BYTES_MAX: usize = 255, "subject_bytes_max", "Length of a subject. The batch format stores the length in one byte.";
     KEY_BYTES_MAX: usize = 1_024, "key_bytes_max", "Length of a partition key. The key is stored with every message.";
-    MESSAGE_ID_BYTES_MAX: usize = 255, "message_id_bytes_max", "Length of a message ID. The batch format stores it in one byte.";
+    MESSAGE_ID_BYTES_MAX: usize = 255, "message_id_bytes_max", "Length of a message ID. The batch format stores the length in one byte.";
     HEADERS_MAX: usize = 64, "headers_max", "Headers per message. Header lookups are linear.";
-    HEADER_NAME_BYTES_MAX: usize = 255, "header_name_bytes_max", "Length of a header name. The batch format stores it in one byte.";
+    HEADER_NAME_BYTES_MAX: usize = 255, "header_name_bytes_max", "Length of a header name. The batch format stores the length in one byte.";
     MESSAGE_BYTES_MAX: usize = 4 * MIB, "message_bytes_max", "Size of a message, which must fit in a batch. Keep \
         larger data in an object store. gRPC clients accept 4 MiB responses by default, so raise that limit to read \
         messages within 1 KiB of the maximum.";
