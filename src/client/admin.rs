@@ -236,7 +236,8 @@ impl Client {
             (None, Some(keep)) => Some(Upto::Keep(keep)),
             (None, None) => None,
         };
-        // Only a purge bounded by a sequence is idempotent. Any other retry could delete newly published messages.
+        // Only a purge that is bounded by a sequence is idempotent. Retrying any other purge could delete newly
+        // published messages.
         let repeat = match upto {
             Some(Upto::BeforeSequence(_) | Upto::OnlySequence(_)) => Idempotency::Safe,
             Some(Upto::Keep(_)) | None => Idempotency::Unsafe,
@@ -390,7 +391,7 @@ impl Client {
         repeat: Idempotency,
     ) -> Result<v1::PublishResponse, ClientError> {
         let stream = request.stream.as_str();
-        // The server would close the connection.
+        // Reject an oversized request here, because the server would close the connection if it received one.
         let size = prost::Message::encoded_len(&request);
         if size > GRPC_MESSAGE_BYTES_MAX {
             let message = format!(

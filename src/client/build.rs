@@ -13,7 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .map(|name| format!("mainstem/v1/{name}.proto"));
     let public = protox::compile(files, [proto])?;
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
-    // Served by reflection, and compared with the golden descriptor by a test.
+    // The server serves this descriptor through gRPC reflection, and a test compares it with the golden descriptor.
     std::fs::write(out.join("mainstem.v1.bin"), prost::Message::encode_to_vec(&public))?;
     tonic_prost_build::configure()
         .bytes(".")

@@ -161,8 +161,8 @@ impl ClientConfig {
             .http2_adaptive_window(false)
             .tcp_nodelay(true)
             .tcp_keepalive(Some(Duration::from_secs(30)))
-            // Servers and proxies may close connections that ping more often (gRFC A8). While calls are in flight, the
-            // `liveness` module detects an unresponsive server sooner.
+            // Do not ping more often, because servers and proxies may then close the connection (gRFC A8). While calls
+            // are in flight, the `liveness` module detects an unresponsive server sooner than these pings do.
             .http2_keep_alive_interval(Duration::from_secs(10))
             .keep_alive_timeout(Duration::from_secs(5))
             .user_agent(concat!("mainstem-rust/", env!("CARGO_PKG_VERSION")))

@@ -368,7 +368,8 @@ impl Connection {
             let error = match self.check_forwarding(index).await {
                 Ok(()) => {
                     let call = f(channel.clone());
-                    // Give the last address the full call timeout, because every server may be slow.
+                    // Skip the liveness check on the last address and give it the full call timeout, because all
+                    // servers may merely be slow.
                     let response = if repeat.is_safe() && failed_here + 1 < self.address_count() {
                         with_liveness_check(channel.clone(), call).await
                     } else {

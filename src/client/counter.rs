@@ -42,7 +42,8 @@ impl Client {
         if let Some(total) = read_total(subject).await? {
             return Ok(total);
         }
-        // The counter may be unused, the stream may not have counters, or a transform may have changed the subject.
+        // No total was found. Either the counter is unused, the stream has no counters, or a transform has changed the
+        // subject.
         let spec = self.get_stream(stream).await?.spec.unwrap_or_default();
         if !spec.counters {
             let what =

@@ -88,7 +88,7 @@ pub struct ClientError {
     pub message: String,
     /// The node to try instead, if known. If the stream lives in another cluster, this is `mainstem://NAME`.
     pub leader: Option<String>,
-    /// The actual value, if an expectation failed.
+    /// If a publish precondition failed, the actual sequence that the server found.
     pub actual: Option<u64>,
     /// The gRPC code.
     pub code: Code,
@@ -159,8 +159,8 @@ impl ClientError {
         self.clone().with_retry(retry)
     }
 
-    /// Returns a copy of this error for an operation that was sent but got no response. That attempt may have been
-    /// stored, whatever the result of the last attempt.
+    /// Returns a copy of this error for an operation that was sent but got no response. The unanswered attempt may have
+    /// been stored, whatever the result of the last attempt.
     pub(crate) fn for_unknown_outcome(&self) -> Self {
         let mut error = self.clone().with_retry(RetryClass::MayHaveHappened);
         if self.retry != RetryClass::MayHaveHappened {
@@ -200,7 +200,7 @@ impl ClientError {
         }
     }
 
-    /// Returns the linked cluster that owns the stream, if the error names one.
+    /// Returns the linked cluster that is the stream's writer, if the error names one.
     pub fn cluster(&self) -> Option<&str> {
         self.leader.as_deref()?.strip_prefix(CLUSTER_URI)
     }
@@ -422,7 +422,8 @@ mod tests {
         );
     }
 
-    /// tonic reports an expired deadline as CANCELLED. A retry would give the next address the full timeout again.
+    /// tonic reports an expired deadline as CANCELLED. The call is not retried, because a retry would wait for the full
+    /// timeout again at the next address.
     #[test]
     fn expired_deadline_has_unknown_outcome_and_is_not_retried() {
         let expired_here = || Status::cancelled(tonic::TimeoutExpired(()).to_string());

@@ -206,7 +206,8 @@ impl Bucket {
     pub async fn create(&self, key: &str, value: impl Into<Bytes>) -> Result<u64, ClientError> {
         let value = value.into();
         let mut revision = 0;
-        // The marker of a removed key can expire or be compacted between the two calls.
+        // Loop, because the delete marker of a removed key can expire or be compacted between reading its revision and
+        // writing the value.
         loop {
             let error = match self.update(key, value.clone(), revision).await {
                 Err(error) if error.is_expectation_failed() => error,
@@ -248,7 +249,7 @@ impl Bucket {
             ..Purge::default()
         };
         let purged = self.client.purge_stream(&self.stream, purge).await;
-        // The key has been deleted even if the purge of its history fails.
+        // Report a failed purge as possibly applied, because the key itself has already been deleted.
         purged
             .map(drop)
             .map_err(|error| Idempotency::ById.final_error(self.explain(error), true))
@@ -306,7 +307,7 @@ impl Bucket {
 /// Returns the key's revision after a write, which is the sequence in the write's ack.
 ///
 /// The ack of a retried write has no sequence if the first attempt was stored and has since been overwritten. This
-/// returns 1 in that case. Like the true revision, 1 is outdated, so a later conditional update fails in the same way.
+/// function then returns 1. Like the true revision, 1 is outdated, so a later conditional update fails in the same way.
 fn revision_of(ack: Option<&PubAck>) -> u64 {
     ack.and_then(|ack| ack.sequence).unwrap_or(1)
 }

@@ -73,7 +73,7 @@ impl Client {
         required(self.connection.call(Idempotency::Safe, call).await?.mirror)
     }
 
-    /// Lists the streams that another cluster writes or used to write. If `name` is given, returns only that stream.
+    /// Lists the streams whose writer is, or used to be, another cluster. If `name` is given, returns only that stream.
     pub async fn mirrors(&self, name: Option<&str>) -> Result<v1::ListMirrorsResponse, ClientError> {
         let request = v1::ListMirrorsRequest {
             namespace: self.namespace(),
@@ -95,7 +95,7 @@ impl Client {
         required(self.connection.call(Idempotency::Unsafe, call).await?.mirror)
     }
 
-    /// Makes a stream follow the cluster that was promoted in its place.
+    /// Makes a stream a mirror of the cluster that has taken over as its writer.
     pub async fn rejoin_mirror(&self, name: &str) -> Result<v1::RejoinMirrorResponse, ClientError> {
         let request = v1::RejoinMirrorRequest {
             namespace: self.namespace(),

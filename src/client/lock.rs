@@ -67,7 +67,7 @@ impl Bucket {
             let renewed = Instant::now();
             let entry = self.last_entry(name).await?;
             let free_at = match entry.as_ref().map(|entry| (entry, lease_of(entry))) {
-                // Written by the previous iteration, whose response arrived too late.
+                // This client wrote the value in the previous iteration, but the response arrived too late.
                 Some((entry, Some(_))) if entry.value.as_ref() == Some(&mine) => None,
                 Some((entry, Some(lease))) => {
                     let since = match seen {
@@ -87,7 +87,8 @@ impl Bucket {
             if free_at.is_none_or(|free_at| free_at <= Instant::now()) {
                 let revision = entry.map_or(0, |entry| entry.revision);
                 match self.update(name, mine.clone(), revision).await {
-                    // Most of the lease has elapsed, so another client may hold the lock now or soon.
+                    // Write again: most of the lease has already elapsed, so another client may hold the lock now or
+                    // soon.
                     Ok(_) if renewed.elapsed() >= lease * 2 / 3 => continue,
                     Ok(revision) => return Ok(Some(self.hold((name, mine, revision), lease, renewed))),
                     Err(error) if error.is_expectation_failed() => continue,
@@ -236,7 +237,8 @@ mod tests {
         assert_eq!(lease_of(&entry(Some("EUR".into()))), None);
         assert_eq!(lease_of(&entry(None)), None);
     }
-    /// Other clients measure the lease from the write, so one of them may hold the lock when the response arrives.
+    /// Other clients measure the lease from the write, so another client may already hold the lock when a slow response
+    /// arrives.
     #[tokio::test]
     async fn slow_acquisition_is_renewed_before_returning() {
         let server = MockServer::start(1).await;

@@ -10,7 +10,7 @@ use tonic::Code;
 pub enum RetryClass {
     /// The operation had no effect and is safe to retry.
     DidNotHappen,
-    /// The outcome is unknown. Retry with the same message id or producer sequence.
+    /// The outcome is unknown. Retry with the same message ID or producer sequence.
     MayHaveHappened,
     /// The request itself must change before it can succeed.
     CannotWork,

@@ -85,7 +85,7 @@ pub(crate) struct State {
     /// Advertised addresses of the other nodes.
     pub(crate) others: Vec<String>,
     pub(crate) cluster: String,
-    /// Acknowledge without checking or storing.
+    /// Whether batches are acknowledged without being checked or stored.
     pub(crate) discard_batches: bool,
     /// The stream's subjects and limits, as reported to clients.
     pub(crate) spec: v1::StreamSpec,

@@ -71,7 +71,7 @@ impl Connection {
     /// Returns whether the server at `index` belongs to the client's cluster, judging by the cluster ID in its `info`.
     pub(super) fn verify_cluster(&self, index: usize, info: &v1::GetServerInfoResponse) -> bool {
         if info.cluster_id.is_empty() {
-            // The server has just started and does not know its cluster yet.
+            // Accept a server that has just started and does not know its cluster ID yet.
             return true;
         }
         let mut learned = self.discovery.lock();

@@ -55,7 +55,7 @@ impl Connection {
         let known = stream.and_then(|stream| self.remote_streams.lock().get(stream).cloned());
         if let Some(other) = known {
             match other.call_with_retries(stream, repeat, &mut f).await {
-                // The stream may have moved again.
+                // The stream may have moved again, so forget its cached location and ask the client's own cluster.
                 Err(error) if error.retry != RetryClass::MayHaveHappened => drop(self.forget_remote_stream(stream)),
                 response => return response,
             }
@@ -67,13 +67,13 @@ impl Connection {
         let Some(other) = self.redirect_target(&error) else {
             return Err(error);
         };
-        // A local attempt may have been stored before the region failover.
+        // An attempt in the client's own cluster may have been stored before the region failover.
         let may_have = error.retry == RetryClass::MayHaveHappened;
         let after_all = |error| repeat.final_error(error, may_have);
         let response = other.call_with_retries(stream, repeat, &mut f).await;
         let has_moved = |error: &ClientError| error.cluster().is_some() && error.retry != RetryClass::MayHaveHappened;
         if response.as_ref().is_err_and(has_moved) {
-            // Another failover has happened in the meantime, most likely back to this cluster.
+            // Another failover has happened in the meantime, most likely back to the client's own cluster.
             return self.call_with_retries(stream, repeat, &mut f).await.map_err(after_all);
         }
         if response.is_ok()

@@ -17,7 +17,8 @@ impl Connection {
         request.set_timeout(self.config.call_timeout);
         let mut server = ServerServiceClient::new(channel.clone());
         let info = server.get_server_info(request).await?.into_inner();
-        // Check the feature, not only the version: after a rollback, an old binary reports the version in its catalog.
+        // Check the feature, not only the version. After a rollback, an old binary still reports the newer cluster
+        // version that is stored in its catalog.
         if !info.features.iter().any(|feature| feature == VERSION_2) {
             let node = info.node_name;
             return Err(Status::unimplemented(format!(

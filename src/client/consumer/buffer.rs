@@ -45,7 +45,8 @@ impl State {
         } else {
             0
         };
-        // The process was stalled. The session returns all messages, and no later one may overtake them.
+        // An expired ack deadline means that the process was stalled. The session task then returns all buffered
+        // messages to the server, so with ordered delivery no later message may be handed out ahead of them.
         let is_expired =
             self.keeps_order && !(front.is_before_deadline() && self.waiting[position].is_before_deadline());
         (!is_expired).then_some(position)
@@ -142,7 +143,8 @@ impl PrefetchBuffer {
         loop {
             let first = self.state.lock().waiting.front().map(|first| first.stale_at);
             let Some(Some(first)) = first else {
-                // The session task calls this again after it adds messages.
+                // No message can become stale, so wait forever. The session task calls this method again after it adds
+                // messages.
                 return std::future::pending().await;
             };
             tokio::time::sleep_until(first.into()).await;
@@ -153,8 +155,8 @@ impl PrefetchBuffer {
             if count == 0 {
                 continue;
             }
-            // After a process pause or a late extension, another client may have these messages. Return all of them, so
-            // that later messages cannot overtake them.
+            // If an ack deadline has passed, after a process pause or a late extension, another client may have these
+            // messages. Return all of them to the server, so that later messages cannot overtake them.
             let is_lost = state.keeps_order && !state.waiting.iter().all(Delivered::is_before_deadline);
             let count = if is_lost { state.waiting.len() } else { count };
             return if state.keeps_order && !is_lost {
@@ -186,7 +188,7 @@ impl PrefetchBuffer {
             return;
         }
         let mut state = self.state.lock();
-        // A task may be waiting for a key whose ack wait has expired since.
+        // Wake the application, which may be waiting for a key whose ack wait has expired in the meantime.
         state.waker.take().into_iter().for_each(Waker::wake);
         for message in &mut state.waiting {
             if message.is_before_deadline() && kept.contains(&(message.shard, message.sequence, message.attempt)) {

@@ -34,7 +34,8 @@ struct KeyUse {
 #[derive(Default)]
 pub(super) struct KeysInUse {
     keys: HashMap<Key, KeyUse>,
-    /// Whether a key's next message is withheld even from the task that holds the key.
+    /// If set, a key's next message is withheld from every task while an earlier message with that key is being
+    /// processed. Otherwise it is withheld only from tasks other than the one that is processing the key.
     pub one_per_key: bool,
     pub ack_wait: Duration,
 }

@@ -219,9 +219,10 @@ impl Consumer {
                 // This is a redelivery of an acknowledged message, and the first ack may have been lost.
                 message.build_ack(AckKind::Done, Duration::ZERO)
             } else if !message.is_before_deadline() && !self.buffer.keeps_order() {
-                // The ack wait has expired, so another client may have the message. Otherwise, returning it as unused
-                // keeps this delivery from counting as an attempt. Ordered consumers skip this check: the buffer has
-                // just checked the deadline, and skipping the message now would let the next one overtake it.
+                // The ack wait has expired, so another client may have the message, and the application must not
+                // receive it. If no other client has it, the `Unused` ack keeps this delivery from counting as an
+                // attempt. Ordered consumers skip this check, because the buffer has just checked the deadline, and
+                // skipping the message now would let the next one overtake it.
                 message.unused_ack()
             } else {
                 self.outbox.record_taken(message.position(), message.ack_deadline);

@@ -19,7 +19,7 @@ const BUSY_QUEUE_LEN: usize = 100_000;
 const LATE_REDELIVERY_LIMIT: Duration = Duration::from_secs(60);
 /// Maximum ack wait that is added to [`LATE_REDELIVERY_LIMIT`]. The cap bounds the memory used to track late acks.
 const LATE_ACK_WAIT_MAX: Duration = Duration::from_secs(3_600);
-/// Records of late acks are not pruned until there are this many.
+/// The list of late acks is not pruned until it has at least this many entries.
 const LATE_PRUNE_MIN: usize = 1_000;
 /// Once this many commands are queued, they are sent immediately instead of waiting to be batched.
 const FLUSH_COMMANDS: usize = 32;
@@ -143,8 +143,8 @@ impl Outbox {
         }
     }
 
-    /// Waits for commands and dequeues up to `max` of them. A few non-urgent commands are held back until
-    /// `linger_until`, so that they can be batched. This method is cancel safe.
+    /// Waits for commands and dequeues up to `max` of them. If only a few commands are queued and none is urgent, they
+    /// are held back until `linger_until`, so that they can be batched. This method is cancel safe.
     pub async fn take(&self, max: usize, linger_until: Option<Instant>) -> Vec<Command> {
         loop {
             let more = self.more.notified();
@@ -195,7 +195,8 @@ impl Outbox {
         let state = &mut *self.state.lock();
         if let Some(taken) = &mut state.taken {
             state.taken_count += 1;
-            // A redelivery keeps the order of the first delivery, which may be the one that gets acknowledged.
+            // A redelivered message keeps its place in the receive order, because the application may still acknowledge
+            // the first delivery.
             taken.entry(place).or_insert((state.taken_count, until)).1 = until;
         }
     }
@@ -219,7 +220,7 @@ impl Outbox {
             return Vec::new();
         }
         let (now, mut runs) = (Instant::now(), Vec::<(u64, u64)>::new());
-        // Exclude lower sequences that were redelivered after this message.
+        // The ack does not cover lower sequences that the application received after this message, as redeliveries.
         let before = taken
             .range((shard, 0)..(shard, sequence))
             .filter(|(_, taken)| taken.0 < number);
@@ -301,8 +302,8 @@ impl Outbox {
         *resets
     }
 
-    /// Returns a guard that keeps a consumer reset from being processed while an ack is queued. Returns `None` if the
-    /// reset count has changed from `since`.
+    /// Returns a guard that blocks the processing of a consumer reset while the caller queues an ack. Returns `None` if
+    /// the reset count is no longer `since`.
     pub fn unless_reset(&self, since: u64) -> Option<MutexGuard<'_, u64>> {
         Some(self.resets.lock()).filter(|resets| **resets == since)
     }

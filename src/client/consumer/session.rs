@@ -66,15 +66,16 @@ pub(super) struct Session {
     has_requested: bool,
     /// Flow control credit that the application has used up and that has not been granted to the server again.
     used: v1::ReadCredit,
-    /// The messages and bytes in the prefetch buffer. A new session starts with that much less flow control credit.
+    /// The number of messages and bytes in the prefetch buffer. A new session starts with that much less flow control
+    /// credit.
     buffered: v1::ReadCredit,
     sent: VecDeque<SentAcks>,
     number: u64,
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// Whether the server has been asked to stop delivering.
     is_stopped: bool,
-    /// Whether the client has stopped resending an ack or term that the server never confirmed, in which case `close`
-    /// fails.
+    /// Whether the client has stopped resending an ack or a `term` (which makes a message a dead letter) that the
+    /// server never confirmed. If so, `close` fails.
     has_abandoned_acks: bool,
     /// Under [`v1::AckPolicy::All`], the acks that the client stopped resending because their shard was unavailable.
     /// They are resent with the next ack for that shard, which is cumulative and must cover them.
@@ -237,7 +238,8 @@ impl Session {
                 outbox.push(Command::Taken(message.size));
             }
         } else if consumer.revision > self.revision {
-            // The consumer may have been paused while this client was disconnected.
+            // Return the prefetched messages, because the consumer may have been paused while this client was
+            // disconnected.
             self.return_prefetched(outbox);
         }
         self.revision = consumer.revision;
@@ -249,7 +251,7 @@ impl Session {
         self.keeps_order =
             self.is_keyed || spec.sharing() == v1::ConsumerSharing::Exclusive || spec.ack() == v1::AckPolicy::All;
         self.ack_wait = match spec.ack() {
-            // Without acks, messages are never redelivered.
+            // Under ack policy `None`, messages are never redelivered.
             v1::AckPolicy::None => Duration::MAX,
             v1::AckPolicy::Unspecified | v1::AckPolicy::Explicit | v1::AckPolicy::All => {
                 // Stay below the server's ack wait, which started before the messages were sent.
@@ -267,7 +269,7 @@ impl Session {
         outbox.set_cumulative_acks(spec.ack() == v1::AckPolicy::All);
         self.session_id = session_id;
         // Resend unconfirmed acks. This is safe because acks are idempotent, and a repeated nak does not take a message
-        // from its new holder.
+        // away from the client that has received it since.
         self.abandon_old_acks(outbox);
         for sent in &mut self.sent {
             sent.resends += 1;
@@ -282,7 +284,7 @@ impl Session {
         }
         self.transport = Some(transport);
         self.is_stopped = false;
-        // Without acks, a delivered message counts as done and is not redelivered.
+        // Under ack policy `None`, a delivered message counts as done and is not redelivered when the session ends.
         self.is_exclusive = spec.sharing() == v1::ConsumerSharing::Exclusive && spec.ack() != v1::AckPolicy::None;
         Ok(())
     }
@@ -356,7 +358,8 @@ impl Session {
             tokio::select! {
                 stale = self.buffer.stale() => {
                     if self.keeps_order && stale.iter().any(|(_, removed)| removed.is_some()) {
-                        // Reconnect, so that messages in flight cannot overtake the returned ones.
+                        // Reconnect, so that messages in flight cannot overtake those that are being returned to the
+                        // server.
                         self.transport = None;
                     }
                     for (ack, removed) in stale {
@@ -367,7 +370,8 @@ impl Session {
                     }
                 }
                 () = self.buffer.closed(), if !self.is_stopped => {
-                    // Once the stop is confirmed, all messages in flight have arrived.
+                    // Ask the server to stop delivering. Once it confirms this request, all messages in flight have
+                    // arrived.
                     self.is_stopped = true;
                     self.number += 1;
                     self.sent.push_back(SentAcks::new(self.number, Vec::new(), Vec::new()));
@@ -420,7 +424,8 @@ impl Session {
             let stop = false;
             self.send(Out::Acks(v1::ConsumeAcks { acks, number, stop })).await;
         }
-        // Return credit after a quarter is used. This keeps the server from stalling and needs few frames.
+        // Grant new flow control credit once a quarter of it is used. This keeps the server from stalling and needs few
+        // frames.
         let is_due = wanted > 0
             || (!self.is_on_demand() && self.used.messages >= self.credit.messages.div_ceil(4))
             || self.used.bytes >= self.credit.bytes.div_ceil(4);
@@ -499,8 +504,10 @@ impl Session {
         outbox.end_return(shard);
     }
 
-    /// Cancels pending `Unused` acks (returns of prefetched messages) for messages that have just been redelivered. A
-    /// return does not change the attempt number, so the server would apply a resent one to the new delivery.
+    /// Stops resending unconfirmed `Unused` acks for messages that have just been redelivered.
+    ///
+    /// An `Unused` ack returns a prefetched message to the server without counting a delivery attempt, so the
+    /// redelivery has the same attempt number. If the ack were resent, the server would apply it to the new delivery.
     fn forget_unused(&mut self, delivered: &[Delivered]) {
         let has_come = |ack: &v1::Ack| {
             delivered
@@ -521,7 +528,7 @@ impl Session {
             let step = steps.get(attempt.saturating_sub(1) as usize).or(steps.last());
             step.copied().unwrap_or(0)
         }));
-        // Without keys from the server, all messages of a shard are treated as having the same one.
+        // If the server sends no ordering keys, all messages of a shard are treated as having the same key.
         let mut keys = frame.keys.into_iter().chain(std::iter::repeat(0));
         let batch = match MessageBatch::parse(frame.batch.unwrap_or_default()) {
             Ok(batch) => batch,

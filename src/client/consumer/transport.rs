@@ -73,8 +73,8 @@ impl SentAcks {
         }
     }
 
-    /// Returns whether the frame contains an ack or a term. Losing one of those causes an unwanted redelivery, whereas
-    /// losing a nak only delays a redelivery.
+    /// Returns whether the frame acknowledges a message or makes one a dead letter. Losing such a frame causes an
+    /// unwanted redelivery, whereas losing a nak only delays a redelivery.
     pub fn is_final(&self) -> bool {
         let is_final = |ack: &v1::Ack| matches!(ack.kind(), v1::AckKind::Done | v1::AckKind::Dead);
         self.acks.iter().any(is_final)

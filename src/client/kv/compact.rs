@@ -1,7 +1,8 @@
 //! Compaction: removes the delete markers and history of deleted keys.
 //!
-//! Each marker is replaced by one that rolls up the key's history and expires after a second. The replacement is
-//! conditional on the old marker's revision, so a value that is written concurrently is never removed.
+//! Each delete marker is replaced by a new one that removes the key's history (a rollup) and expires after a second.
+//! The replacement is conditional on the old marker's revision, so a value that is written concurrently is never
+//! removed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -36,8 +37,9 @@ pub(super) fn is_compaction_marker(message: &StoredMessage) -> bool {
 }
 
 impl Bucket {
-    /// Removes the markers and the history of all removed keys, and returns the number of such keys. Keys that have a value, or get
-    /// one during the call, are not affected. Takes at least a second if there is anything to remove.
+    /// Removes the delete markers and the history of all deleted keys, and returns the number of those keys. Keys that
+    /// have a value, or get one during the call, are not affected. Takes at least a second if there is anything to
+    /// remove.
     pub async fn compact(&self) -> Result<u64, ClientError> {
         let mut compacted = 0;
         let mut last_batches = Vec::new();
@@ -56,7 +58,7 @@ impl Bucket {
                         if error.is_expectation_failed() {
                             batch = self.unchanged(batch).await.map_err(failed)?;
                         }
-                        // Smaller batches make progress even if keys keep changing.
+                        // Split the batch in half, because smaller batches make progress even if keys keep changing.
                         let second = batch.split_off(batch.len() / 2);
                         pending.extend([second, batch].into_iter().filter(|half| !half.is_empty()));
                     }
@@ -125,7 +127,7 @@ impl Bucket {
             first_sent_us_ago: None,
             atomic: true,
         };
-        // The expectations make a retry harmless, so the markers need no ids.
+        // The publish preconditions make a retry harmless, so the delete markers need no message IDs.
         let acks = self.client.publish_request(request, Idempotency::Safe).await?;
         Ok(acks.iter().filter_map(|ack| ack.sequence).collect())
     }
@@ -140,7 +142,7 @@ impl Bucket {
         let deadline = Instant::now() + EXPIRY_TIMEOUT;
         while let Some(&(shard, sequence)) = markers.last() {
             match self.client.get_by_sequence(&self.stream, shard, sequence).await {
-                // The other markers of this batch had the same deadline.
+                // This delete marker has expired, and so have the others of its shard, which had the same deadline.
                 Err(error) if matches!(error.reason.as_str(), "NOT_RETAINED" | "DELETED") => {
                     markers.retain(|(other, _)| *other != shard);
                 }

@@ -12,7 +12,7 @@ use crate::wire::v1;
 const MARKER_TTL_DEFAULT: Duration = Duration::from_secs(3_600);
 /// The deduplication window of a bucket. It is longer than the time for which the client retries a write.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(60);
-/// The maximum number of writes to one shard within the duplicate window.
+/// The maximum number of writes to one shard within the deduplication window.
 const DUPLICATE_IDS_MAX: u32 = 1_000_000;
 
 /// The settings of a bucket. Set the fields directly, or use the methods as a builder.
@@ -33,10 +33,12 @@ pub struct BucketSettings {
     pub shards: u32,
     /// Values expire this long after they were written.
     pub max_age: Option<Duration>,
-    /// How long the marker of a deleted or expired key is kept; at least a second. The key's history expires with the marker.
+    /// How long the delete marker of a deleted or expired key is kept; at least a second. The key's history expires
+    /// with the marker.
     ///
-    /// `None` means an hour. If `max_value_bytes` is below 512, which a marker needs, `None` means that expired keys leave no marker
-    /// and that delete markers stay until [`Bucket::compact`](crate::Bucket::compact) removes them.
+    /// `None` normally means an hour. The exception is a bucket whose `max_value_bytes` is below the 512 bytes that a
+    /// marker needs. There, `None` means that expired keys leave no marker, and that the markers of deleted keys stay
+    /// until [`Bucket::compact`](crate::Bucket::compact) removes them.
     pub marker_ttl: Option<Duration>,
     /// The maximum size of a value together with its key, in bytes.
     pub max_value_bytes: Option<u32>,
@@ -73,7 +75,7 @@ impl BucketSettings {
         self
     }
 
-    /// Keeps the marker of a deleted or expired key for this long.
+    /// Keeps the delete marker of a deleted or expired key for this long.
     #[must_use]
     pub fn marker_ttl(mut self, ttl: Duration) -> Self {
         self.marker_ttl = Some(ttl);

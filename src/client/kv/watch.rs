@@ -60,10 +60,11 @@ pub enum WatchEvent {
 /// # }
 /// ```
 ///
-/// A watch that falls behind by more than the bucket's marker TTL can miss a delete marker. It then reloads the current values and
-/// delivers the differences; such a removal has revision 0 and time 0. For this purpose it keeps the names of the watched keys in
-/// memory. A watch [from now](WatchFrom::Now) cannot compute the differences. It returns one error with the reason
-/// [`WATCH_EXPIRED`](reason::WATCH_EXPIRED) instead, and continues with new changes.
+/// A watch that falls behind by more than the bucket's marker TTL can miss a delete marker. It then reloads the current
+/// values and delivers the differences. A removal that is found in this way has revision 0 and time 0. To compute the
+/// differences, the watch keeps the names of the watched keys in memory. A watch [from now](WatchFrom::Now) cannot
+/// compute them. It returns one error with the reason [`WATCH_EXPIRED`](reason::WATCH_EXPIRED) instead, and continues
+/// with new changes.
 pub struct Watch {
     /// The mutex is never locked: it only makes the type `Sync`.
     events: Mutex<BoxStream<'static, Result<WatchEvent, ClientError>>>,
@@ -187,7 +188,8 @@ impl Watcher {
         if self.from == WatchFrom::History {
             self.from = WatchFrom::CurrentValues;
         }
-        // Opened before the error is returned, so that no change is lost after the caller has read the values again.
+        // Open the new reader before returning the error. The caller then reloads the values, and must not miss a
+        // change that is made after that.
         self.reader = open_reader(&self.bucket, &self.keys, self.from, self.stop_at_tail).await?;
         if let Some(error) = self.expired.take()
             && self.from == WatchFrom::Now

@@ -16,8 +16,8 @@ pub struct Cursor {
     /// Each shard's index and the next sequence to read there. `Fetch` reads shards round-robin, so its cursors list
     /// the shard to read next first.
     pub next: Vec<(u32, Sequence)>,
-    /// For each shard in `next`, the ID of the writer period in which the last message read was stored. A new period
-    /// starts whenever a mirror is promoted, and the ID lets the server detect messages that were lost in that
+    /// For each shard in `next`, a token for the writer epoch in which the last message read was stored. A new writer
+    /// epoch starts whenever a mirror is promoted, and the token lets the server detect messages that were lost in that
     /// failover. Empty if no shard was read past a promotion.
     pub marks: Vec<u64>,
 }

@@ -24,8 +24,8 @@ pub fn is_removal(headers: Headers<'_>) -> bool {
 /// The case-insensitive prefix of headers that the server interprets.
 const PREFIX: &str = "Mainstem-";
 
-/// Returns whether any header starts with `Mainstem-`. Other messages cannot have a TTL, schedule, rollup or increment,
-/// so the server need not inspect them further.
+/// Returns whether any header starts with `Mainstem-`. A message without such a header cannot have a TTL, schedule,
+/// rollup or increment, so the server need not inspect it further.
 pub fn may_ask(headers: Headers<'_>) -> bool {
     let mut headers = headers.into_iter();
     headers.any(|(name, _)| {

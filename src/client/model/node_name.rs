@@ -13,8 +13,9 @@ pub struct Known<'a> {
 
 /// Finds a node by name, or else by ID.
 ///
-/// An ID is written as `6`, `#6` or `n6`. A form is not treated as an ID if any node has a name of that form: a node
-/// named `n6` may have a different ID, and must not be confused with node 6.
+/// An ID is written as `6`, `#6` or `n6`. Each of these forms is disabled if any node's name has that form. For
+/// example, if nodes are named `n1`, `n2` and so on, `n6` is only a name, because the node with that name need not have
+/// ID 6.
 pub fn find<'a>(name_or_id: &str, nodes: impl Iterator<Item = Known<'a>> + Clone) -> Option<NodeId> {
     // Among removed nodes, prefer the latest, so that a retried removal resolves to the same node.
     let called = nodes.clone().filter(|n| n.name == name_or_id);

@@ -135,7 +135,7 @@ fn slot_of_tokens(subject: &str, positions: &TokenPositions) -> Slot {
     Slot::of(&buffer[..length])
 }
 
-/// A run of slots that belong to one shard.
+/// A range of consecutive slots that belong to one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotRange {
     /// The first slot of the range.
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn slot_hashes_are_stable() {
-        // Golden: a change here would send known subjects to other shards.
+        // These values must never change, because existing subjects would then map to other shards.
         assert_eq!(Slot::of(b"").get(), 1_218);
         assert_eq!(Slot::of(b"orders.eu.17").get(), 79);
         assert_eq!(Slot::of(&[b'x'; 300]).get(), 1_364);

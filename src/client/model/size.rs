@@ -9,7 +9,7 @@ pub enum SizeError {
     /// The suffix is not a supported unit.
     #[error("`{unit}` is not a known unit; examples: {examples}")]
     UnknownUnit { unit: String, examples: &'static str },
-    /// A separator is misplaced, and may have been meant as a decimal comma.
+    /// A thousands separator is misplaced, and may have been meant as a decimal comma.
     #[error(
         "`{text}` is ambiguous: use a point for fractions (1.5), and groups of three digits for thousands (1,500 or \
          1_500)"

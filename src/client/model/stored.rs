@@ -23,7 +23,8 @@ pub struct StoredBatch {
     pub rejected: Vec<u32>,
     /// The encoded batch (`docs/reference/batch.md`).
     pub batch: Bytes,
-    /// The producer and its sequence for this batch. `None` if it had no producer or an older version stored it.
+    /// The producer and its sequence for this batch. `None` if the batch had no producer, or if an older server version
+    /// stored it.
     pub producer: Option<ProducerNumber>,
 }
 
@@ -34,8 +35,8 @@ pub const OF_SOURCE: u64 = u64::MAX;
 /// due.
 ///
 /// [`ProducerNumber::producer`] then holds the sequence of the first scheduled message, and
-/// [`ProducerNumber::sequence`] the number of them. A count of 0 means a recurring schedule, whose scheduled message is
-/// kept.
+/// [`ProducerNumber::sequence`] holds the number of scheduled messages. A count of 0 means a recurring schedule, whose
+/// scheduled message is kept.
 pub const OF_SCHEDULE: u64 = u64::MAX - 1;
 
 /// Identifies a batch by its producer, producer epoch and producer sequence.

@@ -314,7 +314,7 @@ pub fn texts_overlap(a: &str, b: &str) -> bool {
             (Some(l), Some(r)) => {
                 let (left_token, left_rest) = split_token(l);
                 let (right_token, right_rest) = split_token(r);
-                // The other side has at least one token left, which is what '>' needs.
+                // A `>` overlaps with the rest of the other filter, which has at least one token left.
                 if left_token == b">" || right_token == b">" {
                     return true;
                 }

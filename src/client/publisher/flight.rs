@@ -2,12 +2,13 @@
 //! performs no I/O and reads no clock, so that every case can be unit tested.
 //!
 //! Each shard's batches are kept, and reported, in producer sequence order. If the server rejects a batch without
-//! consuming its sequence, it rejects all later batches as out of order. Once every sent batch has a response, they are
-//! resent starting from the first rejected one. The server deduplicates a resent batch by its producer sequence and its
-//! bytes, which are identical in every attempt.
+//! consuming its sequence, it rejects all later batches as out of order. Once every sent batch has a response, the
+//! batches are resent starting from the first rejected one. The server deduplicates a resent batch by its producer
+//! sequence and its bytes, which are identical in every attempt.
 //!
-//! The server expires a producer's state after an idle hour. The shard's sequences then restart under the same epoch,
-//! because the application assigns epochs and a higher one may already belong to this publisher's successor.
+//! The server expires a producer's state after an idle hour. The shard's producer sequences then restart under the same
+//! producer epoch. The publisher cannot raise the epoch, because the application assigns epochs and a higher one may
+//! already belong to this publisher's successor.
 
 mod resume;
 mod split;
@@ -126,8 +127,8 @@ struct Lane {
     /// Whether the next session goes to another cluster, which knows only the batches that were replicated to it.
     has_moved: bool,
     /// After a region failover, the range in which this producer's last sequence on the old cluster must lie. Set only
-    /// if the new cluster was behind and the batches were renumbered. It lets the publisher recognize its own sequences
-    /// after a failback.
+    /// if the new cluster was behind and the batches were renumbered. The range lets the publisher recognize its own
+    /// sequences after a failback.
     previous_cluster_sequences: Range<u64>,
 }
 
@@ -155,10 +156,10 @@ pub(super) struct Flight {
     next_lane: usize,
 }
 
-/// How long after the first attempt a batch with sequence 1 can be resent safely.
+/// Maximum time after the first attempt for which a batch with producer sequence 1 can be resent safely.
 ///
-/// A server that has expired the producer would store the batch again. The limit is the minimum lifetime of producer
-/// state, less one minute for clock differences.
+/// After that time, the server may have expired the producer's state, and would then store the batch a second time. The
+/// limit is the minimum lifetime of producer state, less one minute for clock differences.
 const FIRST_BATCH_RETRY_LIMIT: Duration = Duration::from_micros(PRODUCER_IDLE_US / PRODUCER_IDLE_PARTS - 60_000_000);
 const RESEND_DELAY_MIN: Duration = Duration::from_millis(5);
 const RESEND_DELAY_MAX: Duration = Duration::from_millis(1_000);
@@ -226,8 +227,9 @@ impl Flight {
         self.fits_window(1) && self.lanes.iter().all(|l| l.waiting == 0 || l.has_rejected)
     }
 
-    /// Returns whether this shard accepts new batches. It does not while a rejected batch awaits a resend, or while a
-    /// batch has an unknown outcome, because the shard's batches could then not be split and renumbered.
+    /// Returns whether this shard accepts new batches. It does not while a rejected batch awaits a resend. It also does
+    /// not while a batch has an unknown outcome, because new batches could then not be split and renumbered after a
+    /// rejection.
     pub(super) fn shard_is_open(&self, shard: u32) -> bool {
         self.lanes
             .get(shard as usize)
@@ -281,9 +283,11 @@ impl Flight {
             let divisible = lane.is_divisible() && lane.entries[index].batch.messages > 1;
             let entry = &mut lane.entries[index];
             entry.is_indivisible = !divisible && entry.batch.messages > 1;
-            // A rejection would consume this batch's sequence, so later batches would be stored.
+            // In strict mode, hold back later batches if a rejection would consume this batch's sequence. Otherwise the
+            // server would store them after the rejected message.
             entry.is_barrier |= lane.strict && (!divisible || self.has_counters);
-            // For any later sequence, a server that has expired the producer returns an error instead.
+            // Only sequence 1 can be stored twice. For any later sequence, a server that has expired the producer
+            // returns an error.
             if entry.sequence == 1
                 && entry.uncertain
                 && entry.sent_at.is_some_and(|at| now.since(at) >= FIRST_BATCH_RETRY_LIMIT)
@@ -340,7 +344,7 @@ impl Flight {
         let uncertain = found.retry == RetryClass::MayHaveHappened && found.reason != reason::UNKNOWN_PRODUCER;
         let state = match found.retry {
             RetryClass::CannotWork => State::Done(Err(found)),
-            // The sequence is consumed, and another attempt would not reveal the outcome.
+            // Do not retry: the producer sequence is consumed, and another attempt would not reveal the outcome.
             RetryClass::MayHaveHappened if found.reason == reason::ANSWER_FORGOTTEN => State::Done(Err(found)),
             RetryClass::DidNotHappen | RetryClass::MayHaveHappened => State::Rejected(found),
         };

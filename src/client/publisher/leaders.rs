@@ -34,7 +34,7 @@ impl Leaders {
     /// Returns the address of the node that leads the most shards, if it leads more than the session's node and no move
     /// was suggested recently.
     pub(super) fn better_node(&mut self, now: Instant) -> Option<&str> {
-        // An older server does not send its node id. Usually there is nothing to do.
+        // Usually no leader has changed. A node ID of 0 means an older server, which does not send its ID.
         if !self.needs_check || self.session_node == 0 {
             return None;
         }

@@ -61,8 +61,8 @@ pub struct BatchReport<'a> {
 type Hook = Arc<dyn Fn(&BatchReport<'_>) + Send + Sync>;
 type WaitHook = Arc<dyn Fn(&WaitReport<'_>) + Send + Sync>;
 
-/// How long a failed request to open a session may stay in the network. If it reaches the server late, it replaces the
-/// session that a retry has opened.
+/// Maximum time for which a failed request to open a session is assumed to stay in the network. If such a request
+/// reaches the server late, it replaces the session that a retry has opened.
 const LATE_OPEN_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
@@ -387,10 +387,11 @@ impl Publisher {
         self.rules.as_ref().is_none_or(|rules| rules.fits(fields))
     }
 
-    /// Publishes a message that the stream will probably reject in a batch of its own, after all earlier messages have
-    /// completed and before any later ones.
+    /// Publishes a message that the stream will probably reject. The message is sent in a batch of its own, after all
+    /// earlier messages have completed and before any later ones.
     ///
-    /// `push` must attach an expectation, possibly empty, because that is what isolates a message in its own batch.
+    /// `push` must attach a publish precondition, possibly empty, because a message with a precondition always gets its
+    /// own batch.
     async fn publish_isolated(
         &self,
         push: impl Fn() -> Result<Result<Queued, usize>, ClientError>,
@@ -401,7 +402,7 @@ impl Publisher {
         }
         let ack = self.enqueue(push).await?;
         ack.outcome.ticket().wait().await.map_err(|e| ClientError::clone(&e))?;
-        // The message was stored, so the cached rules are out of date.
+        // The message was stored after all, so the cached subjects and size limits are out of date.
         if let Some(rules) = &self.rules {
             rules.invalidate();
         }
@@ -462,8 +463,9 @@ impl Publisher {
 
     /// Sends the queued messages and waits until all earlier messages are acknowledged or have failed.
     ///
-    /// The error has the reason of the first failure since the last flush. Its retry class covers all failures: `MayHaveHappened` if
-    /// any failed batch may be stored, otherwise `CannotWork` if any cannot work.
+    /// The error has the reason of the first failure since the last flush. Its retry class covers all failures: it is
+    /// `MayHaveHappened` if any failed batch may have been stored, and otherwise `CannotWork` if any batch failed
+    /// permanently.
     pub async fn flush(&self) -> Result<(), ClientError> {
         let mut ticket_failure = None;
         for ticket in self.queue.flush() {
@@ -471,8 +473,8 @@ impl Publisher {
                 queue::add_failure(&mut ticket_failure, &error);
             }
         }
-        // The queue records failures in order, including those of batches that completed earlier. A failure appears
-        // only in a ticket if the session ended without reporting it.
+        // Take the queue's failure first, because the queue records failures in order, including those of batches that
+        // completed earlier. The tickets matter only if the session ended without reporting a failure to the queue.
         let mut failure = self.queue.take_failure();
         if let Some(error) = ticket_failure {
             queue::add_failure(&mut failure, &error);

@@ -34,8 +34,8 @@ impl Transport {
         let done = v1::PublishSessionRequest {
             frame: Some(request::Frame::Done(v1::PublishDone {})),
         };
-        // A full outbox means that the connection is stalled. Without `Done`, the server only expires the producer
-        // later.
+        // Do not wait if the outbox is full, because the connection is then stalled. The only effect of a missing
+        // `Done` is that the server expires the producer later.
         let _ = outbox.try_send(done);
         drop(outbox);
         let ended = async { while let Ok(Some(_)) = inbox.message(None).await {} };

@@ -329,7 +329,8 @@ impl Inner {
         }
         let bytes = RECORD_PREFIX_BYTES + content_bytes(fields);
         if !self.has_memory(bytes) {
-            // The session may be waiting for a batch to fill that never will.
+            // Flush the partial batches. The session may be waiting for them to fill, which cannot happen while memory
+            // is exhausted.
             self.flush_below = self.next_batch;
             *wake = true;
             return Ok(None);
@@ -403,7 +404,7 @@ impl Inner {
             position,
         });
         if expect.is_some() || is_full(open, &self.sizes) {
-            // A condition applies to one message; nothing may be added to its batch.
+            // A publish precondition applies to one message, so nothing more may be added to that message's batch.
             self.full.extend(slot.take());
             *wake = true;
         }
@@ -414,7 +415,8 @@ impl Inner {
         while self.tickets.front().is_some_and(|t| t.is_resolved()) {
             self.tickets.pop_front();
         }
-        // A stalled shard must not cause the resolved tickets of other shards to accumulate.
+        // Prune the whole list. Otherwise a stalled shard would cause the resolved tickets of other shards to
+        // accumulate.
         if self.tickets.len() >= self.prune_at {
             self.tickets.retain(|t| !t.is_resolved());
             self.prune_at = TICKET_PRUNE_MIN.max(2 * self.tickets.len());
@@ -429,7 +431,8 @@ impl Inner {
         while self.by_age.front().is_some_and(|&f| !self.is_current(f)) {
             self.by_age.pop_front();
         }
-        // Busy shards leave stale entries behind an idle one.
+        // Popping from the front is not enough: the stale entries of busy shards pile up behind the entry of an idle
+        // shard.
         if self.by_age.len() > 2 * self.open.len() + 16 {
             let mut by_age = std::mem::take(&mut self.by_age);
             by_age.retain(|&f| self.is_current(f));

@@ -1,7 +1,7 @@
 //! A cached copy of the stream's subjects and size limits, taken when the publisher opened.
 //!
-//! The copy may be out of date, so it never rejects a message. A message that violates it is sent alone, and the server
-//! decides.
+//! The copy may be out of date, so the client never rejects a message because of it. A message that violates the cached
+//! settings is sent in a batch of its own, and the server decides whether to store it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,7 +15,7 @@ use crate::wire::v1;
 pub(super) struct Rules {
     subjects: FilterSet,
     message_bytes_max: u64,
-    /// Whether the stream has accepted a message that violates these rules.
+    /// Whether the stream has accepted a message that violates the cached settings.
     is_outdated: AtomicBool,
 }
 
@@ -43,7 +43,7 @@ impl Rules {
         fits || self.is_outdated.load(Ordering::Relaxed)
     }
 
-    /// Disables the rules because the stream's settings have changed.
+    /// Disables the cached settings, because the stream's settings have changed.
     pub(super) fn invalidate(&self) {
         self.is_outdated.store(true, Ordering::Relaxed);
     }

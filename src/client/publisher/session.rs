@@ -25,7 +25,8 @@ use crate::wire::v1::{self, publish_session_request as request, publish_session_
 /// How long to wait for outstanding responses after the server has asked the client to reconnect.
 const GO_AWAY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node that has not reached a shard's leader for this long may be partitioned, so another node is tried.
+/// If the connected node has not reached a shard's leader for this long, it may be partitioned, so another node is
+/// tried.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Identifies a producer.
@@ -151,13 +152,14 @@ impl Session {
         let now = Instant::now();
         self.waiting_since.get_or_insert(now);
         if idle {
-            // Messages that arrived during the wait have not been tried yet.
+            // Skip the timeout check, because the messages that arrived during the wait have not been tried yet.
             return Ok(());
         }
         self.check_timeout(now, error)
     }
 
-    /// Returns whether this node may be partitioned from the shard's leader, so that another node should be tried.
+    /// Returns whether the connected node may be partitioned from the shard's leader, so that another node should be
+    /// tried.
     fn may_be_partitioned(&self, now: Instant, error: &ClientError) -> bool {
         let lacks_leader =
             ["NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"].contains(&error.reason.as_str());
@@ -205,8 +207,8 @@ impl Session {
         Ok(transport)
     }
 
-    /// Applies a new shard map. Pending batches were partitioned by the old map, so while there are any, the new map
-    /// must assign the same slots.
+    /// Applies a new shard map. Pending batches were partitioned by the old map, so if there are any, the new map must
+    /// assign every slot to the same shard as the old one.
     fn apply_map(&mut self, map: Option<&v1::ShardMap>) -> Result<(), SessionEnd> {
         let Some(map) = map else { return Ok(()) };
         if map.epoch == self.map_epoch {
@@ -367,14 +369,14 @@ impl Session {
         let is_lost = error.reason == "CLUSTER_UNREACHABLE" && !Arc::ptr_eq(&self.connection, &self.home);
         if is_lost {
             self.link_failures += 1;
-            // Another node of the home cluster may reach the linked cluster.
+            // Another node of the client's own cluster may reach the linked cluster.
             if self.link_failures < self.connection.address_count() {
                 return false;
             }
         }
         self.link_failures = 0;
         let other = if is_lost {
-            // Ask the home cluster, which knows whether a region failover has happened.
+            // Ask the client's own cluster, which knows whether a region failover has happened.
             Some(Arc::clone(&self.home))
         } else {
             self.connection.redirect_target(error)
@@ -391,7 +393,8 @@ impl Session {
             return SessionEnd::Reconnect(error);
         }
         self.connection.fail_over(address, &error);
-        // Batches have sequences, so a new session is always safe unless the server calls the error permanent.
+        // The server deduplicates batches by producer sequence, so a new session is safe. Reconnect unless the error is
+        // permanent.
         if error.retry != RetryClass::CannotWork {
             SessionEnd::Reconnect(error)
         } else {

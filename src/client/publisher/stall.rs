@@ -77,7 +77,8 @@ impl Session {
     pub(super) fn timeout(&self, reason: Option<&ClientError>) -> Duration {
         let retry_for = self.config.retry_for;
         match reason {
-            // This condition clears automatically within the deduplication window.
+            // A full deduplication table clears automatically within the deduplication window, so wait at least that
+            // long.
             Some(e) if e.reason == IDS_FULL && !retry_for.is_zero() => {
                 retry_for.max(self.waiting.ids_window + ID_EXPIRY_MARGIN)
             }

@@ -152,7 +152,7 @@ impl MessageBatch {
         if whole.start <= inner.start && inner.end <= whole.end {
             encoded.slice_ref(part)
         } else {
-            // It points into the decompressed body.
+            // `part` points into the decompressed body, not into the encoded batch, so it must be copied.
             Bytes::copy_from_slice(part)
         }
     }

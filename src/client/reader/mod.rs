@@ -351,14 +351,15 @@ impl Reader {
         if let Some(transport) = &mut self.transport {
             transport.used.messages += u64::from(frame.messages);
             transport.used.bytes += frame.batch.len() as u64;
-            // Return credit after a quarter is used. This keeps the server from stalling and needs few frames.
+            // Grant new flow control credit once a quarter of it is used. This keeps the server from stalling and needs
+            // few frames.
             if transport.used.messages >= self.config.credit_messages.div_ceil(4)
                 || transport.used.bytes >= self.config.credit_bytes.div_ceil(4)
             {
                 let credit = v1::ReadSessionRequest {
                     frame: Some(request::Frame::Credit(transport.used)),
                 };
-                // If the request queue is full, the credit is returned with the next batch.
+                // If the request queue is full, the credit is granted with the next batch instead.
                 if transport.requests.try_send(credit).is_ok() {
                     transport.used = v1::ReadCredit::default();
                 }
@@ -384,7 +385,8 @@ impl Reader {
         if let Some(cursor) = &self.cursor {
             return Start::Cursor(cursor.clone());
         }
-        // If a session was opened before, `New` and `Last` must not be evaluated a second time.
+        // If a session was opened before, resume by sequence. Evaluating `New` or `Last` again could give a later
+        // position.
         match self.next.values().min() {
             Some(&lowest) => Start::Sequence(lowest),
             None => self.config.start.clone(),
@@ -528,7 +530,7 @@ impl Reader {
             if self.config.start == Start::Beginning && !self.next.contains_key(&position.shard) {
                 self.beginnings.insert(position.shard, position.sequence);
             }
-            // Messages that were returned before are not returned again.
+            // Keep a position from an earlier session, so that no message is returned twice.
             self.next.entry(position.shard).or_insert(position.sequence);
         }
         if self.cursor.is_none() && !opened.cursor.is_empty() {

@@ -71,7 +71,8 @@ impl PartialBatch {
             positions.insert(shard, sequence);
             let cursor = match Cursor::decode(&self.batch.cursor) {
                 Ok(mut cursor) => {
-                    // Update in place, because the epoch markers are in the same order as the entries.
+                    // Update the entry in place, because the cursor's writer epoch tokens are in the same order as its
+                    // entries.
                     for (_, next) in cursor.next.iter_mut().filter(|(of, _)| *of == shard) {
                         *next = Sequence::new(sequence);
                     }

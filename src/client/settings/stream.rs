@@ -31,7 +31,8 @@ pub enum Discard {
     Old,
     /// New messages are rejected.
     New,
-    /// New messages are rejected, also when their subject has reached [`max_per_subject`](StreamConfig::max_per_subject).
+    /// Like `New`, but a new message is also rejected if its subject has reached
+    /// [`max_per_subject`](StreamConfig::max_per_subject).
     NewPerSubject,
 }
 
@@ -178,11 +179,11 @@ impl StreamConfig {
         }
         /// Keeps only the newest messages of each subject, at most 64. Fixed after creation.
         "max_per_subject": fn max_per_subject(spec, count: u32) { spec.max_per_subject = count; }
-        /// Sets how long message ids are remembered for deduplication. Zero disables deduplication.
+        /// Sets how long message IDs are remembered for deduplication. Zero disables deduplication.
         "duplicate_window_us": fn duplicate_window(spec, window: Duration) {
             spec.duplicate_window_us = Some(micros(window));
         }
-        /// Limits the number of message ids that each shard remembers.
+        /// Limits the number of message IDs that each shard remembers.
         "duplicate_ids_max": fn duplicate_ids_max(spec, count: u32) { spec.duplicate_ids_max = Some(count); }
         /// Adds a metadata pair. An edit replaces all metadata.
         "metadata": fn metadata(spec, key: impl Into<String>, value: impl Into<String>) {
@@ -210,7 +211,8 @@ impl StreamConfig {
         "first_sequence": fn first_sequence(spec, sequence: u64) { spec.first_sequence = sequence; }
         /// Allows [messages with a TTL](crate::Message::with_ttl).
         "allow_ttl": fn allow_ttl(spec, enabled: bool) { spec.allow_ttl = enabled; }
-        /// Leaves a marker for this long when the last message of a subject expires. Needs [`allow_ttl`](Self::allow_ttl).
+        /// Leaves a delete marker for this long when the last message of a subject expires. Needs
+        /// [`allow_ttl`](Self::allow_ttl).
         "delete_marker_ttl_us": fn marker_ttl(spec, ttl: impl Into<Option<Duration>>) {
             spec.delete_marker_ttl_us = ttl.into().map(micros);
         }

@@ -47,7 +47,8 @@ impl Session {
                 self.abandoned_acks.extend(sent.acks.into_iter().filter(is_done));
             }
         }
-        // Confirming a later cumulative ack implies that the earlier messages are done, so resend them with it.
+        // A later cumulative ack is confirmed as covering the earlier messages of its shard, so resend the abandoned
+        // acks of that shard together with it.
         for sent in &mut self.sent {
             let is_covered =
                 |earlier: &mut v1::Ack| sent.acks.iter().any(|ack| is_done(ack) && ack.shard == earlier.shard);

@@ -251,11 +251,12 @@ impl BatchBuilder {
     }
 }
 
-/// A batch of `count` placeholder records, which stands for a batch whose messages are all deleted. `None` if `count` is 0.
+/// Returns a batch of `count` placeholder records, which stands for a batch whose messages are all deleted. Returns
+/// `None` if `count` is 0.
 ///
-/// Replicas must store identical bytes, and the output of a compression library may change between its versions. So the
-/// LZ4 block is written here: the first record, one match that repeats it, and the last record, because a block must end
-/// with literals.
+/// The LZ4 block is built by hand, because replicas must store identical bytes and the output of a compression library
+/// may change between its versions. The block consists of the first record, one match that repeats it, and the last
+/// record. The last record is written out because an LZ4 block must end with literals.
 pub fn erased_batch(count: u32) -> Option<Bytes> {
     /// The minimum length of an LZ4 match. Match lengths are encoded relative to it.
     const MATCH_MIN: usize = 4;

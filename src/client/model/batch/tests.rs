@@ -428,7 +428,7 @@ proptest! {
         header_only[20..24].copy_from_slice(&crc.to_le_bytes());
         for bytes in [Bytes::from(bytes.clone()), reseal(&bytes), header_only.into()] {
             if let Ok(view) = BatchView::parse(bytes.clone()) {
-                // A batch that passed can be walked to its end without an error.
+                // A batch that passed validation can be iterated to its end without an error.
                 prop_assert_eq!(view.records().filter(Result::is_ok).count(), view.len() as usize);
                 prop_assert_eq!(view.records().count(), view.len() as usize);
                 for from in [0, view.len() / 2, view.len(), view.len() + 1] {

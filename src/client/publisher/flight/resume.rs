@@ -67,8 +67,9 @@ impl Flight {
 }
 
 impl Lane {
-    /// Renumbers the pending batches to follow `applied`, the server's last sequence. Fails if any of them may have
-    /// been stored. `none_stored` asserts that the batches with unknown outcomes were not.
+    /// Renumbers the pending batches to follow `applied`, the last producer sequence that the server has applied. Fails
+    /// if any of them may have been stored. The caller sets `none_stored` if it knows that no batch with an unknown
+    /// outcome was stored.
     fn renumber_after(&mut self, applied: u64, none_stored: bool) -> Result<(), ClientError> {
         let is_open = |e: &Entry| (e.uncertain && !none_stored) || matches!(e.state, State::Done(_));
         if self.entries.iter().any(is_open) {

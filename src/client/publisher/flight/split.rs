@@ -72,7 +72,8 @@ impl Entry {
     /// Returns the positions at which to split a batch with rejected messages.
     fn split_points(&self) -> Vec<u32> {
         let mut ends = isolating_split_points(&self.rejected_positions);
-        // The server reports only the first message whose subject is full. Parts of doubling size locate the others.
+        // The server reports only the first message whose subject is full. To locate any others, split the rest of the
+        // batch into parts of doubling size.
         if self.is_rejected_with("SUBJECT_FULL")
             && let Some(&last) = ends.last()
         {
@@ -112,7 +113,7 @@ impl Lane {
         let mut divided = VecDeque::with_capacity(entries.len());
         for (index, mut entry) in entries.into_iter().enumerate() {
             let mut ends = match index {
-                // Parts of doubling size determine how many messages still fit.
+                // Split the batch into parts of doubling size, to find out how many messages still fit in the stream.
                 0 if entry.is_rejected_as_full() => (1..u32::BITS).map(|n| (1 << n) - 1).collect(),
                 _ => entry.split_points(),
             };
@@ -130,7 +131,7 @@ impl Lane {
                     ..Entry::new(0, part)
                 }
             }));
-            // The parts report the outcome instead.
+            // Mark the original batch as resolved, because its parts report the outcomes instead.
             entry.batch.is_resolved = true;
         }
         self.entries = divided;

@@ -78,7 +78,8 @@ fn first_batch_is_not_resent_after_an_hour() {
     }
 }
 
-/// The limit runs from the first attempt that may have been stored, not from the last attempt or a rejected one.
+/// The retry limit is measured from the first attempt that may have been stored, not from the last attempt or a
+/// rejected one.
 #[test]
 fn rejected_attempts_do_not_start_retry_limit() {
     let mut flight = flight();
@@ -327,7 +328,8 @@ async fn stop_at_failure_stores_no_later_messages() {
     }
 }
 
-/// An outdated copy of the stream's rules does not reject messages.
+/// The publisher caches the stream's subjects and size limits when it opens. If the cache is out of date, a message
+/// that the server accepts is still stored.
 #[tokio::test]
 async fn outdated_rules_do_not_reject_messages() {
     let server = MockServer::start(1).await;
