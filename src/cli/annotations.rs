@@ -35,7 +35,7 @@ fn describe(headers: &[(&str, &[u8])], append_time_us: u64) -> Vec<String> {
         if schedule.is_some() && is_of_schedule(name) {
             continue;
         }
-        // The TTL of a scheduled message starts at its delivery.
+        // The TTL of a scheduled message starts only at its delivery, so no expiry time is shown for it.
         let is_running_ttl = name.eq_ignore_ascii_case(TTL) && schedule.is_none();
         let ttl = if is_running_ttl { span_us(&text) } else { None };
         notes.push(match ttl {

@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use super::failure::Failure;
 use super::{nats_hints, suggest};
 
-/// Ids of the arguments that accept an empty string, either as a valid value or because other code validates them.
+/// IDs of the arguments that accept an empty string, either as a valid value or because other code validates them.
 const MAY_BE_EMPTY: &[&str] = &[
     "message",
     "value",
@@ -34,8 +34,8 @@ pub fn with_shorthands(command: Command) -> Command {
         .mut_arg("format", |format| format.default_value_if("json", "true", "json"))
 }
 
-/// Prints a parse error, or the help or version. Unknown flags and commands that exist in NATS get a pointer to their
-/// equivalent.
+/// Prints a parse error, or the help or version. If an unknown flag or command exists in NATS, the error names its
+/// Mainstem equivalent.
 pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
     let context = |kind| error.get(kind).map(ToString::to_string);
     let is_unknown = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
@@ -55,7 +55,7 @@ pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
                 .hint(advice)
                 .report();
         }
-        // clap also suggests flags that merely share a few letters, such as --source for --storage.
+        // Drop clap's suggestion if it merely shares a few letters with the typed flag, such as --source for --storage.
         let is_related = |flag: &str| {
             let (typed, flag) = (unknown.trim_start_matches('-'), flag.trim_start_matches('-'));
             let extends = |long: &str, short: &str| long.starts_with(short) || long.ends_with(short);
@@ -63,7 +63,7 @@ pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
         };
         if suggested.is_some_and(|flag| !is_related(&flag)) {
             error.remove(ContextKind::SuggestedArg);
-            // The usage line repeats the suggestion.
+            // Remove the usage line too, because it repeats the suggestion.
             error.remove(ContextKind::Usage);
         }
     }
@@ -71,7 +71,7 @@ pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
 }
 
 /// Rejects empty values. In the protocol, an empty string often means "all" or "any", so an unset shell variable would
-/// silently widen a command.
+/// otherwise make a command affect more than the user intended.
 pub(super) fn reject_empty(command: &Command, matches: &ArgMatches) -> Result<(), Failure> {
     for arg in command.get_arguments() {
         let id = arg.get_id().as_str();

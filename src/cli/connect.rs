@@ -172,7 +172,7 @@ impl Connect {
         let mut context = match self.context.clone().or_else(|| env("MAINSTEM_CONTEXT")) {
             Some(name) => context::load(&name)?,
             None => match context::current() {
-                // With an explicit server, the context is not needed.
+                // An unreadable current context is ignored if the server address was given explicitly.
                 Err(_) if is_addressed => Context::default(),
                 context => context?.unwrap_or_default(),
             },
@@ -187,8 +187,8 @@ impl Connect {
             }
             context.servers.clone()
         };
-        // A context's certificates are meant for its own servers; they are used for others only if the context was
-        // requested together with them.
+        // A context's certificates are meant for its own servers. They are used for other servers only if the user
+        // named the context with `--context`.
         if self.context.is_none() && !addresses.iter().all(|a| context.has_server(a)) {
             context.tls = None;
         }

@@ -299,7 +299,8 @@ fn print_current(name: &str, context: &Context) {
 /// Returns an explanation if an environment variable overrides the current context.
 fn override_notice(name: &str, context: &Context, env: impl Fn(&str) -> Option<String>) -> Option<String> {
     if let Some(servers) = env("MAINSTEM_SERVER") {
-        // If the environment names the context's own servers, the whole context is used.
+        // If the variable lists only the context's own servers, the whole context still applies, so no notice is
+        // needed.
         let elsewhere = servers.split(',').any(|server| !context.has_server(server));
         return elsewhere.then(|| {
             format!(
@@ -447,7 +448,7 @@ mod tests {
             None,
             "the parent is not a directory"
         );
-        // A file that exists but cannot be read may name another cluster.
+        // A file that exists but cannot be read is an error, because it may select another cluster.
         std::fs::create_dir(dir.path().join("current-context")).unwrap();
         assert!(current_in(dir.path()).unwrap_err().message.contains("current-context"));
     }

@@ -37,7 +37,8 @@ pub struct Failure {
     pub exit: Exit,
     /// The cause.
     pub message: String,
-    /// Whether the operation may have taken effect; empty if that is obvious.
+    /// Text that tells the user if the operation may have taken effect, such as "nothing was changed". It is printed
+    /// after `outcome:`, and is empty if the outcome is obvious.
     pub outcome: Cow<'static, str>,
     /// The suggested next step.
     pub hint: Option<String>,
@@ -143,8 +144,8 @@ impl From<ClientError> for Failure {
     }
 }
 
-/// Returns whether a plaintext client connected to a TLS port. The server says so in its response. Older servers send a
-/// TLS alert, which HTTP/2 parses as an oversized frame.
+/// Returns whether a plaintext client connected to a TLS port. A current server states this in its response. Older
+/// servers send a TLS alert, which HTTP/2 parses as an oversized frame.
 fn wants_tls(e: &ClientError) -> bool {
     e.message.contains("this port speaks TLS")
         || (e.reason == reason::CONNECTION_LOST && e.message.contains("frame with invalid size"))

@@ -64,7 +64,8 @@ fn pieces(mut text: &str) -> Vec<&str> {
 /// Translates one `;`-separated clause of a server error. `in_microseconds` records that the last field was a duration,
 /// because its numbers can continue in the next clause, as in `ttl_us: it is 0; at least 5`.
 fn translate_clause(clause: &str, is_first: bool, in_microseconds: &mut bool) -> String {
-    // A message starts with the list of invalid fields, and a list of fixed fields may end it.
+    // Field names are listed in two places: the invalid fields at the start of the error, and the immutable fields
+    // before "cannot be changed".
     let heading = if is_first {
         clause.split_once(": ").map(|(fields, _)| fields)
     } else {
@@ -79,7 +80,8 @@ fn translate_clause(clause: &str, is_first: bool, in_microseconds: &mut bool) ->
     for piece in pieces(clause) {
         offset += piece.len();
         let rest = &clause[offset..];
-        // A difference reads "field (OLD there, NEW asked)", and its values are the user's own text.
+        // A setting that differs from the existing one reads "field (OLD there, NEW asked)". The two values are the
+        // user's own text, so they are not translated.
         let is_compared = rest.starts_with(" (") && rest.contains(" there, ");
         let is_identifier = piece.starts_with(|c: char| c.is_ascii_lowercase())
             && (piece.starts_with("limits.") || !piece.contains(['.', '-']));
@@ -89,7 +91,7 @@ fn translate_clause(clause: &str, is_first: bool, in_microseconds: &mut bool) ->
             in_value = is_compared;
             translated.push_str(&flag_of(piece));
         } else if *in_microseconds
-            // The server gives durations without a unit, so a number that has one is something else.
+            // The server gives durations without a unit, so a number that is followed by "bytes" is not a duration.
             && !rest.starts_with(" bytes")
             && let Ok(us) = piece.parse()
         {

@@ -288,8 +288,8 @@ async fn find(client: &Client, name: &str) -> Result<RemoteStatus, Failure> {
         })
 }
 
-/// Waits until the link reaches a final state: paused if `paused` is set, otherwise up, refused or not called. Returns
-/// its status at that point, or after [`LINK_STATE_TIMEOUT`].
+/// Waits until the link reaches a final state: paused if `paused` is set, and otherwise up, refused, or "not called"
+/// (no address is configured). Returns its status at that point, or after [`LINK_STATE_TIMEOUT`].
 async fn await_link_state(client: &Client, name: &str, paused: bool) -> Result<RemoteStatus, Failure> {
     let started = Instant::now();
     loop {

@@ -140,7 +140,7 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
         .build()
         .map_err(|e| Failure::new(Exit::Failed, format!("cannot start: {e}")))?;
     let result = runtime.block_on(command);
-    // A thread may be blocked on input that never arrives.
+    // Do not wait for the runtime's threads, because one may be blocked on input that never arrives.
     runtime.shutdown_background();
     result
 }

@@ -55,7 +55,7 @@ impl Shared {
     fn containing(arg: &Arg) -> Option<Self> {
         match arg.get_help_heading() {
             Some(CONNECTION_HEADING) => Some(Shared::Connection),
-            // Each setting has its section of the configuration file as its heading.
+            // Any other help heading marks a server setting, and names its section of the configuration file.
             Some(_) => Some(Shared::Settings),
             None => (arg.get_long() == Some("format")).then_some(Shared::Format),
         }

@@ -232,7 +232,8 @@ impl SubArgs {
         self.check_start(&start, &reader)?;
         let filters: Vec<_> = self.filter.iter().flatten().cloned().collect();
         if self.follow && !self.quiet {
-            // A filter that can never match would otherwise wait silently.
+            // Warn about a filter that can never match, because the command would otherwise wait forever without
+            // output.
             self.explain_no_match(&client, &filters).await;
         }
         let started = Instant::now();

@@ -20,7 +20,7 @@ const WIDTH_DEFAULT: usize = 80;
 struct Column {
     name: String,
     is_right_aligned: bool,
-    /// 0: always shown. Columns with a higher value are hidden first.
+    /// The order in which columns are hidden, highest value first. A column with the value 0 is always shown.
     hide_rank: usize,
     cells: Vec<String>,
 }

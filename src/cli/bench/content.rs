@@ -7,7 +7,7 @@ use rand::{RngCore as _, SeedableRng as _};
 /// Size of the header that holds the publisher, message number and timestamp.
 pub(super) const PAYLOAD_BYTES_MIN: usize = 16;
 
-/// Number of low bits of a payload's 64-bit id that hold the message counter. The high bits hold the publisher index.
+/// Number of low bits of a payload's 64-bit ID that hold the message counter. The high bits hold the publisher index.
 const NUMBER_BITS: u32 = 40;
 
 /// Size of the random pool that filler is taken from. It is large enough that compression finds no repetitions.

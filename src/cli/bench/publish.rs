@@ -46,7 +46,7 @@ pub(super) async fn run(
         publishers.push(publisher);
     }
     let started = Instant::now();
-    // Messages are created in one task; each publisher's session, which encodes and sends, has a task of its own.
+    // One task creates the messages of all publishers. Each publisher encodes and sends them in a task of its own.
     let shares = (0u32..)
         .zip(publishers)
         .map(|(index, p)| publish_share(load, index, p, content, subjects));
@@ -79,7 +79,7 @@ async fn publish_share(
     let collect = async {
         let mut latency = Latency::new();
         while let Some((begun, ack)) = waiting.recv().await {
-            // `close` returns the failure.
+            // A failed publish can be ignored here, because closing the publisher reports it.
             if ack.await.is_ok() {
                 latency.record(begun.elapsed());
             }
@@ -143,7 +143,8 @@ async fn feed(
     Ok(())
 }
 
-/// Returns a message id. It includes the start time, because the stream may still remember the ids of an earlier run.
+/// Returns a message ID. It includes the start time, because the stream may still remember the IDs of an earlier
+/// benchmark run.
 fn id_of(publisher: u32, number: u64) -> String {
     static RUN: OnceLock<u64> = OnceLock::new();
     let run = RUN.get_or_init(now_us);

@@ -66,7 +66,8 @@ impl Reading {
         let mut read = Read::default();
         let mut seen: HashMap<u32, Seen> = HashMap::new();
         let mut latency = Latency::new();
-        // The last number by shard and publisher: a publisher's messages keep their order within a shard.
+        // The last message counter seen for each shard and publisher, used to check that a publisher's messages keep
+        // their order within a shard.
         let mut last: HashMap<(u32, u32), u64> = HashMap::new();
         while let Some(event) = self.reader.next_event().await? {
             let ReadEvent::Batch(batch) = event else {
@@ -90,7 +91,8 @@ impl Reading {
                     .hint("pass --no-verify to read a stream that has other messages")
                 })?;
                 let before = last.insert((batch.shard, mark.publisher), mark.number);
-                // A second bench on the same stream starts at 0 again.
+                // The counter restarts at 0 if a second benchmark has used the same stream, which is not an ordering
+                // error.
                 if before.is_some_and(|b| b >= mark.number && mark.number != 0 && load.stream.is_none()) {
                     return Err(Failure::new(
                         Exit::Failed,

@@ -60,7 +60,7 @@ fn replicas(group: &GroupReport) -> String {
 
 /// Describes lagging replicas and changes in progress.
 fn notes(group: &GroupReport, now_us: u64) -> String {
-    // A replica that counts as current may still be slightly behind. The leader is the reference.
+    // Also list followers that count as current but are slightly behind. Lag is measured against the leader.
     let lags = |r: &&ReplicaReport| !r.leader && r.lag_entries.is_some_and(|entries| entries > 0);
     let behind = group
         .replicas
@@ -210,7 +210,7 @@ pub(crate) fn last_quorum_ack(group: &GroupReport, now_us: u64) -> String {
     at.map(|at| format!("{} ago", ago(at, now_us))).unwrap_or_default()
 }
 
-/// Indexes the report's groups by id.
+/// Indexes the report's groups by ID.
 fn groups_by_id(report: &GetReportResponse) -> HashMap<u64, &GroupReport> {
     report.groups.iter().map(|g| (g.group_id, g)).collect()
 }

@@ -15,7 +15,8 @@ impl Drop for Job {
     #[allow(unsafe_code)]
     fn drop(&mut self) {
         if let Some(group) = self.0.id().and_then(|pid| libc::pid_t::try_from(pid).ok()) {
-            // SAFETY: takes only numbers. The child leads the group and has not been reaped, so the id is not reused.
+            // SAFETY: `kill` takes no pointers. The child leads the process group and has not been reaped, so the group
+            // ID cannot have been reused.
             unsafe { libc::kill(-group, libc::SIGKILL) };
         }
     }
@@ -45,7 +46,7 @@ pub(super) async fn run(command: &str, message: &StoredMessage, attempt: u32) ->
     }
     let mut job = Job(shell.spawn()?);
     if let Some(mut input) = job.0.stdin.take() {
-        // A command need not read its input.
+        // Ignore write errors, because a command need not read its input.
         let _ = input.write_all(&message.payload).await;
     }
     job.0.wait().await

@@ -119,8 +119,9 @@ impl ConsumeArgs {
         let page = if self.exec.is_some() { 1 } else { PAGE };
         let mut source = if self.follow {
             let consumer = client.consumer(&self.stream, &self.name);
-            // Prefetch one message at a time if a command runs, because other workers cannot process prefetched
-            // messages. Do the same without acks, where messages beyond `--count` would be lost.
+            // With `--exec`, prefetch one message at a time, because other workers cannot process prefetched messages.
+            // Do the same with `--count` under ack policy `None`, because any message prefetched beyond the count would
+            // be lost.
             let one_by_one = self.exec.is_some() || (spec.ack() == AckPolicy::None && self.count.is_some());
             let prefetch = if one_by_one {
                 1
@@ -138,7 +139,7 @@ impl ConsumeArgs {
         };
         let mut done = ConsumeStats::default();
         let consumed = self.consume(&mut source, &spec, &mut done).await;
-        // Check this before the unacknowledged messages are returned to the consumer.
+        // Check the limit on unacknowledged messages first, because closing the source releases them for redelivery.
         let blocked = if done.is_drained {
             self.blocked_by_limit(&client).await
         } else {
@@ -161,7 +162,7 @@ impl ConsumeArgs {
             output::warning(blocked);
         }
         match done.failed {
-            // With `--follow`, the failed messages have been redelivered since.
+            // With `--follow`, a failed message is not an error of the whole run, because it is redelivered.
             _ if self.follow => Ok(()),
             0 => Ok(()),
             _ => Err(Failure::new(Exit::Failed, "the command failed for some messages")),
@@ -303,7 +304,8 @@ impl ConsumeArgs {
                             }
                             tokio::select! {
                                 fate = &mut running => fate?,
-                                // Dropping `running` kills the command. Its message is returned, and does not count.
+                                // Dropping `running` kills the command. Its message is released for redelivery, and
+                                // this delivery does not count as an attempt.
                                 _ = signals.next() => Outcome::Unused,
                             }
                         }
@@ -346,7 +348,8 @@ impl ConsumeArgs {
         spec: &ConsumerSpec,
     ) -> Result<Outcome, Failure> {
         let waits = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
-        // The progress reports also keep older servers from removing the consumer as inactive.
+        // Extend the deadline within the consumer's inactivity timeout too. Otherwise older servers would remove the
+        // consumer as inactive.
         let timeout_us = waits.unwrap_or(30_000_000).min(spec.inactive_us.unwrap_or(u64::MAX));
         let third = Duration::from_micros(timeout_us) / 3;
         let running = self.run_command(command, &taken.message, taken.attempt);

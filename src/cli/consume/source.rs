@@ -12,7 +12,7 @@ use crate::failure::Failure;
 pub(super) enum Outcome {
     Done,
     /// The message was not processed. It is released for redelivery, and this delivery does not count towards the
-    /// limit.
+    /// consumer's delivery limit.
     Unused,
     Failed,
 }

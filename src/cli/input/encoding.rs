@@ -28,7 +28,7 @@ impl Encoding {
                 big_endian: true,
                 bom_len: 2,
             },
-            // JSON starts with an ASCII character, and contains no zero character.
+            // JSON starts with an ASCII character and contains no NUL, so a zero in the first two bytes means UTF-16.
             [1..=255, 0, ..] => Encoding::Utf16 {
                 big_endian: false,
                 bom_len: 0,

@@ -172,7 +172,7 @@ fn event_time_us(value: Option<&RawValue>) -> Result<Option<u64>, String> {
 
 /// Formats a parse error, with a hint if one applies.
 fn explain(e: &serde_json::Error) -> String {
-    // There is only one line, so its number is useless.
+    // Each line is parsed separately, so serde's line number is always 1 and is dropped.
     let why = e.to_string().replace("at line 1 column", "at column");
     let advice = if e.is_eof() {
         "; each message must be on one line, as printed by `jq -c . FILE`"

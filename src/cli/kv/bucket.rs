@@ -178,7 +178,8 @@ impl EditArgs {
         }
         if let Some(ttl) = self.marker_ttl {
             config = config.marker_ttl(ttl);
-            // Before version 3, an expiring delete marker would uncover the key's previous value.
+            // Make delete markers expire only from cluster version 3 on. In earlier versions, the key's previous value
+            // would reappear when its delete marker expired.
             if !expires_delete_markers(&spec) && client.server_info().await?.cluster_version >= 3 {
                 for (key, value) in &spec.metadata {
                     config = config.metadata(key, value);

@@ -108,7 +108,7 @@ impl DrainArgs {
                     last_answer = Instant::now();
                     progress
                 }
-                // No server can respond during a leader election, but the drain continues.
+                // Keep waiting: no server can respond during a leader election, but the drain continues.
                 Err(e) if e.is_unavailable() && last_answer.elapsed() < self.within.unwrap_or(UNAVAILABLE_TIMEOUT) => {
                     Progress {
                         left: format!("waiting for the cluster: {}", e.message),
@@ -228,8 +228,8 @@ impl Progress {
     }
 
     /// Returns the progress of a `--leaders-only` drain. The drain is done when the node has transferred every
-    /// leadership that another voter can take, and stopping the node would cost no fault-tolerant Raft group its
-    /// quorum.
+    /// leadership that another voter can take, and every fault-tolerant Raft group would keep its quorum if the node
+    /// stopped.
     fn for_leaders_only(node_id: u64, report: &GetReportResponse, plan: &PlanResponse) -> Self {
         let on_it = || {
             let all = report.meta.iter().chain(&report.groups);
@@ -294,7 +294,7 @@ fn quorum_needs_node(group: &GroupReport, node_id: u64) -> bool {
     matters && votes(group, node_id) && group.voters > group.quorum_need && current.count() < group.quorum_need as usize
 }
 
-/// Id of the catalog's Raft group.
+/// ID of the catalog's Raft group.
 const META_GROUP: u64 = 1;
 
 /// Returns whether a replica state is stable, as opposed to a transient state such as lagging or starting.

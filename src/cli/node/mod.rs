@@ -69,7 +69,7 @@ fn node_label(node: &Node) -> String {
     format!("{} (#{})", node.name, node.node_id)
 }
 
-/// Looks up a current member by name or id. Callers then address it by name, which is unique among members.
+/// Looks up a current member by name or ID. Callers then address it by name, which is unique among members.
 async fn find_member(client: &Client, name_or_id: &str) -> Result<Node, Failure> {
     let node = client.node(name_or_id).await?;
     if node.state() == NodeState::Removed {
@@ -124,7 +124,7 @@ impl NodeArgs {
                     return print_result(&node, format, "was already removed");
                 }
                 confirm(yes, &removal_prompt(&node))?;
-                // Remove by id, because another node may take the name while the prompt is open.
+                // Remove by ID, because another node may take the name while the prompt is open.
                 let id = format!("#{}", node.node_id);
                 let removed = client.remove_node(&id, force, accept_loss).await?;
                 print_result(&removed, format, "is removed")

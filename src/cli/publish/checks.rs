@@ -26,7 +26,7 @@ fn target_of(message: &Message) -> Option<&str> {
     std::str::from_utf8(target).ok()
 }
 
-/// A notice about the schedule that this message will replace, if there is one.
+/// Returns a notice about the schedule that this message will replace, if there is one.
 pub(super) async fn schedule_replaced_by(client: &Client, stream: &str, message: &Message) -> Option<String> {
     let name = &message.subject;
     target_of(message).filter(|target| target != name)?;
@@ -152,8 +152,8 @@ impl Checks {
     /// Returns a replacement subject for a message that was exported from another stream, or `None` if this stream
     /// accepts the original subject.
     ///
-    /// Two streams never share a subject, so the server would reject every such message. In a pipe from
-    /// `consume --ack`, the message would then be lost, because it is already acknowledged in the source stream.
+    /// Two streams never share a subject, so the server would reject the message under its original subject. In a pipe
+    /// from `consume --ack`, the message would then be lost, because it is already acknowledged in the source stream.
     fn subject_for_foreign(&self, subject: &str, default: &str) -> Option<String> {
         let spec = self.spec.as_ref()?;
         if self.accepts(subject) {
@@ -162,7 +162,8 @@ impl Checks {
         if self.has_subject_option {
             return Some(default.to_owned());
         }
-        // Distinct subjects stay distinct, which matters for --max-per-subject and for the choice of the shard.
+        // Add a prefix, so that distinct subjects stay distinct. That matters for --max-per-subject and for the choice
+        // of the shard.
         let prefixes = spec.subjects.iter().filter_map(|filter| filter.strip_suffix(".>"));
         let mut prefixes = std::iter::once(spec.name.as_str()).chain(prefixes.filter(|prefix| !prefix.contains('*')));
         prefixes.find_map(|prefix| Some(format!("{prefix}.{subject}")).filter(|subject| self.accepts(subject)))

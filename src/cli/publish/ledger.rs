@@ -46,9 +46,9 @@ pub(super) struct Ledger {
     numbers: Mutex<RecordNumbers>,
     stored: Mutex<StoredPrefix>,
     lost: Mutex<Unacknowledged>,
-    /// At least one message has no id.
+    /// At least one message has no ID.
     has_message_without_id: AtomicBool,
-    /// The error that the publisher is waiting on, if the stream has reached its limit of remembered message ids.
+    /// The error that the publisher is waiting on, if the stream has reached its limit of remembered message IDs.
     ids_full: Mutex<Option<ClientError>>,
     /// The value of `--retry-for`.
     retry_for: Option<Duration>,
@@ -96,7 +96,7 @@ struct RecordNumbers {
 struct Unacknowledged {
     /// The message indexes of the first batch that failed, and the batch's error.
     first: Option<((u64, u64), ClientError)>,
-    /// Inclusive ranges of messages, each with whether it may have been stored.
+    /// Inclusive ranges of message indexes, each with a flag that is set if the messages may have been stored.
     messages: Vec<(u64, u64, bool)>,
 }
 
@@ -264,7 +264,7 @@ impl Ledger {
         self.stored.lock().checkpoints.push_back((message, position));
     }
 
-    /// Records that a message has no id, so publishing it again would store a duplicate.
+    /// Records that a message has no ID, so publishing it again would store a duplicate.
     pub(super) fn note_message_without_id(&self) {
         self.has_message_without_id.store(true, Ordering::Relaxed);
     }
@@ -289,7 +289,7 @@ impl Ledger {
         )
     }
 
-    /// Returns the error that blocks publishing, if the stream's message id limit is reached.
+    /// Returns the error that blocks publishing, if the stream's message ID limit is reached.
     pub(super) fn ids_full(&self) -> Option<ClientError> {
         self.ids_full.lock().clone()
     }
@@ -430,7 +430,7 @@ impl Ledger {
             ),
         };
         if self.quiet {
-            // Duplicates may be new messages with reused ids, so the user must see them.
+            // Always report duplicates, because they may be new messages that reuse a message ID by mistake.
             if !duplicates.is_empty() {
                 output::status(format!("acknowledged {} messages{duplicates}", show_count(acked)));
             }

@@ -33,8 +33,8 @@ use crate::client::{Client, Codec, Expect, Message, Publisher, RecordFields};
 
 /// Default for `--retry-for`.
 const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum memory for unacknowledged messages; larger batches raise it. It is small because an interrupted import must
-/// wait for the acks of all these messages.
+/// Memory limit for unacknowledged messages, unless a large batch size raises it. The limit is small because an
+/// interrupted import must wait for the acks of all these messages.
 const IN_FLIGHT_BYTES: usize = 16 << 20;
 /// The progress bar advances in steps of this many input bytes.
 const CHECKPOINT_BYTES: u64 = 64 << 10;
@@ -163,7 +163,7 @@ pub struct PubArgs {
     connect: Connect,
 }
 
-// clap would treat a `Vec<u8>` as an argument that can be repeated.
+// An alias, because clap would treat a plain `Vec<u8>` as an argument that can be repeated.
 type Bytes = std::vec::Vec<u8>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -340,7 +340,8 @@ impl PubArgs {
         }
         self.check_targets()?;
         if let Some(id) = self.msg_id.as_ref().filter(|id| !id.contains("{n}")) {
-            // The suggested command must not reuse the ids of another import.
+            // Put the file name or the time into the suggested message ID, so that it differs from the IDs of other
+            // imports.
             let input = self
                 .file
                 .as_deref()
@@ -531,7 +532,8 @@ impl<'a> Templates<'a> {
     }
 }
 
-/// Fails the command, so that a script that checks only the exit code does not assume that all messages were stored.
+/// Returns the failure for an import with unacknowledged messages. Without it, a script that checks only the exit code
+/// would assume that all messages were stored.
 fn unacknowledged_failure(acked: u64, taken: u64, again: &str) -> Failure {
     Failure::new(
         Exit::Failed,

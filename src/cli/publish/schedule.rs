@@ -139,8 +139,8 @@ impl PubArgs {
         }
     }
 
-    /// Rejects `--every` with a start time below cluster version 3. Older nodes ignore the start time and count the
-    /// intervals from the publish.
+    /// Rejects `--every` with a start time if the cluster version is below 3. Older nodes ignore the start time and
+    /// count the intervals from the publish.
     pub(super) async fn check_start_time(&self, client: &Client) -> Result<(), Failure> {
         let has_start = self.timed.every.is_some() && (self.timed.at.is_some() || self.timed.delay.is_some());
         if has_start && client.server_info().await?.cluster_version < 3 {

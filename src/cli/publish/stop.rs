@@ -1,4 +1,5 @@
-//! Conditions that stop an import early: signals, and a timeout on the stream's message id limit.
+//! Conditions that stop an import early: a signal, or a timeout while the stream is at its limit of remembered message
+//! IDs.
 
 use std::future::pending;
 use std::sync::atomic::Ordering;
@@ -19,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) enum StopCause {
     Interrupted,
     Terminated,
-    /// No message was stored for longer than `--retry-for`, because the stream's message id limit is reached.
+    /// No message was stored for longer than `--retry-for`, because the stream's message ID limit is reached.
     Stuck(ClientError, Duration),
 }
 
@@ -47,7 +48,7 @@ impl StopCause {
 #[derive(Debug)]
 pub(super) struct StopWatcher {
     signals: Signals,
-    /// Maximum time without progress while the stream's message id limit is reached. The publisher itself would wait
+    /// Maximum time without progress while the stream's message ID limit is reached. The publisher itself would wait
     /// indefinitely.
     ids_bound: Option<Duration>,
 }

@@ -353,7 +353,7 @@ impl GetArgs {
                 empty.tail
             );
         }
-        // Each shard has its own sequences.
+        // Each shard has its own sequences, so point out that only shard 0 was searched.
         Err(match shards.len() {
             _ if position.shard.is_some() => failure,
             0 | 1 => failure,

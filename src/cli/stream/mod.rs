@@ -257,7 +257,7 @@ impl StreamArgs {
                 if is_interactive && let Some((_, denial)) = &denial {
                     confirm(false, &format!("{denial}. This cannot be undone. Continue?"))?;
                 }
-                // Another stream may have taken the name while the prompt was open.
+                // Pin the stream's ID, because another stream may have taken the name while the prompt was open.
                 let confirmed = losses.as_ref().map(|losses| &losses.counted);
                 let client = match confirmed.or(denial.as_ref().map(|(stream, _)| stream)) {
                     Some(stream) => client.meaning(stream),
@@ -288,7 +288,7 @@ impl StreamArgs {
             }
             StreamCommand::Rm { name, grace, now, yes } => {
                 let grace_us = if now { Some(0) } else { grace.map(micros) };
-                // Pin the stream's id, because another stream may take the name while the prompt is open.
+                // Pin the stream's ID, because another stream may take the name while the prompt is open.
                 let confirmed = client.get_stream(&name).await?;
                 confirm(yes, &removal_prompt(&name, grace_us))?;
                 let stream = client.meaning(&confirmed).delete_stream(&name, grace_us).await?;

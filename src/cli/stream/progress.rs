@@ -11,8 +11,8 @@ use crate::failure::{Exit, Failure};
 /// Interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time after which the wait fails if no server responds or one of the stream's Raft groups has no leader. Applies
-/// without `--within`, and is longer than a restart or an election.
+/// Time after which the wait fails if no server responds or one of the stream's Raft groups has no leader. It applies
+/// only if `--within` is not set, and is longer than a restart or an election takes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The progress of a change to a stream's replicas, as of one cluster report.
@@ -133,7 +133,7 @@ pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) 
                 last_answer = Instant::now();
                 progress
             }
-            // No server can respond during a leader election, but the change continues.
+            // Keep waiting: no server can respond during a leader election, but the change continues.
             Err(e) if e.is_unavailable() && last_answer.elapsed() < within.unwrap_or(STALL_TIMEOUT) => Progress {
                 waits: vec![format!("waiting for the cluster: {}", e.message)],
                 ..Progress::default()

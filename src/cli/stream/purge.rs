@@ -50,7 +50,7 @@ impl PurgeArgs {
             keep: self.keep,
             ..base
         };
-        // Another stream may take the name while the prompt is open.
+        // Pin the stream's ID, because another stream may take the name while the prompt is open.
         let stream = client.get_stream(&self.name).await?;
         if !self.yes {
             let count = count(client, &self.name, &stream, &purge).await;

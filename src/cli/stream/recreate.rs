@@ -97,10 +97,10 @@ impl Flags {
     /// here.
     fn from_spec(spec: &StreamSpec) -> Self {
         let StreamSpec {
-            // These two select the stream.
+            // The namespace and name identify the stream, and are not settings.
             namespace: _,
             name: _,
-            // There is only one level.
+            // There is only one durability level, so it has no flag.
             durability: _,
             // Set by `stream seal`; a sealed stream gets no import steps.
             sealed: _,
@@ -220,7 +220,7 @@ impl Flags {
     }
 
     /// Returns the shell commands that export, recreate and import the stream. Deduplication is off during the import,
-    /// which may publish a message id twice within the duplicate window.
+    /// because the import may publish the same message ID twice within the deduplication window.
     fn steps(&self, name: &str, connection: &str) -> String {
         format!(
             "stop the publishers, and recreate the stream with these commands. The messages get new sequences and times, \

@@ -22,7 +22,7 @@ pub(super) struct SealArgs {
 impl SealArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let name = self.name;
-        // Pin the stream's id, because another stream may take the name while the prompt is open.
+        // Pin the stream's ID, because another stream may take the name while the prompt is open.
         let confirmed = client.get_stream(&name).await?;
         let question = format!(
             "Seal stream {name}? No message can be added or removed afterwards, and limits no longer apply. This \

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
     use crate::client::proto::ReplicaReport;
 
-    /// A group of n1, n2 and n3; without `behind`, all are current.
+    /// Builds a group of n1, n2 and n3. All replicas are current, except for the one on node `behind`.
     fn group(id: u64, leader: u64, behind: Option<u64>) -> GroupReport {
         let replica = |node_id: u64| ReplicaReport {
             node_id,

@@ -1,16 +1,17 @@
-//! Looks up whether a stream that another cluster writes is a mirror here, or an outdated copy after a failover.
+//! Looks up the local role of streams whose writer is another cluster: a mirror, or an outdated copy after a failover.
 
 use std::collections::HashMap;
 
 use crate::client::Client;
 use crate::client::proto::{MirrorRole, Stream};
 
-/// The mirror role of each stream in this cluster, by stream id.
+/// The mirror role of each stream in this cluster, by stream ID.
 #[derive(Debug, Default)]
 pub(super) struct Roles(HashMap<String, MirrorRole>);
 
 impl Roles {
-    /// Fetches the roles, unless this cluster writes all of the streams. If the request fails, the roles stay unknown.
+    /// Fetches the roles, unless this cluster is the writer of every stream. If the request fails, the roles stay
+    /// unknown.
     pub(super) async fn fetch(client: &Client, streams: &[Stream]) -> Self {
         let mut copies = streams.iter().filter(|stream| !stream.written_in.is_empty());
         let name = match (copies.next(), copies.next()) {

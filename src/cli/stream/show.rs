@@ -235,7 +235,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     pairs
 }
 
-/// Describes how much of the message id limit the fullest shard uses; `None` if the server does not report it.
+/// Describes how much of the message ID limit the fullest shard uses; `None` if the server does not report it.
 fn message_ids_in_use(stream: &Stream) -> Option<String> {
     let shards = stream.shards.iter();
     let (used, limit) = shards.filter_map(|s| s.message_ids.zip(s.message_ids_max)).max()?;
@@ -317,7 +317,7 @@ fn notes(shard: &Shard) -> String {
     if shard.leader_node.is_none() {
         notes.push("NO LEADER".to_owned());
     }
-    // A replica that counts as current may still be slightly behind. The leader is the reference.
+    // Also list followers that count as current but are slightly behind. Lag is measured against the leader.
     let is_behind = |r: &&Replica| r.state != "current" || (!r.leader && r.lag_entries > 0);
     for r in shard.replicas.iter().filter(is_behind) {
         let lag = show_lag(r.lag_entries, Some(r.lag_bytes), Some(r.lag_us));

@@ -5,7 +5,8 @@ use crate::client::Client;
 use crate::client::proto::{DiscardPolicy, RetentionPolicy, StreamSource, StreamSpec};
 use crate::{output, suggest};
 
-/// Warns about limits that delete messages although the other settings suggest that none is lost.
+/// Warns about limits that delete messages, if the retention or discard policy would lead the user to expect that no
+/// message is lost.
 pub(super) fn about_limits(spec: &StreamSpec) {
     let limits = spec.limits.unwrap_or_default();
     let discards_new = limits.discard() == DiscardPolicy::New;

@@ -200,7 +200,7 @@ mod tests {
         }
     }
 
-    /// A comma is the decimal separator in many locales.
+    /// Such numbers are ambiguous because a comma is the decimal separator in many locales.
     #[test]
     fn ambiguous_numbers_are_rejected() {
         for bad in [

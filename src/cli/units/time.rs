@@ -164,8 +164,8 @@ pub(crate) fn show_time_s(us: u64) -> String {
     format_time(us, |time| humantime::format_rfc3339_seconds(time).to_string())
 }
 
-/// Formats a time without panicking on large values. Clients can store any number as an event time, such as
-/// nanoseconds.
+/// Formats a time without panicking on large values. These occur because clients can store any number as an event time,
+/// for example a time in nanoseconds.
 fn format_time(us: u64, show: impl Fn(std::time::SystemTime) -> String) -> String {
     match us {
         0..YEAR_10000_US => show(UNIX_EPOCH + Duration::from_micros(us)),
