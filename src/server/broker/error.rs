@@ -212,8 +212,8 @@ impl PublishError {
         refusal.record()
     }
 
-    /// If the publish failed because an expectation such as the last sequence did not hold, returns the value that the
-    /// shard actually has.
+    /// If a publish condition failed, such as the expected last sequence, returns the value that the shard actually
+    /// has.
     pub fn actual(&self) -> Option<u64> {
         if let PublishError::MapChanged { current, .. } = self {
             return Some(*current);
@@ -265,10 +265,10 @@ pub enum ReadError {
     /// No node that can serve the read responded.
     #[error("the shard cannot be read from this node now: {0}; try again")]
     Unreachable(String),
-    /// A consumer change was forwarded, but no response arrived.
+    /// A change to a consumer was forwarded, but no response arrived, so its outcome is unknown.
     #[error("the outcome of the change is unknown: {0}; check whether it was applied, or repeat it")]
     Unknown(String),
-    /// The local replica was removed or is lagging. Messages that it is missing may exist on other replicas.
+    /// The local replica was removed or is lagging. Other replicas may have the messages that it is missing.
     #[error(
         "the shard cannot be read from this node now: its replica was removed from this node or is lagging; try again"
     )]

@@ -1,5 +1,5 @@
 //! Shard access for mirrors. Reads batches in their stored form to send them to another cluster, and proposes the
-//! batches received from one.
+//! batches that another cluster has sent.
 
 use std::sync::Arc;
 
@@ -23,11 +23,12 @@ const DELETED_MAX: usize = 100_000;
 pub struct ShardChunk {
     /// Consecutive batches. Empty if the reader has reached the end of the shard.
     pub batches: Vec<pb::MirroredBatch>,
-    /// The history of which cluster wrote which sequences. Covers at least these batches.
+    /// The shard's writer epochs, which record the cluster that wrote each range of sequences. They cover at least
+    /// these batches.
     pub epochs: Epochs,
     /// The shard's first retained sequence, tail and counters, sampled before the batches were read.
     pub at: Positions,
-    /// Highest sequence of a key-value delete marker that has expired, sampled after the batches were read.
+    /// Highest sequence of any expired key-value delete marker, sampled after the batches were read.
     pub expired_marker: u64,
 }
 
@@ -56,7 +57,7 @@ impl ChunkReader {
                 .into_iter()
                 .map(|(batch, deleted)| mirrored(batch, deleted))
                 .collect();
-            // Hold back batches whose epoch has not been published yet.
+            // Hold back the batches that the writer epochs do not cover yet.
             batches.retain(|batch| batch.base < below.get());
             let Some(last) = batches.last() else {
                 // The batches may have been trimmed during the read.
@@ -80,8 +81,8 @@ impl ChunkReader {
         }
     }
 
-    /// Returns how far this stream has copied each of its source streams, and a sequence below which all copied
-    /// messages lie. Valid after [`next`](Self::next).
+    /// Returns this stream's position in each of its source streams, and an exclusive upper bound on the sequences of
+    /// the messages copied so far. Valid after [`next`](Self::next).
     pub fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
         self.reader.source_progress()
     }
@@ -145,7 +146,7 @@ impl Mirroring {
         }
     }
 
-    /// Returns the shard's writer epochs: the history of which cluster wrote which sequences.
+    /// Returns the shard's writer epochs, which record the cluster that wrote each range of sequences.
     pub async fn epochs_of(&self, access: &ShardAccess) -> Result<Epochs, ReadError> {
         match &access.source {
             ShardSource::Local { shared, .. } => Ok(shared.epochs().0),
@@ -198,7 +199,7 @@ impl Mirroring {
     /// Like [`known_ids`](Self::known_ids), but reads the local replica.
     pub(super) async fn known_ids_local(&self, shared: &ShardHandle) -> Result<pb::KnownIds, ReadError> {
         let (state, shard) = (self.router.groups.state().clone(), shared.shard);
-        // Sample the positions first: everything they count is already stored.
+        // Sample the shard's tail and counters first, so that all messages that they count are already in storage.
         let at = shared.positions();
         let found = tokio::task::spawn_blocking(move || {
             let blocks = state.id_blocks(shard).map_err(storage)?;

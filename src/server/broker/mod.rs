@@ -103,7 +103,7 @@ pub struct Broker {
 impl Broker {
     /// Starts the broker.
     ///
-    /// `publish_memory` limits the memory that batches hold from their arrival until their ack. With `peers`, the
+    /// `publish_memory` limits the memory that batches hold from their arrival until their ack. If `peers` is set, the
     /// broker forwards requests for shards on other nodes, and serves the requests that other nodes forward to it.
     #[allow(clippy::too_many_arguments)] // The node passes each of its components once.
     pub fn start(

@@ -1,5 +1,5 @@
-//! Locates the leader and replicas of a Raft group, using the local replica if there is one and hints from other nodes
-//! otherwise.
+//! Locates the leader and replicas of a Raft group. Uses the local replica if there is one, and leader hints from other
+//! nodes otherwise.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ pub(super) struct Router {
     pub groups: Arc<Groups>,
     pub view: Arc<View>,
     pub peers: Option<Peers>,
-    /// Last reported leader of each group without a local replica.
+    /// Leader hints: the last reported leader of each group that has no local replica.
     hints: Mutex<HashMap<GroupId, NodeId>>,
     round_robin: AtomicUsize,
 }
@@ -145,7 +145,7 @@ impl Router {
         }
     }
 
-    /// Returns the group's leader according to the local replica, or else the last hint from another node.
+    /// Returns the group's leader according to the local replica, or else the last leader hint from another node.
     pub fn leader_of(&self, group: GroupId) -> Option<NodeId> {
         let local = self.groups.serving(group);
         let leader = local.as_ref().and_then(|g| g.watch_leader().borrow().leader);
@@ -276,8 +276,8 @@ impl Router {
         (!reach.has_quorum()).then_some(reach)
     }
 
-    /// Returns the nodes to try, best first. For reads from any replica this node comes last, because the caller could
-    /// not read the local replica or found it corrupt.
+    /// Returns the nodes to try, best first. For a read that any replica may serve, this node comes last, because the
+    /// caller has already found the local replica unreadable or corrupt.
     fn candidates(&self, group: GroupId, target: Target) -> Vec<NodeId> {
         let own = self.peers.as_ref().map(Peers::node);
         let first = match self.route(group) {

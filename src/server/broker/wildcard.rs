@@ -1,5 +1,5 @@
-//! Wildcard filters in `last_by_subject` reads and in publish conditions (expectations). Sequences are per shard, so a
-//! filter has a last message only if all matching subjects are in one shard.
+//! Wildcard filters in `last_by_subject` reads and in publish conditions. Sequences are per shard, so a filter has a
+//! last message only if all matching subjects are in one shard.
 
 use super::error::PublishError;
 use super::publish::validate;

@@ -15,11 +15,11 @@ use crate::model::TimeUs;
 use crate::raft::{Applied, Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Interval between deadline checks, and thus the delay with which a message may expire.
+/// Interval between checks for expired messages. A message may therefore be deleted this long after its deadline.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A leader that has had no response from a quorum for this long proposes nothing. The proposal would block and delay
-/// all other shards.
+/// A leader that has had no response from a quorum for this long proposes no expiry command. Waiting for such a
+/// proposal would delay expiry in all other shards.
 const QUORUM_SILENCE_LIMIT: Duration = Duration::from_secs(1);
 /// Time to wait for an expiry command to be applied before moving on to the next shard. A command that is applied later
 /// does no harm.
@@ -28,8 +28,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Periodically proposes expiry commands for the shards that this node leads.
 ///
 /// `catch_up` brings this node's view of the catalog up to date. It runs before messages are deleted by age, because
-/// the stream's age limit may have been raised without the shard knowing yet. Age-based retention therefore stops while
-/// the catalog is unreachable. TTLs and scheduled messages are not affected.
+/// the catalog may have a higher age limit that the shard has not applied yet. Age-based retention therefore stops
+/// while the catalog is unreachable. TTLs and scheduled messages are not affected.
 pub(crate) async fn run<F>(broker: Arc<Broker>, catch_up: impl Fn() -> F + Send, token: CancellationToken)
 where
     F: Future<Output = bool> + Send,
@@ -106,8 +106,8 @@ fn early(shift: Correction) -> pb::EarlyStamp {
     }
 }
 
-/// Proposes one expiry command. Returns `true` if expired messages remain, because one log entry removes a limited
-/// number.
+/// Proposes one expiry command, which removes a limited number of messages. Returns `true` if more expired messages
+/// remain.
 async fn expire(
     group: &Group,
     shard: &ShardHandle,
@@ -118,7 +118,7 @@ async fn expire(
     let op = pb::group_command::Op::Expire(pb::Expire {
         shard_id: shard.get(),
         time_us: expiry.now_for_age_us(at.max_age_us.unwrap_or(0)),
-        // The shard skips age-based retention if it does not have this revision.
+        // The shard applies age-based retention only if its settings have this revision, so `u64::MAX` disables it.
         revision: if may_age_out { at.revision.get() } else { u64::MAX },
         ids_us: expiry.now_for_age_us(at.duplicate_window_us),
         producers_us: expiry.now_for_age_us(at.producer_idle_us),

@@ -107,7 +107,8 @@ impl Purger {
             match reply {
                 Some(Reply::Done(done)) => return Ok(done),
                 Some(Reply::Refused(text)) => return Err(PublishError::BadMessage(text)),
-                // The shard and this node's view of the catalog disagree. Retry until one of them catches up.
+                // The shard reports that it was removed, but this node's view of the catalog disagrees. Retry until one
+                // of them catches up.
                 Some(Reply::Denied(denied)) if denied == pb::RelayPurgeDenied::Removed as i32 => {}
                 Some(Reply::Denied(denied)) => return Err(denial_from_pb(denied).unwrap_or_else(unknown)),
                 Some(Reply::Elsewhere(_)) | None => {}

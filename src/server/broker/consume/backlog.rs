@@ -27,8 +27,8 @@ pub(super) struct Backlog {
     pub messages: u64,
     /// The count may be too high, because the scan stopped early and assumed that all remaining messages match.
     pub is_upper_bound: bool,
-    /// Number of undelivered sequences before the first message that matches the filters. Only meaningful if the scan
-    /// was for one consumer.
+    /// Number of undelivered sequences before the first message that matches the filters. Only meaningful if the shard
+    /// was scanned for this consumer alone.
     pub before_first_match: u64,
 }
 
@@ -127,7 +127,8 @@ pub(super) async fn backlogs(
     let is_dense = at.messages == at.tail.since(at.floor) && !at.has_schedules;
     let mut counter_ids: BTreeMap<&[String], usize> = BTreeMap::new();
     let (mut index, mut counters) = (FilterIndex::default(), Vec::<Counter>::new());
-    // For each consumer: its undelivered ranges, the unclaimed one last, and its counter if they have to be scanned.
+    // For each consumer: its undelivered ranges, and the index of its counter if those ranges must be scanned. The last
+    // range holds the messages that were never assigned to a session.
     let mut plans = Vec::new();
     for status in consumers {
         let unclaimed = first_unclaimed(shard, status, &at).get()..at.tail.get();

@@ -7,7 +7,7 @@ use crate::wire::internal as pb;
 
 use super::rejected;
 
-/// Fills in the dead letters of the response `found` from storage, if the list in memory may be incomplete.
+/// Loads the dead letters from storage into the response `found`, if the list in memory may be incomplete.
 pub(super) async fn load(
     groups: &Groups,
     shared: &ShardHandle,

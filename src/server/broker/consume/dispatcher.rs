@@ -80,8 +80,8 @@ pub(super) struct Dispatcher {
     pub started: Instant,
     /// ID of the session that held the exclusive consumer when the dispatcher last checked.
     pub holder: u64,
-    /// Number of publishes that the shard had proposed when messages were last assigned to a session. A higher count
-    /// means that a newer publish may be in flight. See [`Supply::has_in_flight`].
+    /// Number of publishes that the shard had proposed when messages were last assigned to a session. If the shard has
+    /// proposed more since, a publish may be in flight. See [`Supply::has_in_flight`].
     pub publishes_at_last_claim: u64,
     /// Sessions whose request for messages is proposed but not yet applied. A retry of the request must wait, so that
     /// it receives the same messages.
@@ -113,7 +113,8 @@ impl Dispatcher {
         let mut proposed = VecDeque::new();
         // A new leader may not have applied everything yet.
         let is_ready = self.group.read_barrier().await.is_ok();
-        // If the clock were ahead, every outstanding delivery would appear to have timed out.
+        // Wait for the clock to settle. A clock that is ahead would make every outstanding delivery appear to have
+        // timed out.
         self.clock.settled().await;
         let term = self.term();
         while let Some(()) = self.receive_calls(&mut waiting, proposed.is_empty()).await {
@@ -180,7 +181,7 @@ impl Dispatcher {
                 Err(error) => self.finish(chosen, Err(error), &mut waiting),
             }
         }
-        // Later calls go to a new dispatcher.
+        // Closing the queue makes later calls start a new dispatcher.
         self.calls.close();
         while let Ok(call) = self.calls.try_recv() {
             let _ = call.reply.send(CallOutcome::NotLeader);
@@ -194,8 +195,8 @@ impl Dispatcher {
 
     /// Returns `true` if this node still leads the shard in `term` and has a quorum.
     ///
-    /// In a later term, another leader may have assigned messages in between. A leader without a quorum may have been
-    /// replaced without knowing it.
+    /// Leading in a later term is not enough, because another leader may have assigned messages in between. The quorum
+    /// is required because a leader without one may have been replaced without knowing it.
     fn leads(&self, term: Term) -> bool {
         let is_here = self.group.is_leader() && self.term() == term && self.shared.group() == self.group.id;
         let consumers = self.consumers.upgrade();
@@ -236,8 +237,8 @@ impl Dispatcher {
 
     /// Queues a session's request, and cancels that session's earlier request for messages if one is still queued.
     ///
-    /// A session asks for messages only once at a time, so it has abandoned the earlier request. Messages assigned to
-    /// that request would reach no client until their ack wait expired.
+    /// A session has only one request for messages open at a time, so a new request means that it has abandoned the
+    /// earlier one. Messages assigned to the abandoned request would reach no client until their ack wait expired.
     fn enqueue(&self, call: Call, waiting: &mut VecDeque<Call>) {
         let session = call
             .consume
@@ -255,12 +256,13 @@ impl Dispatcher {
         waiting.push_back(call);
     }
 
-    /// Records the priority and credit that sessions report, and refunds their unused rate limit budget.
+    /// Records the priority and credit that each session reports, and refunds the bytes that it did not send to the
+    /// rate limiter.
     fn record_session_state(&mut self, waiting: &mut VecDeque<Call>) {
         let now = Instant::now();
         for call in waiting {
             self.priorities.record_call(&call.consume, now);
-            // Record it only once, because the call may stay queued after its session has ended.
+            // Record the priority and credit only once, because the call may stay queued after its session has ended.
             call.consume.standing = None;
             let unspent = std::mem::take(&mut call.consume.unspent);
             if let Some(rate) = &mut self.pace.rate {
@@ -285,7 +287,7 @@ impl Dispatcher {
             0
         };
         if available == 0 && supply.has_in_flight {
-            // The size of the in-flight publishes is unknown, so one session claims them.
+            // The number of messages in the in-flight publishes is unknown, so let just one session claim them.
             available = 1;
         }
         let has_any = available > 0;
@@ -311,7 +313,7 @@ impl Dispatcher {
             let is_repeated = call.consume.claim.is_some_and(|claim| status.has_applied(&claim));
             let mut claims = call.consume.claim.map_or(0, |claim| claim.max);
             let allowed = match &call.consume.claim {
-                // The session would only have to return the messages.
+                // The rate limit allows no delivery now, so the session would have to give any messages back.
                 Some(_) if supply.is_paused && !is_repeated => 0,
                 Some(claim) if !is_repeated => self.allowance(claim, status, load),
                 Some(_) | None => u64::MAX,
@@ -335,7 +337,8 @@ impl Dispatcher {
                 continue;
             }
             if let Some(claim) = &mut call.consume.claim {
-                // `allowed` counts matching messages, but a claim counts sequences.
+                // `allowed` counts matching messages, but a claim counts sequences. Add the non-matching sequences
+                // before the first match.
                 let unmatched = match supply.backlog {
                     Some(backlog) if allowed > 0 => backlog.before_first_match,
                     Some(_) | None => 0,
@@ -369,7 +372,8 @@ impl Dispatcher {
         if !status.is_exclusive() {
             return self.priorities.allowance(claim.session, load, now);
         }
-        // Only the first shard elects the holder. The other shards follow the generation in the claim.
+        // Only the first shard chooses the session that holds an exclusive consumer. The other shards accept that
+        // choice through the generation in the claim.
         let is_open = claim.generation == 0 && self.is_free(status);
         if is_open && !self.priorities.is_next(claim.session, now) {
             0
@@ -379,7 +383,8 @@ impl Dispatcher {
     }
 
     /// Returns `true` if the consumer is exclusive and the requesting session may not use it. Either another live
-    /// session holds the consumer, or the request's generation shows that the holder has changed since.
+    /// session holds the consumer, or the request carries an outdated generation, which means that the holder has
+    /// changed.
     fn is_held_by_other(&self, claim: &pb::Claim, status: &ConsumerStatus) -> bool {
         let (holder, generation) = status.holder;
         if claim.generation != 0 {
@@ -450,7 +455,8 @@ impl Dispatcher {
     async fn propose(&mut self, chosen: &[Call], supply: &Supply) -> Result<Pending, ProposeError> {
         let holder = self.shared.consumer(self.consumer).map_or(0, |status| status.holder.0);
         let max_useful = self.claim_limit();
-        // Only one session may take over. A second in the same entry would displace the first.
+        // Only one session may take over the exclusive consumer. A second takeover in the same log entry would displace
+        // the first.
         let mut takes_over = holder != 0 && self.is_dead(holder);
         let mut claims = Vec::new();
         for claim in chosen
@@ -568,7 +574,8 @@ impl Dispatcher {
                 self.priorities
                     .record_claim(claim.session, claimed.iter().map(|claimed| claimed.count).sum());
             }
-            // A session's claim is numbered, and its result is final even if it is empty.
+            // Only a unary request may keep waiting. A session's claim is numbered, and its result is final even if it
+            // is empty.
             let may_wait = call.consume.claim.is_some_and(|claim| claim.session == 0);
             if has_claim && claimed.is_empty() && call.deadline > now && may_wait {
                 // The acks are committed. Keep waiting for messages.

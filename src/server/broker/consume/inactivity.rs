@@ -17,7 +17,7 @@ impl Consumers {
     /// delay or pause ended.
     ///
     /// The timer restarts when this node becomes the leader or resumes after its process was paused, because the node
-    /// cannot know about requests made before then.
+    /// cannot know which requests clients made in the meantime.
     pub(super) fn unused_for(&self, group: &Group, shared: &ShardHandle, consumer: u64) -> Duration {
         let last = self.last_used.lock().get(&consumer).copied();
         let since = self.clock.last_pause();

@@ -17,7 +17,7 @@ use crate::model::subject::FilterSet;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Limits on the messages whose keys are read for one log entry.
+/// Upper limits on the messages whose keys are read for one log entry.
 const MESSAGES_MAX: u64 = 4_096;
 const BYTES_MAX: u64 = 4 << 20;
 const BATCHES_MAX: usize = 64;
@@ -62,7 +62,7 @@ impl KeyReader {
     /// Reads the keys of the messages in `from..until`. Returns `None` if the reader made no progress.
     pub async fn read(&mut self, from: u64, until: Sequence) -> Result<Option<pb::Keys>, ReadError> {
         let first = Sequence::new(from);
-        // Offsets have 32 bits.
+        // An offset from `first` must fit in 32 bits.
         let until = until.min(first.plus(u32::MAX.into()));
         self.reader.read_range(first, until);
         let mut keys = pb::Keys {
@@ -130,7 +130,7 @@ impl Dispatcher {
                 self.keys = None;
             }
         }
-        // The claims get nothing and are retried immediately, so avoid a busy loop.
+        // Without keys, the claims receive no messages and are retried immediately. Sleep to avoid a busy loop.
         tokio::time::sleep(READ_RETRY_DELAY).await;
         None
     }

@@ -14,8 +14,8 @@ const SILENCE_TIMEOUT_MAX: Duration = Duration::from_secs(6);
 /// expires in a lost session does not make the message a dead letter. Returns `None` if the consumer has no
 /// `max_deliver`.
 ///
-/// A live client gives prefetched messages back after about two thirds of the ack wait. If its node failed before that,
-/// the session has been silent for at least the last third.
+/// A live client gives prefetched messages back after about two thirds of the ack wait. If the session's node fails
+/// before then, the session is silent for at least the last third of the ack wait.
 pub fn silence_timeout(spec: &ConsumerSpec) -> Option<Duration> {
     let shortest = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
     let ack_wait = Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US));

@@ -54,7 +54,7 @@ use crate::wire::internal as pb;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
 
-/// Time to wait for a leader, in addition to the time that the request may wait for messages.
+/// Time to wait for a leader. It is added to the time that the request itself may wait for messages.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Executes consumer requests, and keeps the in-memory consumer state of the shards that this node leads.
@@ -69,7 +69,7 @@ pub struct Consumers {
     metrics: Arc<BrokerMetrics>,
     /// The request queue of each running dispatcher, by shard and consumer ID.
     dispatchers: Mutex<HashMap<(ShardId, u64), mpsc::Sender<Call>>>,
-    /// Time of the last request to each consumer. Pruned to the consumers that have an inactivity timeout.
+    /// Time of the last request to each consumer. Entries of consumers without an inactivity timeout are pruned.
     last_used: Mutex<BTreeMap<u64, Instant>>,
     stats: ConsumerStats,
     changes: Changes,
@@ -108,7 +108,7 @@ impl Consumers {
         };
         let started = Instant::now();
         let shard = access.place.shard;
-        // A failed attempt may still have been committed.
+        // If an attempt to make a change fails, the change may still have been committed.
         let is_change = match &request {
             What::Set(_) | What::Remove(_) => true,
             What::Consume(consume) => consume.settled.iter().any(|settled| {
@@ -136,7 +136,7 @@ impl Consumers {
             let leads = self.groups.get(group).is_some_and(|group| group.is_leader());
             let mut may_have_run = false;
             let response = if leads {
-                // A leader without a quorum never responds.
+                // The timeout is needed because a leader without a quorum never responds.
                 match tokio::time::timeout(left, self.serve_consumer_request(call)).await {
                     Ok(answered) => answered.map_err(|failure| ReadError::Unreachable(failure.message)),
                     Err(_) => Err(ReadError::Unreachable(format!("{group} does not respond"))),
@@ -153,13 +153,15 @@ impl Consumers {
                 }
                 Err(error) if left.is_zero() => return Err(failed(error, may_have_applied)),
                 Ok(ConsumerResponse::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
-                // The count would omit dead letters that an earlier attempt already settled.
+                // An earlier attempt may have dropped or replayed some dead letters, which this response does not
+                // count.
                 Ok(ConsumerResponse::Consumed(consumed))
                     if may_have_applied && consumed.settled < dead_letter_count(&request) =>
                 {
                     return Err(ReadError::Unknown("the leader's first response was lost".into()));
                 }
-                // The first attempt may have succeeded before the conflicting change.
+                // The revision conflict does not prove failure: an earlier attempt may have succeeded before the
+                // conflicting change.
                 Ok(ConsumerResponse::Set(set))
                     if may_have_applied
                         && matches!(set.conflict, Some(pb::relay_consumer_set::Conflict::Revision(_))) =>

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::wire::internal as pb;
 use pb::SettledKind;
 
-/// A session that has sent no request for this long no longer keeps messages from sessions of lower priority.
+/// A session that has sent no request for this long no longer takes precedence over sessions of lower priority.
 const ACTIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A session that has sent no request for this long is forgotten.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -146,9 +146,9 @@ impl Priorities {
     /// Returns a session's share of the `available` messages, so that one session does not take a whole burst while
     /// others are idle.
     ///
-    /// No messages are reserved for the other sessions, because they may be busy with another shard. Instead, the share
-    /// doubles with each further request until every session has asked. This bounds the number of log entries for a
-    /// burst.
+    /// No messages are reserved for the other sessions, because they may be busy with another shard. Instead, a
+    /// session's share doubles each time it asks again, until every session has asked. The doubling limits the number
+    /// of log entries that a burst needs.
     pub fn share(&mut self, session: u64, available: u64, load: Load, now: Instant) -> u64 {
         let Some(priority) = self.sessions.get(&session).map(|own| own.standing.priority) else {
             return u64::MAX;

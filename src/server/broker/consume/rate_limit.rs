@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Capacity of the bucket, in seconds of the rate.
+/// Capacity of the token bucket, as the number of seconds that it takes to fill.
 const BURST_SECONDS: f64 = 0.25;
 
 pub(super) struct RateLimiter {
@@ -32,8 +32,8 @@ impl RateLimiter {
         }
     }
 
-    /// Refills the bucket and returns how long delivery must pause. Waits for a half-full bucket, so that messages are
-    /// delivered in batches.
+    /// Refills the token bucket and returns how long delivery must pause. The pause lasts until the bucket is half
+    /// full, so that messages are delivered in batches.
     pub fn pause(&mut self, now: Instant) -> Option<Duration> {
         let capacity = self.per_second * BURST_SECONDS;
         let passed = now.saturating_duration_since(self.at).as_secs_f64();
@@ -56,8 +56,8 @@ impl RateLimiter {
         (2.0 * self.level / size.max(1.0)).max(1.0) as u64
     }
 
-    /// Returns the bytes that a session did not send to the bucket. `unspent` is negative if the session sent more than
-    /// its share.
+    /// Adds the bytes that a session did not use back to the token bucket. `unspent` is negative if the session sent
+    /// more than its share.
     pub fn refund(&mut self, unspent: i64) {
         self.level = (self.level + unspent as f64).min(self.per_second * BURST_SECONDS);
     }

@@ -13,7 +13,8 @@ use crate::model::subject::FilterSet;
 use crate::model::{Sequence, TimeUs};
 use crate::raft::{Group, ShardHandle};
 
-/// If delivery falls behind by more than this, the schedule restarts from the present instead of catching up.
+/// If delivery falls further behind the original pace than this, the replay continues from the current time instead of
+/// catching up.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(1);
 const READ_BYTES_MAX: u64 = 4 << 20;
 
@@ -52,8 +53,8 @@ impl Replay {
             let mut reader = ShardReader::new(&consumers.replicas, source(), before, None);
             reader.read_range(before, next);
             if let Step::Deliver(delivery) = reader.step(1, READ_BYTES_MAX).await? {
-                // Count the time since the last delivery. Otherwise a client that calls only occasionally would wait
-                // forever.
+                // Credit the time that has passed since the last delivery. Otherwise the delay would restart with each
+                // request, and a client that calls only occasionally would wait forever.
                 let idle_us = consumers.clock.window_us().saturating_sub(consumer.advanced.get());
                 last = Some((Instant::now(), delivery.append_time.plus_us(idle_us)));
             }
@@ -66,8 +67,8 @@ impl Replay {
         })
     }
 
-    /// Returns the sequence below which messages may be delivered to a consumer at `next`, and the time at which the
-    /// next batch is due.
+    /// Returns the sequence below which messages may be delivered, given the consumer's position `next`. Also returns
+    /// the time at which the next batch is due.
     pub async fn poll(&mut self, next: Sequence, now: Instant) -> Result<(Sequence, Option<Instant>), ReadError> {
         if next < self.until {
             return Ok((self.until, None));

@@ -10,8 +10,8 @@ use crate::model::ShardId;
 use crate::raft::{ShardDirectory, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Length of the window over which the time from delivery to ack is collected. Reports cover the current window and the
-/// previous window.
+/// Length of the time window in which ack latencies (from delivery to ack) are collected. Reports cover the current
+/// window and the previous window.
 const WINDOW_DURATION: Duration = Duration::from_secs(300);
 
 struct Entry {
@@ -74,7 +74,7 @@ impl ConsumerStats {
         self.update(shard, consumer, |known| known.times.merge(times));
     }
 
-    /// Adds the client that holds an exclusive consumer, and the times from delivery to ack, to a consumer's report.
+    /// Adds two values to a consumer's report: the client that holds it, if it is exclusive, and its ack latencies.
     pub fn fill_report(&self, shared: &ShardHandle, figures: &mut pb::ConsumerFigures) {
         let id = figures.consumer.as_ref().map_or(0, |consumer| consumer.id);
         let mut known = self.0.lock();

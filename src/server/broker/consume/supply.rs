@@ -32,7 +32,7 @@ pub(super) struct Supply {
     /// A publish is proposed but not yet applied. A request for messages that is proposed now follows the publish in
     /// the log and receives its messages, which saves one quorum round trip.
     pub has_in_flight: bool,
-    /// Upper bound on the number of messages that log entries already in flight will assign to sessions.
+    /// Upper bound on the number of messages that the in-flight log entries will assign to sessions.
     pub claimed: u64,
     /// Number of publishes that the shard had proposed when this struct was computed.
     pub proposed: u64,
@@ -46,7 +46,7 @@ pub(super) struct Supply {
 #[derive(Default)]
 pub(super) struct Pace {
     pub rate: Option<RateLimiter>,
-    /// The replay, and the consumer revision that it was created for.
+    /// The replay state, and the consumer revision that it was created for.
     replay: Option<(u64, Replay)>,
 }
 
@@ -95,7 +95,7 @@ impl Dispatcher {
         let recheck_after = match (pause, has_any) {
             (Some(pause), _) => pause,
             (None, true) if counted.is_some_and(|(_, is_stale)| is_stale) => RECOUNT_INTERVAL,
-            // Messages are available, but not to the waiting sessions.
+            // Messages are available, but none of the waiting sessions may receive them.
             (None, true) => RECHECK_INTERVAL,
             (None, false) => waiting.into_iter().chain(due).min().unwrap_or(RECHECK_INTERVAL),
         };

@@ -1,8 +1,8 @@
 //! Expiry of delete markers in key-value buckets.
 //!
 //! When a delete marker expires, the history of its key is deleted too. Buckets created before cluster version 3 keep
-//! their markers, so that an upgrade deletes nothing. The server records the policy in the stream's metadata, so
-//! clients need no logic for it.
+//! their delete markers, so that an upgrade deletes nothing. The server records in the stream's metadata whether
+//! markers expire, so clients need not handle the difference.
 
 use crate::control::view::StreamView;
 use crate::model::batch::Headers;
@@ -27,7 +27,7 @@ pub fn set_marker_policy(spec: &mut StreamSpec, existing: Option<&StreamView>) {
     }
 }
 
-/// Returns the default TTL of a message if it is a delete marker in a bucket whose markers expire.
+/// If a message is a delete marker in a bucket whose markers expire, returns the marker's default TTL.
 pub(crate) fn delete_marker_ttl(stream: &StreamView, headers: Headers<'_>) -> Option<u64> {
     let ttl_us = stream.spec.delete_marker_ttl_us?;
     headers.into_iter().find(|(name, _)| *name == KV_OPERATION)?;

@@ -18,7 +18,7 @@ use crate::wire::internal as pb;
 pub(crate) enum EntryOutcome {
     Each(Vec<Outcome>),
     All(PublishError),
-    /// All batches of the entry failed with this error because the leader's node never responded. That node may still
+    /// The leader's node never responded, so all batches of the log entry fail with this error. That node may still
     /// store them.
     NoResponse(PublishError),
     /// The group does not own the shard. Nothing was stored.
@@ -54,7 +54,8 @@ pub(crate) fn forwarded_outcome(
             } else {
                 router.set_leader_hint(group, node)
             }
-            // The leader may split the batches across entries, so some may have been stored before a shard move.
+            // Each batch has its own outcome. The leader may split the batches across log entries, so it may have
+            // stored only some of them before a shard move.
             EntryOutcome::Each(outcomes)
         }
         Some(pb::relay_published::Result::Elsewhere(elsewhere)) => {

@@ -86,8 +86,8 @@ impl BatchOptions {
 /// A validated batch that is queued for a shard.
 pub struct Item {
     pub batch: Bytes,
-    /// Set if the batch failed validation and was replaced by an empty placeholder, which only uses up its producer
-    /// sequence. Holds the digest of the original bytes.
+    /// Digest of the original batch. Set only if that batch failed validation and was replaced by an empty placeholder,
+    /// which stores nothing but uses up the producer sequence.
     pub digest: Option<u64>,
     pub producer: Option<pb::ProducerStamp>,
     pub expect: Option<crate::wire::v1::Expectation>,
@@ -107,8 +107,8 @@ pub struct Item {
     pub reply: ReplyTo,
 }
 
-/// Returns `true` if the producer fields mark an item as a resuming producer's query for its last used sequence,
-/// instead of a batch.
+/// Returns `true` if an item with these producer fields is not a batch, but a resuming producer's query for its last
+/// used producer sequence.
 pub(crate) fn is_query(producer: Option<&pb::ProducerStamp>) -> bool {
     producer.is_some_and(|stamp| stamp.sequence == QUERY_SEQUENCE)
 }
@@ -134,8 +134,8 @@ impl Reservation<'_> {
 #[derive(Clone, Default)]
 pub(crate) struct ClosedProducers(Arc<Mutex<Vec<pb::ProducerStamp>>>);
 
-/// Maximum number of queued close notices. Further notices are dropped, and the shard treats those producers as still
-/// open.
+/// Maximum number of closed producers that wait for the next log entry. Further producers are not reported, and the
+/// shard treats them as still open.
 const CLOSED_MAX: usize = 4_096;
 
 impl ClosedProducers {
@@ -173,8 +173,8 @@ impl Ingest {
         (ingest, worker.run(token))
     }
 
-    /// Records that these producers have closed their sessions cleanly. Each received a response to every batch up to
-    /// the producer sequence in its stamp.
+    /// Records that these producers have closed their sessions cleanly. Each stamp holds the producer sequence up to
+    /// which the producer has received all responses.
     pub fn mark_closed(&self, stamps: impl IntoIterator<Item = pb::ProducerStamp>) {
         let mut closed = self.closed.0.lock();
         let room = CLOSED_MAX.saturating_sub(closed.len());
@@ -212,7 +212,8 @@ fn reject(metrics: &BrokerMetrics, item: Item, why: PublishError) {
 }
 
 /// Sends the outcome of a batch to its caller, records the outcome in the metrics, and releases the batch's memory. The
-/// metrics exclude queries from resuming producers, and batches forwarded by another node, which that node counts.
+/// metrics exclude queries from resuming producers. They also exclude forwarded batches, which the forwarding node
+/// counts.
 pub(crate) fn send_outcome(
     metrics: &BrokerMetrics,
     counted: bool,

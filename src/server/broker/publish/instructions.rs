@@ -1,5 +1,5 @@
-//! Parses the TTL, schedule and rollup headers of a batch into instructions. The instructions are stored in the log
-//! next to the batch, so the state machine never parses headers.
+//! Parses the TTL, schedule and rollup headers of a batch into instructions for the state machine. The instructions are
+//! stored in the Raft log next to the batch, so the state machine never parses headers.
 
 use std::collections::BTreeMap;
 

@@ -52,8 +52,8 @@ impl Publishes {
     /// Rejects publishes if the disk is almost full or local data is corrupt.
     ///
     /// Disk space matters only on the leader: a forwarded publish is not stored here, and the leader runs its own
-    /// check. A node with corrupt data still accepts publishes for groups that have other replicas, because it is
-    /// rebuilt from them.
+    /// check. A node with corrupt data still accepts publishes for groups that have other replicas, because its own
+    /// replica is rebuilt from them.
     pub fn admit(&self, group: GroupId) -> Result<(), PublishError> {
         let space = self.store.space();
         if space.low && (self.router.is_standalone() || self.leads_on_full_disk(group, &space)) {
@@ -115,8 +115,8 @@ impl Publishes {
                     self.tasks.token(),
                 );
                 self.tasks.spawn(format!("ingest {shard}"), task);
-                // Dropping a mailbox stops its worker. Keep local shards: this node may lead a shard that is not in its
-                // view yet.
+                // Prune the mailboxes of removed shards, which stops their workers. Keep those of local shards, because
+                // this node may lead a shard that is not in its view of the catalog yet.
                 if ingests.len().is_power_of_two() {
                     let is_here = |shard| self.router.groups.directory().get(shard).is_some();
                     ingests.retain(|shard, _| self.router.view.owner_of(*shard).is_some() || is_here(*shard));

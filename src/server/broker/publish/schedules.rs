@@ -11,7 +11,8 @@ use crate::model::rollup::ROLLUP;
 use crate::model::schedule::{SCHEDULE, TARGET, When, value_of};
 use crate::model::subject::validate_subject;
 
-/// Minimum interval of a recurring schedule. Deadlines are checked only a few times per second.
+/// Minimum interval of a recurring schedule. Shorter intervals are not supported, because deadlines are checked only a
+/// few times per second.
 const REPEAT_INTERVAL_MIN_US: u64 = 1_000_000;
 
 fn bad(why: String) -> PublishError {
@@ -53,7 +54,8 @@ pub(crate) fn parse_schedule(
         ))
     })?;
     let target = target_of(record, own)?;
-    // With key partitioning, a subject spans several shards, so no shard knows its last message.
+    // With key partitioning, a subject spans several shards, so no shard can find and replace the subject's last
+    // message.
     let can_replace = stream.partitioning.keeps_subject_together();
     let (at_us, after_us) = match when {
         When::At(us) => (Some(us), 0),
@@ -87,8 +89,8 @@ pub(crate) fn parse_schedule(
     }))
 }
 
-/// Checks that a scheduled message can be delivered: its target must be in the same shard, and it must be due before
-/// the stream's age limit removes it.
+/// Checks that a scheduled message can be delivered. Its target subject must be in the same shard, and the message must
+/// be due before the stream's age limit removes it.
 pub(crate) fn check_schedule(
     stream: &StreamView,
     record: &RecordView<'_>,

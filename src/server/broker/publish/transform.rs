@@ -27,7 +27,7 @@ pub fn stored_subject<'a>(stream: &StreamView, subject: &'a str) -> Result<Cow<'
     }
 }
 
-/// Validates the transformed subject and returns the change in its length, in bytes.
+/// Validates the transformed subject, and returns by how many bytes the transform changed the subject's length.
 pub(crate) fn check_stored_subject(stream: &StreamView, subject: &str) -> Result<i64, PublishError> {
     match stored_subject(stream, subject)? {
         Cow::Borrowed(_) => Ok(0),
@@ -67,8 +67,8 @@ pub fn transform_batch(stream: &StreamView, batch: &Bytes) -> Result<Option<Byte
     changed.map(Some).map_err(|error| bad(&error))
 }
 
-/// Applies the stream's subject transform to the subjects in a publish condition, but only to those that also occur in
-/// `batch`. `batch` must be untransformed.
+/// Applies the stream's subject transform to those subjects of a publish condition that also occur in `batch`. `batch`
+/// must still have its original subjects.
 pub fn transform_expectation<'a>(
     stream: &StreamView,
     batch: &Bytes,

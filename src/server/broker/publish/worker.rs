@@ -2,9 +2,9 @@
 //!
 //! # Batching
 //!
-//! The mailbox fills while entries are in flight, so entries grow with the load, and a single batch is proposed
-//! immediately. Each entry and the whole pipeline are limited in bytes and in estimated work, because other streams in
-//! the same Raft group wait behind them.
+//! The mailbox fills while log entries are in flight, so entries grow with the load. A batch that arrives at an idle
+//! worker is proposed immediately. Each entry and the whole pipeline are limited in bytes and in estimated work,
+//! because other streams in the same Raft group wait behind them.
 //!
 //! # Forwarding and retries
 //!
@@ -15,11 +15,11 @@
 //!
 //! If any attempt may have stored a batch, the failure of a later attempt never reports it as not stored.
 //!
-//! A batch that has not been proposed when its session or request ends is dropped. A resuming producer asks what was
-//! stored, and the response must remain true.
+//! A batch that has not been proposed when its session or request ends is dropped. Otherwise it could be stored after
+//! its producer has resumed and has been told which batches were stored.
 //!
 //! A batch that times out fails with an unknown outcome. To keep responses in order, the producer's later batches also
-//! fail until it resends the first one. See `UnknownOutcomes`.
+//! fail until it resends the batch that timed out. See `UnknownOutcomes`.
 //!
 //! # Shard moves
 //!
@@ -71,9 +71,11 @@ const NO_QUORUM_TIMEOUT: Duration = Duration::from_millis(1_700);
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time to wait for a forwarded entry to be written to the peer connection.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// The shorter send timeout for a connection that is known to be down, because other batches wait behind this one.
+/// The send timeout for a connection that is known to be down. It is shorter, because other batches wait behind the
+/// entry.
 const DISCONNECTED_SEND_TIMEOUT: Duration = Duration::from_millis(200);
-/// Initial delay between attempts. It doubles up to [`RETRY_DELAY_MAX`], and a new leader ends it early.
+/// Initial delay between attempts. The delay doubles up to [`RETRY_DELAY_MAX`], and ends early if a new leader is
+/// found.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
 /// During a shard move, the time to wait for the new Raft group to take over the shard before trying the old group
@@ -91,7 +93,7 @@ struct PendingBatch {
     relayed: bool,
     /// The time after which the batch must not be proposed. See [`Item::deadline`].
     deadline: Option<std::time::Instant>,
-    /// This is not a batch, but a resuming producer's query for its last used producer sequence.
+    /// This item is not a batch, but a resuming producer's query for its last used producer sequence.
     is_query: bool,
     /// An earlier attempt may have stored the batch.
     uncertain: bool,
@@ -117,8 +119,8 @@ impl PendingBatch {
         !self.uncertain && reply.is_some_and(|(reply, _)| reply.is_abandoned())
     }
 
-    /// Returns the time left until the batch's deadline, for the leader that it is forwarded to. See
-    /// [`pb::RelayPublish::within_us`].
+    /// Returns the time left until the batch's deadline. The value is sent along when the batch is forwarded to the
+    /// leader. See [`pb::RelayPublish::within_us`].
     fn within_us(&self) -> u64 {
         let left = |until: std::time::Instant| until.saturating_duration_since(std::time::Instant::now());
         self.deadline.map_or(0, |until| micros(left(until)).max(1))
@@ -330,8 +332,8 @@ impl Worker {
             return;
         }
         match self.router.route(group) {
-            // Do not propose without a quorum. The batch then is certainly not stored, and is retried if the quorum
-            // recovers.
+            // Do not propose without a quorum. A batch that was never proposed is certainly not stored, and can be
+            // retried if the quorum recovers.
             Route::Local(replica) if self.router.without_quorum(group).is_some() => {
                 self.enqueue_send_failure(waiting, replica.id, self.no_leader());
             }
@@ -353,7 +355,8 @@ impl Worker {
         }
     }
 
-    /// Fails the batches that other nodes forwarded, because a batch is forwarded at most once. Returns the rest.
+    /// Fails the batches that other nodes forwarded to this node, because a batch must not be forwarded twice. Returns
+    /// the remaining batches.
     fn reject_forwarded(&mut self, waiting: Vec<PendingBatch>) -> Vec<PendingBatch> {
         let (relayed, own): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|w| w.relayed);
         let group = self.group();
@@ -501,8 +504,8 @@ impl Worker {
                 }
             }
         }
-        // If the move target is the group that was just tried, the responding node is lagging. Do not wait for that
-        // target.
+        // If the shard is moving to the group that was just tried, the responding node is lagging. Do not wait for that
+        // group to take over the shard.
         self.target = self.target.filter(|target| !self.failed.is_empty() && *target != group);
         if !self.failed.is_empty() && self.resume.is_none() {
             let pause = match self.target {
@@ -537,7 +540,7 @@ async fn next_outcome(in_flight: &mut VecDeque<InFlight>) -> (Vec<PendingBatch>,
             }
             Ok((_, _, Applied::Command(GroupOutcome::Moved { to }))) => EntryOutcome::All(PublishError::Moved { to }),
             Ok((_, _, Applied::Command(GroupOutcome::NoShard))) => EntryOutcome::NoShard,
-            // A publish never has another kind of outcome.
+            // Applying a publish never returns these outcomes.
             Ok((_, _, Applied::Command(_) | Applied::Done)) => EntryOutcome::All(PublishError::Removed),
             Err(e) => EntryOutcome::All(e.into()),
         },

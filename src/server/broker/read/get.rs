@@ -1,5 +1,5 @@
-//! Point reads: a message by sequence, the last message of a subject, the first message at a time, or the next match of
-//! a filter. Several reads can be batched.
+//! Point reads: a message by sequence, the last message of a subject, the first message at or after a timestamp, or the
+//! next message that matches a filter. Several reads can be batched.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,7 +22,7 @@ use crate::wire::internal as pb;
 
 /// Maximum number of attempts to find a message while concurrent deletions remove the candidates.
 const LOOKUP_ATTEMPTS_MAX: usize = 5;
-/// A point read limits its read-ahead as if it were one of this many concurrent readers.
+/// A point read gets the reader's read-ahead budget divided by this number.
 const READ_AHEAD_DIVISOR: usize = 32;
 
 /// Selects the message that a point read returns.
@@ -84,7 +84,7 @@ pub(crate) fn message_in(
         return Ok(None);
     }
     let records = BatchView::trusted(batch.batch).map_err(|error| ViewError(error.to_string()))?;
-    // Rejected records have no sequence.
+    // Convert the sequence offset to a record position, skipping the rejected records, which have no sequence.
     let position = batch.rejected.iter().fold(offset, |position, rejected| {
         position + u64::from(u64::from(*rejected) <= position)
     });
@@ -121,8 +121,8 @@ impl PointReads {
         found.into_iter().next().unwrap_or_else(|| Err(replica_unavailable()))
     }
 
-    /// Reads several messages from a shard, each with its own result. Always reads the first, and stops once the
-    /// results exceed `bytes_max`.
+    /// Reads several messages from a shard, each with its own result. Always reads the first message, and stops once
+    /// the results exceed `bytes_max`.
     pub async fn get_many(
         &self,
         stream: &StreamView,

@@ -66,8 +66,9 @@ impl Lookups {
         Ok(match start {
             Start::Beginning => at.floor,
             Start::New => at.tail,
-            // After a barrier, nothing exists beyond the tail, so clamp to avoid skipping future messages. Without a
-            // barrier, this replica may not have applied what the client read elsewhere.
+            // After a read barrier the tail is current, so clamp the start to it. A later start would skip future
+            // messages. With local consistency, do not clamp: this replica may not have applied the messages that the
+            // client read elsewhere.
             Start::Sequence(sequence) => match consistency {
                 Consistency::Linearizable => sequence.clamp(Sequence::FIRST, at.tail),
                 Consistency::Local => sequence.max(Sequence::FIRST),

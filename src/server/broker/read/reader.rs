@@ -42,13 +42,13 @@ use crate::wire::internal as pb;
 pub const FILL_BYTES: usize = 2 << 20;
 /// Minimum size of one read when the read-ahead is divided among many shards.
 const FILL_BYTES_MIN: usize = 64 << 10;
-/// Maximum number of batches without a match that one step examines before it yields.
+/// Maximum number of batches without a match that one call to `step` examines before it yields.
 const SCAN_BATCHES: usize = 256;
-/// Maximum duration of one step, because the runtime thread is shared.
+/// Maximum duration of one call to `step`, because other tasks share the runtime thread.
 const SCAN_TIME_LIMIT: Duration = Duration::from_millis(5);
 /// Number of consecutive batches without a match after which the reader uses the subject index to find the next match.
 const MISSES_BEFORE_INDEX: usize = 8;
-/// Maximum number of subjects that an index lookup examines. With more, the reader keeps scanning.
+/// Maximum number of subjects that an index lookup examines. If there are more, the reader keeps scanning instead.
 const SUBJECTS_MAX: usize = 512;
 
 /// The result of [`ShardReader::step`].
@@ -121,8 +121,8 @@ pub struct ShardReader {
     positions: Receiver<Positions>,
     /// Next sequence to examine.
     next: Sequence,
-    /// For a reader that resumed from a cursor, the cursor's epoch token, which identifies the cluster that wrote the
-    /// last message read. Cleared once this shard is known to contain the same message.
+    /// The epoch token of the cursor that the reader resumed from. The token identifies the cluster that wrote the last
+    /// message that the client read. Cleared once this shard is known to contain that same message.
     unverified_epoch: Option<u64>,
     /// Exclusive upper bound of the sequences to deliver.
     until: Sequence,
@@ -256,8 +256,8 @@ impl ShardReader {
         self.scan = Scan::default();
     }
 
-    /// Disables or enables read-ahead. A reader that has no memory to keep its read-ahead would otherwise read the same
-    /// batches repeatedly.
+    /// Disables or enables read-ahead. Disable it if there is no memory to keep prefetched batches, because the reader
+    /// would otherwise drop and reread the same batches repeatedly.
     pub fn set_no_read_ahead(&mut self, no_read_ahead: bool) {
         self.no_read_ahead = no_read_ahead;
     }
@@ -299,8 +299,8 @@ impl ShardReader {
         epochs.below(self.next).newest()
     }
 
-    /// Returns how far this stream has copied each of its source streams, and a sequence below which all copied
-    /// messages lie.
+    /// Returns this stream's position in each of its source streams, and an exclusive upper bound on the sequences of
+    /// the messages copied so far.
     pub(crate) fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
         match &self.source {
             Source::Local { shared, .. } => shared.source_positions_and_tail(),
@@ -315,7 +315,7 @@ impl ShardReader {
 
     /// Waits until the shard has changed since the last call to `step`.
     pub async fn changed(&mut self) {
-        // The sender lives in the source, which this reader holds.
+        // This cannot fail, because the reader keeps the channel's sender alive through its source.
         let _ = self.positions.changed().await;
     }
 
@@ -338,14 +338,15 @@ impl ShardReader {
         self.check_history(at.tail).await?;
         if self.next < at.floor {
             if let Source::Remote(remote) = &self.source {
-                // The cursor needs the epoch at the floor, and only a fetch returns epochs.
+                // A cursor at the first retained sequence needs the writer epochs, and only a fetch returns them.
                 remote.fetch(at.floor, 1).await?;
             }
             return Ok(self.truncated(at.floor));
         }
         at.tail = at.tail.min(self.until);
         if self.next >= at.tail {
-            // A replica that was just removed would never wake this reader.
+            // Do not report the tail of a replica that was removed or is lagging, because it may never wake this
+            // reader.
             return if self.needs_other_replica() {
                 Ok(Step::Skipped)
             } else {
@@ -373,7 +374,7 @@ impl ShardReader {
             self.fill().await?;
             let found = self.examine_next(&at, messages.max(1), bytes)?;
             if self.needs_other_replica() {
-                // The data may be missing only from this replica.
+                // Discard the result, because other replicas may have data that this replica is missing.
                 return Ok(Step::Skipped);
             }
             match found {
@@ -408,7 +409,8 @@ impl ShardReader {
             .await
             .map_err(|e| ReadError::Storage(e.to_string()))?
             .map_err(storage)?;
-        // Read the floor last: index entries are removed only after the floor is raised.
+        // Read the first retained sequence after the lookup. Trimming raises it before it removes index entries, so a
+        // trim that affected the lookup is always detected.
         let kept = self.kept_from();
         if self.needs_other_replica() {
             return Ok(Some(Step::Skipped));
@@ -481,7 +483,7 @@ impl ShardReader {
     /// Waits until the tail is beyond the reader's position, or the shard is removed.
     pub async fn wait_for_message(&mut self) {
         let next = self.next;
-        // The sender lives in the source, which this reader holds.
+        // This cannot fail, because the reader keeps the channel's sender alive through its source.
         let _ = self.positions.wait_for(|at| at.tail > next || at.removed).await;
     }
 
@@ -491,12 +493,13 @@ impl ShardReader {
         let source = replicas
             .current_source(self.source.shard())
             .ok_or_else(replica_unavailable)?;
-        // Ensure that the new replica has everything the old one had, and that its tail is known before it is reported.
+        // Ensure that the new replica has all the messages that the previous replica had, and fetch its tail before the
+        // reader reports it.
         let source = replicas.ready_at(source, self.consistency).await?;
         (self.source, self.positions) = Source::of(source, &replicas.groups);
         self.drop_read_ahead();
         if let Source::Remote(remote) = &self.source {
-            // Fetch the epochs, which a cursor needs.
+            // Fetch the writer epochs, which are needed to build a cursor.
             remote.fetch(remote.positions().tail, 1).await?;
         }
         Ok(())

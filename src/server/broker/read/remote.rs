@@ -37,7 +37,8 @@ pub(crate) struct Fetched {
     /// The batches, each with the offsets of its deleted records.
     pub batches: Vec<(StoredBatch, Vec<u32>)>,
     pub as_of: DeletionVersion,
-    /// The history of which cluster wrote which sequences, and the sequence below which that history is complete.
+    /// The shard's writer epochs, which record the cluster that wrote each range of sequences. The second value is the
+    /// sequence up to which the epochs are known (exclusive).
     pub epochs: (Epochs, Sequence),
 }
 
@@ -55,14 +56,15 @@ pub struct RemoteShard {
     positions: watch::Sender<Positions>,
     /// Raft group and read index of the last read barrier. A replica must apply this index before it responds.
     applied: Mutex<(GroupId, u64)>,
-    /// Freshness reported by the last replica that responded, and the time of the report.
+    /// The freshness (how up to date it is) that the last responding replica reported, and the time of the report.
     fresh: Mutex<Option<(pb::RelayFreshness, Instant)>>,
-    /// The history of which cluster wrote which sequences, and the sequence below which that history is complete.
+    /// The shard's writer epochs, and the sequence up to which they are known (exclusive).
     epochs: Mutex<(Epochs, u64)>,
-    /// How far this stream had copied each of its source streams at the last fetch, and a sequence below which all
-    /// copied messages lie.
+    /// This stream's position in each of its source streams at the last fetch, and an exclusive upper bound on the
+    /// sequences of the messages copied by then.
     source_progress: Mutex<(Arc<[pb::SourceStamp]>, Sequence)>,
-    /// Time of the last long-poll response. Set only if the responding node also ends a poll when messages are deleted.
+    /// Time of the last long-poll response. Set only if the responding node reports deletions, by responding to the
+    /// poll as soon as messages are deleted.
     deletions_reported: Mutex<Option<Instant>>,
     /// Highest sequence of an expired delete marker reported by any fetch.
     expired_marker: AtomicU64,
@@ -142,7 +144,7 @@ impl RemoteShard {
         self.expired_marker.load(Ordering::Acquire)
     }
 
-    /// Returns the history of which cluster wrote which sequences, as of the last fetch.
+    /// Returns the shard's writer epochs as of the last fetch.
     pub(crate) fn epochs(&self) -> Epochs {
         self.epochs.lock().0.clone()
     }
@@ -288,7 +290,7 @@ impl RemoteShard {
         self.expired_marker.fetch_max(answer.expired_marker, Ordering::AcqRel);
         let epochs = Epochs::of(answer.epochs);
         {
-            // A response to another reader may have overtaken this one.
+            // Keep the newer epochs, because a response to another reader may have overtaken this response.
             let mut known = self.epochs.lock();
             if answer.epochs_below >= known.1 {
                 *known = (epochs.clone(), answer.epochs_below);
@@ -298,7 +300,8 @@ impl RemoteShard {
             self.positions
                 .send_if_modified(|known| !std::mem::replace(&mut known.has_schedules, true));
         }
-        // The replacements of deleted messages are below this tail, so no reader may report the end before it.
+        // Advance the known tail to the replica's tail, which covers the replacements of the deleted messages.
+        // Otherwise a reader could report the end of the shard before it has seen a replacement.
         self.advance_tail_past(Sequence::new(answer.epochs_below.saturating_sub(1)));
         *self.source_progress.lock() = (answer.gathered.into(), Sequence::new(answer.gathered_at));
         let batches = answer.batches.into_iter().map(batch_from_pb);
@@ -407,8 +410,8 @@ fn batch_from_pb(batch: pb::RelayBatch) -> Result<(StoredBatch, Vec<u32>), ReadE
 pub(crate) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token: CancellationToken) {
     // The first poll returns immediately and shows whether the replica reports deletions.
     let mut is_first = true;
-    // A waiting poll occupies a call slot to the other node. Most reads are short, so the wait grows only for
-    // long-lived readers.
+    // A waiting poll counts towards the limit on concurrent calls to the other node. Most reads are short, so polls
+    // start short and grow only for long-lived readers.
     let mut wait = POLL_INTERVAL_MIN;
     loop {
         let Some((group, call)) = remote.upgrade().map(|remote| {

@@ -28,9 +28,10 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of concurrent read barriers per request.
 const CONCURRENT_BARRIERS_MAX: usize = 64;
 
-/// A local replica is considered stale after this long without contact to its leader or quorum.
+/// A local replica is considered stale after this long without contact with its leader or, if it is the leader, with a
+/// quorum.
 const LOCAL_STALENESS_LIMIT: Duration = Duration::from_secs(5);
-/// The staleness limit for a remote replica, which reports its state only every 10 s.
+/// The staleness limit for a remote replica. It is higher, because a remote replica reports its state only every 10 s.
 const REMOTE_STALENESS_LIMIT: Duration = Duration::from_secs(20);
 
 /// The reason that the local replica cannot serve a read.
@@ -119,7 +120,8 @@ impl Replicas {
     /// Returns the group that owns a shard and the replica to read it from, or `None` if no replica is available.
     fn source(&self, shard: ShardId, mut owner: GroupId) -> Option<(GroupId, ShardSource)> {
         let shared = self.groups.directory().get(shard);
-        // Right after a shard move, the local replica may be ahead of the view or behind it.
+        // Right after a shard move, the local replica and this node's view of the catalog may disagree about the owning
+        // group. Either may be ahead.
         if let Some(shared) = shared.as_ref().filter(|shared| shared.came_from(owner)) {
             owner = shared.group();
         }
@@ -189,8 +191,7 @@ impl Replicas {
         let mut group = self.current_instance(replica);
         for _ in 0..BARRIER_HOPS_MAX {
             self.barrier_of(shared, &group).await?;
-            // If the former group or the local replica shows that the shard has moved, repeat the barrier in the next
-            // group.
+            // If the shard has moved out of this group, repeat the barrier in the group that it moved to.
             let Some(next) = shared.moved_to(group.id) else {
                 return Ok(ensure_open(&shared.positions())?);
             };

@@ -14,7 +14,8 @@ use crate::model::subject::FilterSet;
 use crate::raft::ShardHandle;
 use crate::wire::{internal as pb, v1};
 
-/// Time limit for one page. There may be millions of subjects to skip or messages to count.
+/// Time limit for building one page. It is needed because there may be millions of subjects to skip or messages to
+/// count.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One page of a shard's subjects, in ascending order.

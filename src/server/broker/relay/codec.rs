@@ -334,8 +334,8 @@ pub(crate) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
     }
 }
 
-/// Decodes a shard's tail, first retained sequence and counters. If the other node does not count individual deletions
-/// separately, all removed messages count as deletions.
+/// Decodes a shard's tail, first retained sequence and counters. If the other node does not report how many messages
+/// were deleted individually, all removed messages are assumed to have been.
 pub(crate) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
     let positions = Positions {
         floor: Sequence::new(at.floor),

@@ -1,5 +1,5 @@
-//! Serves requests that other nodes forward to this one: publishes to shards led here, and reads of shards replicated
-//! here.
+//! Serves requests that other nodes forward to this node: publishes to the shards that it leads, and reads of the
+//! shards that it has a replica of.
 //!
 //! A request is forwarded at most once. If this node cannot serve it, the response names a node that can.
 
@@ -30,7 +30,8 @@ use crate::storage::StateDb;
 use crate::wire::internal as pb;
 use codec::{outcome_to_pb, positions_from_pb, positions_to_pb, stamp_to_pb};
 
-/// Maximum number of concurrent fetches from other nodes. Each holds about [`FILL_BYTES`] until its response is sent.
+/// Maximum number of fetches that this node serves to other nodes concurrently. Each holds about [`FILL_BYTES`] until
+/// its response is sent.
 const FETCHES_MAX: usize = 32;
 /// Time to wait for a lagging replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -277,7 +278,7 @@ async fn positions(broker: Arc<Broker>, payload: Bytes) -> CallResult {
         None => *watch.borrow(),
         Some(known) => {
             let wait = Duration::from_micros(call.wait_us);
-            // The sender lives in `here`. On timeout, return the current positions.
+            // `here` keeps the channel's sender alive. On timeout, respond with the shard's current state.
             let _ = tokio::time::timeout(
                 if wait.is_zero() {
                     POLL_INTERVAL_MAX
@@ -315,7 +316,7 @@ async fn barrier(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     match group.read_index().await {
         Ok(applied) => {
             let shared = broker.groups().directory().get(ShardId::new(call.shard_id));
-            // The positions of a moving shard are known only to the group that adopts it.
+            // Omit the tail and counters of a moving shard, because only its new group knows their current values.
             let shared = shared.filter(|shared| shared.target().is_none() && shared.group() == id);
             let result = pb::relay_barred::Result::Read(pb::RelayReadIndex {
                 applied: applied.get(),
@@ -371,7 +372,8 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit
         if here.shared.positions().removed {
             return Err(ReadError::Removed);
         }
-        // If a message is reported as deleted, its replacement must be below the reported tail.
+        // Wait for a log entry that is being applied, so that the reported tail covers the replacement of every message
+        // that is reported as deleted.
         groups.directory().wait_for_apply(here.shared.shard);
         let (epochs, below) = here.shared.epochs();
         let (gathered, gathered_at) = here.shared.source_positions_and_tail();

@@ -25,8 +25,8 @@ const WILDCARD_LOOKUP: u32 = 256 * LOOKUP;
 /// messages per subject.
 const ROLLUP: u32 = 8_192;
 
-/// Records of at least this size fill a log entry's byte limit before its work limit, unless applying them needs index
-/// lookups.
+/// With records of at least this size, a log entry reaches its byte limit before its work limit, so a rough work
+/// estimate is enough. This does not hold if the records need index lookups.
 const LARGE_RECORD_BYTES: u32 = 128;
 /// Size of the hash table that is used to count the distinct subjects in a batch.
 const SUBJECT_SLOTS: usize = 4_096;
@@ -105,7 +105,7 @@ pub fn of_records(spec: &v1::StreamSpec, batch: &Bytes, instructions: Option<&pb
 /// Returns `true` if the batch alone would block its Raft group for too long. The producer should split it.
 pub fn is_excessive(spec: &v1::StreamSpec, batch: &Bytes, instructions: Option<&pb::Instructions>) -> bool {
     let records = BatchHeader::peek(batch).map_or(0, |header| header.count);
-    // Only a batch that may exceed the limit is read.
+    // Check the cheap upper bound first, so that the records are parsed only if the batch may exceed the limit.
     Counts::upper_bound(records).work(subject_work(spec, instructions)) > BATCH_WORK_MAX
         && of_records(spec, batch, instructions) > BATCH_WORK_MAX
 }

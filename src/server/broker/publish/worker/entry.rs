@@ -12,7 +12,7 @@ use crate::wire::internal as pb;
 
 /// Batches are added to a log entry until it reaches this size. A single batch may be larger.
 const ENTRY_BYTES: usize = 1 << 20;
-/// Limit on the decompressed size of an entry's batches, because applying the entry decompresses each.
+/// Maximum total size of a log entry's batches after decompression. Applying the entry decompresses every batch.
 const ENTRY_BODY_BYTES: usize = 16 << 20;
 /// A batch with rollups counts as at least this many decompressed bytes, because applying it must look up the messages
 /// that it replaces.

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 /// After a log entry larger than this, the next entry is sent without lingering.
 const SMALL_BYTES: usize = 32 << 10;
-/// Maximum time that batches wait for the previous log entry. If that entry takes longer, it is waiting for disk or
-/// network, and the next entry can overlap with it.
+/// Maximum time that batches wait for the previous log entry to complete. An entry that takes longer is waiting for
+/// disk or network, so the next entry is sent in parallel.
 const LINGER_LIMIT: Duration = Duration::from_millis(5);
 /// Number of consecutive single-batch entries after which lingering stops.
 const LONE_ENTRIES: u8 = 4;

@@ -29,8 +29,9 @@ impl Worker {
             waiting.uncertain |= may_be_stored(&outcome);
             return self.reject_blocked(waiting);
         }
-        // An earlier batch of this producer is being retried. Retry this one too, whatever its outcome, to keep
-        // responses in order. The shard repeats the original result for a used sequence.
+        // If an earlier batch of this producer is being retried, retry this batch too, whatever its outcome, to keep
+        // responses in order. That is safe, because the shard repeats its original result for a producer sequence that
+        // was already used.
         let producer = waiting.producer();
         if producer.is_some() && self.failed.iter().any(|f| f.producer() == producer) {
             waiting.uncertain |= may_be_stored(&outcome);
@@ -92,7 +93,8 @@ impl Worker {
     pub(super) fn complete(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
         let group = self.group();
         let stamp = waiting.stamp().copied();
-        // This also applies to a batch that is still blocked. A query changes no state, so it is never uncertain.
+        // An earlier attempt with an unknown outcome makes the batch uncertain, even if the batch is blocked and was
+        // not resent. A producer query changes no state, so it is never uncertain.
         waiting.uncertain |= stamp.is_some_and(|stamp| self.unknown_outcomes.was_unknown(&stamp));
         waiting.uncertain &= !waiting.is_query;
         let reported = reported_reach(&outcome);
@@ -110,8 +112,8 @@ impl Worker {
                 }
             }
             Err(_) if waiting.uncertain => unknown(),
-            // Report the lost quorum if this node knows of it. A forwarding node retries `NotLeader`, but cannot see
-            // this node's quorum state.
+            // If this node knows that the quorum is lost, report that instead of `NotLeader`. A forwarding node cannot
+            // see this node's quorum state, and would keep retrying.
             Err(PublishError::Propose(ProposeError::NotLeader { leader: None, .. })) => {
                 let waited = waiting.submitted.elapsed();
                 Err(match self.router.without_quorum(group) {
@@ -126,7 +128,8 @@ impl Worker {
             && outcome.is_ok()
             && let Some(producer) = waiting.producer()
         {
-            // The producer resumes after its in-flight batches and has nothing to resend.
+            // The query was ordered after all of the producer's in-flight batches, so their outcomes are no longer
+            // unknown.
             self.unknown_outcomes.on_resume(producer);
         }
         let counted = !waiting.relayed && !waiting.is_query;
@@ -157,7 +160,7 @@ enum Finality {
 /// Classifies a rejection. `may_be_in_transit` means that an attempt may still be queued on another node.
 fn finality(refusal: PublishRejection, may_be_in_transit: bool) -> Finality {
     match refusal {
-        // The sequence is used up, if only by this rejection, so any later attempt is rejected too.
+        // The producer sequence is now used up, possibly by this very rejection, so any later attempt is rejected too.
         PublishRejection::TooManyIds { .. }
         | PublishRejection::LastSequence { .. }
         | PublishRejection::SubjectLastSequence { .. }
@@ -174,10 +177,12 @@ fn finality(refusal: PublishRejection, may_be_in_transit: bool) -> Finality {
         | PublishRejection::RollupTooLarge { divisible: false, .. }
         // This rejection already tells the client that the outcome is unknown.
         | PublishRejection::ResponseEvicted { .. } => Finality::Final,
-        // A shard that is closed or written by another cluster does not check for duplicates.
+        // A shard that is closed or written by another cluster does not check for duplicates, so this rejection is not
+        // final.
         PublishRejection::StreamChanged { .. } => Finality::Provisional,
-        // An attempt that was already in the log would have been recognized as a duplicate. The sequence is still free,
-        // and a client that is told "did not happen" may use it for another batch.
+        // No earlier attempt is in the log, because the shard would otherwise have reported a duplicate. But the
+        // producer sequence is still free, so an attempt in transit may yet be stored. The client must then not be told
+        // "did not happen", because it could reuse the producer sequence for another batch.
         PublishRejection::OutOfOrder { .. }
         | PublishRejection::StreamFull
         | PublishRejection::SubjectFull { divisible: true, .. }
@@ -186,11 +191,12 @@ fn finality(refusal: PublishRejection, may_be_in_transit: bool) -> Finality {
         | PublishRejection::IdsFull { .. } => {
             if may_be_in_transit { Finality::Provisional } else { Finality::Final }
         }
-        // A client that receives this error renumbers the batch.
+        // A client that receives this error resends the batch under another producer sequence, so the error is safe to
+        // report only if no attempt is in transit.
         PublishRejection::UnknownProducer => {
             if may_be_in_transit { Finality::Inconclusive } else { Finality::Final }
         }
-        // These are also returned for the retry of a batch that was stored.
+        // The shard also returns these rejections for a retry of a batch that it has stored.
         PublishRejection::SourceAt { .. }
         | PublishRejection::Fenced { .. }
         | PublishRejection::TooManyProducers { .. }

@@ -6,11 +6,11 @@ use super::{InFlight, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, Worker};
 use crate::wire::internal as pb;
 
 impl Worker {
-    /// Checks the oldest in-flight entry for progress.
+    /// Checks the oldest in-flight log entry for progress.
     ///
     /// If the quorum or the connection to the leader is lost, in-flight batches fail with an unknown outcome, and
-    /// queued batches are rejected. The loss must be seen twice in a row, because it also appears right after this
-    /// process was briefly paused.
+    /// queued batches are rejected. Two consecutive checks must detect the loss, because a single check can be wrong
+    /// right after this process was briefly paused.
     pub(super) fn check_progress(&mut self) {
         let group = self.group();
         let Some(front) = self.in_flight.front() else {

@@ -1,7 +1,7 @@
 //! Tracks producers that have a batch with an unknown outcome.
 //!
-//! Acks must reach a producer in order, so its later batches are rejected until it has resent that batch. The batch
-//! also remains marked as possibly stored, even if the resend fails.
+//! Acks must reach a producer in order, so its later batches are rejected until it has resent the batch with the
+//! unknown outcome. That batch remains marked as possibly stored, even if the resend fails.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::wire::internal as pb;
 const RESEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a batch is remembered as possibly stored, unless a resend settles its outcome.
 const RETENTION_LIMIT: Duration = Duration::from_secs(600);
-/// When this many producers are tracked, expired producers are removed. If that is not enough, producers whose later
+/// When this many producers are tracked, the expired entries are removed. If that is not enough, producers whose later
 /// batches are no longer blocked are removed too.
 const PRUNE_THRESHOLD: usize = 1_024;
 

@@ -1,4 +1,4 @@
-//! The messages that a reader returns from one step.
+//! The messages that one call to `ShardReader::step` returns.
 
 use bytes::Bytes;
 
@@ -14,10 +14,11 @@ pub struct Delivery {
     pub base: Sequence,
     pub append_time: TimeUs,
     pub term: Term,
-    /// The encoded batch, either as stored or sliced.
+    /// The batch in its wire encoding. It is either the whole batch as stored, or a new batch with only the selected
+    /// records.
     pub batch: Bytes,
-    /// For a batch that is sent as stored, the positions of the records that are not messages. They were dropped as
-    /// duplicates at publish time, and got no sequence.
+    /// For a batch that is sent as stored, the positions of the records that the client must ignore. These records were
+    /// dropped as duplicates at publish time, and have no sequence.
     pub absent: Vec<u32>,
     /// For a batch that was sliced to some of its records, each record's sequence minus `base`. Empty for a batch that
     /// is sent as stored.

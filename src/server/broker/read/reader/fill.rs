@@ -16,12 +16,13 @@ impl ShardReader {
         if !self.ahead.is_empty() {
             return Ok(());
         }
-        // Without deletion reports, remote batches cannot be cached, so read only a little.
+        // Batches from another node can be cached only if that node reports deletions. Otherwise, read only a little
+        // ahead.
         let is_kept = match &self.source {
             Source::Local { .. } => true,
             Source::Remote(remote) => remote.reports_deletions(),
         };
-        // After a jump, only a single message may be needed.
+        // If the reader has just skipped ahead, it may need only a single message before it skips again.
         let has_jumped = (self.filters.is_some() || self.is_in_snapshot()) && self.next != self.read_to;
         let fill_bytes = if self.no_read_ahead || !is_kept || has_jumped {
             FILL_BYTES_MIN

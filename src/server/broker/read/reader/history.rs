@@ -1,15 +1,16 @@
 //! Verifies the position of a reader that resumes on a mirror from a cursor beyond the mirror's tail.
 //!
-//! The reader waits for the mirror to catch up. If another cluster was promoted at an earlier sequence, the histories
-//! diverge and the reader would miss messages, so it fails instead.
+//! The reader waits for the mirror to catch up. If another cluster was promoted at a sequence below the cursor, the
+//! stream now has different messages there than the client has read. The reader would miss those messages, so it fails
+//! instead.
 
 use super::{ShardReader, Source};
 use crate::broker::error::ReadError;
 use crate::model::Sequence;
 
 impl ShardReader {
-    /// Sets the epoch token from the cursor that the reader resumes from. The reader checks the token once this replica
-    /// has the last message that was read, to detect diverged histories.
+    /// Sets the epoch token from the cursor that the reader resumes from. To detect diverged histories, the reader
+    /// checks the token once this replica has the last message that the client read.
     pub fn with_unverified_epoch(mut self, token: Option<u64>) -> Self {
         self.unverified_epoch = token;
         self
@@ -21,7 +22,7 @@ impl ShardReader {
         let Some(token) = self.unverified_epoch else {
             return Ok(());
         };
-        // These epochs cover at least everything below the tail.
+        // These writer epochs cover at least all sequences below the tail.
         let epochs = match &self.source {
             Source::Local { shared, .. } => shared.epochs().0,
             Source::Remote(remote) => remote.fetch(tail.min(self.next), 1).await?.epochs.0,

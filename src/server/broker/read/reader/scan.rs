@@ -69,7 +69,7 @@ impl Scan {
         fill_bytes: usize,
     ) {
         // Batch sizes are unknown before the read, so ranges are defined by sequence. A range that exceeds `fill_bytes`
-        // is truncated, and the ranges after it are wasted.
+        // is truncated, and the ranges after it must then be read again.
         let messages = (fill_bytes / 4 * 3 / self.message_bytes.max(1)).max(1) as u64;
         let mut from = self.end.map_or(read_to, |end| end.max(read_to));
         while self.parts.len() < PARTS && from < until {

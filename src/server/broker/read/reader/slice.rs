@@ -55,7 +55,8 @@ impl ShardReader {
         let mut stored = 0;
         let mut chosen = Vec::new();
         let mut offsets = Vec::new();
-        // The selected records of a compressed batch may not fit an uncompressed one.
+        // The slice is uncompressed, so the records selected from a compressed batch could exceed the maximum batch
+        // size.
         let mut budget = bytes.min((BATCH_BYTES_MAX - HEADER_BYTES) as u64);
         let mut next = end;
         for record in view.records() {

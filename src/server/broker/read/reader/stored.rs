@@ -8,8 +8,8 @@ use crate::model::{Sequence, StoredBatch};
 impl ShardReader {
     /// Reads whole batches from the reader's position, or from the first retained sequence `floor` if that is later.
     ///
-    /// Returns the batches with the offsets of their deleted records, the writer epochs (which cluster wrote which
-    /// sequences), and the sequence below which those epochs are complete.
+    /// Returns the batches with the offsets of their deleted records, the shard's writer epochs, and the sequence up to
+    /// which those epochs are known (exclusive).
     pub(in crate::broker) async fn read_stored(
         &mut self,
         floor: Sequence,
@@ -37,7 +37,7 @@ impl ShardReader {
         };
         let (epochs, below) = shared.epochs();
         if self.needs_other_replica() {
-            // The data may be missing only from this replica.
+            // Other replicas may have data that this replica is missing.
             Err(replica_unavailable())
         } else {
             Ok((found, epochs, below))

@@ -181,7 +181,7 @@ impl TestBroker {
         done.messages
     }
 
-    /// Expires what was published up to this time.
+    /// Expires the messages that were published up to time `upto`.
     async fn expire(&self, upto: u64) -> u64 {
         let expire = pb::Expire {
             shard_id: SHARD.get(),
@@ -274,7 +274,7 @@ async fn deleted_messages_stay_hidden_when_prefetched_batch_is_trimmed() {
         lab.purge(None, "a").await;
         lab.publish(&["b"], 0).await;
         let (mut reader, _shown) = lab.reader(None);
-        // The floor is at the first message that was not deleted.
+        // The first retained sequence is that of the first message that was not deleted.
         assert_eq!(
             events(reader.step(1, 1).await.unwrap(), 0),
             [ReceivedEvent::Truncated(1..2)]

@@ -17,7 +17,7 @@ use crate::model::{Sequence, ShardId};
 use crate::storage::StateDb;
 use crate::wire::internal as pb;
 
-/// The number of subjects that one step lists.
+/// Maximum number of subjects that one call to `step` lists.
 const PAGE_SUBJECTS: u32 = 2_048;
 /// Maximum number of sequences that one pass over the subject index collects. A larger snapshot takes several passes.
 const PLAN_MAX: usize = 1 << 20;
@@ -36,7 +36,7 @@ pub(super) struct Watch {
 enum Mode {
     /// Every retained message, including delete markers.
     History,
-    /// Every retained value. Used if the shard keeps only one message per subject.
+    /// Scan the shard for every retained value. Used if the shard keeps only one message per subject.
     Scan,
     /// The last message of each subject, according to the subject index.
     Index(Plan),
@@ -72,8 +72,8 @@ impl Plan {
     }
 }
 
-/// Returns the highest sequence of a key-value delete marker that has expired in the local replica, or 0. The value is
-/// written atomically with the expiry, so it accounts for every missing message that a reader noticed before this call.
+/// Returns the highest sequence of any expired key-value delete marker in the local replica, or 0. The value is written
+/// atomically with the expiry. It therefore covers every expired marker that a reader found missing before this call.
 pub(in crate::broker) fn expired_marker(state: &StateDb, shard: ShardId) -> Result<u64, ReadError> {
     let (_, record) = state
         .shard_record(shard)
@@ -83,8 +83,8 @@ pub(in crate::broker) fn expired_marker(state: &StateDb, shard: ShardId) -> Resu
 }
 
 impl ShardReader {
-    /// Turns this reader into a watch whose snapshot ends before `snapshot_end`. With `history`, the snapshot has every retained
-    /// message.
+    /// Turns this reader into a watch whose snapshot ends before `snapshot_end`. If `history` is set, the snapshot
+    /// contains every retained message.
     pub fn watching(mut self, stream: &StreamView, place: ShardPlace, snapshot_end: Sequence, history: bool) -> Self {
         let at = self.positions();
         let is_dense = at.tail.since(at.floor) <= at.messages.saturating_mul(SCAN_RATIO_MAX);
@@ -95,7 +95,8 @@ impl ShardReader {
         } else if keeps_one && is_dense {
             Mode::Scan
         } else {
-            // Treat the first read as a jump, so that megabytes of replaced values are not read ahead.
+            // Make the first read small, as if the reader had skipped ahead. Otherwise it could prefetch megabytes of
+            // replaced values.
             self.read_to = Sequence::new(0);
             Mode::Index(Plan::until(snapshot_end))
         };
@@ -131,12 +132,12 @@ impl ShardReader {
     }
 
     /// Advances a watch. Messages that retention has removed are skipped silently. The watch fails if they may have
-    /// included a delete marker, because the client would keep a deleted key.
+    /// included a delete marker, because the client would otherwise keep a deleted key.
     pub(super) async fn step_watch(&mut self, end: Sequence, messages: u64, bytes: u64) -> Result<Step, ReadError> {
         if self.next >= end {
             self.until = Sequence::new(u64::MAX);
             if let Some(watch) = &mut self.watch {
-                // Frees the plan.
+                // Changing the mode frees the list of snapshot sequences.
                 watch.mode = Mode::History;
             }
         } else if !self.seek_in_snapshot(end).await? {
@@ -206,7 +207,8 @@ impl ShardReader {
         let access = self.access(place)?;
         let page = lookups.subjects(&access, &filters, after, PAGE_SUBJECTS).await?;
         let next = self.next;
-        // A value may be omitted for a replacement whose sequence is not yet below the published tail.
+        // The subject index may already list a replacement that is beyond the known tail. The snapshot then omits the
+        // replaced value.
         self.skipped_deleted = true;
         if let (Source::Remote(remote), Some(last)) = (&self.source, page.subjects.iter().map(|s| s.last).max()) {
             remote.advance_tail_past(Sequence::new(last));
