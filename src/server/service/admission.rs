@@ -59,8 +59,8 @@ impl Admission {
     }
 
     /// Like [`ensure_accepting`](Self::ensure_accepting), but also rejects writes right after this process was paused.
-    /// During the pause, the client may have retried on another node, so long ago that deduplication would no longer
-    /// catch this copy of the request.
+    /// The client may have retried the request on another node during the pause. If that retry has left the
+    /// deduplication window, the write would be applied twice.
     pub fn ensure_accepting_changes(&self, context: &RequestContext) -> Result<(), ServiceError> {
         self.ensure_accepting(context)?;
         if self.clock.has_just_resumed() {

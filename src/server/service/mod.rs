@@ -69,7 +69,7 @@ pub struct Service {
     pub cluster: Arc<ClusterHandler>,
     pub links: Arc<LinkHandler>,
     pub mirrors: Arc<MirrorHandler>,
-    /// The node must run this in the background.
+    /// The node must run this reconciler as a background task.
     pub consumer_reconciler: Arc<ConsumerReconciler>,
     broker: Arc<Broker>,
     admission: Arc<Admission>,
@@ -173,7 +173,7 @@ impl Service {
         })
     }
 
-    /// Rejects a request if the cluster ID that the client expects is not this node's. A node that has not joined a
+    /// Rejects a request if the client expects a different cluster ID than this node's. A node that has not joined a
     /// cluster yet accepts the request, and the operation then fails with its own error.
     pub fn check_cluster_id(&self, expected: &[u8]) -> Result<(), ServiceError> {
         match self.broker.view().cluster() {

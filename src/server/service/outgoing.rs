@@ -5,9 +5,9 @@
 //! already queued.
 //!
 //! Memory is granted in FIFO order. Frames get smaller as memory gets scarce ([`FrameSize`]), so that slow clients
-//! leave memory for the others. If a client reads nothing for [`STALL_TIMEOUT`] while others wait, its session ends and
-//! releases its memory. One frame may remain in the transport. The session limit bounds that memory, because a session
-//! counts as open until its client disconnects.
+//! leave memory for the others. If a client reads nothing for [`STALL_TIMEOUT`] while other sessions wait for memory,
+//! its session ends and releases its memory. One frame may remain in the transport. The node's limit on sessions bounds
+//! the memory of such frames, because a session counts as open until its client disconnects.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -25,8 +25,8 @@ use crate::base::budget::{ByteBudget, BytePermit};
 
 /// Maximum number of frames queued for one client.
 const QUEUED_FRAMES_MAX: usize = 4;
-/// Limit on the bytes in flight to one client. A new frame is built only when half of this limit is free, or all of it
-/// if the node is short of memory.
+/// Maximum number of bytes in flight to one client. A new frame is built only when half of this limit is free, or all
+/// of it if the node is short of memory.
 const SESSION_BYTES: u32 = 2 << 20;
 const SESSION_STEP: u32 = SESSION_BYTES / 2;
 
@@ -63,7 +63,7 @@ impl FrameSize {
 }
 /// Size of a frame without its batch, which is mostly the cursor.
 const FRAME_OVERHEAD: usize = 64 << 10;
-/// Time that a client may read nothing while other sessions wait for memory.
+/// Maximum time that a client may go without reading while other sessions wait for memory.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Memory reserved for one frame.
@@ -105,8 +105,8 @@ pub(super) struct Sender<T> {
     session_bytes: Arc<Semaphore>,
 }
 
-/// The client's end of the queue, which is the response body. It holds the session's slot in the session limit, because
-/// that limit is the only bound on the memory of frames inside the transport.
+/// The client's end of the queue, which is the response body. It keeps the session counted towards the node's session
+/// limit, because that limit is the only bound on the memory of frames inside the transport.
 pub struct Frames<T> {
     shared: Arc<Shared<T>>,
     _permit: SessionPermit,
@@ -154,7 +154,7 @@ impl<T> Sender<T> {
                 session.merge(self.share(SESSION_BYTES - SESSION_STEP).await);
             }
             let step = FrameSize::of(&self.memory);
-            // `free` reports zero while others are waiting.
+            // `free` reports zero while other sessions are waiting, so this does not overtake them.
             if self.memory.free() >= step.bytes()
                 && let Some(node) = self.memory.try_acquire(step.bytes())
             {

@@ -20,8 +20,8 @@ use crate::wire::internal::CopyRole;
 /// Maximum number of times that a request looks up its stream again after a concurrent change.
 const VIEW_RETRIES_MAX: u32 = 3;
 
-/// Errors that may be caused by a stale view of the catalog. For example, a cursor may belong to a stream that has
-/// replaced the one in the view.
+/// Errors that may be caused by a stale view of the catalog. For example, a cursor looks invalid if its stream was
+/// created again and the view still has the old stream.
 pub(super) const STALE_VIEW_REASONS: [Reason; 5] = [
     reason::HEADER_NOT_ALLOWED,
     reason::SUBJECT_NOT_IN_STREAM,
@@ -177,7 +177,7 @@ impl StreamResolver {
             if let Err(error) = self.check_current(&now) {
                 return error;
             }
-            // The copy has rejoined in the meantime.
+            // The stream has rejoined as a mirror in the meantime, so wait for the next takeover.
             takeover = now.takeover.clone();
         }
     }

@@ -11,8 +11,8 @@ pub const VALUE_BYTES: usize = 256;
 /// Bytes reserved for the note that replaces the middle of a truncated message.
 const GAP_BYTES: usize = 100;
 
-/// Returns the bytes that a character takes in the gRPC trailers, percent-encoded plus base64. The result is multiplied
-/// by three, because base64 uses 4/3 bytes per byte.
+/// Returns the space that a character takes in the gRPC trailers, percent-encoded plus base64, in thirds of a byte. The
+/// unit keeps the result an integer, because base64 uses 4/3 bytes per byte.
 fn thirds(c: char) -> usize {
     let encoded = match c {
         'a'..='z' | 'A'..='Z' | '0'..='9' | '.' | ',' | ':' | ';' | '-' | '_' | '/' | '=' | '(' | ')' => 1,

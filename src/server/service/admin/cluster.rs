@@ -29,7 +29,8 @@ const EVENTS_MAX: usize = 256;
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// Delay between a change and its evaluation, so that a leader election is reported as one event.
+/// Delay between a change in the cluster and the check for new events, so that a leader election is reported as one
+/// event.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 
 fn bad(message: impl Into<String>) -> ServiceError {
@@ -59,8 +60,8 @@ fn no_target() -> ServiceError {
     bad("specify a shard (stream and index) or a group")
 }
 
-/// Compares the cluster state at each interval and sends the differences, until the client disconnects or the node
-/// stops.
+/// Periodically compares the cluster state with the previous state and sends the differences as events, until the
+/// client disconnects or the node stops.
 async fn watch(
     handler: Arc<ClusterHandler>,
     context: RequestContext,

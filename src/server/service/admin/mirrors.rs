@@ -28,10 +28,11 @@ use crate::wire::{internal as pb, spec, v1};
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that a planned promotion waits for a lagging mirror.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
-/// Each promotion raises the stream's writer epoch. After a cluster was rescued from a lost quorum, a forced promotion
-/// raises it by this much, so that it cannot reuse an epoch that the rescue lost.
+/// Amount by which a forced promotion raises the stream's writer epoch if the cluster was rescued from a lost quorum.
+/// The rescue may have lost the latest epochs, and skipping ahead avoids reusing them.
 const EPOCHS_SKIPPED: u64 = 1_000;
-/// Maximum lag for a planned promotion. The stream cannot be written until the mirror has caught up.
+/// Maximum lag of a mirror for a planned promotion. The lag is limited because the stream accepts no publishes until
+/// the mirror has caught up.
 const LAG_US_MAX: u64 = 5_000_000;
 
 fn failed(why: impl Into<String>) -> ServiceError {
@@ -231,7 +232,7 @@ impl MirrorHandler {
                 &"it has interest retention and no consumers in this cluster, so every message would be deleted; create them first",
             ));
         }
-        // Other clusters may know epochs of this cluster that the rescue has lost.
+        // Other clusters may know writer epochs that this cluster lost in the rescue.
         let skipped = if stream.rescued_revision == 0 {
             0
         } else {
@@ -354,7 +355,8 @@ impl MirrorHandler {
         let aside_from = aside_from.map(|(shard, (_, common))| (shard, common.get())).collect();
         let (stream, aside) = match own_messages {
             0 => {
-                // The comparison is valid only if the copy has not changed since.
+                // The comparison with the other cluster is valid only if the stream's mirror state has not changed in
+                // the meantime.
                 let changed = self.control.streams().change_copy(stream.id, |now| {
                     if *now == own {
                         Ok(Some(next.clone()))

@@ -232,7 +232,8 @@ impl StreamHandler {
             let result = purging.await.map_err(|error| self.purge_error(access, error));
             purged += result.map_err(|error| match done {
                 0 => error,
-                // A retry would also purge the messages published to the earlier shards since.
+                // The earlier shards are already purged. A retry would also purge the messages published to them in the
+                // meantime.
                 _ => error.partly_applied(),
             })?;
         }
@@ -242,8 +243,8 @@ impl StreamHandler {
     }
 
     /// Returns the shards to purge, each with its current tail. Messages published after that tail are kept, however
-    /// late the purge is applied. A read barrier ensures that the name does not refer to a stream that has since been
-    /// replaced.
+    /// late the purge is applied. A read barrier ensures that the stream has not been replaced by another stream with
+    /// the same name.
     async fn shards_to_purge(
         &self,
         request: &v1::PurgeStreamRequest,
@@ -269,7 +270,8 @@ impl StreamHandler {
                 .iter()
                 .map(|shard| broker.replicas().ready(shard, Consistency::Linearizable));
             match try_join_all(barriers).await {
-                // During the pause, the client may have repeated the purge on another node and then published.
+                // This process was paused. Meanwhile, the client may have repeated the purge on another node and then
+                // published messages, which must not be purged.
                 Ok(_) if broker.clock().pause_count() != pauses => {
                     let message = "the node has just resumed from a pause; nothing was purged, try again";
                     return Err(ServiceError::new(reason::STOPPING, message));

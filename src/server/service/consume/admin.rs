@@ -79,7 +79,7 @@ impl ConsumerHandler {
                 let message = format!("consumer {:?} exists, and differs in {difference}", existing_spec.name);
                 return Err(ServiceError::new(reason::CONSUMER_DIFFERS, message));
             }
-            // An earlier create may not have reached every shard.
+            // An earlier request to create this consumer may not have reached every shard.
             match self.directory.set_consumer(&shards, &existing).await? {
                 None => break (existing, true),
                 // The consumer was changed or deleted concurrently.
@@ -181,7 +181,7 @@ impl ConsumerHandler {
     ) -> Result<v1::UpdateConsumerResponse, ServiceError> {
         self.admission.ensure_accepting_changes(context)?;
         let wanted = request.spec.unwrap_or_default();
-        // The stream may have been removed, and created again.
+        // Catch up with the catalog, because the stream may have been removed and created again.
         self.control.catch_up().await?;
         let mut resolved = self
             .directory
@@ -317,7 +317,7 @@ impl ConsumerHandler {
         };
         let consume = pb::RelayConsume {
             consumer: resolved.record.id,
-            // The client has not returned its prefetched messages, so the session counts as lost.
+            // The client has not given back its prefetched messages, so the session counts as lost.
             settled: [SettledKind::Left, SettledKind::Ended].map(settled).into(),
             ..pb::RelayConsume::default()
         };
@@ -329,7 +329,7 @@ impl ConsumerHandler {
         let ConsumerResponse::Consumed(_) = release(first).await? else {
             return Err(unexpected());
         };
-        // The release is now committed. In any shard that misses it, the next holder takes over.
+        // The release is now committed. If another shard misses it, the next holder still takes over that shard.
         join_all(resolved.shards.iter().skip(1).map(release)).await;
         Ok(v1::ReleaseConsumerResponse {
             holder: match shards.first() {

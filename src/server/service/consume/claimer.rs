@@ -31,9 +31,9 @@ const GAP_MAX: u64 = 4_096;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for scanning the assigned sequences for messages that match the filters.
 const SCAN_TIME_LIMIT: Duration = Duration::from_secs(3);
-/// If a request for messages takes longer than both this and a tenth of the ack wait, the messages are given back and
-/// requested again. Their ack wait has already started, but the client measures it from their arrival and allows only
-/// that much margin.
+/// If a request for messages takes longer than both this limit and a tenth of the ack wait, the messages are given back
+/// and requested again. The leader starts the ack wait when it assigns the messages, but the client measures it from
+/// their arrival, and allows only this much margin for the difference.
 const CLAIM_DURATION_LIMIT: Duration = Duration::from_secs(1);
 
 pub(super) enum ClaimError {
@@ -86,7 +86,7 @@ pub(super) struct Claimer {
     /// Ranges that the leader assigned but that were not sent to the client. Kept until the leader has taken them back.
     unused: Vec<u64>,
     /// Number of the currently assigned messages that may still be sent without exceeding `max_ack_pending`. A filtered
-    /// consumer is assigned more sequences than that, because only some match.
+    /// consumer is assigned more sequences than this, because only some of the messages match.
     deliverable: u64,
     pending_max: u64,
     /// Set if a request for messages got no response, so that the leader may have assigned messages. Holds the
@@ -115,7 +115,7 @@ impl Claimer {
     ) -> Result<Self, ServiceError> {
         let spec = consumer.spec.clone().unwrap_or_default();
         let filters = match spec.sharing() {
-            // The shard's leader has read the subjects.
+            // The shard's leader has already applied the filters when it read the ordering keys.
             v1::ConsumerSharing::Keyed => None,
             v1::ConsumerSharing::Unspecified | v1::ConsumerSharing::Shared | v1::ConsumerSharing::Exclusive => {
                 filters_of(&spec.filters)?
@@ -175,7 +175,7 @@ impl Claimer {
         claim: Option<pb::Claim>,
         wait: Duration,
     ) -> Result<(), ClaimError> {
-        // A claim for zero messages only waits.
+        // A claim for zero messages assigns nothing. It only waits for messages to become available.
         let claims = claim.as_ref().is_some_and(|claim| claim.max > 0);
         let consume = pb::RelayConsume {
             unspent: self.allowed.take().unwrap_or_default(),
@@ -296,8 +296,8 @@ impl Claimer {
     pub fn forget_if_overdue(&mut self) -> bool {
         let is_overdue = self.is_overdue();
         if is_overdue {
-            // The leader's ack wait may have started later. Return the messages before the next claim, so that they are
-            // redelivered before newer ones.
+            // The leader's timer may have started later and not have expired yet. Give the messages back before the
+            // next claim, so that they are redelivered before newer messages.
             if self.session != 0 {
                 self.mark_unused();
             }
@@ -317,8 +317,8 @@ impl Claimer {
             ranges,
             session: self.session,
             of_calls: self.session == 0,
-            // Acks and dead letters apply regardless of who holds the message, so they carry the revision to be ignored
-            // after a reset.
+            // Acks and dead letters apply regardless of which session holds the message. They carry the consumer's
+            // revision, so that the leader can ignore them after a reset.
             revision: if matches!(kind, SettledKind::Done | SettledKind::Dead) {
                 self.claim_revision
             } else {
@@ -414,11 +414,12 @@ impl Claimer {
                     self.advance(ranges.len(), next);
                     if next < end {
                         self.window = if self.has_filters {
-                            // Next time, claim twice the sequences that were needed.
+                            // Next time, claim at most twice as many sequences as this delivery covered.
                             self.window.min(next.since(run.first) * 2)
                         } else {
-                            // The reader is past the scheduled messages. Stop over-claiming: if this node failed, claimed
-                            // but unsent messages would count as delivered.
+                            // The reader is past the scheduled messages, so stop claiming more sequences than are
+                            // needed. If this node failed, messages that were claimed but not sent would count as
+                            // delivered.
                             0
                         };
                     }
@@ -473,7 +474,7 @@ impl Claimer {
         }
     }
 
-    /// Puts messages that were read but not sent back at the front of the assigned ranges.
+    /// Puts messages that were read but not sent at the front of the assigned ranges, so that they are read again.
     pub fn put_back(&mut self, first: Sequence, end: Sequence, attempt: u32) {
         self.claimed.push_front(Claimed {
             first,
@@ -482,19 +483,19 @@ impl Claimer {
         });
     }
 
-    /// Gives the assigned messages that were not sent back to the leader, and reports the ranges that had no matching
-    /// message.
+    /// Gives the unsent assigned messages back to the leader, and reports the ranges that had no matching message.
     pub async fn give_back(&mut self) -> Result<(), ClaimError> {
         let mut settled = self.pending_reports();
-        // Never deliver them after this point: the leader may reassign them even if its response is lost. In that case
-        // they are returned again before the next claim.
+        // Never deliver these messages after this point, because the leader may reassign them even if its response is
+        // lost. If the call fails, they are given back again before the next claim.
         self.mark_unused();
         if !self.unused.is_empty() {
             settled.push(self.settled(SettledKind::Unused, self.unused.clone()));
         }
         if !settled.is_empty() {
             let returned = self.call(settled, None, Duration::ZERO).await;
-            // A unary request has no session ID, so a retry could take the messages away from another client.
+            // A unary request does not retry. It has no session ID, so a retry could take the messages away from
+            // another client that has received them since.
             if returned.is_ok() || self.session == 0 {
                 self.unused.clear();
             }
@@ -524,8 +525,7 @@ impl Claimer {
         Ok(())
     }
 
-    /// Gives all assigned messages that were not sent back to the leader, including any from a request whose response
-    /// was lost.
+    /// Gives all unsent assigned messages back to the leader, including any from a request whose response was lost.
     pub async fn return_unsent(&mut self) -> Result<(), ClaimError> {
         if let Some((generation, _)) = self.unconfirmed_claim {
             // Repeat the claim to learn its result.

@@ -1,7 +1,7 @@
 //! Expands cumulative acks (ack policy `all`) to the messages that they cover.
 //!
-//! Only the session can do this: messages that the leader has assigned to it may not have been sent yet, and
-//! redeliveries are sent out of order.
+//! Only the session can do this, because the leader does not know what was sent. Messages that the leader has assigned
+//! to the session may not have been sent yet, and redeliveries are sent out of order.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,14 +25,15 @@ impl SentMessages {
         for sequence in ranges.iter().flat_map(|(from, to)| from.get()..to.get()) {
             self.open.entry(sequence).or_insert(self.frames);
         }
-        // Bound the memory. Messages that this client never acknowledges are handled by other clients.
+        // Limit memory use by forgetting messages. Those that this client never acknowledges are redelivered to other
+        // clients.
         while self.open.len() as u64 > ACK_PENDING_MAX {
             self.open.pop_first();
         }
     }
 
     /// Records an ack, and returns acks for the messages that this session sent before the acknowledged message.
-    /// Returns none if the acknowledged message was sent by another session.
+    /// Returns no acks if the acknowledged message was sent by another session.
     pub(super) fn earlier(&mut self, ack: &Ack, session: u64) -> Vec<Ack> {
         if ack.kind() == AckKind::InProgress {
             return Vec::new();

@@ -119,7 +119,8 @@ impl DeadLetterHandler {
                         message: Some(message),
                         retry_delay_us: None,
                         reason: letters.reasons.remove(&sequence).unwrap_or_default(),
-                        // A filtered consumer claims a message once more than `max_deliver`, to check that it matches.
+                        // Cap the delivery count. A filtered consumer claims a message one extra time after
+                        // `max_deliver`, to check that it matches the filters.
                         attempt: match resolved.spec().max_deliver {
                             0 => attempt,
                             max => attempt.min(max),

@@ -1,4 +1,4 @@
-//! Reads and writes the records of a consumer in all shards of its stream.
+//! Reads and writes a consumer's record (its stored definition) in all shards of its stream.
 
 use std::sync::Arc;
 
@@ -161,8 +161,8 @@ impl ConsumerDirectory {
                 Some(Conflict::Exists(other)) if access.place.index > 0 => other,
                 conflict @ (Some(_) | None) => return Ok(conflict),
             };
-            // This shard has another consumer with the same name. The first shard has seen both and kept at most one,
-            // so check which.
+            // This shard has another consumer with the same name. The first shard has seen both consumers and kept at
+            // most one, so ask it whether this consumer still exists.
             if self.is_removed(access, id).await? {
                 return Ok(Some(Conflict::Removed(true)));
             }
@@ -233,8 +233,8 @@ impl ConsumerDirectory {
         check_start_time(start.as_ref(), self.broker.clock().now_us()).await?;
         let starts = resolve_start(&self.broker, stream, shards, start.clone(), Consistency::Linearizable).await?;
         check_within_tail(stream, shards, start, &starts)?;
-        // Check the subject limit of the other shards before the first shard commits. Their counts can only decrease
-        // afterwards.
+        // Check the other shards against `LAST_PER_SUBJECT_MAX` before the first shard commits. Their subject counts
+        // can only decrease afterwards.
         if spec.last_per_subject {
             for (access, start) in shards.iter().zip(&starts).skip(1) {
                 self.last_messages(access, spec, start.get()).await?;
@@ -260,7 +260,7 @@ impl ConsumerDirectory {
             v1::ConsumerSharing::Keyed => key_of(&stream.partitioning, subject, None),
             v1::ConsumerSharing::Unspecified | v1::ConsumerSharing::Shared | v1::ConsumerSharing::Exclusive => 0,
         };
-        // Run a read barrier, because messages that a lagging replica is missing would count as acknowledged.
+        // Run a read barrier. Otherwise, messages that a lagging replica is missing would count as acknowledged.
         let access = &self.broker.replicas().ready(access, Consistency::Linearizable).await?;
         let (mut after, mut last) = (String::new(), Vec::new());
         loop {
@@ -317,8 +317,8 @@ impl ConsumerDirectory {
         }
     }
 
-    /// Deletes a consumer. The deletion takes effect when the stream's first shard commits it. Any other shard that
-    /// misses it catches up during periodic reconciliation.
+    /// Deletes a consumer. The deletion takes effect when the stream's first shard commits it. If another shard misses
+    /// the deletion, periodic reconciliation repeats it there.
     pub async fn remove_consumer(&self, shards: &[ShardAccess], consumer: u64) -> Result<(), ServiceError> {
         let (first, others) = shards.split_first().ok_or_else(unexpected)?;
         self.remove_from(first, consumer).await?;

@@ -83,8 +83,8 @@ struct Frames {
     first: u64,
     /// The highest client-chosen frame number up to which all ack frames are committed.
     through: u64,
-    /// For each shard that is ahead of the others, the client's frame number up to which it has committed the acks.
-    /// Removed once reported to the client.
+    /// For each shard that has committed more acks than the others, the client's frame number up to which it has
+    /// committed them. An entry is removed once it has been reported to the client.
     by_shard: BTreeMap<u32, u64>,
 }
 
@@ -139,7 +139,7 @@ impl Confirmations {
         }
     }
 
-    /// Waits until some shard has committed acks ahead of the others, and then for `delay`. Returns a separate
+    /// Waits until some shard has committed more acks than the others, and then waits for `delay`. Returns a separate
     /// confirmation for each shard that is still ahead.
     pub async fn held_back(&self, delay: Duration) -> Vec<ConsumeAcked> {
         self.shard_ahead.notified().await;

@@ -1,4 +1,4 @@
-//! Consumer administration, and the node side of consumer sessions.
+//! Consumer administration, and the server side of consumer sessions.
 //!
 //! The first shard of a stream is authoritative for its consumers. A change to a consumer is applied to the first
 //! shard, and then to the other shards. See `docs/internals/consumers.md`.

@@ -16,7 +16,8 @@ use crate::wire::internal as pb;
 
 /// Interval between checks for inactive ephemeral consumers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The consumers of each stream are compared across its shards once per this many inactivity checks.
+/// Number of inactivity checks between two reconciliations, which compare the consumers of each stream across its
+/// shards.
 const CHECKS_PER_RECONCILE: u32 = 6;
 
 /// The background task that deletes inactive consumers and repairs shards that missed a change.
@@ -106,7 +107,8 @@ impl ConsumerReconciler {
             ..pb::RelayConsumerLook::default()
         };
         if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
-            // The first shard always gets a consumer before the others, so a missing one was deleted.
+            // A consumer is always created in the first shard before the others. If the first shard does not have it,
+            // it was deleted.
             let found = self.directory.query_consumers(first, look).await;
             for id in found.map(|found| found.missing).unwrap_or_default() {
                 // A failure is retried in the next round.
@@ -118,12 +120,12 @@ impl ConsumerReconciler {
             revisions: consumers.iter().map(|consumer| consumer.revision).collect(),
             ..look
         };
-        // Update the shards concurrently, so that an unreachable one delays no other. Never write to the first shard,
-        // which may have deleted a consumer since.
+        // Update the shards concurrently, so that an unreachable shard does not delay the others. Never write to the
+        // first shard, because that could restore a consumer that was deleted in the meantime.
         let set = others.iter().map(async |access| {
             let missing = self.directory.query_consumers(access, look.clone()).await?.missing;
             for consumer in consumers.iter().filter(|consumer| missing.contains(&consumer.id)) {
-                // The consumer may have been deleted since.
+                // The consumer may have been deleted in the meantime.
                 if self.broker.consumers().has_consumer(shard, consumer) {
                     // A failure is retried in the next round.
                     let _ = self.directory.set_in_shard(access, consumer).await;

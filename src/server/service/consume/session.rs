@@ -38,8 +38,8 @@ use pb::relay_consumer_answer::Result as ConsumerResponse;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying a shard that could not be served.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Number of consecutive failed calls to a leader, each of which takes seconds, after which the client is sent to
-/// another node.
+/// After this many consecutive failed calls to a leader, the client is told to reconnect to another node. Each failed
+/// call takes seconds.
 const FAILED_CALLS_MAX: u32 = 2;
 /// Time that a shard which has committed the client's acks waits for the other shards. After that, its acks are
 /// confirmed to the client separately.
@@ -98,13 +98,13 @@ struct Session {
     isolation: Option<Isolation>,
     /// Set to a reason to ask the client to disconnect. The client's acks are still processed.
     go_away: watch::Sender<Option<&'static str>>,
-    /// The consumer has changed since the session opened. The change may be a reset, after which this session's acks
-    /// are ignored, so the client gets no more ack confirmations.
+    /// The consumer has changed since the session opened. If the change was a reset, this session's acks are ignored,
+    /// so the session stops confirming acks to the client.
     is_outdated: AtomicBool,
 }
 
-/// The acks for one shard from one client frame, followed by the server's ID (ticket) and the client's number for that
-/// frame.
+/// The acks for one shard from one client frame, the server's ID for that frame (its ticket), and the client's number
+/// for that frame.
 type ShardAcks = (Vec<pb::Settled>, u64, u64);
 
 impl DeliveryHandler {
@@ -269,8 +269,8 @@ impl Session {
         }
     }
 
-    /// Tells the client which acks each shard has committed, while an unavailable shard keeps whole ack frames from
-    /// being confirmed.
+    /// Tells the client which acks each shard has committed. This is needed while an unavailable shard prevents the
+    /// confirmation of whole ack frames.
     async fn confirm_by_shard(&self) -> End {
         loop {
             for acked in self.confirmations.held_back(SHARD_CONFIRMATION_DELAY).await {
@@ -316,15 +316,15 @@ impl Session {
                 {
                     Ok(ConsumerResponse::Consumed(consumed)) => {
                         if consumed.revision > revision {
-                            // A reset voids the acks. The client learns of it in its next session, or resends them
-                            // there.
+                            // The consumer has changed, possibly by a reset, which voids the acks. In its next session,
+                            // the client either learns of the reset or resends the acks.
                             self.is_outdated.store(true, Ordering::Relaxed);
                             self.go_away.send_replace(Some(CHANGED));
                         }
                         drop(unused);
                         let sending = self.shard_states[shard].sending.lock().await;
-                        // The client returns its later messages when it receives the confirmation, so the rest of the
-                        // current claim must not be sent after that.
+                        // When a nak is confirmed, the client of a keyed consumer gives back the later messages that it
+                        // holds. The remaining assigned messages must not be sent after that confirmation.
                         self.mark_returned(shard, &consume.settled);
                         drop(sending);
                         self.confirm_frames(&tickets).await;

@@ -11,7 +11,8 @@ use crate::model::Sequence;
 use crate::service::ServiceError;
 use crate::wire::v1;
 
-/// A start time up to this far in the future is attributed to the client's clock, and the request waits for it.
+/// Maximum amount by which a start time may be in the future. Such a difference is treated as clock skew on the client,
+/// and the request waits until the start time.
 const CLOCK_SKEW_LIMIT: Duration = Duration::from_secs(2);
 
 /// Checks that the stream supports the start position. `start` overrides the position in `spec`.
@@ -40,7 +41,8 @@ pub(super) fn check_start(
     Err(ServiceError::new(reason::BAD_CONSUMER, what))
 }
 
-/// Rejects a start time in the future: the consumer would start at the tail, and receive messages from before that time.
+/// Rejects a start time in the future. If it were accepted, the consumer would start at the current tail, and wrongly
+/// receive the messages that are published before the start time.
 pub(super) async fn check_start_time(start: Option<&v1::StartPosition>, now_us: u64) -> Result<(), ServiceError> {
     let Some(At::TimeUs(time)) = start.and_then(|start| start.at.as_ref()) else {
         return Ok(());
@@ -59,7 +61,8 @@ pub(super) async fn check_start_time(start: Option<&v1::StartPosition>, now_us: 
     Ok(())
 }
 
-/// Rejects a start beyond the end of the stream: the consumer would start at the tail, and receive everything in between.
+/// Rejects a start position beyond the end of the stream. If it were accepted, the consumer would start at the current
+/// tail, and wrongly receive the messages between the tail and the requested position.
 pub(super) fn check_within_tail(
     stream: &StreamView,
     shards: &[ShardAccess],
@@ -68,7 +71,8 @@ pub(super) fn check_within_tail(
 ) -> Result<(), ServiceError> {
     let mut tails = shards.iter().map(|access| access.positions().tail).zip(starts);
     let what = match start.and_then(|start| start.at) {
-        // The sequence applies to every shard, and some shards may never have that many messages.
+        // One start sequence applies to every shard, and some shards may never have that many messages. Reject it only
+        // if it is beyond the end of all shards.
         Some(At::Sequence(sequence)) if starts.iter().all(|start| start.get() < sequence) => {
             let next = starts.iter().max().map_or(0, |start| start.get());
             format!("start: sequence {sequence} is beyond the end of the stream; the highest possible start is {next}")

@@ -57,7 +57,7 @@ pub(super) fn acks_by_shard(
         if ack.shard as usize >= shards || ack.sequence == 0 {
             return bad(format!("there is no message {} in shard {}", ack.sequence, ack.shard));
         }
-        // An ack or a dead letter applies regardless of who holds the message now.
+        // An ack or a dead letter applies regardless of which session holds the message now.
         let (session, attempt) = match kind {
             SettledKind::Dead | SettledKind::Done => (0, 0),
             SettledKind::Returned | SettledKind::InProgress | SettledKind::Unused => (ack.session, ack.attempt),
@@ -74,7 +74,7 @@ pub(super) fn acks_by_shard(
         } else {
             String::new()
         };
-        // Truncate the reason. Rejecting it would end the session and cause a redelivery.
+        // Truncate an overlong dead-letter reason. Rejecting it would end the session and cause a redelivery.
         while reason.len() > DEAD_REASON_BYTES_MAX {
             reason.pop();
         }
@@ -185,8 +185,8 @@ impl Page {
     }
 }
 
-/// The per-shard state of one `Consume` request. Dropping this gives the messages that were assigned but not sent back
-/// to the leaders, even if the client cancelled the request.
+/// The per-shard state of one `Consume` request. Dropping it gives the unsent assigned messages back to the leaders,
+/// even if the client cancelled the request.
 struct Claimers<'a> {
     all: Vec<Claimer>,
     tasks: &'a Tasks,
@@ -208,8 +208,8 @@ impl DeliveryHandler {
     async fn commit_acks(&self, resolved: &ResolvedConsumer, acks: Vec<v1::Ack>) -> Result<(), ServiceError> {
         let settled = acks_by_shard(acks, resolved.shards.len())?;
         let calls = settled.into_iter().filter_map(|(shard, mut settled)| {
-            // Restrict the return to unary claims. A retry could otherwise take the messages from a session that has
-            // since received them with the same delivery count.
+            // Give back only messages that were assigned to unary requests. A retry could otherwise take the messages
+            // from a session that has since received them with the same delivery count.
             let unused = settled.iter_mut().filter(|one| one.kind() == SettledKind::Unused);
             unused.for_each(|one| one.of_calls = one.session == 0);
             let access = resolved.shards.get(shard as usize)?;
@@ -292,7 +292,8 @@ impl DeliveryHandler {
         let ack_wait = ack_wait(&spec);
         let mut memory;
         loop {
-            // Reserve memory before claiming, because claimed messages that cannot be returned count as delivered.
+            // Reserve memory before claiming messages. If the reservation failed afterwards and the messages could not
+            // be given back, they would count as delivered.
             memory = Some(self.admission.reserve_memory(page.bytes_left)?);
             let mut failed = None;
             for (claimer, delivered) in claimers.iter_mut().zip(&mut delivered) {
@@ -332,7 +333,7 @@ impl DeliveryHandler {
             }
         }
         if page.claimed_at.is_some_and(|at| at.elapsed() >= ack_wait) {
-            // Another client may have acknowledged them by now.
+            // The ack wait has expired, so another client may have received and acknowledged these messages.
             return Ok((v1::ConsumeResponse::default(), None));
         }
         let response = v1::ConsumeResponse {
@@ -382,8 +383,8 @@ impl DeliveryHandler {
             && claimer.claim(page.left(), 0, Duration::ZERO).await?
         {
             if claimer.last_response.revision < resolved.record.reset_revision {
-                // The shard has not applied the reset yet. It would redeliver these messages afterwards, even if they
-                // were acknowledged.
+                // The shard has not applied the consumer's reset yet. After the reset, it would redeliver these
+                // messages even if they had been acknowledged.
                 return Err(ClaimError::NoConsumer);
             }
             // A suspected poison message is delivered in a response of its own.

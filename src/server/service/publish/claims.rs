@@ -3,8 +3,9 @@
 //! Batches that are still arriving from an earlier session are rejected, so the last producer sequence reported to the
 //! new session remains correct.
 //!
-//! If the newer session is a reconnect and ends without publishing, the earlier session may publish again. The reason
-//! is that an `open` request which the client abandoned can arrive after the request that replaced it.
+//! If the newer session is a reconnect and ends without publishing, the earlier session may publish again. This handles
+//! reordering: an `open` request that the client has abandoned can arrive after the request that replaced it, and must
+//! not lock out the session that the client is using.
 
 use std::collections::HashMap;
 use std::sync::Arc;

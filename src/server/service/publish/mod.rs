@@ -38,8 +38,8 @@ use crate::wire::{internal as pb, v1};
 
 /// Maximum number of frames queued for one client.
 const QUEUED_FRAMES_MAX: usize = 64;
-/// Time allowed for a retried message to reach its shard, in microseconds. The retry must arrive while the shard still
-/// remembers the message ID.
+/// Maximum time, in microseconds, that is set aside for a retried message to reach its shard. The retry must arrive
+/// while the shard still remembers the message ID.
 const TRANSIT_US_MAX: u64 = 10_000_000;
 
 /// The messages of a request that go to one shard, with their positions in the request.
@@ -139,7 +139,7 @@ impl PublishHandler {
             None => stream,
         };
         self.resolver.check_writes(&stream)?;
-        // After this point, the shard's worker detects process pauses.
+        // Check for a process pause up to this point. The shard's worker detects later pauses.
         let checked = Instant::now();
         if self.broker.clock().paused_since(received) {
             let why = "the node has just resumed from a pause and rejects requests received before it: try again";

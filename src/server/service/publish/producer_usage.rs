@@ -1,8 +1,9 @@
 //! Tracks which shards may have stored batches from a session's producer, to interpret their "unknown producer" errors.
 //!
-//! That error normally means that the shard has forgotten the producer and its stored batches. But suppose that this
-//! session assigned the producer ID, and all its earlier batches to the shard were rejected without being processed.
-//! The shard then never knew the producer, and the error only means that there is a gap in the producer sequences.
+//! That error normally means that the shard has forgotten the producer and its stored batches. The exception is a
+//! producer whose ID this session assigned, and whose earlier batches to the shard were all rejected without being
+//! processed. The shard then never knew the producer, and the error only means that there is a gap in the producer
+//! sequences.
 
 use std::collections::HashSet;
 

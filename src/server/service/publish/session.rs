@@ -112,8 +112,8 @@ pub async fn run(
             }
             () = until(deadline), if reading => reading = false,
             frame = handler.resolver.next_frame(&session.stream, &mut input), if reading => match frame {
-                // During the pause, the client may have resent the batch to another node, and its message IDs may have
-                // left the deduplication window.
+                // This process was paused. Meanwhile, the client may have resent the batch to another node, and its
+                // message IDs may have left the deduplication window.
                 Ok(Some(_)) if handler.broker.clock().pause_count() != pauses => {
                     let message = "the node has just resumed from a pause and rejects batches sent before it: open a new session";
                     let _ = output.send(Err(ServiceError::new(reason::STOPPING, message))).await;
@@ -217,13 +217,13 @@ struct Session {
     /// Arrival time of the current batch. The batch is rejected if this process is paused between then and its
     /// proposal, because the client may have retried elsewhere.
     received: Instant,
-    /// The stream has been removed, according to an up-to-date view.
+    /// The stream has been removed, according to an up-to-date view of the catalog.
     is_removed: bool,
 }
 
 impl Session {
-    /// Catches up with the catalog if the view is known to be stale, or before a batch is first rejected because the
-    /// stream was removed.
+    /// Catches up with the catalog if this node's view is known to be stale. Also does so before the session first
+    /// rejects a batch because the stream was removed.
     async fn catch_up(&mut self) -> Result<(), ServiceError> {
         let view = self.handler.broker.view().clone();
         let is_removed = || {
@@ -263,8 +263,8 @@ impl Session {
     }
 
     /// Validates a batch and submits it to its shard. An error means that the batch was not processed. If validation
-    /// may have failed only because this node's view of the catalog is stale, hands the batch back for another attempt,
-    /// unless `is_newest` says that the view is current.
+    /// may have failed only because this node's view of the catalog is stale, returns the batch so that the caller can
+    /// try again. Set `is_newest` if the view is known to be current.
     ///
     /// A permanently rejected batch must still use up its producer sequence, so that later batches can proceed. It is
     /// submitted as an empty placeholder, and the client receives the original error.
@@ -292,8 +292,8 @@ impl Session {
             Err(error) if error.retry == RetryClass::CannotWork && batch.producer_sequence > 0 => {
                 let sent = std::mem::replace(&mut batch.batch, Bytes::new());
                 batch.expect = None;
-                // The batch may have been stored before the stream's settings changed. The digest lets the shard
-                // recognize it.
+                // An earlier attempt may have stored the batch before the stream's settings changed. The digest lets
+                // the shard recognize the batch as a retry.
                 (Some(error), Some(machine::batch_digest(&sent)))
             }
             Err(error) => return Err(error),
@@ -305,8 +305,8 @@ impl Session {
                 Ok(None)
             }
             (Ok(_), None) => Ok(None),
-            // The sequence was not consumed, and an earlier attempt may be stored. Only the shard can decide, so the
-            // client must retry.
+            // The placeholder was not submitted, so the producer sequence was not used up. Only the shard knows whether
+            // an earlier attempt was stored, so the client must retry.
             (Err(e), Some(_)) if e.retry == RetryClass::DidNotHappen => Err(e),
             (Err(_), Some(error)) => Err(error),
             (Err(e), None) => Err(e),
@@ -519,7 +519,8 @@ impl Session {
                 (machine::PublishRejection::BadBatch, Some(error)) => {
                     return Out::Error(error.into_frame(shard, producer_sequence));
                 }
-                // The shard and the view agree that the stream is removed. A shard with a newer revision may have restored it.
+                // Report the removal only if this node's view is as current as the shard. If the shard has a newer
+                // revision, the stream may have been restored.
                 (machine::PublishRejection::StreamChanged { revision }, Some(error))
                     if error.reason == reason::STREAM_REMOVED && self.knows(revision) =>
                 {

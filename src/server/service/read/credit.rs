@@ -6,13 +6,13 @@ use tokio::time::Instant;
 
 use crate::wire::v1;
 
-/// Maximum time to accumulate credit after it was exhausted.
+/// Maximum time that a session waits for more credit to accumulate after it has run out.
 ///
-/// A client may return credit one message at a time. Using it immediately would slice each message into a frame of its
-/// own.
+/// A client may grant credit one message at a time. Using that credit immediately would send each message in a frame of
+/// its own.
 const COALESCE_DELAY: Duration = Duration::from_millis(5);
-/// A session that ran out of credit resumes without delay once its credit reaches the highest credit so far divided by
-/// this number.
+/// After a session has run out of credit, it resumes without delay once it has regained `1 / RESUME_DIVISOR` of its
+/// peak credit.
 const RESUME_DIVISOR: u64 = 4;
 
 /// The number of messages and bytes that the client of a read session is willing to receive.

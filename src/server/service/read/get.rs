@@ -140,8 +140,8 @@ impl ReadHandler {
                 Err(error) => results[at] = missing(error)?,
             }
         }
-        // Avoid reading much more than fits in the response: give each shard a share of the size, and read the shards
-        // of the first messages first.
+        // Avoid reading much more than fits in the response. Give each shard a share of the response size, and start
+        // with the shards of the earliest requested messages.
         let mut shards: Vec<_> = shards.into_values().collect();
         shards.sort_by_key(|(_, places, _)| places.first().copied());
         let shards = shards.into_iter().map(async |(access, places, wanted)| {
@@ -173,7 +173,7 @@ impl ReadHandler {
                 results[at] = result;
             }
         }
-        // Return only a prefix. The client requests the rest again.
+        // Return the results up to the first message that was not read. The client requests the rest again.
         results.truncate(results.iter().take_while(|result| result.result.is_some()).count());
         Ok(v1::GetManyResponse {
             results,

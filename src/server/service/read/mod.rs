@@ -36,7 +36,8 @@ const FETCH_MESSAGES: u32 = 100;
 const FETCH_MESSAGES_MAX: u32 = 1_000;
 const FETCH_BYTES: usize = 1 << 20;
 const FETCH_WAIT_LIMIT: Duration = Duration::from_secs(30);
-/// Time limit for filling a page. A filter may match nothing for longer than the client is willing to wait.
+/// Time limit for filling a page. Without it, a filter that matches nothing could scan for longer than the client is
+/// willing to wait.
 const FETCH_SCAN_LIMIT: Duration = Duration::from_secs(1);
 /// Size of a response without its messages. Each shard adds `SHARD_OVERHEAD` for its cursor position, freshness and
 /// gap.
@@ -279,7 +280,7 @@ pub async fn resolve_start(
                 .into());
             }
             check_epochs(broker, stream, accesses, &cursor).await?;
-            // A shard that is not in the cursor starts at its floor.
+            // A shard that is not in the cursor starts at its first retained sequence.
             return Ok(accesses
                 .iter()
                 .map(|access| {
@@ -295,7 +296,8 @@ pub async fn resolve_start(
     let mut out = Vec::with_capacity(accesses.len());
     for access in accesses {
         out.push(broker.lookups().start_of(access, start, consistency).await?);
-        // A cursor needs the epoch before its position, and a remote replica reports epochs only with a fetch.
+        // Fetch the writer epochs, which are needed to build a cursor. A remote replica reports them only in response
+        // to a fetch.
         if stream.copy.is_some() {
             broker.mirroring().epochs_of(access).await?;
         }
@@ -315,8 +317,8 @@ pub fn unverified_epoch(start: Option<&v1::StartPosition>, access: &ShardAccess,
     (next > access.positions().tail).then_some(token)
 }
 
-/// Rejects a cursor from a history that this stream no longer has. If a mirror was promoted at an earlier sequence, it
-/// has stored different messages below the cursor, and the reader would miss them.
+/// Rejects a cursor from a history that this stream no longer has. If a mirror was promoted at a sequence below the
+/// cursor, the stream now has different messages there than the client has read, and the reader would miss them.
 async fn check_epochs(
     broker: &Broker,
     stream: &StreamView,
@@ -349,7 +351,7 @@ fn all_at_tail(readers: &[(ShardPlace, ShardReader)]) -> bool {
     readers.iter().all(|(_, r)| r.next() >= r.positions().tail)
 }
 
-/// Returns the shard that a page reads first. The previous page lists that shard first in its cursor.
+/// Returns the shard that a `Fetch` request reads first. The previous response put that shard first in its cursor.
 fn first_shard_of(start: Option<&v1::StartPosition>) -> Option<u32> {
     match start?.at.as_ref()? {
         v1::start_position::At::Cursor(raw) => Some(Cursor::decode(raw).ok()?.next.first()?.0),
@@ -466,7 +468,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn page_ends_on_time_if_filter_matches_nothing() {
         let lab = TestBroker::start(1 << 20).await;
-        // More batches than one step examines.
+        // Publish more batches than one call to `step` examines.
         for _ in 0..300 {
             lab.publish(&["a"], 0).await;
         }

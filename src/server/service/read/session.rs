@@ -107,7 +107,7 @@ async fn send(output: &Output, frame: Out) -> Result<(), End> {
     unless_stalled(output, output.send(Ok(response(frame)), None)).await
 }
 
-/// One reader for each shard, with the shard's index.
+/// Waits for `waited`, but ends the session if its client has stalled or disconnected.
 async fn unless_stalled<T>(output: &Output, waited: impl Future<Output = Result<T, Disconnected>>) -> Result<T, End> {
     let mut waited = std::pin::pin!(waited);
     loop {
@@ -281,7 +281,8 @@ impl Session {
                 self.drain_input(input)?;
                 continue;
             }
-            // "Caught up" must refer to the replica that will be read next, even if there is no credit to read it.
+            // The "caught up" frame must describe the replica that will be read next, so switch replicas even if there
+            // is no credit.
             self.find_replicas().await?;
             for (_, reader) in &mut self.readers {
                 reader.sync_tail().await;
@@ -318,8 +319,9 @@ impl Session {
                 _ = changes.next(), if may_send => {}
                 result = tail_check.wait() => {
                     drop(changes);
-                    // A following reader continues and is notified later, but one that stops at the tail must get the
-                    // error. A removal is always reported, because the shards learn of it before this node's view does.
+                    // If the read barrier fails, a reader that follows the stream continues, and gets its "caught up"
+                    // frame later. A reader that stops at the tail must get the error. The removal of the stream is
+                    // always reported, because the shards learn of it before this node's view of the catalog does.
                     if let Err(e) = result
                         && (self.stop_at_tail || matches!(e, ReadError::Removed))
                         // The reader switches to another replica.
@@ -351,7 +353,7 @@ impl Session {
         end_if_stalled(output)?;
         let confirmed = tail_check.for_heartbeat(&self.handler.broker, self.accesses()).await;
         self.leave_if_cut_off(confirmed.map_err(ServiceError::from)?)?;
-        // Skip the heartbeat if the queue is full. The next one checks for a stall again.
+        // Skip the heartbeat if the queue is full. The next heartbeat checks again whether the client has stalled.
         if output.has_capacity() {
             let frame = v1::Heartbeat {
                 tails: self.tails(),

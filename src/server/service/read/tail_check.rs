@@ -13,8 +13,8 @@ use crate::broker::{Broker, ShardAccess};
 
 /// Minimum interval between two read barriers, for a reader that reaches the tail repeatedly.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// Time for which a successful read barrier counts as proof that the replica is current. A reader that is still
-/// delivering the messages that arrived meanwhile needs no new barrier.
+/// Time for which a successful read barrier counts as proof that the replica is current. Within this time, a reader can
+/// deliver the messages that arrived during the barrier without needing a new one.
 pub(crate) const CONFIRMATION_AGE_LIMIT: Duration = Duration::from_secs(1);
 /// A read barrier that takes longer than this is repeated, because the process may have been paused after the leader
 /// responded.

@@ -55,7 +55,8 @@ impl Session {
                     tracing::debug!(shard, %error, "a consumer's shard cannot be served now");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
-                // Only the first shard is authoritative for whether the consumer exists. This one catches up soon.
+                // Only the first shard is authoritative for whether the consumer exists. This shard may be lagging, and
+                // catches up soon.
                 Err(ClaimError::NoConsumer) if shard > 0 => tokio::time::sleep(RECHECK_INTERVAL).await,
                 Err(error) => return self.consumer.claim_error(error).into(),
             }
@@ -139,7 +140,8 @@ impl Session {
             has_none = !has_some;
             isolate = has_some && claimer.last_response.isolate && permit.is_some();
             if isolate {
-                // Other messages may be unsettled. In that case the claim is returned, and made again with an exclusive permit.
+                // A suspected poison message must be sent alone, which needs an exclusive permit. Without that permit,
+                // give the claimed messages back and claim them again with one.
                 let messages = u64::from(permit.as_ref().is_some_and(Permit::is_exclusive));
                 self.grant_back(std::mem::replace(&mut credit.messages, messages) - messages);
             }
@@ -155,8 +157,8 @@ impl Session {
         }
     }
 
-    /// Returns `true` if a shard that has the consumer at `revision` has yet to apply a reset or a pause that the
-    /// stream's first shard has applied.
+    /// Returns `true` if a shard whose consumer record is at `revision` is missing a reset or a pause that the stream's
+    /// first shard has applied.
     fn is_behind(&self, revision: u64) -> bool {
         let (consumer, clock) = (&self.consumer.record, self.handler.broker.clock());
         let is_paused = self.spec.paused_until_us.is_some_and(|until| clock.now_us() < until);
@@ -186,7 +188,8 @@ impl Session {
     fn has_lost_exclusive(&self, claimer: &Claimer) -> bool {
         let (known, response) = (*self.generation.borrow(), &claimer.last_response);
         let is_others = claimer.access.place.index == 0 && response.holder != self.id;
-        // The consumer may have been released and reacquired. A former leader may report an older generation.
+        // A newer generation means that the consumer was released, even if it has been reacquired since. An older
+        // generation is ignored, because it may come from a former leader.
         known > 0 && (response.generation > known || (response.generation == known && is_others))
     }
 
@@ -207,7 +210,8 @@ impl Session {
         let mut future = Box::pin(future);
         let interval =
             silence_timeout(&self.spec).map_or(KEEPALIVE_INTERVAL, |timeout| KEEPALIVE_INTERVAL.min(timeout / 2));
-        // Report the exhausted credit immediately, because lower priorities are waiting for that.
+        // Tell the leader immediately that the client's credit is exhausted, because sessions of lower priority receive
+        // no messages until then.
         let mut pause = if claimer.last_response.has_ranks {
             Duration::ZERO
         } else {

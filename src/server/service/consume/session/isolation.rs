@@ -1,8 +1,8 @@
 //! Isolates poison messages, which crash the client that processes them.
 //!
 //! A session tracks its *unsettled* messages across all shards: those that were sent and have no ack or nak yet. A
-//! suspected message is sent only when no other message is unsettled. If the client is then lost, that message is the
-//! cause.
+//! suspected poison message is sent only when no other message is unsettled. If the client is then lost, that message
+//! is taken to be the cause.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::machine::consumer::ack_wait_us;
 use crate::model::Sequence;
 use crate::wire::v1::{Ack, AckKind, AckPolicy, ConsumerSpec};
 
-/// Messages whose ack wait has expired are removed from tracking once at least this many messages are tracked.
+/// Minimum number of tracked messages at which those with an expired ack wait are pruned.
 const PRUNE_MIN: usize = 1_024;
 /// Longer ack waits are shortened to this, so that deadlines cannot overflow.
 const ACK_WAIT_LIMIT: Duration = Duration::from_secs(365 * 86_400);
@@ -41,8 +41,8 @@ pub(super) struct Isolation {
     /// Each shard holds this lock while it requests and sends messages. A shard that sends a suspected poison message
     /// holds it exclusively.
     gate: RwLock<()>,
-    /// Time limit for waiting until the client has responded to its outstanding messages. A client can extend their ack
-    /// wait indefinitely.
+    /// Time limit for waiting until the client has responded to its outstanding messages. The limit is needed because a
+    /// client can extend their ack wait indefinitely.
     timeout: Duration,
 }
 
@@ -72,8 +72,8 @@ impl Permit<'_> {
 }
 
 impl Isolation {
-    /// Creates the tracker. Returns `None` if the consumer needs none, because losing a session cannot make its
-    /// messages dead letters.
+    /// Creates the tracker. Returns `None` if a lost session cannot turn this consumer's messages into dead letters, so
+    /// that no tracking is needed.
     pub fn of(spec: &ConsumerSpec) -> Option<Self> {
         (spec.max_deliver > 0 && spec.ack() != AckPolicy::None).then(|| Self {
             unsettled: Mutex::default(),

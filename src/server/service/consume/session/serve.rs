@@ -160,7 +160,7 @@ impl Session {
         } else {
             &[SettledKind::Left]
         };
-        // A client that was sent away did not fail because of a message.
+        // If the server sent `go_away`, no message caused the disconnect, so no message is suspected.
         let was_sent_away = self.go_away.borrow().is_some();
         let suspect = if was_sent_away {
             None

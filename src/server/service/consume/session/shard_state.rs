@@ -8,8 +8,8 @@ use crate::service::consume::cumulative_acks::SentMessages;
 
 #[derive(Default)]
 pub(super) struct ShardState {
-    /// Held while the session requests messages from the leader, and while it gives unused messages back. Giving back
-    /// may be retried, and the retry must not undo a new assignment of the same messages.
+    /// Held while the session requests messages from the leader, and while it gives unused messages back. A request to
+    /// give messages back may be retried, and the retry must not undo a new assignment of the same messages.
     pub unused: Mutex<()>,
     /// For a keyed consumer: the client has sent a nak since messages were last sent. The remaining assigned messages
     /// must not be sent before the redelivery, to keep each key in order.

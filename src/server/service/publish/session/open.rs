@@ -51,8 +51,8 @@ pub(super) async fn open(
         .unwrap_or_else(|| rand::random_range(1..=u64::MAX >> 1));
     let epoch = open.producer_epoch.unwrap_or(1).max(1);
     if open.producer_id.is_none() {
-        // The stream may have just been removed and created again. A resuming producer learns that from the shards
-        // instead.
+        // Catch up with the catalog, because the stream may have just been removed and created again. A resuming
+        // producer detects that when it queries the shards.
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, handler.control.catch_up()).await;
     }
     let mut retries = 0;
@@ -65,11 +65,12 @@ pub(super) async fn open(
             handler.resolver.refresh_view_or_fail(error, &mut retries).await?;
             continue;
         }
-        // Take over before the query, so that every batch of an earlier session is queued ahead of it.
+        // Take over the producer before querying its last producer sequences, so that every batch of an earlier session
+        // is queued ahead of the query.
         let claim = handler.claims.take_over((stream.id, producer, epoch));
         if !open.some_shards {
-            // Make the takeover permanent. This may be another process, which relies on the last sequence even if it
-            // continues on another node.
+            // Make the takeover permanent, so that earlier sessions can never publish again. The client may be a new
+            // process, which relies on the reported producer sequences even if it continues on another node.
             drop(claim.hold());
         }
         if open.producer_id.is_none() {

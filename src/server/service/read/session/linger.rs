@@ -1,5 +1,7 @@
-//! Keeps a finished session open until the client closes its side. Some gRPC libraries drop the frames that the application has not
-//! read yet when a write fails, and a client that is still reading writes credit.
+//! Keeps a finished session open until the client closes its side.
+//!
+//! A client that is still reading keeps sending credit, and that write fails once the call has ended. Some gRPC
+//! libraries then drop the frames that the application has not read yet.
 
 use std::time::Duration;
 
