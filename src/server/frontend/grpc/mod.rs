@@ -72,9 +72,9 @@ macro_rules! grpc {
 
 /// Implements the stream service. Each method names the field of its response that contains streams.
 ///
-/// For clients, the default of `duplicate_ids_max` is filled in, like every other default. A linked cluster receives
-/// the spec as it is stored, because a cluster that runs an earlier version would reject the filled-in value when it
-/// creates a mirror.
+/// In responses to clients, an unset `duplicate_ids_max` is replaced by its default, like every other setting. A linked
+/// cluster receives the spec as it is stored, because a cluster that runs an earlier version would reject the filled-in
+/// value when it creates a mirror.
 macro_rules! stream_service {
     ($($call:ident: $request:ident -> $response:ident.$streams:ident;)*) => {
         #[tonic::async_trait]
@@ -223,7 +223,8 @@ impl ServerService for Grpc {
 
 /// Wraps a service with the common settings: message size limits, request compression and the cluster ID check.
 ///
-/// Responses are never compressed, because most libraries advertise support whether or not the application wants it.
+/// Responses are never compressed, because most gRPC libraries advertise support for compression whether or not the
+/// application wants it.
 macro_rules! served {
     ($server:ident, $grpc:expr) => {
         tonic::service::interceptor::InterceptedService::new(
@@ -251,8 +252,8 @@ pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
 
 /// Rejects requests that are meant for another cluster.
 ///
-/// A client that learned this address from its cluster sends that cluster's ID, because an advertised address may lead
-/// to a different server from the client's network.
+/// A client that discovered this node's address through a cluster sends that cluster's ID with each request. The check
+/// is needed because, in the client's network, an advertised address may lead to a different server.
 #[derive(Clone)]
 struct ClusterIdCheck(Arc<Service>);
 

@@ -20,7 +20,7 @@ impl ServiceError {
     /// Converts the error to a gRPC status with `google.rpc.ErrorInfo`.
     pub fn into_status(self) -> Status {
         let mut metadata = HashMap::from([("retry".to_owned(), self.retry.as_str().to_owned())]);
-        // Omit an oversized address, which would be useless if truncated.
+        // Omit an oversized leader address, which would be useless if truncated.
         if let Some(leader) = self.leader.filter(|leader| leader.len() <= VALUE_BYTES) {
             metadata.insert("leader".to_owned(), leader.into());
         }

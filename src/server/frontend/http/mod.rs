@@ -83,7 +83,7 @@ impl Monitor {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Sets the source of the data and link status.
+    /// Sets the provider of status information about the node's data and its links to other clusters.
     pub fn set_source(&self, source: Arc<dyn StatusSource>) {
         *self.inner.source.write() = Some(source);
     }
@@ -193,8 +193,8 @@ impl Monitor {
         self.inner.recorder.render()
     }
 
-    /// Updates the lag gauges of mirrors and of streams with sources. The gauge is set to 0 for a stream that this node
-    /// no longer replicates, because another node now reports it.
+    /// Updates the lag gauges of mirrors and of streams with sources. If this node no longer copies a stream, its gauge
+    /// is set to 0, because another node now reports the lag.
     fn update_copy_gauges(&self) {
         let copies = self.source().map(|source| source.copies()).unwrap_or_default();
         let mut noted = self.inner.copies.lock();

@@ -40,7 +40,7 @@ pub struct Recorder {
 
 impl Recorder {
     /// Returns the process's recorder, installing it on the first call. Call this before registering any metric,
-    /// because earlier ones are lost.
+    /// because metrics that are registered earlier are lost.
     pub fn install() -> Self {
         static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
         let handle = HANDLE.get_or_init(|| {
@@ -59,7 +59,8 @@ impl Recorder {
         Self { handle: handle.clone() }
     }
 
-    /// Renders the metrics in the Prometheus text format, each under both its prefixed and its legacy name.
+    /// Renders the metrics in the Prometheus text format. Each metric appears twice: with the `mainstem_` prefix, and
+    /// under its legacy name without the prefix.
     pub fn render(&self) -> String {
         under_both_names(&self.handle.render())
     }
@@ -70,7 +71,8 @@ impl Recorder {
     }
 }
 
-/// Prepends a copy of each metric with the prefix added. The code registers the legacy names, which have no prefix.
+/// Returns the Prometheus text `legacy` twice: first with `mainstem_` added to every metric name, and then unchanged.
+/// Metrics are registered under their legacy names, which have no prefix.
 fn under_both_names(legacy: &str) -> String {
     let mut text = String::with_capacity(2 * legacy.len() + PREFIX.len() * legacy.lines().count());
     for line in legacy.lines() {

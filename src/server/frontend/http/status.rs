@@ -12,7 +12,7 @@ pub trait StatusSource: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns the lag of the mirrors and sourcing streams that this node replicates.
+    /// Returns the lag of the mirrors and streams with sources that this node copies messages into.
     fn copies(&self) -> Vec<CopyReport> {
         Vec::new()
     }
@@ -27,7 +27,8 @@ pub trait StatusSource: Send + Sync + 'static {
 #[derive(Debug, Clone, PartialEq)]
 pub struct CopyReport {
     pub stream: String,
-    /// For a mirror, its lag or the time since it last reached its origin, in seconds. Infinite if it never has.
+    /// For a mirror, its lag or the time since it last reached its origin, in seconds. Infinite if it has never reached
+    /// its origin.
     pub behind: Option<f64>,
     /// For a stream with sources, the number of source messages not yet examined.
     pub missing: Option<u64>,
@@ -75,7 +76,7 @@ pub struct SpaceStatus {
     pub used_bytes: u64,
     /// Free bytes of its file system.
     pub free_bytes: u64,
-    /// Publishes are rejected because disk space is low.
+    /// Whether publishes are rejected because disk space is low.
     pub low: bool,
 }
 
@@ -101,8 +102,8 @@ pub struct Report {
 
 #[derive(Debug, Clone, Serialize)]
 pub struct ClockReport {
-    /// Whether the system's wall clock agrees with the clock that the node maintains, and that clock agrees with the
-    /// other nodes. While they disagree, no message expires.
+    /// Whether the system's wall clock, the clock that the node maintains, and the other nodes' clocks all agree. While
+    /// they disagree, no message expires.
     pub agrees: bool,
     /// Offset of the wall clock from the node's own clock, in microseconds. Positive if the wall clock is ahead.
     pub wall_ahead_us: i64,
