@@ -14,15 +14,16 @@ use crate::base::metric_names as names;
 pub enum AlarmKind {
     /// The data directory's file system is almost full, so publishes may be rejected.
     DiskLow,
-    /// The wall clock has jumped relative to the monotonic clock. Expiry is suspended.
+    /// The wall clock has jumped relative to the monotonic clock. Message expiry is suspended.
     ClockJump,
-    /// The clock disagrees with those of the other nodes, or could not be compared with them. Expiry is suspended.
+    /// This node's clock disagrees with the clocks of the other nodes, or could not be compared with them. Message
+    /// expiry is suspended.
     ClockOff,
     /// Stored data is corrupt. The corrupt data is not served.
     Damaged,
     /// A write or fsync failed. The contents of the disk are unknown until the node restarts.
     Poisoned,
-    /// Data that the catalog does not account for was found and quarantined.
+    /// The node found local data that the catalog does not list, and quarantined it.
     Quarantine,
     /// A task that must run for the lifetime of the process has exited.
     TaskFailed,
@@ -35,7 +36,7 @@ pub enum AlarmKind {
 }
 
 impl AlarmKind {
-    /// Every kind.
+    /// All alarm kinds.
     pub const ALL: [AlarmKind; 10] = [
         AlarmKind::DiskLow,
         AlarmKind::ClockJump,
@@ -65,7 +66,7 @@ impl AlarmKind {
         }
     }
 
-    /// Returns whether this alarm makes the node unhealthy. Only a restart or a repair clears such an alarm.
+    /// Returns whether this alarm makes the node unhealthy. Only a restart or a repair clears a fatal alarm.
     pub fn is_fatal(self) -> bool {
         match self {
             AlarmKind::Damaged | AlarmKind::Poisoned | AlarmKind::TaskFailed => true,
@@ -164,7 +165,7 @@ impl Alarms {
         self.clear_for(kind, "");
     }
 
-    /// Clears the alarm for `subject`, and logs that if it was active.
+    /// Clears the alarm for `subject`. Writes a log message if the alarm was active.
     pub fn clear_for(&self, kind: AlarmKind, subject: &str) {
         self.inner.active.send_if_modified(|active| {
             let key = (kind, subject.to_owned());

@@ -111,7 +111,7 @@ impl<I, T> Drop for BlockingWorker<I, T> {
     }
 }
 
-/// Makes a busy task yield periodically. Without this, a task that never waits could delay the tasks that it has woken,
+/// Makes a busy task yield periodically. Otherwise a task that never waits could delay the tasks that it has woken,
 /// because Tokio may not move them to another thread.
 pub struct TimeSlice {
     started: Instant,
@@ -129,12 +129,13 @@ impl TimeSlice {
         }
     }
 
-    /// Returns the time since the start, including time spent yielding.
+    /// Returns the time since this value was created, including time spent yielding.
     pub fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Yields if the slice is used up. A simulation never yields, because it must not depend on real time.
+    /// Yields if the task has used up its time slice. A simulation never yields, because it must not depend on real
+    /// time.
     pub async fn yield_if_spent(&mut self) {
         if !runs_in_place() && self.resumed.elapsed() >= Self::LENGTH {
             tokio::task::yield_now().await;

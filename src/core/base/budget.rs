@@ -123,7 +123,7 @@ impl fmt::Debug for ByteBudget {
     }
 }
 
-/// Counts a caller as waiting until it is dropped.
+/// Guard that counts one caller as waiting for memory, until the guard is dropped.
 struct WaiterGuard<'a>(&'a AtomicUsize);
 
 impl<'a> WaiterGuard<'a> {
@@ -139,7 +139,8 @@ impl Drop for WaiterGuard<'_> {
     }
 }
 
-/// A permit that is attached to a response's extensions. It is released when the response has been sent or dropped.
+/// A memory reservation that is attached to a response's extensions. The memory is released when the response has been
+/// sent or dropped.
 #[derive(Debug, Clone)]
 pub struct ResponsePermit(Arc<BytePermit>);
 
@@ -168,7 +169,7 @@ impl BytePermit {
         self.permit.num_permits()
     }
 
-    /// Moves `bytes` into a new permit. Returns `None` if this permit holds fewer.
+    /// Moves `bytes` into a new permit. Returns `None` if this permit holds fewer than `bytes`.
     pub fn split(&mut self, bytes: usize) -> Option<BytePermit> {
         let permit = self.permit.split(bytes)?;
         Some(BytePermit {
@@ -192,7 +193,7 @@ impl BytePermit {
         }
     }
 
-    /// Releases everything in excess of `bytes`.
+    /// Reduces the reservation to at most `bytes`, and returns the excess to the budget.
     pub fn shrink_to(&mut self, bytes: usize) {
         let spare = self.bytes().saturating_sub(bytes);
         drop(self.split(spare));

@@ -43,19 +43,19 @@ pub use verdict::{Agreement, ClockSample, ClockVerdict};
 /// clocks of one node, and to the clocks of different nodes.
 pub const DISAGREEMENT_US_MAX: u64 = 30_000_000;
 
-/// Rate at which timestamps converge on the wall clock, in microseconds per second.
+/// Rate at which timestamps are gradually adjusted ("slewed") towards the wall clock, in microseconds per second.
 pub const SLEW_PPM: u64 = 1_000;
 
 /// How often [`Clock::check`] should be called.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum time to wait for the first comparison with peers before issuing timestamps.
+/// Maximum time that the node waits for the first clock comparison with its peers before it issues timestamps.
 const FIRST_COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
-/// If the time steps back by up to this much, the last timestamp is repeated so that timestamps never decrease. Larger
-/// steps happen only when the node starts or stops using its peers' time, and are not hidden.
+/// Largest backward step of the clock that is hidden by repeating the last timestamp, so that timestamps do not
+/// decrease. Larger steps happen only when the node starts or stops using its peers' time, and are not hidden.
 const BACKSTEP_MAX_US: u64 = 1_000_000;
 
-/// Maximum amount by which the previous run's timestamps can be later than the last one recorded on disk.
+/// Maximum amount by which the timestamps issued before a restart can be later than the last timestamp saved on disk.
 const RECORDING_LAG_MAX_US: u64 = 60_000_000;
 
 /// The wall and monotonic time that a [`Clock`] is based on.
@@ -74,15 +74,15 @@ pub struct Clock {
 
 struct Inner {
     source: Arc<dyn TimeSource>,
-    /// Difference between timestamps and monotonic time, cached from `checked` for lock-free reads.
+    /// The offset that is added to the monotonic time to get a timestamp. Cached from `checked` for lock-free reads.
     offset_us: AtomicI64,
-    /// The last timestamp issued. Keeps timestamps from decreasing while the offset is slewed down.
+    /// The last timestamp issued. Keeps timestamps from decreasing while `offset_us` is gradually reduced.
     last_us: AtomicU64,
     /// The results of the latest clock checks. The lock also serializes those checks.
     checked: Mutex<Calibration>,
     state: watch::Sender<ClockState>,
     pauses: PauseDetector,
-    /// Whether the first comparison with peers has completed or timed out.
+    /// Whether the first clock comparison with peers has completed or timed out.
     settled: watch::Sender<bool>,
 }
 
@@ -91,22 +91,22 @@ struct Calibration {
     at_us: u64,
     /// The offset that converts monotonic time to this node's estimate of the wall time.
     offset_us: i64,
-    /// Set if the wall clock was implausibly far from the previous run's last timestamp at startup, until that is
-    /// resolved.
+    /// Set if, at startup, the wall clock was implausibly far from the last timestamp issued before the restart.
+    /// Cleared when the wall clock is trusted again.
     distrust: Option<Distrust>,
-    /// Result of the last comparison with peers.
+    /// Result of the last clock comparison with peers.
     verdict: ClockVerdict,
-    /// Whether the node has no peers, or its timestamps agreed in the last comparison with a peer whose clock a
-    /// majority has confirmed.
+    /// Whether the node has no peers, or its timestamps agreed with a confirmed peer clock in the last comparison. A
+    /// clock is confirmed once a majority of the nodes has agreed with it.
     is_vouched_for: bool,
-    /// Number of process suspensions that had been detected when a majority of the nodes last reported their time.
+    /// The count of process pauses at the last clock comparison in which a majority of the nodes took part.
     pauses_at_last_quorum: u64,
-    /// The first timestamp that was issued with the current offset.
+    /// The timestamp at startup, or right after the last large step caused by a comparison with peers.
     began_us: u64,
     corrections: Corrections,
 }
 
-/// The values that a wall clock is checked against after it was found implausible at startup.
+/// The bounds that the wall clock must return to after it was found implausible at startup.
 #[derive(Clone, Copy)]
 struct Distrust {
     /// When the node last ran.
@@ -135,8 +135,8 @@ impl Calibration {
         self.jump(by);
     }
 
-    /// Adopts the result of a comparison with peers. If that moves timestamps far forward, the earlier timestamps are
-    /// recorded as too early.
+    /// Adopts the result of a clock comparison with peers. If that moves timestamps far forward, the timestamps issued
+    /// so far are recorded as too early.
     fn apply_verdict(&mut self, verdict: ClockVerdict, monotonic: u64) {
         let before = self.stamp_at(monotonic);
         self.verdict = verdict;
@@ -158,7 +158,7 @@ impl Calibration {
         self.time_at(monotonic).saturating_add_signed(self.verdict.ahead_us())
     }
 
-    /// Records how much too early the timestamps would be if the wall clock turned out to be right.
+    /// Records by how much the issued timestamps are too early if the wall clock later turns out to be right.
     fn record_suspected_error(&mut self, monotonic: u64, state: ClockState) {
         let from_us = match state {
             ClockState::Agree { .. } => None,
@@ -179,8 +179,8 @@ impl Calibration {
         });
     }
 
-    /// Steps this node's time by `by`. The peers' times are stored as offsets from it, so those offsets are adjusted to
-    /// keep the peers' times unchanged.
+    /// Steps this node's time by `by`. The peers' times are stored as offsets from this node's time, so the offsets are
+    /// adjusted to keep the peers' times unchanged.
     fn jump(&mut self, by: i64) {
         self.offset_us = self.offset_us.saturating_add(by);
         match &mut self.verdict.agreement {
@@ -205,8 +205,8 @@ pub struct PeerReading {
     pub confirmed: bool,
 }
 
-/// A time that is safe to use for expiry, together with the ranges of message timestamps that are known to be too
-/// early.
+/// The current time for deciding which messages have expired, together with the ranges of message timestamps that are
+/// known to be too early because they came from a slow clock.
 #[derive(Debug, Clone)]
 pub struct Expiry {
     now_us: u64,
@@ -214,8 +214,8 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// Returns the current time to use for an age limit. Anything whose timestamp plus `max_age_us` is at or before the
-    /// result is really at least that old.
+    /// Returns the current time, adjusted for checking the age limit `max_age_us`. If a timestamp plus `max_age_us` is
+    /// at or before the result, the data with that timestamp is really at least that old.
     pub fn now_for_age_us(&self, max_age_us: u64) -> u64 {
         self.corrections.expiry_us(self.now_us, max_age_us)
     }
@@ -226,7 +226,8 @@ impl Expiry {
         self.now_us
     }
 
-    /// Returns the ranges of timestamps that are too early, from all nodes. The ranges are sorted and disjoint.
+    /// Returns the ranges of timestamps that any node issued too early because its clock was slow. The ranges are
+    /// sorted and disjoint.
     pub fn too_early(&self) -> Vec<Correction> {
         self.corrections.too_early()
     }
@@ -237,9 +238,10 @@ impl Expiry {
 pub struct OwnTime {
     /// The node's own time in microseconds since the Unix epoch, even while its timestamps follow its peers' time.
     pub time_us: u64,
-    /// Whether a majority has agreed with this clock since the node started.
+    /// Whether a majority of the nodes has agreed with this clock since the node started.
     pub confirmed: bool,
-    /// Whether the node distrusts its own wall clock, because it was out of bounds at startup.
+    /// Whether the node distrusts its own wall clock, because at startup it was implausibly far from the node's last
+    /// timestamp.
     pub distrusted: bool,
 }
 
@@ -309,7 +311,7 @@ impl Clock {
         self
     }
 
-    /// Restores the ranges of too-early timestamps that earlier runs recorded.
+    /// Restores the ranges of timestamps that were recorded as too early before the restart.
     #[must_use]
     pub fn with_corrections(self, corrections: Corrections) -> Self {
         let mut checked = self.inner.checked.lock();
@@ -321,7 +323,7 @@ impl Clock {
             if checked.distrust.is_some() {
                 checked.corrections.suspected = Some(suspected);
             } else if now.saturating_add(DISAGREEMENT_US_MAX) >= right {
-                // The previous run may have issued timestamps after the last recorded one.
+                // Before the restart, the node may have issued timestamps later than the last one that it saved.
                 let until_us = suspected
                     .until_us
                     .saturating_add(RECORDING_LAG_MAX_US)
@@ -333,7 +335,8 @@ impl Clock {
         self
     }
 
-    /// Returns the ranges of timestamps that are known to be too early. They must be persisted for the next start.
+    /// Returns the ranges of timestamps that are known or suspected to be too early. The caller must persist them for
+    /// the next start.
     pub fn corrections(&self) -> Corrections {
         self.inner.checked.lock().corrections.clone()
     }
@@ -358,24 +361,25 @@ impl Clock {
         stamp
     }
 
-    /// Returns the current time according to the slowest clock that may be right. Message IDs and producers expire by
-    /// this time, because forgetting one too early would let a duplicate be stored.
+    /// Returns the current time according to the slowest clock in the cluster that may be right. Message IDs and
+    /// producers expire by this time, because forgetting either too early would let a duplicate message be stored.
     pub fn window_us(&self) -> u64 {
         self.now_us().saturating_sub(self.verdict().spread_us())
     }
 
-    /// Returns the time against which deduplication state expires, given a window of `remembered_us`. Like
-    /// [`window_us`](Self::window_us), but also allows for timestamps that were issued too early.
+    /// Returns the current time to use for expiring message IDs and producers that must be remembered for
+    /// `remembered_us`. Like [`window_us`](Self::window_us), but also allows for timestamps that were issued too early.
     ///
-    /// Returns 1 until a majority of the nodes has checked this clock, so that nothing expires. (0 would mean "not
-    /// set".)
+    /// Until a majority of the nodes has checked this clock, returns 1 so that nothing expires. The value is not 0,
+    /// because 0 means "not set".
     pub fn dedup_now_us(&self, remembered_us: u64) -> u64 {
         let (now, verdict) = (self.now_us(), self.verdict());
         if verdict.agreement == Agreement::Unknown || verdict.is_split_without_quorum || self.paused_since_quorum() {
             return 1;
         }
         let checked = self.inner.checked.lock();
-        // With a distrusted wall clock, time continues from the last timestamp, which may have come from a fast clock.
+        // While the wall clock is distrusted, the node's time continues from its last timestamp. That timestamp may
+        // have come from a fast clock, so cap the result at the wall time unless a peer has confirmed the node's time.
         let wall = if checked.distrust.is_some() && !checked.is_vouched_for {
             self.inner.source.wall_us()
         } else {
@@ -390,8 +394,8 @@ impl Clock {
         self.inner.source.monotonic_us()
     }
 
-    /// Returns the time to use for expiry, or `None` if the clocks disagree or too few nodes have confirmed this one.
-    /// Runs a [check](Self::check) first, so that a jump since the last periodic check is not missed.
+    /// Returns the time to use for expiry, or `None` if the clocks disagree or too few nodes have confirmed this node's
+    /// clock. Runs a [check](Self::check) first, so that a jump since the last periodic check is not missed.
     pub fn expiry(&self) -> Option<Expiry> {
         let agrees = self.check().agrees() && self.verdict().agrees();
         let expiry = agrees.then(|| Expiry {
@@ -399,12 +403,13 @@ impl Clock {
             now_us: self.window_us(),
             corrections: self.corrections(),
         });
-        // Check for a pause last, so that one during the reads above is also detected.
+        // Check for a process pause last, so that a pause during the clock reads above is also detected.
         if self.paused_since_quorum() { None } else { expiry }
     }
 
     /// Returns whether the process has been suspended since a majority of the nodes last reported their time. The clock
-    /// then needs checking again, because a resuming machine sets it from the hardware clock, which may be wrong.
+    /// then needs checking again, because a machine that resumes takes its time from the hardware clock, which may be
+    /// wrong.
     fn paused_since_quorum(&self) -> bool {
         let pauses = self.pause_count();
         let checked = self.inner.checked.lock();
@@ -426,20 +431,20 @@ impl Clock {
         self.inner.pauses.count(self.inner.source.monotonic_us())
     }
 
-    /// Returns when the last pause was detected.
+    /// Returns when the last process pause was detected.
     pub fn last_pause(&self) -> Option<std::time::Instant> {
         self.pause_count();
         self.inner.pauses.last()
     }
 
-    /// Returns whether a pause ended within the last 500 ms. Requests read now may have been waiting in a socket for
-    /// the whole pause.
+    /// Returns whether the process resumed from a pause within the last 500 ms. Requests that are read now may have
+    /// been waiting in a socket for the whole pause.
     pub fn has_just_resumed(&self) -> bool {
         self.last_pause()
             .is_some_and(|at| at.elapsed() < Duration::from_millis(500))
     }
 
-    /// Returns whether a pause was detected after `at`.
+    /// Returns whether a process pause was detected after `at`.
     pub fn paused_since(&self, at: std::time::Instant) -> bool {
         self.last_pause().is_some_and(|found| found > at)
     }
@@ -496,11 +501,11 @@ impl Clock {
         let wall = self.inner.source.wall_us();
         let agree = difference(wall, kept).unsigned_abs() < DISAGREEMENT_US_MAX;
         OwnTime {
-            // If the two clocks disagree, prefer the node's own time only if peers have confirmed it. Otherwise it is
-            // no better than the wall clock that it started from.
+            // If the node's own time and the wall clock disagree, report the node's own time only if peers have
+            // confirmed it. An unconfirmed time is no more reliable than the wall clock that it started from.
             time_us: if confirmed || agree { kept } else { wall },
             confirmed,
-            // Apply the same test as a restart would.
+            // Apply the same plausibility test as at startup.
             distrusted: (checked.distrust)
                 .is_some_and(|distrust| !is_plausible(difference(wall, distrust.last_us), distrust.ahead_max_us)),
         }
@@ -539,8 +544,8 @@ impl Clock {
                 verdict = wall;
             }
         }
-        // Peers ignore a node that distrusts its wall clock, so they would not allow for it being the slowest. Catch up
-        // to the slowest peer.
+        // Peers ignore the clock of a node that distrusts its wall clock, so they would not delay expiry if this node's
+        // clock were the slowest. Avoid that by stepping forward to the slowest peer's time.
         if checked.distrust.is_some() && verdict.agrees() {
             checked.jump(slowest_us.filter(|ahead| *ahead > BACKSTEP_MAX_US as i64).unwrap_or(0));
         }
@@ -571,13 +576,13 @@ impl Clock {
         verdict
     }
 
-    /// Returns the result of the last comparison with peers.
+    /// Returns the result of the last clock comparison with peers.
     pub fn verdict(&self) -> ClockVerdict {
         self.inner.checked.lock().verdict
     }
 
-    /// Waits for the first comparison with peers, for at most `FIRST_COMPARISON_TIMEOUT`. Timestamps issued before that
-    /// may be far off.
+    /// Waits for the first clock comparison with peers, for at most `FIRST_COMPARISON_TIMEOUT`. Timestamps issued
+    /// before that comparison may be far from the true time.
     pub async fn settled(&self) {
         let mut settled = self.inner.settled.subscribe();
         if *settled.borrow_and_update() {
@@ -597,8 +602,8 @@ impl Clock {
             .send_if_modified(|settled| !std::mem::replace(settled, true));
     }
 
-    /// Subscribes to the result of [`check`](Self::check). The receiver is notified when the clocks start or stop
-    /// agreeing.
+    /// Subscribes to the result of [`check`](Self::check). The receiver is notified when the wall clock starts or stops
+    /// agreeing with the node's own time.
     pub fn watch(&self) -> watch::Receiver<ClockState> {
         self.inner.state.subscribe()
     }

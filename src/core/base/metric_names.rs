@@ -232,7 +232,8 @@ metric_table! {
 /// Prefix of the exported metric names. For compatibility, each metric is also exported without it.
 pub const PREFIX: &str = "mainstem_";
 
-/// Gauges that are absent until their value is known: 0 would be wrong, and could trigger an alert.
+/// Gauges that are not exported until their value is known, because an initial value of 0 would be wrong and could
+/// trigger an alert.
 const UNKNOWN_AT_FIRST: [&str; 5] = [
     GATEWAY_CERTIFICATE_EXPIRY_SECONDS,
     NODE_START_TIME_SECONDS,
@@ -241,7 +242,7 @@ const UNKNOWN_AT_FIRST: [&str; 5] = [
     STORAGE_SPACE_FREE_BYTES,
 ];
 
-/// Metrics with one label whose values are known in advance.
+/// Metrics that have a single label, with all possible values of that label.
 const KNOWN_LABELS: [(&str, &str, &[&str]); 5] = [
     (API_OPEN_SESSIONS, "kind", &["publish", "read"]),
     (BASE_MAILBOX_DEPTH_ITEMS, "mailbox", &["ingest"]),
@@ -325,7 +326,7 @@ mod tests {
         "api", "base", "broker", "control", "gateway", "machine", "monitor", "node", "raft", "storage",
     ];
 
-    /// Released names that do not follow the naming rule.
+    /// Released metric names that lack the unit that the naming convention requires.
     const WITHOUT_UNIT: [&str; 3] = [STORAGE_SPACE_LOW, STORAGE_POISONED, STORAGE_DAMAGE_FOUND_TOTAL];
 
     #[test]

@@ -197,7 +197,8 @@ impl Connection {
         self.stream.peer_addr().ok()
     }
 
-    /// If this is an overflow connection, returns the limit that it exceeded. The server should only send it an error.
+    /// Returns the connection limit if this connection was accepted beyond that limit. The server should then only send
+    /// the client an error.
     pub fn exceeded_limit(&self) -> Option<usize> {
         self.exceeded_limit
     }
@@ -207,8 +208,8 @@ impl Connection {
         self.stream.peek(buf).await
     }
 
-    /// Resets the idle timer on traffic, and fails the operation once the timer expires. Traffic does not extend an
-    /// overflow connection.
+    /// Resets the idle timer on traffic, and fails the operation once the timer expires. For a connection that was
+    /// accepted beyond the limit, traffic does not reset the timer.
     fn watch<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         let Some(idle) = &mut self.idle else {
             return polled;

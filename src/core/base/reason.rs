@@ -33,7 +33,7 @@ pub struct Reason {
     /// The stable identifier, sent as the `reason` of `google.rpc.ErrorInfo`.
     pub word: &'static str,
     pub code: Code,
-    /// The default retry class.
+    /// The default retry class, which tells a client whether it can safely retry the request.
     pub retry: RetryClass,
     /// An alternative retry class that individual errors may use.
     pub or: Option<RetryClass>,

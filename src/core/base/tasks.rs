@@ -47,7 +47,7 @@ struct Inner {
     token: CancellationToken,
     tracker: TaskTracker,
     live: Arc<Live>,
-    /// Shared by all groups of a tree.
+    /// The first task failure. Shared by a top-level group and all of its descendants.
     failures: watch::Sender<Option<TaskFailure>>,
 }
 
@@ -71,8 +71,8 @@ impl Tasks {
         Self::with(name.into(), CancellationToken::new(), watch::Sender::new(None))
     }
 
-    /// Creates a child group. It is cancelled with this group and reports failures to it, but must be drained
-    /// separately.
+    /// Creates a child group. Cancelling this group also cancels the child, and the child's failures are reported to
+    /// this group. The caller must still wait for the child's tasks separately.
     pub fn child(&self, name: &str) -> Self {
         let name = format!("{}/{name}", self.inner.name);
         Self::with(name, self.inner.token.child_token(), self.inner.failures.clone())
@@ -185,12 +185,12 @@ impl Tasks {
             .collect()
     }
 
-    /// Subscribes to the first task failure in this tree of groups.
+    /// Subscribes to the first task failure in the top-level group or any of its descendants.
     pub fn failures(&self) -> watch::Receiver<Option<TaskFailure>> {
         self.inner.failures.subscribe()
     }
 
-    /// Waits for the first task failure in this tree of groups.
+    /// Waits for the first task failure in the top-level group or any of its descendants.
     pub async fn failed(&self) -> TaskFailure {
         let mut failures = self.failures();
         let failure = failures

@@ -41,7 +41,7 @@ struct World {
     random: Random,
     now_us: u64,
     nodes: Vec<Node>,
-    /// The maximum number of clocks that were wrong at the same time.
+    /// The largest number of clocks that have been wrong at the same time.
     most_wrong: usize,
 }
 
@@ -98,7 +98,8 @@ impl World {
         node.noted_us = node.clock.take().map(|clock| clock.now_us()).or(node.noted_us);
     }
 
-    /// Compares one node with all others. One response in `lost` is dropped, or none if `lost` is 0.
+    /// Compares one node's clock with the clocks of all other nodes. Drops one in every `lost` responses, or none if
+    /// `lost` is 0.
     fn compare(&mut self, at: usize, lost: u64) {
         let Some(clock) = self.nodes[at].clock.clone() else {
             return;
@@ -115,8 +116,8 @@ impl World {
             }));
         }
         clock.compare_with_peers(self.nodes.len(), &reports);
-        // Early timestamps cause early expiry. With at most one wrong clock, a node that reaches a majority must never
-        // issue one.
+        // A timestamp that is too early makes its message expire early. With at most one wrong clock, a node that
+        // reaches a majority must never issue such a timestamp.
         let stamp = clock.now_us();
         assert!(
             self.most_wrong > 1 || (reports.len() + 1) * 2 <= self.nodes.len() || stamp + 2 * MINUTE_US > self.now_us,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::DISAGREEMENT_US_MAX;
 
-/// Maximum number of corrections to keep. Beyond that, the oldest two are merged.
+/// Maximum number of corrected timestamp ranges to keep. Beyond that, the oldest two ranges are merged.
 const SHIFTS_MAX: usize = 8;
 
 /// A correction: timestamps in `from_us..=until_us` are too early by `by_us`.
@@ -21,13 +21,13 @@ pub struct Correction {
 /// The ranges of message timestamps that this node or its peers issued with a slow clock. Persisted across restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Corrections {
-    /// While the node runs behind a wall clock that it does not trust, the timestamps that will be too early if the
-    /// wall clock proves right. `until_us` is the time of the last update.
+    /// The timestamps that will turn out to be too early if the wall clock proves right. Set while the node's time is
+    /// behind a wall clock that the node does not trust. `until_us` is the time when this range was last updated.
     pub suspected: Option<Correction>,
     /// The ranges of timestamps that this node is known to have issued too early, oldest first.
     pub own: Vec<Correction>,
-    /// The same ranges for other nodes, by node ID. They matter because this node can lead shards that another node
-    /// wrote.
+    /// The ranges of timestamps that other nodes issued too early, by node ID. They matter because this node can become
+    /// the leader of shards that another node wrote.
     pub peers: BTreeMap<u64, Vec<Correction>>,
 }
 
@@ -57,8 +57,8 @@ impl Corrections {
         self.own.push(shift);
     }
 
-    /// Stores the corrections that node `from` reports for node `of`. A second-hand report is accepted only if nothing
-    /// is known about `of` yet, or if it extends the known list.
+    /// Stores the ranges of too-early timestamps that node `from` reports for node `of`. If these are different nodes,
+    /// the report is accepted only if nothing is known about `of` yet, or if it extends the known list.
     pub(super) fn add_report(&mut self, from: u64, of: u64, shifts: Vec<Correction>) {
         let last = self.peers.get(&of).and_then(|known| known.last());
         let is_newer = last.is_none_or(|last| shifts.contains(last) && shifts.last() != Some(last));
@@ -67,16 +67,16 @@ impl Corrections {
         }
     }
 
-    /// Returns the time to use for expiry with the age limit `max_age_us`. Comparing timestamps against it never
-    /// expires a message early, regardless of which node wrote the message.
+    /// Returns the current time, adjusted for checking the age limit `max_age_us`. Comparing timestamps against the
+    /// result never expires a message early, regardless of which node wrote the message.
     pub fn expiry_us(&self, now_us: u64, max_age_us: u64) -> u64 {
         let all = self.peers.values().chain([&self.own]);
         let times = all.map(|shifts| Self::expiry_by(shifts, now_us, max_age_us));
         times.min().unwrap_or(now_us)
     }
 
-    /// Returns the ranges of timestamps that are too early, each with the largest error of any node. The ranges are
-    /// sorted and disjoint.
+    /// Returns the ranges of timestamps that are too early, sorted and disjoint. Where the ranges of several nodes
+    /// overlap, the largest error is used.
     pub fn too_early(&self) -> Vec<Correction> {
         let lists: Vec<&Vec<Correction>> = self.peers.values().chain([&self.own]).collect();
         let ends = lists.iter().copied().flatten();
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn early_timestamps_expire_at_real_age() {
-        // The node was offline for 30 days, then ran for an hour on its old time.
+        // The node was offline for 30 days, then ran for an hour with its time continuing from its last timestamp.
         let mut corrections = Corrections::default();
         corrections.confirm(shift(START, START + HOUR, 30 * DAY));
         let stamps = [

@@ -22,7 +22,7 @@ struct DetectorState {
 }
 
 impl PauseDetector {
-    /// Returns the number of pauses so far. A pause is detected by the first call after it.
+    /// Returns the number of process pauses so far. A pause is detected by the first call after the process resumes.
     pub(super) fn count(&self, monotonic_us: u64) -> u64 {
         let mut seen = self.0.lock();
         let before = seen.last_us.replace(monotonic_us);

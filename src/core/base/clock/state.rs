@@ -9,12 +9,13 @@ pub enum ClockState {
     Agree { behind_us: i64 },
     /// The wall clock has jumped. Timestamps continue from the monotonic clock, and expiry is suspended.
     Jumped { behind_us: i64 },
-    /// The wall clock was out of bounds at startup. Timestamps continue from the previous run, and expiry is suspended.
+    /// At startup, the wall clock was implausibly far from the node's last timestamp. Timestamps continue from that
+    /// last timestamp, and expiry is suspended.
     Unconfirmed { behind_us: i64 },
 }
 
 impl ClockState {
-    /// Whether expiry may run.
+    /// Returns whether the wall clock agrees with the node's own time, so that messages may expire.
     pub fn agrees(self) -> bool {
         match self {
             ClockState::Agree { .. } => true,

@@ -266,7 +266,8 @@ fn pause_suspends_expiry_until_peers_respond() {
     assert!(expires(&clock).is_some());
 }
 
-/// Otherwise its shards would never expire message IDs, and would eventually reject new ones.
+/// A node whose wall clock reads 1970 must use its peers' time. Otherwise its shards would never expire message IDs,
+/// and would eventually reject new IDs.
 #[test]
 fn clock_in_1970_expires_ids_by_peer_time() {
     let resumed = || ManualClock::new(0).resume(START, Duration::from_secs(3_600));

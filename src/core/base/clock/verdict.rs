@@ -7,8 +7,9 @@
 
 use super::DISAGREEMENT_US_MAX;
 
-/// Maximum decrease of [`ClockVerdict::lag_us`] per comparison, which is 0.1% at one comparison every 5 s. The lag must
-/// decay slowly, because data timestamped by the slower clock is retained for minutes or hours.
+/// Maximum decrease of [`ClockVerdict::lag_us`] per comparison. With one comparison every 5 s, this is 0.1% of the
+/// elapsed time. The lag must decrease slowly, because data timestamped by the slower clock is retained for minutes or
+/// hours.
 const LAG_DECAY_US: u64 = 5_000;
 
 /// A peer's clock, relative to this node's.
@@ -23,14 +24,14 @@ pub struct ClockSample {
 /// How this node's clock compares with those of its peers. Offsets are relative to this node's own time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Agreement {
-    /// Too few nodes have responded since startup.
+    /// Too few nodes have reported their time since this node started.
     Unknown,
-    /// A majority agreed with this clock, and no later comparison has contradicted that.
+    /// A majority of the nodes agreed with this clock, and no later comparison has contradicted that.
     Agrees,
-    /// The peers agree with each other on a time that differs by `ahead_us`.
+    /// The peers agree with each other on a time that differs from this node's time by `ahead_us`.
     Off { ahead_us: i64 },
-    /// No clock has a majority. `ahead_us` is the offset of the median clock (the later one for an even count), and
-    /// `earliest_us` is the offset of the earliest clock.
+    /// No majority of the nodes agrees on a time. `ahead_us` is the offset of the median clock (the later of the two
+    /// middle clocks if their number is even), and `earliest_us` is the offset of the earliest clock.
     Split { ahead_us: i64, earliest_us: i64 },
 }
 
@@ -38,11 +39,11 @@ pub enum Agreement {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClockVerdict {
     pub agreement: Agreement,
-    /// Whether a majority that includes at least one peer has agreed with this clock, and nothing has contradicted that
-    /// since.
+    /// Whether a majority of the nodes, including at least one peer, has agreed with this clock, and no later
+    /// comparison has contradicted that.
     pub confirmed: bool,
     /// How far the slowest clock that issues timestamps is behind this node's timestamps. This can be almost twice
-    /// [`DISAGREEMENT_US_MAX`], if both clocks agree with a third one between them.
+    /// [`DISAGREEMENT_US_MAX`], because two clocks can each agree with a third clock that lies between them.
     pub lag_us: u64,
     /// Whether the nodes that responded disagree on the time and are less than a majority of the cluster. Even the
     /// earliest of their clocks may then be wrong.
@@ -65,8 +66,8 @@ impl ClockVerdict {
         is_split_without_quorum: false,
     };
 
-    /// Computes the next verdict from this one and the peers' samples. `members` is the cluster size, including this
-    /// node. Nodes without a sample do not vote.
+    /// Computes the new comparison result from the previous result (`self`) and the peers' clock samples. `members` is
+    /// the cluster size, including this node. Nodes without a sample do not vote.
     pub fn update(self, members: usize, samples: &[ClockSample]) -> Self {
         let (agreement, confirmed) = self.next_agreement(members, samples);
         let followed = match agreement {
@@ -121,7 +122,8 @@ impl ClockVerdict {
         if agreeing * 2 > members {
             return (Agreement::Agrees, self.confirmed || agreeing > 1);
         }
-        // Too few responses for a new verdict. If the node was alone before, it now has peers and needs confirmation.
+        // Too few nodes responded to change the result. The exception is a node that had no peers before, whose clock
+        // now needs their confirmation.
         match (self.agreement, self.confirmed) {
             (Agreement::Agrees, false) => (Agreement::Unknown, false),
             (agreement, confirmed) => (agreement, confirmed),
@@ -136,7 +138,7 @@ impl ClockVerdict {
         }
     }
 
-    /// Returns how far timestamps are ahead of the earliest clock that may be right.
+    /// Returns how far this node's timestamps are ahead of the earliest clock in the cluster that may be right.
     pub fn spread_us(self) -> u64 {
         match self.agreement {
             Agreement::Split { ahead_us, earliest_us } => ahead_us.abs_diff(earliest_us),
