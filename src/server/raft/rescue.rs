@@ -90,7 +90,7 @@ impl OfflineReplica {
     }
 
     /// Returns the term, leader and index of the last log entry. The replica with the greatest tuple has the most
-    /// up-to-date log. The leader id is included because openraft allows more than one leader per term.
+    /// up-to-date log. The leader ID is included because openraft allows more than one leader per term.
     pub fn last_log_id(&self) -> (Term, u64, LogIndex) {
         let leader = self.last.leader_id;
         (Term::new(leader.term), leader.node_id, LogIndex::new(self.last.index))
@@ -108,15 +108,15 @@ impl OfflineReplica {
         self.version
     }
 
-    /// Makes `replica`, which must own this log, the only voter. `first` is appended right after the membership change.
-    /// The change is durable when this method returns.
+    /// Makes `replica`, which must own this log, the only voter. The command `first`, if given, is appended right after
+    /// the membership change. The change is durable when this method returns.
     pub fn make_only_voter(
         &self,
         store: &Store,
         replica: ReplicaId,
         first: Option<pb::GroupCommand>,
     ) -> io::Result<()> {
-        // Use a new term so that the log ids differ from those of every other replica.
+        // Use a new term so that the log IDs differ from those of every other replica.
         let term = self.vote_term.max(self.last.leader_id.term) + 1;
         let leader_id = LeaderId {
             term,

@@ -43,7 +43,7 @@ impl fmt::Display for Applied {
 }
 
 openraft::declare_raft_types!(
-    /// Replica ids serve as openraft's node ids. Addresses are not part of the membership.
+    /// Replica IDs serve as openraft's node IDs. Addresses are not part of the membership.
     pub Mainstem:
         D = Proposal,
         R = Applied,

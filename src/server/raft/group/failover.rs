@@ -24,16 +24,16 @@ use crate::raft::transport::VOTE_DELAY;
 use crate::raft::types::Vote;
 
 /// Delay between detecting the leader's exit and the first election attempt, so that the other followers can detect the
-/// exit too. Detection takes up to 20 ms. A candidate that starts too early is rejected and must wait until all other
-/// followers have tried.
+/// exit too. Detection takes up to 20 ms. A candidate that starts too early is rejected, and must wait until all other
+/// followers have made their attempts.
 const FIRST_TURN_DELAY: Duration = Duration::from_millis(30);
 /// Interval between the election attempts of different followers, long enough for a pre-vote and a vote including their
 /// fsyncs. Concurrent candidates could split the vote. Every follower gets an attempt, because the first candidate's
 /// log may be out of date.
 const TURN_INTERVAL: Duration = Duration::from_millis(40);
-/// Number of attempts per candidate. After that, the normal election timeout applies.
+/// Maximum number of early election attempts by each follower. After that, the normal election timeout applies.
 const ATTEMPTS: usize = 5;
-/// A placeholder id that no replica has.
+/// A placeholder ID that no replica has.
 const NO_REPLICA: u64 = 0;
 /// A leadership transfer has failed if the old leader has not seen a new term after this time.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +43,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct TransferState {
     /// When a transfer was last requested.
     pub requested_at: Option<Instant>,
-    /// The leader's vote and the time when the current transfer started.
+    /// The leader's Raft vote (its term and ID) and the time at which the current leadership transfer started.
     started: Option<(Vote, Instant)>,
 }
 
@@ -88,7 +88,8 @@ pub(crate) async fn replace_dead_leader(group: Group, dead: ReplicaId) {
         return;
     }
     let former = metrics.vote;
-    // If the leader is in fact alive, it may still rely on this replica's last response.
+    // Wait before dropping the lease. If the leader is in fact alive, it may still be serving reads based on this
+    // replica's last response.
     tokio::time::sleep(VOTE_DELAY).await;
     // A transfer request makes openraft drop the leader's lease. The request names no replica, so it starts no
     // election.

@@ -1,6 +1,7 @@
 //! Decides which replicas are *in sync*, from the leader's point of view.
 //!
-//! Health reports, metrics, drains, the planner, leadership transfers and read routing all use this one rule.
+//! Health reports, metrics, node drains, the placement planner, leadership transfers and read routing all use this
+//! definition.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use crate::raft::log::lag_history::LogLag;
 
 /// A replica that has not responded for this long is considered offline.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A lag up to this size is negligible, however many entries it contains.
+/// A replica that lags by at most this many bytes is in sync, however many entries it is missing.
 const LAG_BYTES_LIMIT: u64 = 4 << 20;
 /// A replica that lags by more than [`LAG_BYTES_LIMIT`] is still in sync if its oldest missing entry is no older than
 /// this. Such a lag is normal under load.
@@ -60,7 +61,7 @@ impl ReplicaReport {
 pub fn in_sync_replicas(replicas: &[ReplicaReport], leader: ReplicaId) -> BTreeSet<ReplicaId> {
     let is_responsive = |replica: &&ReplicaReport| replica.replica == leader || replica.is_responsive();
     // If a voter is unresponsive, entries that were committed with its acknowledgement may be missing on the other
-    // followers. A voter then counts only if it has every committed entry.
+    // followers. In that case, another voter is in sync only if it has every committed entry.
     let all_voters_respond = replicas
         .iter()
         .filter(|replica| replica.voter)

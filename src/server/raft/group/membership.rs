@@ -17,8 +17,8 @@ use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::raft::log::purge::{FollowerProgress, LeaderHints, PeerProgress};
 use crate::raft::types::{Mainstem, RaftInstant};
 
-/// Number of missed heartbeats after which a replica is not eligible for a leadership transfer. The silence must also
-/// exceed [`MIN_SILENCE_LIMIT`].
+/// Number of missed heartbeats after which a replica cannot be the target of a leadership transfer. The time since its
+/// last response must also exceed [`MIN_SILENCE_LIMIT`].
 const SILENT_HEARTBEATS: u32 = 4;
 const MIN_SILENCE_LIMIT: Duration = Duration::from_millis(600);
 
@@ -242,7 +242,8 @@ impl Group {
         };
         let applied = metrics.last_applied.map(|id| id.index);
         let last = metrics.last_log_index;
-        // A replica that was offline cannot tell its lag from its own log, so use the leader's hints.
+        // A replica that was offline cannot tell its lag from its own log, so use the progress that the leader reported
+        // in its last heartbeat.
         let hints = if metrics.state.is_leader() {
             LeaderHints::default()
         } else {
@@ -314,19 +315,20 @@ impl Group {
         metrics.state.is_leader() && self.silence(&metrics).is_none_or(|silence| silence <= age)
     }
 
-    /// Returns the time since a quorum last responded, or since the election if none has. Returns `None` unless this
-    /// replica leads a group with several voters.
+    /// Returns the time since a quorum last responded, or since the election if no quorum has responded yet. Returns
+    /// `None` unless this replica leads a group with several voters.
     ///
     /// openraft reports the *send* time of the last request that a quorum acknowledged. Under load that time can be old
-    /// even though responses keep arriving, so the silence is measured from when the value last advanced.
+    /// even though responses keep arriving, so this method measures from the moment when the reported time last
+    /// advanced.
     pub fn quorum_silence(&self) -> Option<Duration> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         metrics.state.is_leader().then(|| self.silence(&metrics)).flatten()
     }
 
-    /// Like [`quorum_silence`](Self::quorum_silence), but assumes that this replica is the leader. Runs for every
-    /// entry, so it borrows the metrics instead of cloning them.
+    /// Like [`quorum_silence`](Self::quorum_silence), but assumes that this replica is the leader. It is called for
+    /// every log entry, so it borrows the metrics instead of cloning them.
     fn silence(&self, metrics: &Metrics) -> Option<Duration> {
         if has_single_voter(metrics) {
             return None;
@@ -338,7 +340,7 @@ impl Group {
         let mut seen = self.quorum_seen.lock();
         let since = match *seen {
             Some((known, since)) if known == sent => since,
-            // The value advanced, so a response has arrived since the previous call.
+            // The reported time advanced, so a response has arrived since the previous call.
             Some(_) => now,
             None => sent,
         };
@@ -526,7 +528,8 @@ impl Group {
                 reason: format!("replica {to} is not a voter and cannot become the leader"),
             });
         }
-        // A replica that has just failed may look up to date, but would leave the group without a leader.
+        // Reject a target that has stopped responding. A replica that has just failed may still appear up to date, and
+        // transferring to it would leave the group without a leader.
         let silence = metrics
             .heartbeat
             .as_ref()
@@ -583,7 +586,8 @@ impl Group {
             .replicas
             .iter()
             .filter(|r| r.voter && r.replica != self.replica && r.last_ack.is_some());
-        // Rank by silence first: a voter that has been silent for seconds may be down, however small its lag.
+        // Rank by time since the last response first, because a voter that has not responded for seconds may be down,
+        // however small its lag.
         let best = others.min_by_key(|r| (r.last_ack.map(|a| a.as_secs()), r.lag));
         match best {
             Some(best) => self.transfer_leader(best.replica, timeout).await,

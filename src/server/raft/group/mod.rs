@@ -158,10 +158,11 @@ pub enum StartMode {
     Restart,
 }
 
-/// Picks the voter that bootstraps a group. The choice varies by group to spread leaders over the nodes.
+/// Picks the voter that bootstraps a group (the *founder*). The choice varies by group to spread leaders over the
+/// nodes.
 ///
-/// Two founders would obstruct each other: their first entries differ, and the first candidate may have the less
-/// up-to-date log.
+/// Only one voter is picked, because two founders would obstruct each other: their first entries differ, and the first
+/// to start an election may have the less up-to-date log.
 fn founder(group: GroupId, members: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
     let turn = usize::try_from(group.get()).unwrap_or(0) % members.len().max(1);
     members.iter().nth(turn).copied()
@@ -230,8 +231,8 @@ pub struct Group {
     /// The index of the last log entry that a new replica cannot replay, or 0 if there is none. See
     /// [`floor`](Self::floor).
     floor: Arc<AtomicU64>,
-    /// `stop` interrupts the state machine's waits. The state machine cancels `stopped` once it has made its last
-    /// write.
+    /// Cancelling `stop` interrupts the state machine while it waits. The state machine cancels `stopped` once it has
+    /// made its last write.
     stop: CancellationToken,
     stopped: CancellationToken,
     /// Reason why the replica failed, such as damaged or inconsistent data.
@@ -242,10 +243,11 @@ pub struct Group {
 
 /// Builds the openraft configuration. Automatic snapshots and purges are off, because [`Groups`](crate::raft::Groups)
 /// triggers them.
-/// On a node with peers, a leader that restarts must win an election in a new term. It may have lost the end of its
-/// log, which was committed once its followers had fsynced it. If it resumed its old term, it would write different
-/// entries under the same log ids. It would also rely on its stored commit index, which is not fsynced and may be too
-/// low. See `docs/internals/replication.md`.
+///
+/// On a node with peers, a leader that restarts must win an election in a new term. The leader may have lost the end of
+/// its log, because entries can be committed by the followers' fsyncs alone. If it resumed its old term, it would write
+/// different entries under the same log IDs. It would also rely on its stored commit index, which is not fsynced and
+/// may be too low. See `docs/internals/replication.md`.
 fn raft_config(group: GroupId, timings: RaftTimings, peers: bool) -> Config {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
@@ -287,8 +289,8 @@ impl Group {
         if let StartMode::Bootstrap(members) = &mode
             && log.has_only_voted()
         {
-            // The founder that this replica voted for may have failed, and openraft cannot initialise a group after a
-            // vote.
+            // This replica voted for the voter that was bootstrapping the group, which may since have failed. openraft
+            // cannot initialise a group after a vote, so write the first entry directly.
             let first = log.write_initial_entry(replica, members).await;
             first.map_err(|e| stopped(e.to_string()))?;
         }
@@ -405,7 +407,8 @@ impl Group {
         })
     }
 
-    /// Proposes an operation that is applied under the rules of `feature_level`.
+    /// Proposes an operation. `feature_level` selects the version of the state machine's behaviour that every replica
+    /// uses to apply it.
     pub async fn submit(&self, feature_level: u32, op: pb::group_command::Op) -> Result<Pending, ProposeError> {
         let op = Some(op);
         let command = pb::GroupCommand { feature_level, op };
@@ -471,9 +474,11 @@ impl Group {
 
     /// Purges the log up to `durable`, the last index that has been flushed to the state database. Entries that another
     /// replica needs are kept.
-    /// `free` is the free disk space in bytes, which is shared among the logs of `groups` groups.
+    ///
+    /// `free` is the free disk space in bytes, and `groups` is the number of groups whose logs share that space.
     pub async fn purge_durable(&self, durable: LogIndex, free: u64, groups: usize) -> Result<(), ProposeError> {
-        // Entries at or below the floor are not retained for other replicas, which get a snapshot instead.
+        // A new replica cannot replay the entries up to the log floor, so do not retain them for other replicas.
+        // Lagging replicas get a snapshot instead.
         let others = if self.is_below_floor() && durable >= self.floor() {
             PeerProgress::None
         } else {
@@ -486,9 +491,9 @@ impl Group {
             reason: e.to_string(),
         };
         self.raft.trigger().snapshot().await.map_err(stopped)?;
-        // After a restart, the newest snapshot is the content of `state/`, however far back the log goes. An idle group
-        // never builds a newer snapshot, which would purge the log, so purge explicitly. This has no effect on entries
-        // that are already purged.
+        // Purge explicitly, because building a new snapshot is otherwise the only trigger for a purge. After a restart,
+        // the current snapshot already covers all of `state/` even if the log was not purged that far, and an idle
+        // group never builds a newer one. Purging entries a second time has no effect.
         let last = self.log.last().map_or(0, |last| last.index);
         let upto = self.hold.limit(durable.get()).filter(|upto| *upto <= last);
         self.hold.record_purge(upto.unwrap_or(0), last);
@@ -498,8 +503,8 @@ impl Group {
         }
     }
 
-    /// Returns the log floor: the index of the last entry that a new replica cannot replay, because a shard has moved
-    /// between groups. A new replica needs a snapshot that covers this index.
+    /// Returns the log floor: the index of the group's latest entry that moved a shard to or from another group. A new
+    /// replica cannot replay the log up to this index, and needs a snapshot that covers it.
     pub fn floor(&self) -> LogIndex {
         LogIndex::new(self.floor.load(Ordering::Acquire))
     }

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Mutex;
 
-/// Runs one execution (*round*) of an operation at a time. All callers that arrive during a round share the next round.
+/// Runs one execution (*round*) of an operation at a time. All callers that arrive during a round share the result of
+/// the next round.
 #[derive(Debug)]
 pub(crate) struct Rounds<T> {
     started: AtomicU64,
@@ -23,8 +24,8 @@ impl<T> Default for Rounds<T> {
 }
 
 impl<T: Clone> Rounds<T> {
-    /// Returns the result of an execution that starts after this call. Runs `round` unless another caller starts such
-    /// an execution first. This method is cancel safe.
+    /// Returns the result of an execution that starts after this call. Runs `round`, unless another caller starts the
+    /// next execution first. This method is cancel safe.
     pub async fn next(&self, round: impl Future<Output = T>) -> T {
         let too_early = self.started.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;

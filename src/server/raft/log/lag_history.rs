@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// Entries appended within this interval share a sample.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
-/// Samples are merged once they are this many times older than the interval that they cover.
+/// Samples are merged once their age is this many times the time span that they cover together.
 const COARSENESS: u32 = 8;
 const SAMPLES_MAX: usize = 512;
 
@@ -117,8 +117,8 @@ impl LagHistory {
         }
     }
 
-    /// Returns the highest log index at which a replica would be too far behind, as decided by `is_too_much`.
-    /// Returns 0 if there is no such index in the history, and `u64::MAX` if even a lag of zero is too much.
+    /// Returns the highest log index such that a replica whose log ends there would be too far behind, as decided by
+    /// `is_too_much`. Returns 0 if the history has no such index, and `u64::MAX` if even a lag of zero is too much.
     pub fn newest_index_exceeding(&self, is_too_much: impl Fn(LogLag) -> bool, now: Instant) -> u64 {
         if is_too_much(LogLag::default()) {
             return u64::MAX;

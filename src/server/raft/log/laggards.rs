@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use crate::model::ReplicaId;
 
-/// Time within which a replica must reduce its lag. A replica is far behind after installing a large snapshot, and
-/// needs time to catch up.
+/// Time within which a lagging replica must reduce its lag, or replication to it is aborted. The time is long because a
+/// replica that has just installed a large snapshot is far behind.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy)]
@@ -43,8 +43,8 @@ impl Laggards {
         self.0 = next.collect();
     }
 
-    /// Returns whether replication to `replica` must be aborted because it is not catching up. Returns `true` only once
-    /// per timeout.
+    /// Returns whether replication to `replica` must be aborted because the replica is not catching up. Returns `true`
+    /// only once per [`PROGRESS_TIMEOUT`].
     pub fn take_stalled(&mut self, replica: ReplicaId) -> bool {
         let laggard = self.0.get_mut(&replica);
         laggard.is_some_and(|laggard| std::mem::take(&mut laggard.is_stalled))

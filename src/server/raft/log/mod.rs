@@ -32,8 +32,8 @@ use purge::{LogRetention, PeerProgress};
 
 /// Maximum bytes per group of cached log entries that are both fsynced and applied.
 const TAIL_KEEP_BYTES: usize = 2 << 20;
-/// Maximum bytes per group of cached log entries that are fsynced but not yet applied. Other entries are read back from
-/// disk.
+/// Maximum bytes per group of cached log entries that are fsynced but not yet applied. Entries beyond this limit are
+/// evicted, and read back from disk when they are needed.
 pub(super) const TAIL_BYTES_MAX: usize = 32 << 20;
 /// Maximum size of one read for replication. A read always returns at least one entry. The limit also bounds the size
 /// of a frame sent to a peer, and so the time that a vote or heartbeat waits behind that frame.
@@ -70,8 +70,8 @@ struct Tail {
     applied: Option<u64>,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    /// The replica that owns the log, and whether its group has other members. Used only to choose the thread that
-    /// writes an append.
+    /// The replica that owns the log, and whether its group has other members. Used only to decide whether an append
+    /// may be written on the calling thread.
     owner: Option<u64>,
     has_other_members: bool,
     history: LagHistory,
@@ -112,7 +112,7 @@ impl GroupLog {
             .as_ref()
             .map(|(_, raw)| codec::decode_log_id(raw))
             .transpose()?;
-        // If the whole log is purged, the last log id is the purge marker, and there is no entry to read.
+        // If the whole log is purged, the last log ID is the purge marker, and there is no entry to read.
         let last = match meta.last.filter(|last| purged.is_none_or(|p| p.index < last.get())) {
             None => purged,
             Some(last) => {
@@ -158,7 +158,7 @@ impl GroupLog {
         tail.has_other_members = members.nodes().any(|(id, _)| *id != replica.get());
     }
 
-    /// Returns the id of the last entry, or of the last purged entry if the log is empty.
+    /// Returns the ID of the last entry, or of the last purged entry if the log is empty.
     pub fn last(&self) -> Option<LogId> {
         self.tail.lock().last
     }
@@ -175,7 +175,7 @@ impl GroupLog {
         self.tail.lock().bytes
     }
 
-    /// Returns the id of the last purged entry.
+    /// Returns the ID of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
         self.tail.lock().purged
     }
@@ -251,7 +251,7 @@ impl GroupLog {
         tail.purged.is_some() || tail.begins == Some(0)
     }
 
-    /// Returns the log id at `index`, which must not be below the last purged entry.
+    /// Returns the log ID at `index`, which must not be below the last purged entry.
     pub fn id_at(&self, index: u64) -> io::Result<LogId> {
         if let Some(id) = self.tail.lock().purged.filter(|id| id.index == index) {
             return Ok(id);
@@ -300,7 +300,7 @@ impl GroupLog {
             if from >= to {
                 return Ok(out);
             }
-            // Entries before the tail are on disk, because they are evicted only after an fsync.
+            // Entries that are older than the cache are on disk, because they are evicted only after an fsync.
             let split = tail.first_index().unwrap_or(u64::MAX).clamp(from, to);
             let mut recent = Vec::new();
             if let Some(first) = tail.first_index() {
@@ -400,11 +400,11 @@ impl RaftLogReader<Mainstem> for GroupLog {
         Ok(self.tail.lock().vote)
     }
 
-    /// Returns no entries if the first one has been purged or the log was truncated during the read.
+    /// Returns no entries if the first requested entry has been purged, or if the log was truncated during the read.
     ///
     /// A leader never purges or truncates entries that it is replicating, but a deposed leader may still be reading
-    /// them. Returning an error would stop the replica. Returning a partial result could skip the first entry, or mix
-    /// entries from two different logs.
+    /// them. An empty result is the only safe one. An error would stop the replica, and a partial result could skip the
+    /// first entry or mix entries from before and after the truncation.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let truncations = self.tail.lock().truncations;
         let read = self.read_range(start, end, READ_BYTES_MAX);
@@ -564,7 +564,7 @@ impl RaftLogStorage<Mainstem> for GroupLog {
                 return Ok(());
             }
             tail.purged = Some(upto);
-            // Compare indexes, not log ids: an uncommitted entry can have a later term than the snapshot but a lower
+            // Compare indexes, not log IDs: an uncommitted entry can have a later term than the snapshot but a lower
             // index.
             if tail.last.is_none_or(|last| last.index <= upto.index) {
                 tail.last = Some(upto);
@@ -584,7 +584,7 @@ impl RaftLogStorage<Mainstem> for GroupLog {
             LogIndex::new(upto.index),
             codec::encode_log_id(&upto),
             Box::new(move |res| {
-                // Nothing waits for this write. A failure poisons the store, which stops the node.
+                // Nothing waits for this write. A failed write stops the store, and with it the node.
                 if let Err(e) = res {
                     tracing::error!(%group, error = %e, "failed to purge the log");
                 }

@@ -1,7 +1,9 @@
 //! Decides how far a replica's log may be purged.
+//!
 //! The local replica no longer needs entries that have been flushed to the state database, but other replicas may.
 //! Catching up from the log after a short outage is much cheaper than a snapshot, and a replica that is receiving a
 //! snapshot needs every entry after that snapshot.
+//!
 //! Followers retain the same entries as the leader, because any follower may become the next leader. The leader's
 //! heartbeats say which entries are needed. Nothing is retained while all replicas are up to date.
 
@@ -18,9 +20,10 @@ use crate::model::ReplicaId;
 /// Limits on the log retained for lagging replicas. A replica that lags beyond them gets a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogRetention {
-    /// Number of bytes retained regardless of age.
+    /// Maximum bytes of log that are retained for a lagging replica once its oldest missing entry is older than `time`.
     pub bytes: u64,
-    /// Number of bytes retained if they were appended within `time`. Covers a short outage under full load.
+    /// Maximum bytes of log that are retained for a lagging replica while its oldest missing entry is newer than
+    /// `time`. This higher limit lets a replica catch up from the log after a short outage under full load.
     pub bytes_max: u64,
     pub time: Duration,
 }
@@ -29,12 +32,14 @@ impl LogRetention {
     const BURST_WINDOW: Duration = Duration::from_secs(15);
     /// Ratio of `bytes_max` to `bytes`.
     const BURST: u64 = 8;
-    /// Bytes that a follower retains if its leader runs an older version that does not report lagging replicas.
+    /// Maximum bytes of log that a follower retains if its leader runs an older version that does not report lagging
+    /// replicas.
     const UNREPORTED_BYTES: u64 = 4 << 20;
-    /// The free disk space is divided by this number to get the most that all logs on a node may retain together.
+    /// All logs on a node together may retain at most the free disk space divided by this number.
     const SPACE_SHARE: u64 = 4;
 
-    /// Retains `bytes`, or up to eight times as much if it was appended in the last 15 seconds.
+    /// Creates limits that retain up to `bytes` of log, or up to eight times as much if all of it was appended in the
+    /// last 15 seconds.
     pub const fn with_bytes(bytes: u64) -> Self {
         Self {
             bytes,
@@ -53,7 +58,7 @@ impl LogRetention {
         }
     }
 
-    /// Returns whether the lag exceeds the retention limits.
+    /// Returns whether a replica with this lag needs more of the log than is retained.
     fn is_exceeded_by(&self, lag: LogLag) -> bool {
         lag.bytes >= self.bytes_max || (lag.bytes >= self.bytes && lag.time >= self.time)
     }
@@ -120,7 +125,7 @@ pub(crate) struct FollowerProgress {
 struct Inner {
     /// Most recently computed purge limit. `None` means no limit.
     limit: Option<u64>,
-    /// Snapshot transfers that retain log entries, as (id, index of the snapshot, expiry). The expiry is set when the
+    /// Snapshot transfers that retain log entries, as (ID, index of the snapshot, expiry). The expiry is set when the
     /// transfer ends.
     pins: Vec<(u64, u64, Option<Instant>)>,
     next_pin: u64,

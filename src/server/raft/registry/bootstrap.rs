@@ -16,8 +16,9 @@ const FOUNDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Bootstraps the group from this voter if the voter that was chosen to do so never starts, or fails before replicating
 /// an entry.
-/// A replica that has already voted for the chosen voter cannot bootstrap while it runs. Such a replica is stopped
-/// here, and bootstraps when it is restarted.
+///
+/// A replica that has already voted for the chosen voter cannot bootstrap while it runs. This function stops that
+/// replica, which then bootstraps the group when it is restarted.
 pub(crate) async fn bootstrap_after_timeout(
     groups: Weak<Groups>,
     group: Group,

@@ -1,9 +1,9 @@
-//! Detects a stalled disk, whose writes neither complete nor fail, such as a detached volume.
+//! Detects a stalled disk, such as a detached volume, on which writes neither complete nor fail.
 //!
 //! A leader on a stalled disk stays the leader, because its followers form a quorum. It applies nothing, though, so no
-//! client gets a response. The node therefore transfers its leaderships and forwards client requests as if it had no
-//! replicas, since its own replicas may still claim to be leaders. The node makes this decision locally, because the
-//! planner may be on the same disk.
+//! client gets a response. The node therefore transfers its leaderships. It also forwards client requests as if it had
+//! no replicas, because its own replicas may still claim to be leaders. The node decides this itself, because the
+//! placement planner may be running on the same stalled disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -51,7 +51,8 @@ pub async fn watch_disk_stall(groups: Arc<Groups>, token: CancellationToken) {
         }
         let is_stalled = last_progress.elapsed() >= STALL_TIMEOUT
             || led.iter().any(|group| group.log().unsynced_for() >= STALL_TIMEOUT);
-        // Require two consecutive checks, because a process that was paused has not synced anything either.
+        // Require two consecutive stalled checks, because the first check after a process pause also finds no recent
+        // fsync.
         stalled_checks = if is_stalled { stalled_checks + 1 } else { 0 };
         groups.is_disk_stalled.store(stalled_checks >= 2, Ordering::Relaxed);
         if stalled_checks < 2 {
@@ -64,8 +65,8 @@ pub async fn watch_disk_stall(groups: Arc<Groups>, token: CancellationToken) {
         let transfers = led.iter().map(|group| async move {
             match group.step_down(TRANSFER_TIMEOUT).await {
                 Ok(()) => tracing::warn!(group = %group.id, "the disk has not completed an fsync for {STALL_TIMEOUT:?}; transferred leadership to another node"),
-                // An earlier transfer may have succeeded unnoticed, because stepping down needs a disk write. The next
-                // check retries.
+                // The error is harmless if an earlier transfer has succeeded. The old leader may not have noticed,
+                // because stepping down needs a disk write. The next check retries.
                 Err(error) => tracing::debug!(group = %group.id, %error, "the disk is stalled and the leadership transfer failed"),
             }
         });

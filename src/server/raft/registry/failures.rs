@@ -17,10 +17,10 @@ use crate::model::{GroupId, ReplicaId};
 const RESTART_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(4), Duration::from_secs(15)];
 /// Delay between restarts while the replica awaits replacement. There may be no node that can take its place.
 const FINAL_RESTART_DELAY: Duration = Duration::from_secs(60);
-/// Uptime after which earlier failures no longer count.
+/// A replica's count of consecutive failures is reset once it has run for this long.
 const FAILURE_RESET_INTERVAL: Duration = Duration::from_secs(600);
-/// Delay between a replica's last activity and reporting it for replacement. By then its leader considers it
-/// unresponsive and knows which of the other replicas are up to date.
+/// Time that a replica must have been down before it is reported for replacement. By then its leader considers it
+/// unresponsive, and knows which of the other replicas are up to date.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// A single replica failure.
@@ -71,7 +71,7 @@ impl Failures {
         let times = before.map_or(0, |before| before.count) + 1;
         let at = Instant::now();
         let mut ran_until = at;
-        // A replica that failed to start keeps the last run time and voter status of its previous failure.
+        // If the replica failed to start, copy the last run time and the `only_voter` flag from its previous failure.
         if let Some(before) = before
             && failure.uptime.is_zero()
         {

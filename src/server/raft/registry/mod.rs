@@ -165,8 +165,8 @@ impl Groups {
         // A log holds the votes and acknowledgements of one replica, so no other replica may reuse it.
         let meta = self.log.meta(id).map_err(|e| stopped(e.to_string()))?;
         if let Some(retired) = meta.retired.filter(|retired| replica <= *retired) {
-            // The replica's votes and acknowledgements were deleted with its log, but a stale catalog may still list
-            // it.
+            // This replica's votes and acknowledgements were deleted with its log, so it must never run again, even if
+            // a stale catalog still lists it.
             return Err(stopped(format!(
                 "cannot start replica {replica}: replica {retired} was removed from this node"
             )));
@@ -217,7 +217,8 @@ impl Groups {
         Group::start(id, replica, mode, &self.options, log, machine).await
     }
 
-    /// Records that a replica failed or could not start. Damage found at or after `since` is treated as the cause.
+    /// Records that a replica failed or could not start. Data corruption found at or after `since` is treated as the
+    /// cause.
     fn record_failure(&self, id: GroupId, replica: ReplicaId, uptime: Duration, since: Instant, is_only_voter: bool) {
         // If the whole store has failed, the replica is not at fault. The store is checked when the node next starts.
         if self.log.meta(id).is_err() {
@@ -242,7 +243,7 @@ impl Groups {
     }
 
     /// Stops a replica whose state differs from the majority of its group. The replica is not restarted while the node
-    /// runs; the planner replaces it.
+    /// runs. Instead, the placement planner replaces it.
     pub fn stop_diverged(&self, group: &Group) {
         let end = Failure {
             replica: group.replica,
@@ -274,8 +275,8 @@ impl Groups {
         let (state, directory, local_groups) =
             (self.context.state.clone(), self.directory().clone(), self.log.groups());
         let dropped = run_blocking(move || {
-            // Keep a sealed shard for the local replica that will adopt it, which may not have applied the adoption
-            // yet.
+            // Keep a shard that is moving to another group. That group's local replica takes over the data, and may not
+            // have done so yet.
             let should_drop = |record: &[u8]| {
                 !ShardMachine::target_in(record).is_some_and(|candidate| local_groups.contains(&candidate))
             };
@@ -328,8 +329,8 @@ impl Groups {
         running.or_else(|| self.log.meta(id).ok()?.owner)
     }
 
-    /// Returns whether `replica` cannot use the group's local data, because the data is quarantined (marked as
-    /// unusable) or belongs to another replica, or because `replica` was removed.
+    /// Returns whether `replica` cannot use the group's local data. That is the case if the data is quarantined (marked
+    /// as unusable) or belongs to another replica, or if `replica` was removed from this node.
     pub fn has_foreign_data(&self, id: GroupId, replica: ReplicaId) -> bool {
         let meta = self.log.meta(id).unwrap_or_default();
         meta.quarantined || meta.owner.is_some_and(|owner| owner != replica) || meta.retired >= Some(replica)
@@ -349,8 +350,8 @@ impl Groups {
     /// Returns whether the replica must be replaced even if the catalog places it on this node. That is the case if it
     /// keeps failing, its data was quarantined or deleted, or another replica of its group runs here.
     pub fn needs_replacement(&self, id: GroupId, replica: ReplicaId) -> bool {
-        // A failure is reported only after a delay, because other replicas may still be missing entries that this one
-        // acknowledged.
+        // A failure is reported only after a delay, because other replicas may still be missing entries that the failed
+        // replica acknowledged.
         self.has_no_data(id, replica) || (!self.is_running(id) && self.failures.should_replace(id, replica))
     }
 
@@ -364,8 +365,8 @@ impl Groups {
         self.get(id).is_some_and(|group| group.fault().is_none())
     }
 
-    /// Returns whether the replica has no local data, because it was quarantined or deleted or belongs to another
-    /// replica.
+    /// Returns whether the replica has no usable local data, because the group's data was quarantined or deleted, or
+    /// belongs to another replica.
     fn has_no_data(&self, id: GroupId, replica: ReplicaId) -> bool {
         if let Some(running) = self.get(id).filter(|group| group.fault().is_none()) {
             return running.replica != replica;
@@ -426,8 +427,8 @@ impl Groups {
         self.state().damage_found()
     }
 
-    /// Returns the failed replicas with their reasons. A failure of the whole store is not included; the store is
-    /// checked when the node next starts.
+    /// Returns the failed replicas, each with the cause of its failure. A failure of the whole store is not included,
+    /// because the store is checked when the node next starts.
     pub fn faults(&self) -> Vec<(GroupId, ReplicaId, String)> {
         let groups = self.groups.read();
         let faulty = groups.values().filter(|group| self.log.meta(group.id).is_ok());
@@ -536,7 +537,7 @@ impl Groups {
         }
         if !below.iter().all(durable) {
             let state = self.context.state.clone();
-            // A failed flush poisons the store, which stops the node.
+            // A failed flush stops the store, and with it the node.
             if !matches!(run_blocking(move || state.flush()).await, Ok(Ok(()))) {
                 return;
             }
@@ -604,7 +605,7 @@ async fn elect_on_peer_exit(peers: Peers, groups: Weak<Groups>, token: Cancellat
     loop {
         let node = match token.run_until_cancelled(exits.recv()).await {
             Some(Ok(node)) => node,
-            // For missed events, the election starts when the leader's lease expires.
+            // If exit events were missed, the affected groups hold their election when the leader's lease expires.
             Some(Err(broadcast::error::RecvError::Lagged(_))) => continue,
             Some(Err(broadcast::error::RecvError::Closed)) | None => return,
         };

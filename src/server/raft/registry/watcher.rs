@@ -28,8 +28,8 @@ pub enum GroupEvent {
     Stopped { group: GroupId, replica: ReplicaId },
 }
 
-/// Damage found within this window before a failure is treated as its cause. Older damage may belong to another
-/// replica.
+/// Data corruption that was found within this time before a replica's failure is treated as the cause. Corruption that
+/// was found earlier may belong to another replica.
 const DAMAGE_WINDOW: Duration = Duration::from_secs(20);
 
 /// Runs until the replica stops.
@@ -81,8 +81,9 @@ pub(crate) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
         // Only a committed membership counts, because the next leader may discard an uncommitted one.
         was_member |= names(&now.committed_membership_config);
         let committed = now.membership_config.log_id() == now.committed_membership_config.log_id();
-        // A replica that is catching up sees old memberships from before it joined, hence `was_member`. A removed
-        // leader must first replicate the commit of its removal, after which openraft makes it step down.
+        // Check `was_member`, because a replica that is catching up sees old memberships from before it joined. A
+        // removed leader is not stopped yet: it must first tell the followers that its removal is committed, after
+        // which openraft makes it step down.
         if was_member && !names(&now.membership_config) && committed && !now.state.is_leader() {
             tracing::info!(group = %id, %replica, "this replica was removed from its group");
             if let Some(groups) = groups.upgrade() {
@@ -92,7 +93,7 @@ pub(crate) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
             return;
         }
         if metrics.changed().await.is_err() {
-            // Clear the stale view, which may claim that this replica is the leader.
+            // Forget the last known leader, which may be this stopped replica.
             group.leader.send_modify(|view| {
                 view.leader = None;
                 view.since = SystemTime::now();

@@ -1,4 +1,4 @@
-//! The latest applied status of each of a shard's consumers, indexed by id and by name.
+//! The latest applied status of each of a shard's consumers, indexed by ID and by name.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,5 @@
 //! Tracks a shard's publishes that have been proposed to Raft but not yet applied.
+//!
 //! Commands are applied in proposal order, so the delivery of these messages to a consumer can be proposed without
 //! waiting for the publishes to be applied.
 

@@ -24,7 +24,7 @@ use subscriptions::Subscriptions;
 /// The state of a shard as of the last applied log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Positions {
-    /// First retained sequence. Advanced by trims.
+    /// First retained sequence. Advances when the oldest messages are removed.
     pub floor: Sequence,
     /// Next sequence to be written. Advanced by publishes.
     pub tail: Sequence,
@@ -38,26 +38,28 @@ pub struct Positions {
     pub first_time: Option<TimeUs>,
     /// Append time of the newest message, retained or not.
     pub last_time: Option<TimeUs>,
-    /// Revision of the current configuration.
+    /// Revision of the stream configuration that the shard has applied.
     pub revision: Revision,
-    /// The next times at which the shard has something to expire.
+    /// The next deadlines for expiring messages, message IDs and producers, and for delivering scheduled messages.
     pub due: ExpiryDeadlines,
     /// Whether the stream is deleted but can still be restored. The shard then rejects writes and linearizable reads.
     pub closed: bool,
     /// Maximum message age in microseconds.
     pub max_age_us: Option<u64>,
-    /// How long message ids and idle producers are remembered for deduplication.
+    /// How long message IDs are remembered for deduplication. `producer_idle_us` is how long idle producers are
+    /// remembered.
     pub duplicate_window_us: u64,
     pub producer_idle_us: u64,
     /// Whether the shard has been removed. A removed shard rejects all reads and writes.
     pub removed: bool,
-    /// The value of [`removed_messages`](Self::removed_messages) at or after the last deletion of individual messages,
-    /// as opposed to a trim. Data that was read at this count or later contains no deleted message.
+    /// A value that [`removed_messages`](Self::removed_messages) had at or after the last deletion of individual
+    /// messages. Removing only the oldest messages does not change this field. Data that was read when
+    /// `removed_messages` was at least this value contains no individually deleted message.
     pub last_deletion: u64,
-    /// Number of message ids in the deduplication window.
+    /// Number of message IDs in the deduplication window.
     pub ids: u64,
-    /// Number of deduplication ids that were dropped because their messages were purged. Copies of the stream in other
-    /// clusters must drop those ids too.
+    /// Number of message IDs that were dropped from the deduplication window because their messages were purged.
+    /// Mirrors of the stream must drop those IDs too.
     pub ids_purged: u64,
     /// Whether the shard may hold scheduled messages.
     pub has_schedules: bool,
@@ -88,8 +90,8 @@ impl Positions {
         }
     }
 
-    /// Returns the state after a log entry of `term` was applied. Conservatively assumes that the entry deleted
-    /// messages.
+    /// Returns the shard's state after a log entry of `term` was applied. Sets `last_deletion` as if the entry had
+    /// deleted messages, which is always safe.
     pub(super) fn of(machine: &ShardMachine, term: Term) -> Self {
         let positions = Self {
             floor: machine.floor(),
@@ -155,7 +157,7 @@ struct RecentBatches {
     fresh: bool,
 }
 
-/// Placeholder owner of a shard whose replica has left this node. No real group has this id.
+/// Placeholder owner of a shard whose replica has left this node. No real group has this ID.
 const NO_GROUP: GroupId = GroupId::new(u64::MAX);
 
 /// The handle through which the upper layers observe a shard on this node.
@@ -168,11 +170,11 @@ pub struct ShardHandle {
     former: AtomicU64,
     /// The group to which the shard is moving, or 0 if no move is in progress.
     target: AtomicU64,
-    /// Id of the last shard move that the catalog is known to have aborted, or 0.
+    /// ID of the last shard move that the catalog is known to have aborted, or 0.
     aborted_move: AtomicU64,
     positions: watch::Sender<Positions>,
-    /// The writer epochs of all messages that readers can see. A new epoch begins when another cluster takes over
-    /// writing the stream.
+    /// The writer epochs of all messages that readers can see. A new epoch begins when another cluster becomes the
+    /// stream's writer.
     epochs: Mutex<Epochs>,
     consumers: RwLock<ConsumerStatuses>,
     /// How far each source stream has been copied into this shard. Never ahead of the messages that readers can see.
@@ -214,8 +216,8 @@ impl ShardHandle {
         self.former.load(Ordering::Acquire) == group.get() && owner != group && owner != NO_GROUP
     }
 
-    /// Returns the group to which the shard is moving. `None` unless the current group has stopped writing to the shard
-    /// and the new group has not taken over yet.
+    /// Returns the group to which the shard is moving. Returns `Some` only after the current group has stopped writing
+    /// to the shard, and before the new group has taken over.
     pub fn target(&self) -> Option<GroupId> {
         Some(self.target.load(Ordering::Acquire))
             .filter(|id| *id != 0)
@@ -238,7 +240,8 @@ impl ShardHandle {
     }
 
     /// Sets the owning group and, if the shard is moving, the target group. Readers are not interrupted.
-    /// The target is stored last, so a reader that sees no target also sees the new owner.
+    ///
+    /// The target is stored last, so a reader that finds the target cleared after a move also sees the new owner.
     pub(super) fn set_owner(&self, to: GroupId, target: Option<GroupId>) {
         let from = self.group.swap(to.get(), Ordering::AcqRel);
         if from != to.get() {
@@ -262,7 +265,8 @@ impl ShardHandle {
         self.wake_readers();
     }
 
-    /// Wakes waiting readers without a change, so that they notice that the replica has left this node.
+    /// Wakes waiting readers although the positions have not changed, so that they notice that the replica has left
+    /// this node.
     pub(super) fn wake_readers(&self) {
         self.positions.send_modify(|_| ());
     }
@@ -279,7 +283,7 @@ impl ShardHandle {
 
     /// Returns the shard's writer epochs, and the sequence up to which they are complete (exclusive).
     pub fn epochs(&self) -> (Epochs, Sequence) {
-        // Read the tail first, because epochs are published before it.
+        // Read the tail first. Epochs are updated before the tail, so the epochs read afterwards cover that tail.
         let tail = self.positions().tail;
         (self.epochs.lock().clone(), tail)
     }
@@ -331,7 +335,7 @@ impl ShardHandle {
         self.consumers.read().by_name(from, max)
     }
 
-    /// Returns all consumers in id order.
+    /// Returns all consumers in ID order.
     pub fn consumers(&self) -> Vec<Arc<ConsumerStatus>> {
         self.consumers.read().all()
     }
@@ -415,7 +419,7 @@ impl Drop for ShardHandle {
     }
 }
 
-/// Number of locks that are shared by all shards. Each shard maps to one lock.
+/// Number of locks that guard changes to shards. Each shard maps to one of these locks.
 const APPLY_LOCKS: usize = 1_024;
 
 /// The shards that have a replica on this node. A shard keeps its handle when it moves between groups.

@@ -1,4 +1,5 @@
 //! Tracks which new batches match the filters of a shard's active consumers.
+//!
 //! Each batch is compared once with an index of all filters. A consumer whose filters do not match is not woken, and
 //! skips the batch without writing a Raft log entry.
 
@@ -12,7 +13,7 @@ use crate::machine::FilterIndex;
 use crate::model::batch::BatchView;
 use crate::model::{Filter, Sequence, StoredBatch};
 
-/// After this many consecutive matching batches, the next batch is expected to match as well.
+/// After this many consecutive batches have matched a consumer's filters, the next batch is expected to match as well.
 const STREAK_MIN: u32 = 4;
 
 #[derive(Debug)]
@@ -63,8 +64,8 @@ struct State {
 }
 
 impl State {
-    /// Assumes that every consumer matches the unseen messages below `end`, such as messages that arrived in a
-    /// snapshot.
+    /// Treats the messages below `end` that were never compared with the filters as matching every consumer. For
+    /// example, such messages arrive in a snapshot.
     fn record_gap(&mut self, end: Sequence) {
         if self.tail >= end {
             return;
@@ -191,12 +192,12 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Waits until a batch has matched since the last call.
+    /// Waits until a batch has matched the consumer's filters since the last call.
     pub async fn matched(&self) {
         self.wake.notified().await;
     }
 
-    /// Returns whether the shard's latest batches have all matched.
+    /// Returns whether the next batch is likely to match the consumer's filters, because the latest batches all did.
     pub fn expects_match(&self) -> bool {
         let state = self.all.0.lock();
         let subscriber = state.subscribers.get(&self.consumer);

@@ -105,8 +105,9 @@ pub(crate) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChan
     let mut out: Vec<MetaChange> = meta.cluster().cloned().map(MetaChange::Cluster).into_iter().collect();
     let stream = match outcome {
         MetaOutcome::Rejected(_) | MetaOutcome::StreamExisted(_) => return Vec::new(),
-        // These outcomes can affect any record. A new cluster version changes which shards a stream waits for, removing
-        // a node can lose groups, and a rescue can lose streams.
+        // These outcomes can affect any record. A new cluster version changes which shards a stream must wait for
+        // before it becomes active. Removing a node can cause the loss of groups, and a rescue can cause the loss of
+        // streams.
         MetaOutcome::ClusterInitialised { .. }
         | MetaOutcome::NodeRegistered { .. }
         | MetaOutcome::NodeChanged(_)
@@ -136,14 +137,15 @@ pub(crate) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChan
         }
     }
     if matches!(outcome, MetaOutcome::StreamForgotten(_)) {
-        // Lost groups that held no other shards were replaced, and their replacements are the newest groups.
+        // If a lost group held only this stream's shards, it has now been replaced by a new group. Report the newest
+        // groups, which include those replacements.
         let newest = meta.groups().rev().take(stream.shards.len());
         out.extend(newest.cloned().map(MetaChange::Group));
         // The source and target groups of the stream's shard moves may have been removed too.
         out.push(groups_of(meta));
     }
-    // Creating a copy may have quarantined an existing stream, which keeps the old shards. Publish it in the same batch
-    // so that those shards never appear orphaned.
+    // Creating a mirror may have quarantined an existing stream, which keeps its shards. Report the quarantined stream
+    // together with the new one, so that those shards never appear orphaned.
     if matches!(outcome, MetaOutcome::StreamCreated(_)) {
         let quarantined = stream.copy.as_ref().and_then(|copy| StreamId::parse(&copy.aside_id));
         out.extend(

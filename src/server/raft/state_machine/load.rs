@@ -1,4 +1,5 @@
 //! Loads a group's state machines from the state database, at startup and after installing a snapshot.
+//!
 //! Also finds committed entries that cannot be applied yet because they depend on another group.
 
 use std::io;
@@ -52,7 +53,7 @@ pub(crate) fn machine(
     let mut shards = Vec::new();
     let of_the_group = |(_, owner, _): &(ShardId, GroupId, Bytes)| *owner == group;
     for (shard, ..) in state.shards().map_err(io_error)?.into_iter().filter(of_the_group) {
-        // Hold the lock to read the shard consistently: a replica of another group may be adopting it.
+        // Hold the lock to read the shard consistently, because a replica of another group may be taking it over.
         let _applying = directory.lock(shard);
         let record = state.shard_record(shard).map_err(io_error)?;
         let Some((_, raw)) = record.filter(|(owner, _)| *owner == group) else {

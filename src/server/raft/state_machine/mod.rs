@@ -1,5 +1,6 @@
 //! Implements openraft's state machine on top of the pure state machines in [`machine`].
-//! Each log entry results in one atomic write to the state database, which includes the entry's log id. That database
+//!
+//! Each log entry results in one atomic write to the state database, which includes the entry's log ID. That database
 //! has no WAL, so after a crash it is behind the log and openraft replays the difference. Replay is deterministic,
 //! because the writes depend only on the entries and the group's own state.
 
@@ -86,7 +87,7 @@ pub struct GroupContext {
     /// Notified when a local replica releases a moving shard or installs a snapshot. The shard's new group may be
     /// waiting for either.
     pub seals: Arc<Notify>,
-    /// Cancels waits that would otherwise outlive their replica.
+    /// Cancelled to interrupt a state machine that is waiting, so that the wait does not outlive its replica.
     pub token: CancellationToken,
 }
 
@@ -189,13 +190,13 @@ impl GroupStateMachine {
         self.hold.clone()
     }
 
-    /// Returns the digests from the latest consistency check.
+    /// Returns the shard hashes from the latest consistency check.
     pub fn digests(&self) -> Arc<LatestDigests> {
         self.digests.clone()
     }
 
-    /// Holds back the committed entries from the first one that must wait for another group, so that this replica can
-    /// start before that group does.
+    /// Postpones applying the committed entries, starting with the first entry that must wait for another group. This
+    /// lets the replica start before that other group does.
     pub fn defer_blocked_entries(&self) -> io::Result<()> {
         match load::first_blocked_entry(&self.log, self.applied, &self.context.state)? {
             Some(index) => self.log.forget_committed(index),
@@ -233,7 +234,7 @@ impl GroupStateMachine {
         for machine in self.machine.shards() {
             let shard = machine.shard();
             let _applying = self.context.directory.lock(shard);
-            // Another group's replica may have adopted it since it was loaded.
+            // Another group's replica may have taken over the shard since it was loaded.
             if self.context.state.owner_of(shard).map_err(io_error)? != Some(self.group) {
                 continue;
             }
@@ -299,7 +300,7 @@ impl GroupStateMachine {
         Ok(())
     }
 
-    /// Applies a command, and writes its changes atomically with the entry's log id.
+    /// Applies a command, and writes its changes atomically with the entry's log ID.
     fn apply_command(&mut self, id: &LogId, command: &pb::GroupCommand, mut batch: StateBatch) -> io::Result<Applied> {
         let shard = command.op.as_ref().and_then(shard_of);
         let directory = self.context.directory.clone();
@@ -362,7 +363,8 @@ impl GroupStateMachine {
                 None => self.retire(shard),
                 Some(machine) => {
                     if let Some(seal) = machine.seal() {
-                        // A sealed shard no longer changes in this group, and another group may already own its handle.
+                        // A shard that is sealed for a move no longer changes in this group, and the target group may
+                        // already own its handle.
                         let handle = self.context.directory.get(shard);
                         if let Some(handle) = handle.filter(|handle| handle.group() == self.group) {
                             handle.mark_sealed(GroupId::new(seal.to_group));
@@ -403,9 +405,10 @@ impl GroupStateMachine {
 }
 
 /// Returns the applied position to report to openraft.
-/// After a power failure the state database may be ahead of the log, and openraft would purge the log up to that
-/// position. The position is therefore clamped to the end of the log, provided that the log is aligned with the
-/// installed snapshot.
+///
+/// After a power failure the state database may be ahead of the log, and openraft would purge the log up to the applied
+/// position. The position is therefore clamped to the end of the log, provided that the log's start is intact and the
+/// log has been purged up to the last installed snapshot.
 fn reported(applied: Option<LogId>, installed: Option<LogId>, log: &GroupLog) -> Option<LogId> {
     if log.has_intact_start() && installed <= log.purged() {
         applied.min(log.last())
@@ -414,7 +417,7 @@ fn reported(applied: Option<LogId>, installed: Option<LogId>, log: &GroupLog) ->
     }
 }
 
-/// Returns the membership to report, with its log id clamped to `reported`. Otherwise openraft would treat the log's
+/// Returns the membership to report, with its log ID clamped to `reported`. Otherwise openraft would treat the log's
 /// entry for the same change as outdated.
 fn members_at(reported: Option<LogId>, members: &StoredMembership) -> StoredMembership {
     StoredMembership::new(reported.min(*members.log_id()), members.membership().clone())
@@ -438,7 +441,8 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             let (entry, responder) = next?;
             let id = entry.log_id;
             self.known_applied = Some(id);
-            // Do not drain a long queue: once stopped, this data may be opened by another replica or deleted.
+            // Check before each entry instead of finishing a long queue. Once the replica is stopped, its data may be
+            // deleted or opened by another replica.
             if self.stop.is_cancelled() {
                 return Err(io::Error::other(format!(
                     "{}: stopped before {id} was applied",
@@ -559,8 +563,9 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
         self.membership = meta.last_membership.clone();
         self.installed = meta.last_log_id;
         let index = LogIndex::new(meta.last_log_id.map_or(0, |l| l.index));
-        // A shard that is sealed here but absent from the snapshot has been adopted on the sender. Keep it, because the
-        // local replica of its new group may not have applied the adoption yet.
+        // A shard that is sealed for a move here, but is absent from the snapshot, has already moved to its new group
+        // on the sender. Keep the shard's data, because the new group's replica on this node may not have taken it over
+        // yet.
         let sealed = self.machine.shards().filter(|shard| shard.seal().is_some());
         let sealed: BTreeSet<ShardId> = sealed.map(ShardMachine::shard).collect();
         // From here on, no other local replica changes these shards.
@@ -608,5 +613,5 @@ fn advance_snapshot(snapshot: &Mutex<Option<SnapshotMeta>>, meta: &SnapshotMeta)
     }
 }
 
-/// The registry's groups, by id.
+/// The registry's groups, by ID.
 pub(super) type GroupMap = BTreeMap<GroupId, super::group::Group>;

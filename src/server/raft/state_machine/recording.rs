@@ -35,7 +35,7 @@ pub(crate) struct EntryChanges {
     pub shard: Option<ShardId>,
     pub holes: bool,
     pub batches: Vec<StoredBatch>,
-    /// Ids of the consumers that were changed or removed.
+    /// IDs of the consumers that were changed or removed.
     pub consumers: Vec<u64>,
     /// Whether this group took over the shard from another group.
     pub is_adopted: bool,

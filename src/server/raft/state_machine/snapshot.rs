@@ -1,4 +1,5 @@
 //! Snapshot data of a group.
+//!
 //! On the sender, a snapshot is a consistent view of the state database that is held for the duration of the transfer.
 //! On the receiver, it is a set of staged files that the state database ingests.
 
@@ -133,8 +134,9 @@ impl PinnedView {
         }
     }
 
-    /// Completes when this node is about to run out of disk space. Neither log purges nor trims free space during a
-    /// transfer. Publishes are rejected before this point, which may allow the transfer to finish.
+    /// Completes when this node is about to run out of disk space. During a snapshot transfer, neither log purges nor
+    /// message retention can free space. The node starts to reject publishes before this future completes, which may
+    /// allow the transfer to finish.
     pub async fn disk_nearly_full(&self) {
         let least = self.state.reserve().min(self.state.free().unwrap_or(0) / 2);
         while self.state.free().unwrap_or(u64::MAX) >= least {
@@ -142,8 +144,8 @@ impl PinnedView {
         }
     }
 
-    /// Splits the view into key ranges (*pieces*) and streams the first key and hash of each, followed by `None`. If
-    /// the channel closes early, the view has [failed](Self::failure).
+    /// Splits the view into key ranges and streams the first key and hash of each, followed by `None`. If the channel
+    /// closes early, the view has [failed](Self::failure).
     pub fn pieces(&self) -> mpsc::Receiver<Option<Piece>> {
         let (tx, rx) = mpsc::channel(PIECE_QUEUE_LEN);
         // The thread is either idle or has failed. If it has failed, the channel closes early.

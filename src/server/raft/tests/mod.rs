@@ -205,7 +205,7 @@ fn stored(store: &Store) -> Vec<(Sequence, Bytes)> {
         .collect()
 }
 
-/// The replica voted for a founder that then failed.
+/// The replica voted for the voter that was bootstrapping the group, and that voter then failed.
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_with_only_a_vote_bootstraps_its_group() {
     let dir = tempfile::tempdir().unwrap();

@@ -42,12 +42,13 @@ pub(super) fn unreachable(text: impl ToString) -> RPCError<Mainstem> {
 struct InFlight {
     bytes: usize,
     sent_at: Instant,
-    /// Send time on a clock that keeps running during system suspend, when a response may sit unread.
+    /// Send time on a clock that keeps running during system suspend, because a response may stay unread for the whole
+    /// suspend.
     boot_us: u64,
     /// The last entry that the replica will have once it has accepted this request.
     last: Option<LogId>,
-    /// Set if openraft has since made a request without entries, to that request's commit index. openraft would take
-    /// one response as acknowledging both requests.
+    /// If openraft has since made a request without entries, the commit index of that later request. openraft would
+    /// treat the response to this request as acknowledging both requests.
     later_commit: Option<Option<LogId>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -58,12 +59,13 @@ impl InFlight {
         self.sent_at.elapsed().max(slept)
     }
 
-    /// Returns whether the response must be hidden from openraft.
+    /// Returns whether the response to this request must be hidden from openraft.
     ///
-    /// openraft matches a response to every request that adds no further entries, including requests made later, and
-    /// takes the time of the last one as proof of leadership. The response may predate that request and the election of
-    /// a new leader. A response is therefore suppressed if a later one will cover the same entries, unless it arrived
-    /// within [`VOTE_DELAY`] and a client may be waiting for the commit.
+    /// openraft treats a response as also acknowledging later requests that add no entries, and takes the time of the
+    /// last such request as proof of leadership. That is unsafe, because the response may have been sent before that
+    /// request, and before a new leader was elected. A response is therefore hidden if a later response will cover the
+    /// same entries. As an exception, it is passed on if it arrived within [`VOTE_DELAY`] and a client may be waiting
+    /// for the commit.
     ///
     /// That exception does not apply after a reconnect in the same term. The replica may have mistaken the end of the
     /// previous session for the leader's exit, and may vote for another candidate immediately.
@@ -99,7 +101,7 @@ struct Pipeline<S> {
     input_ended: bool,
     queued: Option<QueuedRequest>,
     held: Option<HeldRequest>,
-    /// The last log id covered by the requests sent so far. The outer `None` means that nothing has been sent.
+    /// The last log ID covered by the requests sent so far. The outer `None` means that nothing has been sent.
     sent: Option<Option<LogId>>,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
@@ -252,8 +254,8 @@ where
         }
     }
 
-    /// Returns whether sending the request can be delayed. That requires that it has no entries, that all earlier
-    /// entries have been sent, and that openraft has recently received a response.
+    /// Returns whether sending the request can be delayed. The request must have no entries, all earlier entries must
+    /// have been sent, and openraft must have received a response recently.
     fn can_hold(&self, request: &AppendEntriesRequest<Mainstem>) -> bool {
         request.entries.is_empty()
             && self.sent == Some(request.prev_log_id)

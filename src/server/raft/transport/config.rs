@@ -19,7 +19,7 @@ pub struct PeerIdentity {
     pub store_id: u128,
     /// Number of times that the node has started. Lets peers detect an older copy of the disk.
     pub incarnation: u64,
-    /// A random id for each recent start of the node, ending with the current start. Lets peers detect an older copy of
+    /// A random ID for each recent start of the node, ending with the current start. Lets peers detect an older copy of
     /// the disk even if that copy has been started often enough to catch up in `incarnation`.
     pub starts: Vec<u64>,
 }
@@ -45,9 +45,9 @@ pub trait Dial: std::fmt::Debug + Send + Sync {
 #[derive(Debug, Clone)]
 pub struct PeerConfig {
     pub identity: PeerIdentity,
-    /// The cluster's shared secret. It is never sent over the network.
+    /// The cluster's shared secret (the cluster token). It is never sent over the network.
     pub token: Vec<u8>,
-    /// Whether the token may be empty. With an empty token, anyone who can reach the listener and knows the cluster id
+    /// Whether the token may be empty. With an empty token, anyone who can reach the listener and knows the cluster ID
     /// is accepted.
     pub allow_empty_token: bool,
     /// Connector for peers, for example with TLS. `None` means plain TCP.
@@ -59,7 +59,7 @@ pub struct PeerConfig {
     /// Time to wait for the response to a probe before closing the connection.
     pub keepalive_timeout: Duration,
     /// Time without a response after which an append stream is aborted. Must exceed the fsync time of a slow disk,
-    /// because the requests are then resent.
+    /// because the requests of an aborted stream are sent again.
     pub append_timeout: Duration,
     /// Maximum delay of a request that only advances the commit index. The next append may carry the commit index
     /// instead.

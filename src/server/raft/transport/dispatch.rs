@@ -1,5 +1,6 @@
 //! The server side of an established session. Routes requests to the local replicas and sends their responses, in order
 //! for each append stream.
+//!
 //! Each session has one task. Requests for a slow replica wait in that replica's own bounded queue, and do not block
 //! other replicas.
 
@@ -46,7 +47,7 @@ pub(in crate::raft) type RaftHandle = Raft<Mainstem, GroupStateMachine>;
 
 /// Gives the transport access to the local replicas.
 pub(in crate::raft) trait Replicas: Send + Sync + 'static {
-    /// Returns the replica if it runs on this node. The error is sent to the caller, which logs it.
+    /// Returns the replica if it runs on this node. Otherwise, the error is sent to the calling peer, which logs it.
     fn find(&self, group: GroupId, replica: ReplicaId) -> Result<RaftHandle, ReplicaError>;
 
     /// Called when the group's local replica has accepted a heartbeat, with the replication progress that the leader
@@ -148,8 +149,7 @@ impl Dispatch {
         }
     }
 
-    /// Sends responses as they become ready. Returns only if the caller has stopped reading. This method is cancel
-    /// safe.
+    /// Sends responses as they become ready. Returns only if the peer has stopped reading. This method is cancel safe.
     pub async fn send_responses(&mut self) {
         loop {
             tokio::select! {
@@ -196,7 +196,7 @@ impl Dispatch {
         }
     }
 
-    /// Handles a frame of requests. Fails if the caller violates the protocol or has stopped reading.
+    /// Handles a frame of requests. Fails if the peer violates the protocol or has stopped reading.
     pub fn handle_frame(&mut self, frame: pb::PeerFrame) -> Result<(), ProtocolError> {
         if frame.handshake.is_some() {
             return Err(ProtocolError::UnexpectedHandshake);
@@ -297,7 +297,7 @@ impl Dispatch {
                 Err(error) => return self.reject_append(id, &error),
             }
         }
-        // The stream was closed on this side. The caller has been notified or will be shortly.
+        // The stream was closed on this side. The peer has been notified or will be shortly.
         let Some((group, queue)) = self.streams.get(&id) else {
             return Ok(());
         };

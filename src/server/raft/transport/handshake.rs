@@ -271,12 +271,12 @@ pub(super) struct ServerHandshake {
 }
 
 impl ServerHandshake {
-    /// Returns the node id that the client claims in its hello.
+    /// Returns the node ID that the client claims in its hello.
     pub fn node(&self) -> NodeId {
         self.peer.node
     }
 
-    /// Validates the client's hello and returns the welcome to send.
+    /// Validates the client's hello message and returns the welcome message to send in response.
     pub fn hello(config: &PeerConfig, first: Option<pb::Handshake>) -> Result<(Self, pb::Handshake), HandshakeError> {
         let Some(pb::handshake::Step::Hello(theirs)) = first.and_then(|h| h.step) else {
             return Err(HandshakeError::Malformed("expected a hello"));
@@ -446,8 +446,8 @@ mod tests {
         assert_eq!(seen.all().iter().map(|p| p.incarnation).collect::<Vec<_>>(), [13]);
     }
 
-    /// An old copy of a disk can reach any incarnation by being restarted, but it cannot know the random number of a
-    /// start that it missed.
+    /// An old copy of a disk can reach any start count (incarnation) by being restarted, but it cannot know the random
+    /// ID of a start that happened after the copy was made.
     #[test]
     fn older_disk_copy_is_rejected_after_any_restarts() {
         let (one, mut two) = (config(1), config(2));
@@ -472,7 +472,7 @@ mod tests {
         // The original disk is still accepted, even after starts that this node has not seen.
         (two.identity.incarnation, two.identity.starts) = (14, vec![72, 73, 74, 75, 76]);
         run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap();
-        // A start that has aged out of the peer's list is not required.
+        // A start that is too old to be in the peer's list of recent starts is not required.
         (two.identity.incarnation, two.identity.starts) = (20, vec![78, 79]);
         run_handshake((&one, &seen), (&two, &known()), 2).0.unwrap();
     }

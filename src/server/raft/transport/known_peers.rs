@@ -18,7 +18,7 @@ pub struct KnownPeer {
     pub store_id: u128,
     /// The highest start count that the peer has reported.
     pub incarnation: u64,
-    /// The random id that the peer generated at that start, or 0 if unknown.
+    /// The random ID that the peer generated when it started with that start count, or 0 if unknown.
     pub start: u64,
 }
 
@@ -62,7 +62,8 @@ impl KnownPeers {
     }
 
     /// Checks an authenticated peer against its known identity, and records the new identity.
-    /// `starts` has a random id for each recent start of the peer, ending with the current start. The list must contain
+    ///
+    /// `starts` has a random ID for each recent start of the peer, ending with the current start. The list must contain
     /// the last start that this node saw, unless that start is too old to be listed.
     pub fn admit(&self, peer: KnownPeer, starts: &[u64]) -> Result<(), HandshakeError> {
         let new = {
@@ -109,7 +110,7 @@ impl KnownPeers {
         Ok(())
     }
 
-    /// Returns whether the peer has not been seen to restart since it reported this identity.
+    /// Returns whether this is still the peer's latest known identity, which means that no later restart has been seen.
     pub fn is_current(&self, peer: KnownPeer) -> bool {
         self.known.lock().get(&peer.node) == Some(&peer)
     }
@@ -132,7 +133,7 @@ impl KnownPeers {
         logged.insert((node.get(), side), text.to_string()).as_deref() != Some(text)
     }
 
-    /// Clears the peer's last error after a successful handshake, so that the next one is logged.
+    /// Clears the peer's last error after a successful handshake, so that the next error is logged.
     pub fn clear_error(&self, node: NodeId, side: &'static str) {
         self.logged.lock().remove(&(node.get(), side));
     }

@@ -1,4 +1,4 @@
-//! Maps replicas to nodes and addresses. Raft knows only replica ids, so locations can change without a membership
+//! Maps replicas to nodes and addresses. Raft knows only replica IDs, so locations can change without a membership
 //! change.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -19,7 +19,7 @@ struct Table {
     moved: HashMap<NodeId, (String, String)>,
 }
 
-/// Maps replica ids to node ids, and node ids to addresses. The control plane keeps it in sync with the catalog.
+/// Maps replica IDs to node IDs, and node IDs to addresses. The control plane keeps it in sync with the catalog.
 #[derive(Debug)]
 pub struct PeerMap {
     table: RwLock<Table>,
@@ -51,8 +51,8 @@ impl PeerMap {
         }
     }
 
-    /// Records that the node was discovered at `address`. That address is used instead of the one from
-    /// [`set_node`](Self::set_node), until the latter changes.
+    /// Records that the node was discovered at `address`. This overrides the address given to
+    /// [`set_node`](Self::set_node), until `set_node` is called with a different address.
     pub fn set_moved(&self, node: NodeId, address: &str) {
         self.change(|t| {
             if let Some(known) = t.nodes.get(&node) {
@@ -99,7 +99,7 @@ impl PeerMap {
         });
     }
 
-    /// Marks nodes as permanently removed. Their messages are rejected.
+    /// Marks nodes as permanently removed from the cluster. Peer messages from those nodes are rejected.
     pub fn set_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
         self.table.write().removed.extend(nodes);
     }

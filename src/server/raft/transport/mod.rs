@@ -1,7 +1,9 @@
 //! The peer transport, which carries Raft messages, snapshots and service calls between nodes.
-//! For each ordered pair of nodes, one gRPC stream (a *session*) carries the requests of all groups. [`Peers`] is the
-//! client side and [`PeerServer`] is the server side. A session starts with a handshake in which both nodes prove that
-//! they hold the cluster token. Snapshots use separate connections.
+//!
+//! From each node to each other node, one gRPC stream (a *session*) carries the requests of all groups. [`Peers`] is
+//! the client side and [`PeerServer`] is the server side. A session starts with a handshake in which both nodes prove
+//! that they hold the cluster token. Snapshots use separate connections.
+//!
 //! In-flight bytes are limited per append stream and per peer. A request counts against these limits until its response
 //! arrives, which bounds memory on both sides even if the peer stops reading. An append stream that gets no response
 //! for `append_timeout` is aborted so that it does not block the leader's log purge.

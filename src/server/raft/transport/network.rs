@@ -39,8 +39,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Initial delay before a vote request is retried after the peer returned an error. Doubles after each attempt.
 const VOTE_RETRY_DELAY: Duration = Duration::from_millis(2);
 
-/// Creates a group's connections. On a node without peers every other replica is unreachable, but a single-voter group
-/// never connects.
+/// Creates a group's connections to its other replicas. On a node without peers all connections fail, which is harmless
+/// because a single-voter group never connects.
 #[derive(Debug, Clone)]
 pub(in crate::raft) struct PeerNetwork {
     peers: Option<Peers>,
@@ -117,8 +117,8 @@ impl PeerConnection {
         self.with_timeout(option, work).await
     }
 
-    /// Like [`call`](Self::call), but retries while the peer returns an error. The replica of a new group may be about
-    /// to start there.
+    /// Like [`call`](Self::call), but retries while the peer returns an error, because the replica of a new group may
+    /// not have started on that peer yet.
     async fn call_with_retry(
         &self,
         option: &RPCOption,
@@ -213,7 +213,7 @@ impl PeerConnection {
                 Ok(Err(StreamAppendError::HigherVote(vote_from_pb(&vote))))
             }
             (Some(pb::heartbeat_answer::Result::Conflict(_)), Some(prev)) => Ok(Err(StreamAppendError::Conflict(prev))),
-            // A conflict is impossible without a previous entry.
+            // The replica cannot report a log conflict if the request names no previous entry.
             (Some(pb::heartbeat_answer::Result::Conflict(_)), None) | (None, _) => Err(unexpected_response()),
         }
     }

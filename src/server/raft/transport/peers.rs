@@ -30,7 +30,7 @@ use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::wire::internal as pb;
 use pb::peer_client::PeerClient;
 
-/// Maximum frame size, large enough for one entry of the largest size.
+/// Maximum size of a frame between peers. Large enough to hold the largest possible log entry.
 pub(super) const FRAME_BYTES_LIMIT: usize = GRPC_MESSAGE_BYTES_MAX + (4 << 20);
 /// HTTP/2 flow-control window of a stream.
 const STREAM_WINDOW: u32 = 4 << 20;
@@ -48,7 +48,7 @@ const EXIT_EVENTS_MAX: usize = 64;
 /// The state of the connection to a peer.
 #[derive(Clone)]
 enum LinkState {
-    /// The first attempt, or the immediate reconnect after a long-lived session.
+    /// The first connection attempt, or the immediate reconnect after a long-lived session, is in progress.
     Connecting,
     Up(Arc<Session>),
     Down(Arc<str>),
@@ -121,7 +121,7 @@ impl Peers {
         })))
     }
 
-    /// Returns this node's id.
+    /// Returns this node's ID.
     pub fn node(&self) -> NodeId {
         self.0.config.identity.node
     }
@@ -136,7 +136,7 @@ impl Peers {
         self.0.known_peers.all()
     }
 
-    /// Forgets a node that has permanently left the cluster. Its id must never be reused.
+    /// Forgets a node that has permanently left the cluster. Its ID must never be reused.
     pub fn forget(&self, node: NodeId) {
         self.0.known_peers.forget(node);
     }
@@ -243,7 +243,7 @@ impl Peers {
         self.session_with(node, timeout).await
     }
 
-    /// Like [`session`](Self::session), but takes a node id.
+    /// Like [`session`](Self::session), but takes a node ID.
     pub(super) async fn session_with(&self, node: NodeId, timeout: Duration) -> Result<Arc<Session>, SessionError> {
         let mut state = self.link(node)?;
         let settled = state.wait_for(|s| !matches!(s, LinkState::Connecting));
@@ -286,8 +286,8 @@ impl Peers {
 }
 
 impl PeersInner {
-    /// Rejects a node that has been removed from the cluster. It may still act as the leader of some groups, whose
-    /// other replicas must elect a new one.
+    /// Rejects a node that has been removed from the cluster. The removed node may still act as the leader of some
+    /// groups, and rejecting it makes their other replicas elect a new leader.
     pub fn check_not_removed(&self, node: NodeId) -> Result<(), HandshakeError> {
         if self.map.is_removed(node) {
             Err(HandshakeError::Removed { node })
@@ -371,7 +371,7 @@ impl PeersInner {
         }
     }
 
-    /// Delivers responses until the session ends, and returns the reason.
+    /// Delivers responses until the session ends, and returns the reason why it ended.
     async fn serve(
         &self,
         node: NodeId,
@@ -480,7 +480,8 @@ impl PeersInner {
         let proof = match caller.welcome(&self.config, &self.known_peers, welcome) {
             Ok((_, proof)) => proof,
             Err(error) => {
-                // Report the reason to the peer, which may already have closed the connection.
+                // Tell the peer why the handshake was rejected. Ignore a failure, because the peer may already have
+                // closed the connection.
                 let _ = outbox.handshake(rejection(&error));
                 outbox.close();
                 return Err(ConnectError::Rejected(error));

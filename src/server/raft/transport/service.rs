@@ -1,5 +1,6 @@
 //! Service calls between nodes: forwarded publishes and reads, catalog proposals and reports. They share sessions with
 //! Raft traffic.
+//!
 //! A call's cost is bounded on both sides. A call counts against the limit on in-flight bytes to the peer until the
 //! response arrives. Calls may use at most half of that limit, so that the appends on which they depend are never
 //! starved. The number of in-flight calls per session is limited, and both sides drop a call at its timeout.
@@ -45,10 +46,10 @@ pub struct CallFailure {
     pub retry: RetryClass,
 }
 
-/// Error returned when a call fails.
+/// Error returned when a call to a peer fails.
 ///
-/// If the peer is down or overloaded, the call did not happen. If the call was lost or timed out, it may have happened.
-/// If the service rejected the call, the service sets the retry class.
+/// If the peer is down or overloaded, the call was not executed. If the call was lost or timed out, it may have been
+/// executed. If the service rejected the call, the service sets the retry class.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct CallError {
@@ -174,7 +175,7 @@ fn send(
     payload: Bytes,
     deadline: Instant,
 ) -> Result<SentCall, SessionError> {
-    // The lane depends on the method and not on the size, so that calls of one method stay in order.
+    // The send priority depends on the method and not on the size, so that calls of one method stay in order.
     let lane = if matches!(method, PeerMethod::Publish | PeerMethod::MetaPropose) {
         Lane::Bulk
     } else {

@@ -56,8 +56,8 @@ pub(super) struct Session {
     pub stream_bytes_max: usize,
     pub append_timeout: Duration,
     commit_hold: Duration,
-    /// Limits the in-flight bytes of service calls. The limit is lower than the session's, because a call may depend on
-    /// appends to the same peer.
+    /// Limits the in-flight bytes of service calls. The limit is lower than that of the whole session, so that calls
+    /// leave capacity for the Raft appends to the same peer on which they may depend.
     service_bytes: Arc<Semaphore>,
     service_bytes_max: usize,
     service_calls: Arc<Semaphore>,
@@ -113,7 +113,7 @@ impl Session {
 
     /// Ends the session and fails every in-flight call.
     pub fn end(&self, reason: impl Into<String>) {
-        // The first reason is kept.
+        // If the session has already ended, keep the original reason.
         let _ = self.reason.set(reason.into());
         self.ended.cancel();
         self.outbox.abandon();
@@ -236,7 +236,8 @@ impl Session {
         let stream = AppendStream {
             session: self.clone(),
             id,
-            // Nodes act on the catalog's content, so its commits are sent without delay.
+            // Never delay the catalog's commit index, because every node acts on catalog changes once they are
+            // committed.
             commit_hold: match group {
                 GroupId::META => Duration::ZERO,
                 _ => self.commit_hold,
@@ -290,7 +291,7 @@ impl Drop for SentCall {
 pub(super) struct AppendStream {
     pub session: Arc<Session>,
     pub id: u64,
-    /// Maximum time for which a commit-only request is held back.
+    /// Maximum delay of a request that only advances the commit index.
     pub commit_hold: Duration,
     /// Names the target group and replica. Sent with the stream's first request.
     pub open: Option<pb::AppendOpen>,

@@ -15,8 +15,8 @@ use crate::model::{GroupId, ReplicaId};
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Time after which a rejection for low disk space is forgotten, because the group may have shrunk.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// After a snapshot was compared with the local data and did not fit on the disk, the next comparison waits this many
-/// times the duration of the last.
+/// If a snapshot was compared with the local data and then did not fit on the disk, the next comparison is delayed. The
+/// delay is the duration of the failed attempt multiplied by this factor.
 const COMPARISON_BACKOFF_FACTOR: u32 = 4;
 /// Maximum number of samples in [`RATE_WINDOW`].
 const SAMPLES_MAX: usize = 20;
@@ -56,7 +56,7 @@ pub struct SnapshotProgress {
     pub group: GroupId,
     /// The receiving replica.
     pub to: ReplicaId,
-    /// Total bytes to transfer. An estimate until the comparison has finished.
+    /// Total bytes to transfer. This is an estimate until the receiver has compared the snapshot with its local data.
     pub total_bytes: u64,
     /// Bytes transferred so far.
     pub bytes: u64,
@@ -163,8 +163,8 @@ impl Transfer {
     }
 }
 
-/// Maximum idle time that the rate limiter makes up for. Without this allowance, late timers and slow reads or writes
-/// would keep transfers well below the configured rate.
+/// Maximum idle time for which the rate limiter later allows a burst of bytes. Without bursts, late timers and slow
+/// reads or writes would keep transfers well below the configured rate.
 const BURST_LIMIT: Duration = Duration::from_millis(250);
 
 /// A rate limiter shared by all transfers in one direction. It allows only a small burst after an idle period.
@@ -184,8 +184,8 @@ impl RateLimiter {
         }
     }
 
-    /// Reserves `bytes` and returns the time at which they may be transferred, which may be in the past. A reservation
-    /// delays only later ones.
+    /// Reserves `bytes` of the rate limit and returns the time at which they may be transferred, which may be in the
+    /// past. The size of a reservation delays only later reservations.
     pub fn reserve(&self, bytes: u64, now: Instant) -> Instant {
         if self.bytes_per_second == 0 {
             return now;
@@ -232,7 +232,7 @@ impl Transfers {
         running.values().any(is_it)
     }
 
-    /// Returns the disk space reserved for admitted inbound transfers, excluding those of the group `except`.
+    /// Returns the disk space reserved for inbound snapshot transfers, excluding those of the group `except`.
     fn reserved_bytes(&self, except: Option<GroupId>) -> u64 {
         let running = self.running.lock();
         let others = running
@@ -268,10 +268,11 @@ impl Transfers {
         })
     }
 
-    /// Fails if the group's snapshot did not fit on the disk, and the delay after the last such rejection of any group
-    /// has not passed.
-    /// Finding the required space means comparing the snapshot with the local data. The node cannot free trimmed data
-    /// during a comparison, so comparisons must not run back to back.
+    /// Fails if the group's snapshot was rejected for lack of disk space, and the retry delay of any rejected group has
+    /// not passed yet.
+    ///
+    /// To find the required space, the node compares the snapshot with its local data. During a comparison it cannot
+    /// free the space of removed messages, so comparisons must not run back to back.
     pub fn may_compare(&self, group: GroupId) -> Result<(), NoSpace> {
         let (rejected, now) = (self.rejected.lock(), Instant::now());
         let is_paused = rejected.values().any(|(_, again)| *again > now);
@@ -281,7 +282,7 @@ impl Transfers {
         }
     }
 
-    /// Returns the rejected groups whose snapshot still does not fit.
+    /// Returns the groups whose snapshot was rejected for lack of disk space and still does not fit.
     pub fn groups_without_space(&self, free_space: impl FnOnce() -> u64) -> Vec<GroupId> {
         let mut rejected = self.rejected.lock();
         if !rejected.is_empty() {

@@ -56,8 +56,8 @@ struct Responder {
 }
 
 impl Responder {
-    /// Fails if the group has moved to a later term. A deposed leader with a stalled disk keeps sending keep-alives,
-    /// which would block its successor's offers.
+    /// Fails if the group has moved to a later term than the sender's. A deposed leader with a stalled disk keeps
+    /// sending keep-alives, so its transfer would otherwise never end and would block snapshots from the new leader.
     fn check_sender(&self) -> Result<(), ReceiveError> {
         let is_deposed = |(group, term): &(GroupId, u64)| {
             let here = self.groups.get(*group);
@@ -448,7 +448,8 @@ async fn with_keepalive<T>(
     loop {
         match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut work).await {
             Ok(done) => return done,
-            // Let the sender time out. While it waits, it can neither purge its log nor free trimmed data.
+            // Stop sending keep-alives, so that the sender times out. While the sender waits, it can neither purge its
+            // log nor free the space of removed messages.
             Err(_) if responder.groups.is_disk_stalled() => {}
             // If the queue is full, the sender has unread keep-alives already.
             Err(_) => drop(responder.frames.try_send(Ok(pb::SnapshotFrame {

@@ -29,7 +29,8 @@ use pb::snapshot_frame::Kind;
 
 /// Time to wait for a session to the receiver's node that is still being opened.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(100);
-/// Delay after a transfer was aborted because of low disk space, which lets the node free the data that it held.
+/// Delay before retrying a transfer that was aborted because this node was low on disk space. The delay lets the node
+/// free the data that the transfer kept from being deleted.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(40);
 /// Capacity of the queue of outgoing frames.
 const FRAME_QUEUE_LEN: usize = 2;
@@ -37,7 +38,8 @@ const FRAME_QUEUE_LEN: usize = 2;
 const PIECES_PER_FRAME: usize = 64;
 /// Interval between keep-alives while there is nothing else to send.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Ratio of the cost of sending a byte to the cost of reading and hashing it. Used for rate limiting.
+/// For rate limiting, bytes that are only read and hashed count as their size divided by this number, because hashing a
+/// byte is cheaper than sending it.
 const DIGEST_COST_DIVISOR: u64 = 4;
 /// Maximum number of times that the receiver may request data in one transfer. Damaged data is requested again, and
 /// repeated damage indicates a faulty network or disk.
@@ -93,12 +95,14 @@ impl PeerConnection {
         let Content::Pinned(pin) = snapshot.snapshot.content else {
             return Err(SendError::NoView);
         };
-        // The receiver may already have adopted and changed a sealed shard in its new group. The shard never needs to
-        // be sent, because every node already has the data that the adoption needs.
+        // Do not send a snapshot with a shard that is sealed for a move, because the shard's new group may already have
+        // changed it on the receiver. The shard never needs to be sent, because every node already has the data that
+        // the move needs.
         if let Some(shard) = pin.sealed {
             return Err(SendError::ShardMoving(shard));
         }
-        // The view prevents trimmed data from being freed, so release it immediately if the receiver is down.
+        // The snapshot's view of the state database keeps removed messages on disk, so release it immediately if the
+        // receiver is down.
         self.peers()?.session(self.to, SESSION_TIMEOUT).await?;
         let last = snapshot.meta.last_log_id.ok_or(SendError::Empty)?;
         if pin.marker.applied != Some(last) {
