@@ -23,7 +23,7 @@ pub(super) fn run_flusher(state: &StateDb, interval: Duration, min_bytes: usize)
     }
 }
 
-/// Shutdown signal for the space and reclaim threads.
+/// Shutdown signal for the threads that measure free space and reclaim disk space.
 #[derive(Debug, Default)]
 pub(super) struct StopSignal {
     closing: Mutex<bool>,
@@ -50,7 +50,7 @@ impl StopSignal {
     }
 }
 
-/// Flushes the log's write buffer if the committer has requested it.
+/// Flushes the log's write buffer if the thread that writes the log has requested it.
 pub(super) fn flush_log(db: &DB, shared: &Shared) {
     if shared.flush_log.swap(false, Ordering::Relaxed) {
         let mut options = FlushOptions::default();

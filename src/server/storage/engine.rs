@@ -105,7 +105,7 @@ fn open_log_once(dir: &Path, opts: &StoreOptions, cache: &Cache, create: bool) -
     DB::open(&o, dir)
 }
 
-/// How to open state/.
+/// How to open `state/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
     /// Create the database, for a new directory.
@@ -115,7 +115,7 @@ pub enum OpenMode {
     BestEffort,
 }
 
-/// Opens state/.
+/// Opens `state/`.
 pub fn open_state(
     dir: &Path,
     opts: &StoreOptions,
@@ -252,8 +252,8 @@ pub fn is_stale(floors: &FloorTable, key: &[u8], value: &[u8]) -> bool {
         return false;
     };
     match key {
-        // A posting covers all batches of a log entry, so it can start below the floor and end above it. An unreadable
-        // posting is kept so that a later read reports it.
+        // A subject index entry covers all batches of a log entry, so it can start before the first retained batch and
+        // still list retained messages. An unreadable index entry is kept so that a later read reports it.
         Key::Posting(shard, _, at) => floors.get(&shard).is_some_and(|f| {
             let list = || offsets::decode(unframe(Area::State, raw, value).ok()?, offsets::OFFSETS_MAX);
             at < f.batches && list().is_some_and(|list| offsets::end(at, &list) <= f.batches)
@@ -287,8 +287,8 @@ pub fn is_stale(floors: &FloorTable, key: &[u8], value: &[u8]) -> bool {
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(10);
 const OPEN_ATTEMPTS: u32 = 20;
 
-/// Opens a database, retrying if RocksDB aborts the open. RocksDB's timer rejects a task that is due before the running
-/// one, which can happen when the wall clock is set back.
+/// Opens a database, retrying if RocksDB aborts the open. That can happen when the wall clock is set back, because
+/// RocksDB's internal timer rejects a task that is due before the task that is currently running.
 fn open_with_retries(open: impl Fn() -> Result<DB, rocksdb::Error>) -> Result<DB, rocksdb::Error> {
     for _ in 1..OPEN_ATTEMPTS {
         match open() {

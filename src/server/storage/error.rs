@@ -35,7 +35,7 @@ impl std::fmt::Display for Area {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("storage stopped: {what} failed: {detail}; no further writes are accepted, restart the node")]
 pub struct Poison {
-    /// The step that failed.
+    /// The storage operation that failed.
     pub what: &'static str,
     /// The error message from RocksDB or the operating system.
     pub detail: String,
@@ -44,7 +44,7 @@ pub struct Poison {
 /// Error returned by an operation on an open store.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StorageError {
-    /// A record on disk is corrupt. Its contents are never returned, and the store records the corruption.
+    /// A record on disk is corrupt. Its contents are never returned, and the store keeps a report of the corruption.
     #[error("damaged data in {area}/: {kind} {key}: {detail}")]
     Corrupt {
         area: Area,
@@ -53,7 +53,7 @@ pub enum StorageError {
         key: String,
         detail: String,
     },
-    /// A required entry is missing.
+    /// A required Raft log entry is missing.
     #[error("the log of {group} has no entry {index}, although it is above the purge marker")]
     Hole { group: GroupId, index: LogIndex },
     /// The requested log entry has already been purged.
@@ -63,7 +63,7 @@ pub enum StorageError {
         index: LogIndex,
         purged: LogIndex,
     },
-    /// An append would leave a gap, or overwrite an entry that was not truncated first.
+    /// An append would leave a gap in the Raft log, or overwrite an entry that was not truncated first.
     #[error("{group}: cannot append entry {index}, the next index is {expected}")]
     Gap {
         group: GroupId,
@@ -88,8 +88,8 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Returns whether a failed write may have taken effect. For example, the data may be on disk even though its fsync
-    /// failed.
+    /// Returns the retry class, which says whether a failed write may have taken effect. For example, the data may be
+    /// on disk even though its fsync failed.
     pub fn retry_class(&self) -> RetryClass {
         match self {
             StorageError::Poisoned(_) | StorageError::Engine { .. } => RetryClass::MayHaveHappened,

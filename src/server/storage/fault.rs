@@ -2,7 +2,8 @@
 //!
 //! A cluster node abandons corrupt data permanently, so only a failed integrity check counts as corruption: a wrong
 //! checksum, a gap, or a missing file. Any failure to read or write is a system error, regardless of its error code.
-//! Examples are a full disk, missing permissions, an unresponsive network disk and an unreadable sector.
+//! Examples of system errors are a full disk, missing permissions, an unresponsive network disk and an unreadable
+//! sector.
 
 use std::fs;
 use std::io;
@@ -79,8 +80,8 @@ impl StorageError {
     }
 }
 
-/// Returns whether the directory exists and is not empty. An unmounted volume leaves an empty directory. An I/O error
-/// is returned as such and does not count as a missing directory.
+/// Returns whether the directory exists and is not empty. The contents matter because an unmounted volume leaves an
+/// empty directory. An I/O error is returned as an error, and does not count as a missing directory.
 pub(super) fn is_nonempty_dir(dir: &Path) -> io::Result<bool> {
     match fs::metadata(dir) {
         Ok(found) => Ok(found.is_dir() && fs::read_dir(dir)?.next().is_some()),

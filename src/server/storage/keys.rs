@@ -5,11 +5,11 @@
 //! | state | index   | 0x01 | group                          | applied marker: log index, marker bytes |
 //! | state | index   | 0x02 | shard                          | shard record: group, record bytes |
 //! | state | index   | 0x03 | shard, producer                | producer record |
-//! | state | index   | 0x04 | shard, sequence                | id block |
+//! | state | index   | 0x04 | shard, sequence                | ID block |
 //! | state | index   | 0x05 | shard, base                    | holes: ascending offsets |
 //! | state | index   | 0x06 | shard, subject, 0x00, base     | posting: ascending offsets, optionally with the location of the last |
 //! | state | index   | 0x07 | shard                          | batch floor: base of the first batch kept |
-//! | state | index   | 0x08 | shard                          | id floor: sequence of the first id block kept |
+//! | state | index   | 0x08 | shard                          | ID floor: sequence of the first ID block kept |
 //! | state | index   | 0x09 | kind (1 byte), key             | catalog record |
 //! | state | index   | 0x0A |                                | flush generation |
 //! | state | index   | 0x0B | shard, consumer, part          | consumer: part 0 is its state, other parts are runs of messages |
@@ -18,8 +18,8 @@
 //! | state | batches | 0x10 | shard, base                    | batch envelope (see `envelope`) |
 //! | log   | default | 0x21 | group, log index               | entry |
 //! | log   | default | 0x22 | group                          | vote |
-//! | log   | default | 0x23 | group                          | committed log id, a hint |
-//! | log   | default | 0x24 | group                          | purge marker: log index, log id |
+//! | log   | default | 0x23 | group                          | committed log ID, a hint |
+//! | log   | default | 0x24 | group                          | purge marker: log index, log ID |
 //! | log   | default | 0x25 | group                          | index of the first entry, used until the first purge |
 //! | log   | default | 0x26 | group                          | quarantine marker |
 //! | log   | default | 0x27 | group                          | ID of the replica that owns the log |
@@ -367,7 +367,7 @@ fn exactly(key: &Key<'_>) -> KeyRange {
     (from, to)
 }
 
-/// All batches of a shard.
+/// The key range of a shard's batches.
 pub fn batches_of(shard: ShardId) -> KeyRange {
     shard_prefix(BATCH, shard)
 }
@@ -377,27 +377,27 @@ pub fn ids_of(shard: ShardId) -> KeyRange {
     shard_prefix(IDS, shard)
 }
 
-/// All producers of a shard.
+/// The key range of a shard's producers.
 pub fn producers_of(shard: ShardId) -> KeyRange {
     shard_prefix(PRODUCER, shard)
 }
 
-/// All consumers of a shard.
+/// The key range of a shard's consumers.
 pub fn consumers_of(shard: ShardId) -> KeyRange {
     shard_prefix(CONSUMER, shard)
 }
 
-/// All TTL deadlines of a shard.
+/// The key range of a shard's TTL deadlines.
 pub fn due_of(shard: ShardId) -> KeyRange {
     shard_prefix(DUE, shard)
 }
 
-/// All scheduled deliveries of a shard.
+/// The key range of a shard's scheduled deliveries.
 pub fn waiting_of(shard: ShardId) -> KeyRange {
     shard_prefix(WAITING, shard)
 }
 
-/// All parts of a consumer.
+/// The key range of all records of one consumer, whose state is stored in several parts.
 pub fn parts_of_consumer(shard: ShardId, consumer: u64) -> KeyRange {
     let from = Key::Consumer(shard, consumer, 0).encode();
     let mut to = Key::Consumer(shard, consumer, u64::MAX).encode();
@@ -432,7 +432,7 @@ pub fn all_applied() -> KeyRange {
     prefix_range(vec![APPLIED])
 }
 
-/// All shard records.
+/// The key range of all shard records.
 pub fn all_shards() -> KeyRange {
     prefix_range(vec![SHARD])
 }
@@ -447,17 +447,17 @@ pub fn all_id_floors() -> KeyRange {
     prefix_range(vec![ID_FLOOR])
 }
 
-/// All catalog records.
+/// The key range of all catalog records.
 pub fn all_meta() -> KeyRange {
     prefix_range(vec![META])
 }
 
-/// All catalog records of one kind.
+/// The key range of the catalog records of one kind.
 pub fn meta_of(kind: u8) -> KeyRange {
     prefix_range(vec![META, kind])
 }
 
-/// The entries of a group with an index in [from, to).
+/// The key range of a group's Raft log entries with an index in `[from, to_exclusive)`.
 pub fn entries_of(group: GroupId, from: LogIndex, to_exclusive: Option<LogIndex>) -> KeyRange {
     let end = match to_exclusive {
         Some(to) => Key::Entry(group, to).encode(),
@@ -470,7 +470,7 @@ pub fn entries_of(group: GroupId, from: LogIndex, to_exclusive: Option<LogIndex>
     (Key::Entry(group, from).encode(), end)
 }
 
-/// All entries of all groups.
+/// The key range of the Raft log entries of all groups.
 pub fn all_entries() -> KeyRange {
     prefix_range(vec![ENTRY])
 }

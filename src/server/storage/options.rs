@@ -8,17 +8,18 @@ use std::time::Duration;
 pub struct StoreOptions {
     /// The data directory. Created if it is missing.
     pub dir: PathBuf,
-    /// Size of one write buffer of `log/`, which has at most two. This should be several times the size for `state/`,
-    /// so that most entries are purged before they are flushed. The ratio determines write amplification.
+    /// Size of one write buffer of `log/`, which has at most two. This should be several times
+    /// `state_write_buffer_bytes`, so that most log entries are purged before they are flushed. The ratio of the two
+    /// sizes determines write amplification.
     pub log_write_buffer_bytes: usize,
     /// Size of one write buffer of `state/`, which has at most two per column family. A full buffer triggers a flush.
     pub state_write_buffer_bytes: usize,
-    /// Shared by both databases.
+    /// Size of the RocksDB block cache, which both databases share.
     pub block_cache_bytes: usize,
-    /// Maximum time between flushes of `state/` while it has unflushed writes, so that an idle group does not pin the
-    /// log. The interval is 60 times longer if less than `flush_min_bytes` has been written.
+    /// Maximum time between flushes of `state/` while it has unflushed writes, so that an idle group's log can be
+    /// purged. The interval is 60 times longer if less than `flush_min_bytes` has been written.
     pub flush_interval: Duration,
-    /// Threshold below which a periodic flush is postponed, to avoid tiny files.
+    /// A periodic flush is postponed while fewer than this many bytes are unflushed, to avoid tiny files.
     pub flush_min_bytes: usize,
     /// Free space below which `Space::low` is set, so that publishes are rejected.
     pub min_free_bytes: u64,
@@ -36,11 +37,11 @@ pub struct StoreOptions {
     pub blob_file_bytes: u64,
     /// How often free space is measured.
     pub space_interval: Duration,
-    /// Minimum interval between passes that compact trimmed ranges and collect blob garbage.
+    /// Minimum interval between passes that free the disk space of removed messages.
     pub reclaim_interval: Duration,
-    /// Blob garbage is collected when its share of all blob bytes exceeds this ratio.
+    /// Blob files are garbage collected when deleted data exceeds this fraction of their total size.
     pub garbage_ratio_max: f64,
-    /// Minimum amount of blob garbage that is worth collecting.
+    /// Minimum bytes of deleted data in blob files for which garbage collection runs.
     pub garbage_min_bytes: u64,
 }
 

@@ -42,14 +42,15 @@ const MOVED_BYTES_MAX: u64 = 4 << 30;
 /// Minimum index size for which a shard gets its own compaction.
 const INDEX_BYTES_MIN: u64 = 1 << 20;
 /// An idle `log/` is flushed once its WAL exceeds this size. Most entries have been purged by then, so the flush frees
-/// the WAL. Its tables are also compacted if they exceed this size.
+/// the WAL. The table files of `log/` are also compacted if they exceed this size.
 const IDLE_WAL_BYTES: u64 = 16 << 20;
-/// After compacting trimmed ranges, wait this many times as long as the compaction took.
+/// After compacting the key ranges of removed messages, the next compaction waits this many times as long as the last
+/// one took.
 const COMPACT_PAUSE_FACTOR: u32 = 9;
-/// After collecting blob garbage, wait this many times as long as the collection took.
+/// After a garbage collection of blob files, the next collection waits this many times as long as the last one took.
 const COLLECT_PAUSE_FACTOR: u32 = 2;
-/// Below this write rate, the garbage limit is reduced by `QUIET_SHARE`, because rewriting live data does not slow
-/// clients down.
+/// Below this write rate, the allowed share of garbage in blob files is multiplied by `QUIET_SHARE`. Collecting earlier
+/// is affordable then, because rewriting live data does not slow clients down.
 const QUIET_BYTES_PER_SECOND: f64 = (4 << 20) as f64;
 const QUIET_SHARE: f64 = 1.0 / 3.0;
 /// Time without writes after which the log counts as idle.
@@ -76,7 +77,7 @@ pub(super) struct Reclaim {
     indexed: HashMap<ShardId, Sequence>,
     /// Shards whose removed batches are not compacted yet.
     pending: HashSet<ShardId>,
-    /// Whether tombstones left by the previous run have been compacted.
+    /// Whether the range tombstones from before the last restart have been compacted.
     leftovers_compacted: bool,
     /// Whether free space is low.
     is_low: bool,
@@ -85,10 +86,10 @@ pub(super) struct Reclaim {
     /// Earliest time of the next compaction.
     compact_not_before: Instant,
     collect_not_before: Instant,
-    /// The committer's byte count, and the time when it last changed.
+    /// The total bytes written to the log, and the time when that total last changed.
     log_seen: (u64, Instant),
     log_flushed: u64,
-    /// The committer's byte count at the previous step, and the time of that step.
+    /// The total bytes written to the log as of the previous reclamation pass, and the time of that pass.
     last_step: (u64, Instant),
 }
 
@@ -112,7 +113,7 @@ impl Reclaim {
         }
     }
 
-    /// Returns whether the write rate since the previous step was low.
+    /// Returns whether the write rate since the previous reclamation pass was low.
     fn is_quiet(&mut self) -> bool {
         let (written, now) = (self.log.0.written.load(Ordering::Relaxed), Instant::now());
         let (before, then) = std::mem::replace(&mut self.last_step, (written, now));
@@ -120,7 +121,7 @@ impl Reclaim {
         (written.saturating_sub(before) as f64) < seconds * QUIET_BYTES_PER_SECOND
     }
 
-    /// Runs until closed.
+    /// Runs reclamation passes until the store is closed.
     pub fn run(mut self, meter: &SpaceMeter) {
         loop {
             measure(&self.log, &self.state, meter);
@@ -190,7 +191,7 @@ impl Reclaim {
         let inner = &*self.state.0;
         let floors = inner.floors.durable();
         for shard in floors.keys() {
-            // Hold the gate, because the shard could otherwise be dropped and recreated concurrently.
+            // Hold the exclusive write lock, because the shard could otherwise be dropped and recreated concurrently.
             let _gate = inner.garbage.gate.write();
             let to = self.state.durable_floor(*shard);
             let mut removed = inner.garbage.removed.lock();
@@ -218,11 +219,11 @@ impl Reclaim {
         options.set_iterate_upper_bound(end);
         let mut iter = self.state.0.db.raw_iterator_cf_opt(self.state.0.batches(), options);
         iter.seek(start);
-        // Deleting the range is also correct if it cannot be read.
+        // If the range cannot be read, assume that it has batches. Deleting an empty range is harmless.
         iter.valid() || iter.status().is_err()
     }
 
-    /// Compacts range tombstones that the previous run may have left behind.
+    /// Compacts range tombstones that may have been left behind before the last restart.
     fn compact_left_over(&self) {
         let inner = &*self.state.0;
         for file in inner.db.live_files().unwrap_or_default() {
@@ -281,7 +282,8 @@ impl Reclaim {
                 .collect();
             let all: u64 = sizes.iter().sum();
             match (large.len(), ranges.first(), ranges.last()) {
-                // Many small ranges: compact them as one, including what lies between them.
+                // If no range is large, or too many are, compact them all as one range, including the keys between
+                // them.
                 (0 | RANGES_MAX.., Some((from, _)), Some((_, to))) if all >= INDEX_BYTES_MIN => {
                     inner.db.compact_range_opt(Some(from), Some(to), &non_exclusive());
                 }
@@ -296,7 +298,7 @@ impl Reclaim {
         let files = blob_files(&self.state);
         metrics::gauge!(names::BLOB_GARBAGE_BYTES).set(files.iter().map(|f| f.garbage_bytes).sum::<u64>() as f64);
         let allowed = self.opts.garbage_ratio_max * if quiet || self.is_low { QUIET_SHARE } else { 1.0 };
-        // The rewritten data exists twice during the pass.
+        // Use at most half of the free space, because rewritten data exists twice during the pass.
         let moved_max = self.state.free().map_or(0, |free| MOVED_BYTES_MAX.min(free / 2));
         let count = files_to_collect(&files, allowed, self.opts.garbage_min_bytes, moved_max);
         if count == 0 {
@@ -365,8 +367,8 @@ impl Reclaim {
         }
     }
 
-    /// Frees the purged entries of an idle log, which can otherwise keep two write buffers of them in its WAL and more
-    /// in its tables. If space is low, this runs even if the log is not idle.
+    /// Frees the disk space of purged entries in an idle log. The log could otherwise keep up to two write buffers of
+    /// purged entries in its WAL, and more in its table files. If space is low, this runs even if the log is not idle.
     fn shorten_idle_log(&mut self) {
         let written = self.log.0.written.load(Ordering::Relaxed);
         if written != self.log_seen.0 {
@@ -396,8 +398,8 @@ fn non_exclusive() -> CompactOptions {
     options
 }
 
-/// Returns how many of the oldest blob files to collect, or 0 for none. This is the smallest number that reduces the
-/// garbage to half the limit, or that reaches `moved_max` live bytes.
+/// Returns how many of the oldest blob files to garbage collect, or 0 for none. This is the smallest number that
+/// reduces the share of garbage to half of `ratio_max`, or whose live data reaches `moved_max` bytes.
 fn files_to_collect(files: &[BlobFile], ratio_max: f64, bytes_min: u64, moved_max: u64) -> usize {
     let total: u64 = files.iter().map(|f| f.total_bytes).sum();
     let garbage: u64 = files.iter().map(|f| f.garbage_bytes).sum();

@@ -31,9 +31,9 @@ pub(super) struct Shared {
     last_damage: Mutex<Option<Instant>>,
     /// Bytes written to either database since free space was last measured.
     pub accepted_bytes: AtomicU64,
-    /// Requests a flush of the log's write buffer, to resolve accumulated range tombstones. The committer leaves the
-    /// flush to another thread, because RocksDB blocks even a flush with `wait = false` until the previous one
-    /// completes.
+    /// Requests a flush of the log's write buffer, because too many range tombstones have accumulated in it. The
+    /// committer leaves the flush to another thread, because RocksDB blocks even a flush with `wait = false` until the
+    /// previous one completes.
     pub flush_log: AtomicBool,
 }
 

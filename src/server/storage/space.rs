@@ -36,7 +36,7 @@ pub struct Space {
 /// log tables.
 const BYTES_PER_ACCEPTED_BYTE: u64 = 2;
 
-/// Latest measurements.
+/// The latest measurements of disk usage.
 #[derive(Debug, Default)]
 pub(super) struct SpaceMeter {
     free: AtomicU64,
@@ -108,9 +108,9 @@ impl StateDb {
 
     /// Returns the number of bytes available to a snapshot that replaces an existing replica's state.
     ///
-    /// Such a snapshot may use part of the space that is reserved from publishes. Otherwise a replica with a full disk
-    /// could never learn of deletions. Two snapshots can be received concurrently, and half of `min_free_bytes` remains for
-    /// the log.
+    /// This snapshot may use part of `min_free_bytes`, the space that publishes must leave free. Otherwise a replica
+    /// with a full disk could never catch up on the deletions that would free its space. Half of `min_free_bytes`
+    /// remains for the log. The rest is halved, because two snapshots can be received concurrently.
     pub fn catch_up_bytes(&self) -> std::io::Result<u64> {
         Ok(self
             .available_bytes()?

@@ -42,7 +42,7 @@ pub struct Store {
     meter: Arc<SpaceMeter>,
     opts: StoreOptions,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Set only if the store runs without background threads.
+    /// The log writer, for `commit_waiting`. Set only if the store runs without background threads.
     pub(super) committer: OnceLock<Arc<Mutex<Committer>>>,
     stop: Arc<StopSignal>,
 }
@@ -88,7 +88,8 @@ impl Store {
             },
         })?;
         if contents.one_slot_bad {
-            // A power failure can tear the slot that is being written. The other slot is sufficient.
+            // A power failure can tear the copy of the witness record that is being written. The other copy is
+            // sufficient.
             tracing::warn!("one of the two witness slots is unreadable; rewriting it");
         }
         let expected = Expected {

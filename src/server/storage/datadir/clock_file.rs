@@ -1,7 +1,7 @@
 //! The `clock` file, which records the last timestamp that the node issued.
 //!
-//! At startup it reveals a wall clock that has jumped. The file is not fsynced, so after a power failure it may be a
-//! few seconds out of date, which is harmless.
+//! At startup, the node compares this timestamp with the wall clock to detect a clock jump. The file is not fsynced, so
+//! after a power failure it may be a few seconds out of date, which is harmless.
 //!
 //! Writes alternate between two 40-byte slots at offsets 0 and 4096. Slot layout, little endian: magic "MSCLOCK\0" (8),
 //! version (1), zero (3), CRC of the other bytes (4), write number (8), microseconds since the Unix epoch (8), zero

@@ -1,7 +1,7 @@
 //! The `cluster` file, which lets a node contact its cluster before the catalog is available.
 //!
-//! It holds the ID of the node's own catalog replica and the last known addresses of its peers. Everything except the
-//! replica ID is only a hint: the catalog is authoritative.
+//! The file holds the ID of the node's own catalog replica and the last known addresses of its peers. Everything except
+//! the replica ID may be out of date, and the catalog takes precedence.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ pub struct SeenStore {
     pub store_id: u128,
     /// The highest incarnation (restart counter) of the peer's store that this node has seen.
     pub incarnation: u64,
-    /// The random number drawn at that start, or 0 if unknown.
+    /// The random ID that the peer generated at that start, or 0 if unknown.
     pub start: u64,
 }
 
@@ -28,7 +28,7 @@ pub struct PeerHint {
     pub address: String,
     /// The node's catalog replica, if it has one.
     pub meta_replica: Option<ReplicaId>,
-    /// The node's store, if it has been observed.
+    /// The latest start of the node's store that this node has seen, if any.
     pub seen: Option<SeenStore>,
 }
 

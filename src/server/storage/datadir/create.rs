@@ -16,7 +16,7 @@ use crate::storage::log::witness::Witness;
 use crate::storage::options::StoreOptions;
 use crate::storage::state::floors::DurableFloors;
 
-/// Marker file that exists while a store is being created. Such a store has never acknowledged a write.
+/// Marker file that exists while a store is being created. An incomplete store has never acknowledged a write.
 const INIT_FILE: &str = "INIT";
 
 fn text_damage(dir: &Path, name: &str, why: &str) -> OpenError {
@@ -164,8 +164,9 @@ pub(crate) fn make_dir(dir: &Path) -> std::io::Result<()> {
         }
         Err(e) => return Err(e),
     }
-    // Fsync even if the directory existed, because its creator may have been interrupted before the fsync. If the
-    // parent is unreadable, this process cannot have created it.
+    // Fsync the parent even if the directory existed, because its creator may have been interrupted before the fsync.
+    // An unreadable parent cannot be fsynced. Ignore that error, because this process cannot have created such a
+    // parent.
     match identity::sync_dir(parent) {
         Err(e) if e.kind() == std::io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,

@@ -1,7 +1,7 @@
 //! The `FORMAT` and `IDENTITY` files of a data directory. Both are small text files that end with a CRC line.
 //!
 //! `FORMAT` holds the format version of the whole directory and is read first. `IDENTITY` is written last when a
-//! directory is created, so a directory that never had one has never acknowledged a write.
+//! directory is created, so a directory that never had an `IDENTITY` file has never acknowledged a write.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -20,9 +20,9 @@ pub const IDENTITY_FILE: &str = "IDENTITY";
 /// The identity of a store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Random ID assigned when the directory is created. Distinguishes a wiped disk from its previous contents.
+    /// Random ID assigned when the directory is created. A wiped disk gets a new ID, so the wipe can be detected.
     pub store_id: u128,
-    /// Known once the node has founded or joined a cluster.
+    /// The ID of the node's cluster. Set once the node has bootstrapped or joined a cluster.
     pub cluster_id: Option<String>,
     pub node_id: NodeId,
     /// Counter that is incremented and fsynced on every open. Used to detect a stale copy of the disk.
@@ -32,7 +32,7 @@ pub struct Identity {
     pub starts: Vec<u64>,
 }
 
-/// The number of recent opens whose random numbers are kept.
+/// Maximum length of the list of random numbers that identify the store's recent starts.
 pub const STARTS_MAX: usize = 64;
 
 /// Error returned when a text file cannot be parsed.

@@ -10,12 +10,12 @@ use crate::storage::error::OpenError;
 /// The lock file. It contains the holder's process ID as text.
 pub const LOCK_FILE: &str = "LOCK";
 
-/// How long to wait for the lock. A child that the previous holder has just forked keeps the lock until it calls
-/// `exec`.
+/// Maximum time to wait for the lock. Waiting is needed because a child process that the previous holder has just
+/// forked keeps the lock until it calls `exec`.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Held for as long as either database is open.
+/// The lock on a data directory. Held for as long as either database is open.
 #[derive(Debug)]
 pub struct DirLock {
     _file: File,

@@ -1,9 +1,10 @@
 //! Checks a database's manifest for two faults that RocksDB cannot handle, before RocksDB opens it.
 //!
 //! **A torn last record.** RocksDB fsyncs each record before relying on it. If the power fails first, only some pages
-//! of the record may reach the disk, and RocksDB reports corruption. Such a record never took effect, so it is
-//! truncated. If it was in fact a durable record that later became corrupt, other checks detect the loss: the WAL chain
-//! and the witness for `log/`, and the log's purge markers for `state/`.
+//! of the record may reach the disk, and RocksDB reports corruption. A torn record never took effect, so it is
+//! truncated. If it was in fact a durable record that later became corrupt, other checks detect the loss. For `log/`,
+//! these are the chain of WAL files and the `witness` file. For `state/`, the applied indexes are compared with how far
+//! each log has been purged.
 //!
 //! **A recyclable record type.** RocksDB 11.8 interprets a record's header before verifying its checksum. If it finds a
 //! recyclable type in a file that did not start with one, it rereads that record forever. One flipped bit is enough:
@@ -58,18 +59,18 @@ fn cut_torn_tail(dir: &Path, area: Area) -> Result<(), OpenError> {
     })
 }
 
-/// Returns the offset of the last record if that record is incomplete.
+/// Returns the offset of the manifest's last record if that record is incomplete.
 fn torn_tail(bytes: &[u8]) -> Option<usize> {
     let (mut good_end, mut is_bad, mut is_begun) = (0, false, false);
-    // True if a block ends in zeros and at most one page follows. A flush fsyncs several records together, so an intact
-    // record in that page does not prove that the earlier ones were durable.
+    // True if a 32 KiB manifest block ends in zeros and at most one disk page follows it. A flush fsyncs several
+    // records together, so an intact record in that last page does not prove that the earlier records were durable.
     let mut is_last_page = false;
     for (number, block) in bytes.chunks(BLOCK).enumerate() {
         let mut at = 0;
         while let Some(rest) = block.get(at..).filter(|rest| rest.len() >= HEADER) {
             let length = usize::from(u16::from_le_bytes([rest[4], rest[5]]));
             if rest[6] == 0 && length == 0 && !is_bad {
-                // If a record is open, the page that holds its end did not reach the disk.
+                // If a fragmented record has begun but not ended, the page that holds its end did not reach the disk.
                 is_bad = is_begun;
                 is_last_page = rest.iter().all(|byte| *byte == 0) && bytes.len() <= (number + 1) * BLOCK + PAGE;
                 break;
@@ -96,22 +97,23 @@ fn torn_tail(bytes: &[u8]) -> Option<usize> {
 
 /// Reads the current manifest.
 fn read(dir: &Path) -> Option<(PathBuf, Vec<u8>)> {
-    // RocksDB reports all other faults.
+    // Ignore read errors, because RocksDB reports them when it opens the database.
     let current = fs::read_to_string(dir.join("CURRENT")).ok()?;
     let path = dir.join(current.trim_end());
     let bytes = fs::read(&path).ok()?;
     Some((path, bytes))
 }
 
-/// Returns the path of the manifest and the reason, if RocksDB must not open it.
+/// Checks the current manifest for a record with a recyclable type, which would make RocksDB loop forever. If there is
+/// one, returns the manifest's path and an error message.
 fn find(dir: &Path) -> Option<(PathBuf, String)> {
     let (path, bytes) = read(dir)?;
     let at = recycled_record(&bytes)?;
     Some((path, format!("invalid record type at byte {at}")))
 }
 
-/// Returns the offset of the first record with a recyclable type. Like RocksDB, this skips the rest of a block that is
-/// unreadable.
+/// Returns the offset of the first manifest record with a recyclable type. Like RocksDB, this skips the rest of a 32
+/// KiB block after an unreadable record.
 fn recycled_record(bytes: &[u8]) -> Option<usize> {
     for (number, block) in bytes.chunks(BLOCK).enumerate() {
         let mut at = 0;

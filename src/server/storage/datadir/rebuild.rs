@@ -24,7 +24,7 @@ pub(crate) const QUARANTINE_PREFIX: &str = "damaged-";
 /// A plan to replace an abandoned store with a new one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rebuild {
-    /// The id of the new store.
+    /// The ID of the new store.
     pub store_id: u128,
     pub former_store_id: u128,
     pub former_node: NodeId,
@@ -75,12 +75,13 @@ impl Rebuild {
         })
     }
 
-    /// Checks that [`begin`](Self::begin) can write its file and that the old data can be moved. This must be known
-    /// before the cluster approves the rebuild. Blocks on disk I/O.
+    /// Checks that [`begin`](Self::begin) can write its file and that the old data can be moved. Call this before
+    /// asking the cluster to approve the rebuild. Blocks on disk I/O.
     pub fn preflight(&self, dir: &Path) -> io::Result<()> {
         const NO_FILE: &str = "no such file";
         for entry in old_data(dir)? {
-            // `rename` reports a mount point, including a bind mount, before it reports the missing file.
+            // Detect a mount point, including a bind mount, by renaming a nonexistent file into the entry. `rename`
+            // reports a move across devices before it reports that the file is missing.
             let moved = fs::rename(dir.join(NO_FILE), entry.path().join(NO_FILE));
             if moved.is_err_and(|e| e.kind() == io::ErrorKind::CrossesDevices) && !entry.file_type()?.is_symlink() {
                 let name = entry.file_name();
@@ -167,8 +168,8 @@ impl Rebuild {
     }
 }
 
-/// Records corruption that was detected at run time, because the startup checks might miss it. The record is
-/// quarantined along with the data. Blocks on disk I/O.
+/// Writes a description of corruption that was detected at run time to the `DAMAGED` file, because the startup checks
+/// might miss the corruption. The file is quarantined along with the data. Blocks on disk I/O.
 pub fn record_damage(dir: &Path, what: &str) -> io::Result<()> {
     identity::write_atomically(dir, DAMAGED_FILE, what)
 }

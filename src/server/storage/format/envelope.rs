@@ -52,7 +52,8 @@ pub fn decode(key: &[u8], value: &[u8]) -> Result<StoredBatch, StorageError> {
     })
 }
 
-/// Verifies a value without copying it. Returns the header, with an empty `batch` field, and the bytes of the batch.
+/// Verifies a stored batch without copying it. Returns the header, with an empty `batch` field, and the bytes of the
+/// batch.
 pub fn decode_head<'v>(key: &[u8], value: &'v [u8]) -> Result<(StoredBatch, &'v [u8]), StorageError> {
     let payload = unframe(Area::State, key, value)?;
     let bad = |detail: &str| corrupt(Area::State, key, detail);

@@ -7,7 +7,7 @@ use crate::storage::keys::Key;
 
 /// The current version, and the only one so far.
 pub const VERSION: u8 = 1;
-/// Bytes before the payload.
+/// Size of the header (version and CRC) that precedes the payload of a stored value.
 pub const FRAME_BYTES: usize = 5;
 
 /// Builds a stored value with its version and CRC header. The `payload` closure appends the payload to the buffer.
@@ -35,7 +35,7 @@ fn checksum(key: &[u8], version: u8, payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Checks a value and returns its payload.
+/// Verifies the version and CRC of a stored value, and returns its payload.
 pub fn unframe<'v>(area: Area, key: &[u8], value: &'v [u8]) -> Result<&'v [u8], StorageError> {
     let Some((head, payload)) = value.split_at_checked(FRAME_BYTES) else {
         return Err(corrupt(

@@ -30,19 +30,19 @@ use crate::storage::shared::Shared;
 
 /// Size of a RocksDB write batch header: sequence (8) and count (4). RocksDB fills it in later.
 pub(crate) const BATCH_HEAD_BYTES: usize = 12;
-/// Maximum number of entries to delete individually. Larger ranges use a range tombstone, which slows down reads.
+/// Maximum number of log entries to delete individually. Larger ranges use a range tombstone, which slows down reads.
 const POINT_DELETES_MAX: u64 = 64;
-/// Number of range tombstones after which the write buffer is flushed to resolve them.
+/// Number of range tombstones after which the write buffer is flushed, so that they stop slowing down reads.
 const RANGE_DELETES_MAX: usize = 4096;
 
-/// Limits for committing inline on the caller's thread. The request must be small. The log must have been idle, because
-/// otherwise further requests are likely and could share the fsync. Recent fsyncs must have been fast, because the
-/// caller's thread also runs other tasks.
+/// Limits for writing and fsyncing a request on the caller's thread. The request must be small. The log must have been
+/// idle, because otherwise further requests are likely and could share the fsync. Recent fsyncs must have been fast,
+/// because the caller's thread also runs other tasks.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 const INLINE_IDLE_MIN: Duration = Duration::from_micros(50);
 const INLINE_SYNC_LIMIT: Duration = Duration::from_micros(500);
 
-/// The bounds that a group's log will have once all accepted requests are written.
+/// The index range that a group's log will have once all accepted requests are written.
 #[derive(Debug, Clone, Copy, Default)]
 struct Plan {
     /// Lowest index that may be on disk.
@@ -138,7 +138,8 @@ impl Committer {
     pub fn run(committer: &Mutex<Committer>, queue: &Queue) {
         loop {
             queue.wait();
-            // Lock before dequeuing, to preserve the order relative to inline commits.
+            // Take the lock before dequeuing, so that a request that is committed on its caller's thread cannot
+            // overtake these requests.
             let mut committer = committer.lock();
             let Some(taken) = queue.take(committer.batch_bytes_max) else {
                 break;
@@ -189,7 +190,7 @@ impl Committer {
         committer.queue.push_inline(group, op, done)?;
         let max = committer.batch_bytes_max;
         if let Some(taken) = committer.queue.take(max) {
-            // The committer thread detects a poisoned store itself.
+            // Ignore a fatal error, because the committer thread detects a stopped store itself.
             let _ = committer.commit(taken);
         }
         Ok(())
@@ -208,8 +209,8 @@ impl Committer {
         }
         let requests = taken.requests.len();
         let mut batch = WriteBatch::default();
-        // The store ID comes first so that `wal_check` can find it without parsing the batch. Log data is written only
-        // to the WAL, never to a table.
+        // The store ID comes first so that `wal_check` can find it without parsing the batch. `put_log_data` writes
+        // only to the WAL, never to a table.
         batch.put_log_data(self.witness.store_id().to_le_bytes());
         let mut outcomes = Vec::with_capacity(requests);
         for request in taken.requests {
@@ -221,12 +222,13 @@ impl Committer {
             }
         }
         if batch.is_empty() {
-            // Nothing to write, but a no-op truncation must still stop hiding entries.
+            // There is nothing to write. A truncation hides entries from readers while it is queued, so it must still
+            // be marked as complete even if it removed nothing.
             self.publish(&outcomes, BTreeMap::new());
             finish(outcomes);
             return Ok(());
         }
-        // A failure in state/ also poisons the store, and must stop writes to the log.
+        // A failure in `state/` also stops the whole store, so the log must not be written after one.
         if let Err(error) = self.shared.check() {
             for outcome in outcomes {
                 (outcome.done)(Err(error.clone()));
@@ -274,8 +276,8 @@ impl Committer {
             .write_opt(batch, &engine::synced())
             .map_err(|e| ("writing and syncing the log", e.to_string()))?;
         self.mark = mark;
-        // Update the witness before completing any request. Otherwise, if the process were killed in between and the
-        // tail of the log were then corrupted, acknowledged entries could be lost undetected.
+        // Update the `witness` file before completing any request. Otherwise, if the process were killed in between and
+        // the tail of the log were then corrupted, acknowledged entries could be lost undetected.
         self.witness
             .record(mark)
             .map_err(|e| ("writing the witness", e.to_string()))
@@ -510,7 +512,7 @@ fn put(batch: &mut WriteBatch, key: &Key<'_>, payload: &[u8]) {
     batch.put(&key, value);
 }
 
-/// Extends the rolling digest with the records of one write.
+/// Returns the rolling digest of all log writes, given the previous digest and the records of the next write.
 pub(crate) fn next_digest(before: u64, records: &[u8]) -> u64 {
     xxh3_64_with_seed(records, before)
 }

@@ -108,12 +108,12 @@ pub(super) struct LogInner {
     pub queue: Arc<Queue>,
     pub groups: Arc<LogStates>,
     pub shared: Arc<Shared>,
-    /// Bytes written by the committer since the store was opened.
+    /// Bytes written to `log/` since the store was opened.
     pub written: Arc<AtomicU64>,
     pub _lock: Arc<DirLock>,
 }
 
-/// The logs of the node. Cheap to clone.
+/// The Raft logs of all groups on this node. Cheap to clone.
 #[derive(Clone)]
 pub struct LogDb(pub(super) Arc<LogInner>);
 
@@ -153,7 +153,7 @@ impl LogDb {
     }
 
     /// Removes all entries up to and including `upto`. They are hidden from readers immediately, and `done` is called
-    /// after the marker is fsynced. If `upto` is beyond the last entry, the log continues after `upto`.
+    /// after the purge is fsynced. If `upto` is beyond the last entry, the next append must start right after `upto`.
     pub fn purge(&self, group: GroupId, upto: LogIndex, log_id: Bytes, done: Done) {
         {
             let mut groups = self.0.groups.lock();
@@ -165,7 +165,8 @@ impl LogDb {
         self.submit(group, Op::Purge(upto, log_id), done);
     }
 
-    /// Saves the committed log ID as a hint. It is included in the next write and may be lost in a crash.
+    /// Saves the committed log ID without an fsync of its own. It is included in the next write, and may be lost in a
+    /// crash.
     pub fn save_committed(&self, group: GroupId, committed: Bytes) {
         self.0.queue.set_committed(group, committed);
     }

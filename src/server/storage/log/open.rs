@@ -101,7 +101,8 @@ fn last_mark(db: &DB) -> Result<WriteMark, StorageError> {
 /// Reads every record and rebuilds the state of each group's log.
 fn walk(db: &DB) -> Result<BTreeMap<GroupId, LogState>, StorageError> {
     let mut groups: BTreeMap<GroupId, LogState> = BTreeMap::new();
-    // Read the markers first, because they define where the entries must start. Their tags sort after the entry tag.
+    // Read the per-group records, such as purge markers, first, because they define where each group's entries must
+    // start. Their keys sort after all entry keys.
     let (_, after_entries) = keys::all_entries();
     let mut iter = scan(db, (after_entries, vec![u8::MAX; 32]));
     while let Some((key, value)) = iter.item() {

@@ -53,7 +53,8 @@ struct GroupQueue {
     requests: VecDeque<Request>,
     /// Number of votes in `requests`.
     votes: usize,
-    /// Whether the group is in `QueueState::turn`. A group with no requests can stay there until it is next served.
+    /// Whether the group is in `QueueState::turn`, the round-robin order. A group with no requests can stay there until
+    /// it is next served.
     in_turn: bool,
 }
 
@@ -138,8 +139,8 @@ impl Queue {
         !self.waiting.lock().turn.is_empty()
     }
 
-    /// Dequeues a batch, which may be empty. Returns `None` if the queue is closing and empty. Only the holder of the
-    /// committer may call this, and it must write each batch before taking the next.
+    /// Dequeues the requests for one group commit, which may be none. Returns `None` if the queue is closing and empty.
+    /// The caller must hold the committer's lock, and must write these requests before it takes more.
     pub fn take(&self, bytes_max: usize) -> Option<CommitBatch> {
         let mut waiting = self.waiting.lock();
         if waiting.turn.is_empty() {
@@ -147,7 +148,7 @@ impl Queue {
                 return Some(CommitBatch::default());
             }
             let committed = std::mem::take(&mut waiting.committed);
-            // Write the remaining commit hints before closing.
+            // Write the remaining committed log IDs before closing.
             return (!committed.is_empty()).then(|| CommitBatch {
                 requests: Vec::new(),
                 committed,

@@ -3,7 +3,7 @@
 //! RocksDB cannot distinguish a write that was torn before its fsync from one that was corrupted afterwards. Its
 //! tolerant recovery modes drop both, and its strict mode rejects both. This check can distinguish them, because every
 //! write ends with its number and a rolling digest, a write starts only after the previous one is fsynced, and the
-//! witness names an fsynced write:
+//! `witness` file records an fsynced write:
 //!
 //! - An invalid record that is followed by a valid write was fsynced, so it is corruption.
 //! - An invalid tail that starts before the write named by the witness is corruption.
@@ -52,7 +52,7 @@ const STORE_HEAD: [u8; 2] = [3, 16];
 /// Buffer size for rewriting a file.
 const CHUNK: usize = 1 << 20;
 
-/// The values that the log must match.
+/// The store ID and the last fsynced write that the WAL is checked against.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Expected {
     pub store_id: u128,
@@ -65,7 +65,7 @@ pub(crate) struct Expected {
 pub(crate) struct WalReport {
     /// Every write in the WAL files, in order.
     pub marks: Vec<WriteMark>,
-    /// Each file, and the offset from which its content may not be on disk.
+    /// Each WAL file, and the offset from which its content is readable but may not be on disk.
     unproven: Vec<(PathBuf, u64)>,
 }
 
@@ -107,7 +107,8 @@ pub(crate) fn check(dir: &Path, aside: &Path, expected: Expected) -> Result<WalR
     }
     sync_dir(dir)?;
     match report.marks.last() {
-        // The pages may have been evicted before they were rewritten. A second pass detects that as a torn tail.
+        // Unsynced pages may have been evicted from the page cache before they were rewritten. Verify the files again,
+        // which detects such a loss as a torn tail.
         Some(last) if last.number > expected.witness.number => verify_files(dir, aside, expected),
         Some(_) | None => Ok(report),
     }
@@ -177,7 +178,8 @@ fn verify_files(dir: &Path, aside: &Path, expected: Expected) -> Result<WalRepor
     }
     if let Some(bad) = bad {
         let last = report.marks.last().map_or(0, |m| m.number);
-        // If the WAL has no writes at all, only the tables show how far the log reached. That is checked after opening.
+        // If the WAL has no writes at all, only RocksDB's table files show how far the log reached. They are checked
+        // after the database is opened.
         if last < witness.number && !report.marks.is_empty() {
             return Err(WalFault::Damaged {
                 file: bad.file,
@@ -246,7 +248,7 @@ struct Scan {
     good_after_bad: bool,
     /// Set if the records are intact but the chain of writes has a gap or a wrong digest.
     broken_chain: Option<String>,
-    /// The previous write, in this file or the one before.
+    /// The previous write, in this WAL file or the preceding file.
     before: Option<WriteMark>,
     /// Whether a write was already read from this file.
     in_file: bool,
@@ -409,8 +411,8 @@ impl Scan {
         self.good(end);
     }
 
-    /// Returns whether a write found after an invalid record belongs to this log, rather than to a torn write's
-    /// payload.
+    /// Returns whether a write found after an invalid record is a real later write of this log. It could otherwise be a
+    /// copy of a WAL inside the message payload of a torn write.
     fn is_later(&self, mark: WriteMark, content: &[u8]) -> bool {
         let ours = match store_of(content) {
             Some(id) => id == self.expected.store_id,

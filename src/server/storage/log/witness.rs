@@ -5,8 +5,8 @@
 //! the log, but it is never ahead. A log that ends before the witnessed write, or has a different digest for it, has
 //! therefore lost data.
 //!
-//! One case is undetectable: a power failure loses the latest witness updates, and corruption also removes the end of
-//! the log, but no further back than the witnessed write. A corrupt write that is followed by an intact one is detected
+//! One loss is undetectable: a power failure loses the latest witness updates, and corruption also removes only log
+//! writes that are newer than the surviving witness. A corrupt write that is followed by an intact one is detected
 //! without the witness.
 //!
 //! Writes alternate between two 64-byte slots at offsets 0 and 4096. Slot layout, little endian: magic "MSWITNES" (8),
@@ -130,7 +130,7 @@ impl Witness {
         Ok((witness, WitnessContents { mark, one_slot_bad }))
     }
 
-    /// The id of the store that the witness belongs to.
+    /// The ID of the store that the witness belongs to.
     pub fn store_id(&self) -> u128 {
         self.store_id
     }

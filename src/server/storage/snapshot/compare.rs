@@ -1,4 +1,4 @@
-//! Determines which pieces of a snapshot a replica already has, either in previously staged files or in its own state.
+//! Determines which chunks of a snapshot a replica already has, either in previously staged files or in its own state.
 
 use std::collections::HashSet;
 
@@ -10,7 +10,7 @@ use super::stage::{StageError, Staging};
 use super::staged_file::{CheckedPiece, TableOptions, digests};
 use crate::model::ShardId;
 
-/// The result of a comparison.
+/// The result of comparing a snapshot with the local data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
     /// The ranges that must be transferred, sorted and merged.
@@ -32,7 +32,8 @@ impl Staging {
         let mut writer = self.writer(&options);
         let staged: HashSet<Digest> = digests(&self.files);
         let (group, shards) = (self.incoming.group, self.shards.clone());
-        // Matching index pieces are copied before the transfer's free-space check, so limit their size here.
+        // Matching chunks of the local index are copied to staging files before the transfer checks free space, so
+        // limit their total size here.
         let mut available = self.incoming.db.catch_up_bytes().unwrap_or(u64::MAX);
         let mut matcher = PieceMatcher::new(next, |piece, data| {
             if piece.from.family == Family::Index && !staged.contains(&piece.digest) && piece.bytes <= available {
@@ -104,7 +105,7 @@ impl Staging {
     }
 }
 
-/// Matches local records against the sender's snapshot chunks ("pieces") in a single ordered pass.
+/// Matches local records against the sender's snapshot chunks in a single ordered pass.
 struct PieceMatcher<N, T> {
     next: N,
     take: T,
@@ -182,7 +183,7 @@ where
         match record {
             Visited::Record(_, _, value) if !self.mismatch => {
                 put_record(&mut self.data, family, key, value);
-                // Stop buffering once the data is longer than the piece.
+                // Stop buffering once the local data is longer than the sender's chunk.
                 self.mismatch = (self.current.as_ref()).is_none_or(|piece| self.data.len() as u64 > piece.bytes);
             }
             Visited::Record(..) => {}

@@ -1,8 +1,9 @@
 //! Exports a group's state as a stream of records. The export reads from a RocksDB snapshot, so entries can be applied
 //! concurrently.
 //!
-//! Values keep their frame, and both sender and receiver verify its CRC, so corruption is never propagated. The index
-//! is exported before the batches, each in key order. Records below a floor are omitted.
+//! Values keep their version and CRC header, and both sender and receiver verify the CRC, so corruption is never
+//! propagated. The index is exported before the batches, each in key order. Records that retention has removed are
+//! omitted.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ use crate::storage::shared::read_error;
 use crate::storage::state::StateDb;
 use crate::storage::state::floors::{FloorPin, FloorTable, Floors};
 
-/// The totals of an export.
+/// The totals of a completed snapshot export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Exported {
     pub records: u64,
@@ -133,7 +134,7 @@ impl<'a> GroupView<'a> {
             let mut failed = None;
             let keep_going = self.walk(&self.shards, range, |record| match record {
                 Visited::Record(family, key, value) => {
-                    // A piece never spans column families.
+                    // A snapshot chunk never spans column families.
                     let before = (family != last).then(|| cutter.take()).flatten();
                     last = family;
                     let cuts = cutter.push(family, key, value);
@@ -190,7 +191,7 @@ impl<'a> GroupView<'a> {
             let mut iter = inner.db.raw_iterator_cf_opt(handle, options);
             iter.seek(from);
             while let Some((key, value)) = iter.item() {
-                // Verify stale records too, so that corruption in them is detected.
+                // Verify even the records that retention has removed, so that corruption in them is detected.
                 let keep_going = match unframe(Area::State, key, value) {
                     Err(error) => visit(Visited::Damaged(family, key, error)),
                     Ok(_) if engine::is_stale(&floors, key, value) => true,
@@ -227,7 +228,8 @@ impl<'a> GroupView<'a> {
         Ok(shards)
     }
 
-    /// Returns the group's shards for which `find` returns a value, given the shard's record.
+    /// Calls `find` with the stored record of each of the group's shards. Returns the shards for which it returned
+    /// `Some`, each with that value.
     pub fn find_shards<T>(&self, find: impl Fn(&[u8]) -> Option<T>) -> Result<Vec<(ShardId, T)>, StorageError> {
         let mut found = Vec::new();
         self.each_record(|shard, record| {

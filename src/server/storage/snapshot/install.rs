@@ -1,20 +1,23 @@
 //! Replaces a group's state with a staged snapshot.
 //!
 //! Installation is fast, because RocksDB ingests the staged files as they are and batches common to both states stay in
-//! place. Every step is idempotent. The group must not be read or applied to in the meantime.
+//! place. Every step is idempotent. The group's state must not be read, and no log entry may be applied to it, in the
+//! meantime.
 //!
-//! 1. If any local data is kept, flush `state/` so that a crash cannot revert that data. Sealed shards are also kept:
-//!    their target group adopts them from this node, and the snapshot may no longer contain them.
+//! 1. If any local data is kept, flush `state/` so that a crash cannot revert that data. Shards that are sealed for a
+//!    move are also kept, because their target group takes over their data on this node, and the snapshot may no longer
+//!    contain them.
 //! 2. Write and fsync the `INSTALL` file. This is the commit point: the installation will complete, either now or at
 //!    the next start.
 //! 3. Delete the group's data except for the kept parts, and flush.
 //! 4. Ingest hard links to the staged files, or copies if hard links are unavailable.
-//! 5. Write and flush the floors and the applied marker, then remove `INSTALL` and the staged files.
+//! 5. Write and flush each shard's first retained positions and the group's applied index, then remove `INSTALL` and
+//!    the staged files.
 //!
-//! Keeping batches is safe even though entries may be applied between comparison and installation. The sender has
-//! applied those entries too. They can append batches, raise a floor, or rewrite a batch without its deleted records,
-//! and the snapshot already reflects all of that, so a batch that matched cannot have been rewritten since. Index
-//! records can change, so matching index pieces are copied during the comparison.
+//! Keeping batches is safe even though entries may be applied between comparison and installation, because the sender
+//! has applied those entries too. Those entries can append batches, remove the oldest batches, or rewrite a batch
+//! without its deleted records. The snapshot already reflects all of that, so a batch that matched cannot have been
+//! rewritten since. Index records can change, so matching index chunks are copied during the comparison.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -134,8 +137,8 @@ impl StateDb {
         replaced.extend(of_group.map(|(shard, _, _)| shard));
         let mut batch = self.batch();
         for shard in replaced {
-            // A kept range extends to the start of the next piece, so it can cover shards that the sender does not
-            // have.
+            // A kept key range extends to the start of the next snapshot chunk, so it can cover shards that the sender
+            // does not have. Keep nothing of those shards.
             let kept = if manifest.shards.contains_key(&shard) {
                 &manifest.kept[..]
             } else {
@@ -146,7 +149,8 @@ impl StateDb {
         if manifest.group == GroupId::META {
             batch.drop_all_meta();
         }
-        // If `INSTALL` is lost, the remaining data must not be mistaken for the state at that index.
+        // Mark the group as partially installed. If the `INSTALL` file were lost, the remaining data could otherwise be
+        // mistaken for the complete state at the old applied index.
         batch.set_applied(manifest.group, manifest.interim_index(), INSTALLING);
         self.write(batch)?;
         self.flush()
@@ -185,15 +189,16 @@ impl StateDb {
     fn set_installed(&self, manifest: &Manifest) -> Result<(), StorageError> {
         let mut batch = self.batch();
         for (shard, floors) in &manifest.shards {
-            // The files already contain the floors. Writing them again updates the in-memory copy.
+            // The files already contain each shard's first retained positions. Writing them again updates the in-memory
+            // copy.
             batch.drop_batches(*shard, Sequence::new(0), floors.batches);
             batch.drop_ids(*shard, floors.ids);
         }
         batch.set_applied(manifest.group, manifest.applied, &manifest.marker);
         self.write(batch)?;
         self.flush()?;
-        // Flush twice. Corruption of the last manifest record is treated as a torn write. If that record were the flush
-        // above, the new data would be opened with the old applied marker.
+        // Flush twice, because a corrupt last manifest record is treated as a torn write and dropped. If that record
+        // belonged to the flush above, the new data would be opened with the old applied index.
         self.flush()
     }
 

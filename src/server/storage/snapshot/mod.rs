@@ -1,7 +1,7 @@
 //! Snapshots of one group's state.
 //!
-//! The sender [exports](export) the state in content-defined [pieces]. The receiver [compares](compare) them with its
-//! own data, [stages](stage) the missing pieces as table files, and [installs](install) the result atomically.
+//! The sender [exports](export) the state in content-defined [chunks](pieces). The receiver [compares](compare) them
+//! with its own data, [stages](stage) the missing chunks as table files, and [installs](install) the result atomically.
 
 pub(super) mod compare;
 pub(super) mod export;

@@ -1,8 +1,8 @@
-//! Splits a snapshot into pieces by content-defined chunking.
+//! Splits a snapshot into content-defined chunks. A `Piece` describes a chunk, and a `Chunk` also holds its data.
 //!
-//! A boundary depends only on the records next to it, so two replicas with the same records in a range produce the same
-//! pieces there, even if they differ elsewhere. Pieces are identified by digest. A piece that the receiver already has,
-//! from an earlier attempt or in its own state, is not transferred.
+//! A chunk boundary depends only on the records next to it, so two replicas with the same records in a range produce
+//! the same chunks there, even if they differ elsewhere. Chunks are identified by digest. A chunk that the receiver
+//! already has, from an earlier attempt or in its own state, is not transferred.
 //!
 //! Record format: column family (1 byte: 0 index, 1 batches), key length and value length (LEB128), key, value.
 
@@ -38,7 +38,8 @@ impl Family {
     }
 }
 
-/// A position in an export. Positions sort in the order of the export.
+/// A position in a snapshot's stream of records: a column family and a key. Positions sort in the order in which
+/// records are exported.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExportPosition {
     pub(crate) family: Family,
@@ -79,7 +80,7 @@ impl ExportPosition {
     }
 }
 
-/// A half-open range of an export. If `to` is `None`, the range extends to the end.
+/// A half-open range of a snapshot's records. If `to` is `None`, the range extends to the end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportRange {
     pub from: ExportPosition,
@@ -87,7 +88,7 @@ pub struct ExportRange {
 }
 
 impl ExportRange {
-    /// The whole export.
+    /// Returns the range that covers the whole snapshot.
     pub fn everything() -> Self {
         Self {
             from: ExportPosition::start(),
@@ -174,7 +175,7 @@ impl std::str::FromStr for Digest {
 /// The position, size and digest of one snapshot chunk, without its data. A chunk extends to the start of the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
-    /// The position of its first record.
+    /// The position of the chunk's first record.
     pub from: ExportPosition,
     pub bytes: u64,
     pub digest: Digest,

@@ -1,9 +1,9 @@
 //! Receives a snapshot into table files under `incoming/GROUP/`, where it is invisible to readers.
 //!
 //! Completed files survive a lost connection or a restart. A new attempt, from the same or a different sender, starts
-//! by comparing the sender's list of pieces with the local data. A staged file is reused if all of its pieces are in
-//! the list. Matching pieces of the replica's own state are also reused: batches stay in place, and index records are
-//! copied. Only the remaining pieces are transferred.
+//! by comparing the sender's list of snapshot chunks with the local data. A staged file is reused if all of its chunks
+//! are in the list. Matching chunks of the replica's own state are also reused: batches stay in place, and index
+//! records are copied. Only the remaining chunks are transferred.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
@@ -95,7 +95,7 @@ pub(crate) fn remove_dir(dir: &Path) {
     }
 }
 
-/// The result of one round of receiving.
+/// The result of receiving one set of requested key ranges.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Received {
     /// Number of records received intact.
@@ -144,7 +144,7 @@ pub struct StagedGroup {
 }
 
 impl StagedGroup {
-    /// The ids of the group's shards.
+    /// The IDs of the group's shards.
     pub fn shard_ids(&self) -> impl Iterator<Item = ShardId> + '_ {
         self.shards.keys().copied()
     }
@@ -199,7 +199,8 @@ impl Staging {
         })
     }
 
-    /// Returns whether a comparison could save anything, because there are staged files or local state for the group.
+    /// Returns whether this node has staged files or applied state for the group, which could make part of the transfer
+    /// unnecessary.
     pub fn has_local_data(&self) -> bool {
         let db = &self.incoming.db;
         !self.files.is_empty() || db.applied_index(self.incoming.group).is_some()

@@ -1,5 +1,5 @@
-//! Files of a snapshot that is being received. Each is a RocksDB table (SST file) with a `.toc` sidecar that lists its
-//! pieces and its CRC. The sidecar is written once the table is complete.
+//! Files of a snapshot that is being received. Each is a RocksDB table (SST file) with a `.toc` sidecar file that lists
+//! the table's snapshot chunks and its CRC. The sidecar is written once the table is complete.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -17,8 +17,9 @@ use crate::model::GroupId;
 use crate::storage::datadir::identity;
 
 pub(crate) const TOC_SUFFIX: &str = ".toc";
-/// Target size of a received snapshot file, for each column family. A crash loses the open file, and a file can be
-/// reused only if all of it is still current. Index files are smaller because the index changes in many places.
+/// Target size of a received snapshot file, for the index and for batches. The size is limited because a crash loses
+/// the file that is being written, and because a later attempt can reuse a file only if none of its data has changed.
+/// Index files are smaller because the index changes in many places.
 const FILE_BYTES: [u64; 2] = [8 << 20, 32 << 20];
 
 /// A complete table file.
@@ -234,7 +235,7 @@ impl CheckedPiece {
         }
         match (of, records.first()) {
             (Some(family), Some((first, _))) => Ok(Self {
-                // Copy the key, because a slice would keep the whole piece in memory for the rest of the transfer.
+                // Copy the key, because a slice would keep the whole chunk in memory for the rest of the transfer.
                 from: ExportPosition::new(family, first.to_vec()),
                 digest,
                 bytes,

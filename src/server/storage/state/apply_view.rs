@@ -1,8 +1,8 @@
-//! The view of applied state for one log entry.
+//! The view of applied state that the state machine reads while it applies one log entry.
 //!
-//! An entry can look up thousands of subjects and batches, and opening a RocksDB iterator costs several times as much as
-//! a seek. A shard does not change while an entry for it is applied, so the lookups of one entry share their iterators
-//! and the lists of deleted records that they have decoded.
+//! An entry can look up thousands of subjects and batches, and opening a RocksDB iterator costs several times as much
+//! as a seek. A shard does not change while an entry for it is applied, so the lookups of one entry share their
+//! iterators and the lists of deleted records that they have decoded.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -17,8 +17,9 @@ use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 use crate::storage::format::envelope;
 use crate::storage::keys::{self, Key};
 
-/// The shared iterator is not bounded to one subject, so a seek could run into the tombstones of any number of other
-/// subjects. After skipping this many keys, the lookup is repeated with a bounded iterator.
+/// Maximum number of deleted keys that a seek with the shared iterator may skip. That iterator is not bounded to one
+/// subject, so it could run into the tombstones of any number of other subjects. At the limit, the lookup is repeated
+/// with a bounded iterator.
 const SKIPPED_KEYS_MAX: u64 = 16;
 /// Maximum total number of offsets in the cached lists of deleted records.
 const CACHED_OFFSETS_MAX: usize = 1 << 22;
@@ -118,7 +119,7 @@ impl ShardView for ApplyView<'_> {
             self.db.0.db.raw_iterator_opt(options)
         });
         let key_at = |base| Key::Posting(shard, subject.as_bytes(), base);
-        // When iterating backwards through a subject's history, step from the previous posting instead of seeking.
+        // When iterating backwards through a subject's history, step from the previous index entry instead of seeking.
         if below.is_some_and(|below| iter.key().and_then(Key::decode) == Some(key_at(below))) {
             iter.prev();
         } else {

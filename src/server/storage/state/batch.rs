@@ -161,8 +161,8 @@ impl ShardSink for StateBatch {
         self.put(&Key::Ids(shard, at), |out| out.extend_from_slice(block));
     }
 
-    /// Only records the new first retained position. Older message ID blocks become invisible, and a later compaction
-    /// removes them.
+    /// Only records where the retained message IDs now start. Older blocks of message IDs become invisible, and a later
+    /// compaction removes them.
     fn drop_ids(&mut self, shard: ShardId, below: Sequence) {
         let mut floors = self.floors(shard);
         if floors.ids < below {

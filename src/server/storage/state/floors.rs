@@ -14,11 +14,11 @@ use crate::model::{Sequence, ShardId};
 pub struct Floors {
     /// First sequence of the first retained batch. Raised by `drop_batches`.
     pub batches: Sequence,
-    /// Sequence of the first retained block of deduplication IDs. Raised by `drop_ids`.
+    /// Sequence of the first retained block of message IDs. Raised by `drop_ids`.
     pub ids: Sequence,
 }
 
-/// The start of the retained data in every shard from which retention has removed anything.
+/// The start of the retained data, by shard. Shards from which retention has never removed anything are absent.
 pub type FloorTable = HashMap<ShardId, Floors>;
 
 /// The start of each shard's retained data, as of the last flush. Only data before these positions may be physically
@@ -54,7 +54,7 @@ impl DurableFloors {
 pub struct FloorTracker {
     /// The start of each shard's retained data, including unflushed changes.
     applied: RwLock<FloorTable>,
-    /// Shared with the compaction filter.
+    /// The start of each shard's retained data, as of the last flush. Shared with the compaction filter.
     durable: Arc<DurableFloors>,
     /// Number of snapshot exports that currently hold a [`FloorPin`].
     pins: AtomicUsize,
@@ -86,7 +86,8 @@ impl FloorTracker {
 
     /// Stops tracking a dropped shard.
     pub fn remove(&self, shard: ShardId) {
-        // Hold the lock throughout, so that a concurrent `mark_durable` cannot restore the durable floor.
+        // Hold the lock throughout, so that a concurrent `mark_durable` cannot add the shard back to the flushed
+        // positions.
         let mut applied = self.applied.write();
         applied.remove(&shard);
         self.durable.forget(shard);
@@ -102,7 +103,8 @@ impl FloorTracker {
         *self.applied.read() != *self.durable.snapshot()
     }
 
-    /// Copies the current positions at the start of a flush, for passing to `mark_durable` afterwards.
+    /// Returns a copy of each shard's first retained positions. Call this at the start of a flush, and pass the result
+    /// to `mark_durable` afterwards.
     pub fn capture(&self) -> FloorTable {
         self.applied.read().clone()
     }
@@ -113,7 +115,7 @@ impl FloorTracker {
         if self.is_pinned() {
             return;
         }
-        // A shard that was dropped in the meantime must not get its old floor back.
+        // A shard that was dropped during the flush must not get its old positions back.
         let applied = self.applied.read();
         let still_valid = captured.into_iter().filter_map(|(shard, captured)| {
             let current = applied.get(&shard)?;

@@ -13,8 +13,8 @@ use crate::storage::format::record::frame;
 use crate::storage::keys::Key;
 use crate::storage::metric_names as names;
 
-/// Factor by which the flush interval grows while less than `flush_min_bytes` is dirty. Each flush creates a file, and
-/// a small amount of data pins only a small part of the log.
+/// Factor by which the flush interval grows while fewer than `flush_min_bytes` are unflushed. Each flush creates a
+/// file, and postponing a small flush keeps only a small part of the log from being purged.
 const IDLE_INTERVALS: u32 = 60;
 
 /// Commands for the flusher thread.
@@ -28,7 +28,7 @@ struct Signal {
 pub(in crate::storage) struct FlushControl {
     /// Bytes written since the last flush started.
     dirty_bytes: AtomicUsize,
-    /// A flush is requested when this many bytes are dirty.
+    /// A flush is requested when this many bytes are unflushed.
     flush_at_bytes: usize,
     /// Held during a flush. Contains the number of flushes so far.
     running: Mutex<u64>,
@@ -111,8 +111,8 @@ impl StateDb {
         let floors = inner.floors.capture();
         inner.flush.dirty_bytes.store(0, Ordering::Relaxed);
         *generation += 1;
-        // Write a record first. With an empty write buffer, RocksDB could return while an earlier flush is still
-        // running.
+        // Write a record first, so that the write buffer is not empty. RocksDB could otherwise return while an earlier
+        // flush is still running.
         let key = Key::Flush.encode();
         let value = frame(&key, 8, |out| out.extend_from_slice(&generation.to_le_bytes()));
         let families = [inner.index(), inner.batches()];

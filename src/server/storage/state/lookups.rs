@@ -12,8 +12,8 @@ use crate::storage::format::record::{corrupt, unframe};
 use crate::storage::keys::{self, Key};
 use crate::storage::shared::read_error;
 
-/// Lookups in one shard. Each method sees the shard as of its own first call. Corruption is returned but not recorded
-/// in the store.
+/// A series of message lookups in one shard. Each method opens its iterator on its first call, and keeps seeing the
+/// shard as it was then. Corruption is returned as an error, but is not added to the store's corruption reports.
 pub struct Lookups<'a> {
     db: &'a StateDb,
     shard: ShardId,

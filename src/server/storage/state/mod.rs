@@ -131,8 +131,8 @@ impl StateDb {
         Ok(())
     }
 
-    /// Returns the number of completed writes if a write is in progress. A value that does not change indicates a hung
-    /// disk.
+    /// Returns the number of completed writes if a write is in progress, and `None` otherwise. If repeated calls return
+    /// the same number, that write has not finished, which indicates a stalled disk.
     pub fn writes_before_pending(&self) -> Option<usize> {
         let ended = self.0.writes_ended.load(Ordering::Relaxed);
         (self.0.writes_started.load(Ordering::Relaxed) != ended).then_some(ended)
@@ -187,7 +187,7 @@ impl StateDb {
     /// Drops a shard if it belongs to `group` and `should_drop` returns true for its record. The change is durable
     /// after the next flush.
     ///
-    /// The caller must hold the shard's lock, because another group's replica may be about to adopt the shard.
+    /// The caller must hold the shard's lock, because another group's replica may be about to take over the shard.
     pub fn drop_shard_of(
         &self,
         group: GroupId,
@@ -204,8 +204,8 @@ impl StateDb {
 
     /// Deletes a group's applied index and, for the catalog group, the catalog records. Does not delete shards.
     ///
-    /// Blocks until this and all earlier writes are durable. The caller must ensure that the group is not read or
-    /// applied to in the meantime.
+    /// Blocks until this and all earlier writes are durable. In the meantime, the caller must ensure that the group's
+    /// state is not read and that no log entry is applied to it.
     pub fn drop_group(&self, group: GroupId) -> Result<(), StorageError> {
         let mut batch = self.batch();
         if group == GroupId::META {

@@ -19,7 +19,7 @@ pub enum NextMatch {
     /// The first matching message. It may have been deleted since.
     At(Sequence),
     NotFound,
-    /// The search would exceed the subject limit.
+    /// The search stopped, because it would have examined more than `subjects_max` subjects.
     TooManySubjects,
 }
 
@@ -172,7 +172,7 @@ fn next_of(
     from: Sequence,
 ) -> Result<Option<Sequence>, StorageError> {
     let wanted = Key::Posting(shard, subject.as_bytes(), from).encode();
-    // A posting covers its whole entry: one with an earlier base may extend beyond `from`.
+    // A subject index entry covers a whole log entry, so an index entry that starts before `from` may extend beyond it.
     iter.seek_for_prev(&wanted);
     if subject_here(iter)?.as_deref() != Some(subject) {
         iter.seek(&wanted);

@@ -2,9 +2,10 @@
 //! applied.
 //!
 //! An interrupted installation can leave RocksDB unable to open. RocksDB records an ingested file in its manifest and
-//! fsyncs it. If that fsync fails, it deletes the file although the manifest still lists it. In that case `state/` is
-//! rolled back to the newest version whose files all exist, and the installation is repeated from the staged files. Any
-//! other data lost by the rollback is replayed from the log, or reported as missing by the usual check.
+//! fsyncs the manifest. If that fsync fails, RocksDB deletes the file although the manifest still lists it. In that
+//! case `state/` is rolled back to the newest version whose files all exist, and the installation is repeated from the
+//! staged files. Any other data lost by the rollback is replayed from the log, or reported as missing if its log
+//! entries were purged.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -20,8 +20,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Bounds for the readahead size. Many disks need large reads to reach full throughput.
 const READ_MIN: usize = 64 << 10;
 const READ_MAX: usize = 2 << 20;
-/// Minimum size that each record counts towards a read's byte limit. A batch of deleted messages is tiny on disk, but
-/// the response still lists one offset per record.
+/// Each record counts as at least this many bytes towards a read's byte limit. A batch of deleted messages is tiny on
+/// disk, but the response still lists one offset per record.
 const RECORD_BYTES_MIN: usize = 3;
 
 /// Decodes a subject index entry. Returns `None` if all of its messages are before `floor`, the first retained
@@ -58,7 +58,7 @@ impl StateDb {
     /// Like `batch_iter`, but limited to keys below `end`.
     pub(crate) fn batch_iter_to(&self, shard: ShardId, end: Vec<u8>, bytes: usize) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
-        // Hide data below the floor, which may not have been physically deleted yet.
+        // Hide the batches that retention has removed, because they may not have been physically deleted yet.
         options.set_iterate_lower_bound(envelope::key(shard, self.batch_floor(shard)));
         options.set_iterate_upper_bound(end);
         options.set_readahead_size(bytes.clamp(READ_MIN, READ_MAX));
@@ -142,7 +142,8 @@ impl StateDb {
     /// retention has removed the batch, because its list of deletions may then be gone too.
     pub fn deleted_offsets(&self, shard: ShardId, base: Sequence) -> Result<Option<Vec<u32>>, ViewError> {
         let offsets = self.holes(shard, base)?;
-        // Check the floor last, because the offsets are removed only after the floor is raised.
+        // Check the first retained batch last. The offsets are deleted only after retention has removed their batch, so
+        // this order detects a concurrent removal.
         Ok((base >= self.batch_floor(shard)).then_some(offsets))
     }
 
@@ -169,8 +170,8 @@ impl StateDb {
         Ok(out)
     }
 
-    /// Iterates over all batches, starting with the one that contains `from`. Reads in chunks and pins nothing between
-    /// them.
+    /// Iterates over all batches, starting with the one that contains `from`. Reads in chunks, and holds no RocksDB
+    /// iterator between them.
     pub fn batches(&self, shard: ShardId, from: Sequence) -> BatchScan {
         BatchScan {
             db: self.clone(),
@@ -301,7 +302,7 @@ impl StateDb {
         Ok(out)
     }
 
-    /// Returns a shard's retained blocks of deduplication IDs, in order.
+    /// Returns a shard's retained blocks of message IDs, in order.
     pub fn id_blocks(&self, shard: ShardId) -> Result<Vec<(Sequence, Bytes)>, StorageError> {
         let floor = self.0.floors.get(shard).ids;
         let (_, to) = keys::ids_of(shard);
@@ -349,7 +350,8 @@ impl StateDb {
                 std::str::from_utf8(subject).map_err(|_| corrupt(Area::State, key, "subject is not valid UTF-8"))?;
             let list = offsets::decode(payload, offsets::OFFSETS_MAX)
                 .ok_or_else(|| corrupt(Area::State, key, "bad offsets"))?;
-            // A posting covers all batches of a log entry, so it is live until its last record is below the floor.
+            // A subject index entry covers all batches of a log entry, so it is live until retention has removed its
+            // last message.
             Ok(offsets::end(base, &list) <= floor || each(subject, base, list))
         })
     }

@@ -16,8 +16,8 @@ use crate::storage::shared::read_error;
 #[derive(Debug)]
 pub struct Selected {
     pub batch: StoredBatch,
-    /// Set if `batch` holds only the matching records. Gives each one's sequence as an offset from the batch's first
-    /// sequence, and is empty if no record matched.
+    /// Set if `batch` holds only the matching records. Lists the sequence of each matching record as an offset from the
+    /// batch's first sequence, and is empty if no record matched.
     pub offsets: Option<Vec<u32>>,
     /// Size of the batch before filtering.
     pub stored_bytes: usize,

@@ -187,9 +187,9 @@ fn install_copies_files_if_linking_fails() {
     assert_eq!(incoming(dirs[1].path()), 0);
 }
 
-/// A sealed shard that is missing from the snapshot was adopted by another group on the sender. That group's local
-/// replica may be lagging, and no other node is guaranteed to have the shard. It must therefore survive a crash at any
-/// step of the installation.
+/// A shard that is sealed for a move and is missing from the snapshot has already moved to another group on the sender.
+/// That group's local replica may be lagging, and no other node is guaranteed to have the shard. The shard must
+/// therefore survive a crash at any step of the installation.
 #[test]
 fn install_keeps_sealed_shard_missing_from_snapshot() {
     for steps in 0..=INSTALL_STEPS {
@@ -315,7 +315,8 @@ fn corrupt_install_file_is_reported_as_damage() {
     }
 }
 
-/// A sealed shard outlives its replica, so a new replica can find one before it has applied anything.
+/// A shard that is sealed for a move is kept when its replica is deleted, so a new replica can find such a shard before
+/// it has applied anything.
 #[test]
 fn first_install_with_sealed_shard_is_recovered() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
