@@ -1,9 +1,9 @@
 //! A histogram of ack latencies.
 
-/// Number of power-of-two buckets. The last bucket ends at about 37 hours.
+/// Number of histogram buckets. Their bounds are powers of two, and the last bucket ends at about 37 hours.
 const BUCKETS: usize = 28;
 
-/// Counts messages by the time from their last delivery to their ack. The bucket bounds are 1 ms, 2 ms, 4 ms, and so
+/// A histogram of the time from each message's last delivery to its ack. The bucket bounds are 1 ms, 2 ms, 4 ms, and so
 /// on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AckTimes(Vec<u64>);
@@ -29,12 +29,13 @@ impl AckTimes {
         }
     }
 
-    /// Returns the count of each bucket. Trailing empty buckets are omitted.
+    /// Returns the number of messages in each histogram bucket. Trailing empty buckets are omitted.
     pub fn counts(&self) -> &[u64] {
         &self.0
     }
 
-    /// Returns the midpoint in seconds and the message count of each non-empty bucket.
+    /// Returns a pair for each non-empty histogram bucket: the ack latency at the bucket's midpoint, in seconds, and
+    /// the number of messages in the bucket.
     pub fn seconds(&self) -> impl Iterator<Item = (f64, usize)> {
         let middle = |bucket: usize| (1_u64 << bucket) as f64 * 0.75 / 1_000.0;
         let counts = self.0.iter().enumerate().filter(|(_, count)| **count > 0);

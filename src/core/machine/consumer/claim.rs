@@ -46,8 +46,9 @@ impl ConsumerState {
             let time = self.time;
             self.sessions
                 .retain(|_, session| session.time.plus_us(SESSION_IDLE_TIMEOUT_US) > time);
-            // A keyed claim is fragmented, so it is not stored. A retry finds its messages by their ack deadline
-            // instead, which works unless the previous claim had the same timestamp.
+            // A keyed consumer's claim consists of many small ranges, so the ranges are normally not stored. A retry
+            // instead finds its messages by their ack deadline. That does not work if the session's previous claim had
+            // the same timestamp, so in that case the ranges are stored.
             let is_same_time = self.sessions.get(&claim.session).is_some_and(|last| last.time == time);
             let none = Claimed {
                 first: Sequence::FIRST,
@@ -93,7 +94,7 @@ impl ConsumerState {
     /// session may receive messages.
     fn try_hold(&mut self, claim: &pb::Claim) -> bool {
         if claim.session == 0 {
-            // A call without a session cannot hold an exclusive consumer.
+            // A unary call has no session, so it cannot become the active client of an exclusive consumer.
             return false;
         }
         if self.holder == claim.session {
@@ -103,8 +104,8 @@ impl ConsumerState {
         }
         let is_free = match claim.generation {
             0 => self.holder == 0 || claim.takes_over,
-            // A reset clears the holder. The session that now holds the consumer in the first shard may take it here
-            // too.
+            // Resetting the consumer clears `holder` but keeps the generation. The session that is active in the first
+            // shard may therefore also take this shard with an equal generation.
             generation => generation > self.generation || (generation == self.generation && self.holder == 0),
         };
         if is_free {
@@ -154,7 +155,8 @@ impl ConsumerState {
         match self.delivery_capacity() {
             0 => 0,
             room if self.spec().filters.is_empty() => room,
-            // Most of them may not match the filters. The client's node reports which ones do not.
+            // With filters, most of the assigned messages may not match, so `max_ack_pending` does not limit their
+            // number. The node that serves the client reports which messages do not match.
             _ => u64::MAX,
         }
     }
@@ -187,8 +189,8 @@ impl ConsumerState {
         claimed
     }
 
-    /// Assigns messages that are ready for delivery and appends them to `claimed`. Stops at a suspected poison message,
-    /// which must be delivered alone.
+    /// Assigns messages that are ready for delivery and appends them to `claimed`. Stops at a message that may be
+    /// crashing its clients, because that message must be delivered alone.
     fn claim_waiting(&mut self, claim: &pb::Claim, only_new: bool, claimed: &mut Vec<Claimed>) -> ControlFlow<()> {
         let (mut left, mut room) = (claim.max - total(claimed), self.claimable());
         while left > 0 {
@@ -207,7 +209,8 @@ impl ConsumerState {
             }
             if self.needs_isolation(&run, run.attempt + 1) {
                 if claimed.is_empty() {
-                    // With filters, the client's node finds the first message that matches.
+                    // With filters, assign the whole range. The node that serves the client picks the first message
+                    // that matches.
                     let count = if self.has_filters() { count } else { 1 };
                     let attempt = self.assign(claim.session, first, (run, count));
                     push_merged(claimed, first, count, attempt);

@@ -1,9 +1,10 @@
 //! Keeps a blocked key from stalling the other keys of a keyed consumer.
 //!
-//! The consumer tracks each message that it has read ahead, up to [`READ_AHEAD_MAX`]. If all tracked messages belong to
-//! keys that are failing or in use, it keeps reading. For a key that already has enough messages waiting, it then
-//! records only the sequence range of further messages: the key is *deferred*. When the key runs out of tracked
-//! messages, the leader reads that range again.
+//! The consumer reads ahead and tracks each message individually, up to [`READ_AHEAD_MAX`] messages. If all tracked
+//! messages belong to keys that are being processed or retried, the consumer reads beyond that limit to find other
+//! keys. If a key already has enough messages waiting, the consumer records only the sequence range that contains the
+//! key's further messages. The key and those messages are then *deferred*. When the key runs out of tracked messages,
+//! the leader reads that range again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,10 +16,12 @@ use crate::wire::internal::v1 as pb;
 /// Number of undelivered messages per key that a keyed consumer always tracks individually, even beyond its read-ahead
 /// limit.
 const PER_KEY_MIN: u64 = 16;
-/// Number of undelivered messages per key that may be tracked individually while the consumer tracks fewer than twice
-/// [`READ_AHEAD_MAX`] in total. It keeps batches large for keys that are not blocked.
+/// Maximum number of undelivered messages per key that are tracked individually beyond the read-ahead limit. Once the
+/// consumer tracks twice [`READ_AHEAD_MAX`] undelivered messages in total, only `PER_KEY_MIN` applies. The higher limit
+/// keeps batches large for keys that are not blocked.
 const PER_KEY_MAX: u64 = 1_024;
-/// Maximum number of sequences that one log entry may hand to the shard for deletion. It bounds the work of the apply.
+/// Maximum number of sequences that one log entry may release to the shard for deletion. This bounds the work of
+/// applying the entry.
 const RELEASE_MAX: u64 = 16_384;
 
 /// The sequence range that contains a key's deferred messages, which are undelivered and not tracked individually.
@@ -83,7 +86,7 @@ impl Deferred {
         self.retained_from.get_or_insert(sequence);
     }
 
-    /// Forgets the messages that the shard has deleted.
+    /// Forgets the messages below `floor`, the shard's first retained sequence.
     pub fn trim(&mut self, floor: u64) {
         self.spans.retain(|_, span| span.advance(floor));
         self.retained_from = self.retained_from.map(|from| from.max(floor));
@@ -141,7 +144,8 @@ impl ConsumerState {
     /// has read again.
     pub(super) fn refill(&mut self, keys: &pb::Keys) {
         let has_space = self.runs.new_messages() < READ_AHEAD_MAX;
-        // A key with untracked messages before the range must not skip them.
+        // Refill only the keys whose first deferred message is in the range. A key with deferred messages before the
+        // range would otherwise skip them.
         let spans = self.deferred.spans.iter();
         let in_range = spans.filter(|(_, span)| (keys.from..keys.upto).contains(&span.first));
         let mut open: BTreeSet<u16> = in_range.map(|(key, _)| *key).collect();

@@ -1,19 +1,25 @@
-//! Per-key index of a keyed consumer: which keys are held by a session, and which have messages waiting.
+//! The per-key index of a keyed consumer. It records which keys a session is processing, and which keys have messages
+//! waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::runs::{Run, RunState};
 use crate::model::TimeUs;
 
-/// A key that no session holds. The fields are: whether none of its messages were delivered before, the time at which
-/// its first message is ready, that message's sequence, and the key.
+/// An index entry for a key that no session is processing. The fields are:
+///
+/// 1. Whether none of the key's waiting messages were delivered before.
+/// 2. The time from which the key's first message can be delivered.
+/// 3. The sequence of that message.
+/// 4. The key.
 type FreeKey = (bool, TimeUs, u64, u16);
 
 #[derive(Debug, Default)]
 struct KeyState {
     /// Number of this key's message ranges that are assigned to a session.
     held: usize,
-    /// The time from which each of the key's unassigned message ranges can be delivered, by the range's first sequence.
+    /// The key's unassigned message ranges. Maps the first sequence of each range to the time from which the range can
+    /// be delivered.
     waiting: BTreeMap<u64, TimeUs>,
     /// First sequences of the ranges in `waiting` that were delivered before.
     retries: BTreeSet<u64>,
@@ -66,8 +72,10 @@ impl Keys {
         }
     }
 
-    /// Returns up to `max` keys that no session is processing and whose first message can be delivered now. Keys with
-    /// only undelivered messages are included if `with_new` is true, and come first if `new_first` is true.
+    /// Returns up to `max` keys that no session is processing and whose first message can be delivered now.
+    ///
+    /// Keys whose waiting messages were never delivered are included only if `with_new` is true. They come before the
+    /// keys with redeliveries if `new_first` is true.
     pub fn free(&self, now: TimeUs, with_new: bool, new_first: bool, max: usize) -> Vec<u16> {
         let new = (true, TimeUs::new(0), 0, 0);
         let retries = self.free.range(..new).take_while(|(_, from, ..)| *from <= now);
@@ -93,7 +101,7 @@ impl Keys {
         last.map(|(_, from, ..)| *from)
     }
 
-    /// The number of messages of a key that wait for delivery.
+    /// Returns the number of messages of `key` that are waiting for delivery.
     pub fn waiting_messages(&self, key: u16) -> u64 {
         self.by_key.get(&key).map_or(0, |state| state.messages)
     }
@@ -106,7 +114,7 @@ impl Keys {
         retries.into_iter().chain(new).map(|(_, from, ..)| *from).min()
     }
 
-    /// Returns whether a later message of `key` is waiting for redelivery behind `sequence`.
+    /// Returns whether a message of `key` with a sequence above `sequence` is waiting for redelivery.
     pub fn blocks_retry(&self, key: u16, sequence: u64) -> bool {
         let last = self.by_key.get(&key).and_then(|state| state.retries.last());
         last.is_some_and(|last| *last > sequence)

@@ -1,20 +1,23 @@
-//! Deliveries that end with a lost session.
+//! Handles deliveries whose client session was lost before the messages were acknowledged.
 //!
-//! A client prefetches messages, so when its session is lost, the application may never have received most of them. Such a delivery never
-//! makes a message a dead letter. To find a message that crashes its clients, the messages are then delivered one at a time. If a session
-//! is lost with a single unsettled message, its node reports that message as received, and the delivery counts like any other.
+//! A client prefetches messages, so when its session is lost, the application may never have received most of them. A
+//! lost delivery therefore never makes a message a dead letter.
+//!
+//! To find a message that crashes its clients, the affected messages are then delivered one at a time. If a session is
+//! lost while it has only one unacknowledged message, the node that served the client reports that the application
+//! received the message. That delivery counts as a normal attempt.
 
 use super::runs::{Run, RunState};
 use super::{Claimed, ConsumerState};
 
-/// Number of lost sessions after which a message is delivered alone, even if it has attempts left. A single client
-/// crash does not slow delivery down.
+/// Number of lost sessions after which a message is delivered alone, even if it has attempts left. The value is above 1
+/// so that a single client crash does not slow delivery down.
 const LOSSES_BEFORE_ISOLATION: u8 = 2;
 /// The largest count of lost deliveries that fits in the storage format.
 const LOSSES_MAX: u8 = 3;
 
 impl Run {
-    /// Marks the last delivery of these messages as lost with its session.
+    /// Records that the session which received the last delivery of these messages was lost.
     pub(super) fn lost(self) -> Self {
         if self.unconfirmed {
             return self;
@@ -36,8 +39,8 @@ impl ConsumerState {
 
     /// Marks the messages assigned to `session` as possibly never received by the application.
     ///
-    /// `received` lists the exceptions, whose delivery counts as a normal attempt, as pairs of first sequence and
-    /// count.
+    /// `received` lists the messages that the application is known to have received, as pairs of first sequence and
+    /// count. Their delivery counts as a normal attempt.
     pub(super) fn mark_lost(&mut self, session: u64, received: &[u64]) {
         if !self.tracks_losses() || session == 0 {
             return;

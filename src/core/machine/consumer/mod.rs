@@ -1,8 +1,9 @@
 //! The replicated delivery state of one consumer in one shard.
 //!
 //! The consumer has read every sequence below `next`. Messages that are still unacknowledged or are dead letters are
-//! tracked as *runs*: ranges of consecutive messages in the same state. All other messages are finished. The lowest
-//! unacknowledged sequence is derived from the runs, so the two cannot disagree.
+//! tracked as *runs*: ranges of consecutive messages in the same state. All other messages below `next` are *finished*,
+//! which means that the consumer no longer needs them. The lowest unacknowledged sequence is derived from the runs
+//! rather than stored, so it cannot disagree with them.
 
 mod ack_times;
 mod claim;
@@ -35,14 +36,14 @@ use runs::{Run, RunState, Runs};
 pub use ack_times::AckTimes;
 pub use status::ConsumerStatus;
 
-/// A consumer is stored as several numbered records. This record holds everything except per-message state and dead
-/// letter reasons.
+/// The number of a consumer's main storage record. A consumer is stored as several numbered records, and the main
+/// record holds everything except per-message state and dead letter reasons.
 const STATE_PART: u64 = 0;
 /// Maximum number of message ranges that a consumer tracks in memory. At this limit, the consumer reads no new
 /// messages.
 const RUNS_MAX: usize = 1 << 20;
-/// If a log entry's timestamp is more than this before the consumer's latest timestamp, an earlier leader's clock was
-/// ahead, and the ack deadlines are moved back.
+/// How far a log entry's timestamp may be behind the consumer's latest timestamp. A larger gap means that an earlier
+/// leader's clock was ahead, so the ack deadlines are moved back.
 const CLOCK_REGRESSION_LIMIT_US: u64 = 30_000_000;
 /// Number of undelivered messages that a keyed consumer normally reads ahead. It reads further only if all keys are
 /// blocked; see [`deferred`].
@@ -117,8 +118,8 @@ pub struct Finished {
     pub acknowledged: Vec<Range<u64>>,
     /// Messages that do not match the consumer's filters.
     pub passed: Vec<Range<u64>>,
-    /// The number of messages that the consumer passed without a delivery, because they were deleted or did not match
-    /// its filters.
+    /// The number of messages that the consumer skipped without delivering them, because they were deleted or did not
+    /// match its filters.
     undeliverable: u64,
     times: AckTimes,
 }
@@ -145,15 +146,15 @@ pub struct ConsumerState {
     /// Number of messages that were deleted before their delivery.
     skipped: u64,
     time: TimeUs,
-    /// Time at which the consumer last advanced past `next`.
+    /// Time at which `next` last increased.
     advanced: TimeUs,
     /// Cached list of the first dead letters.
     dead_letters: Arc<Vec<Claimed>>,
     reasons: Reasons,
     /// The parsed filters of the consumer's settings. Empty if all messages match.
     filters: Vec<Filter>,
-    /// The highest feature level among the log entries applied to this consumer, or 0 if all were below 3. It never
-    /// decreases, because state written at feature level 3 needs that level's rules.
+    /// The highest feature level among the log entries applied to this consumer, or 0 if all were below 3. The value
+    /// never decreases, because state that was written at feature level 3 must continue to be processed at that level.
     level: u32,
     /// Whether new messages are currently served before redeliveries. See [`pass_turn`](Self::pass_turn).
     new_first: bool,
@@ -450,7 +451,8 @@ impl ConsumerState {
 
     /// Starts tracking new messages of a keyed consumer, using the keys that the shard's leader has read.
     fn track_keys(&mut self, keys: &pb::Keys, tail: Sequence, done: &mut Finished) {
-        // The floor may have advanced past `keys.from` since the leader read the keys.
+        // `self.next` may be past `keys.from`, because the shard may have deleted messages since the leader read the
+        // keys.
         let is_next = keys.from <= self.next && (self.next..=tail.get()).contains(&keys.upto);
         if !self.is_keyed() || !is_next {
             return;
@@ -573,7 +575,7 @@ fn spec_of(consumer: &pb::ConsumerRecord) -> &ConsumerSpec {
     consumer.spec.as_ref().unwrap_or(&NONE)
 }
 
-/// Effectively infinite, but small enough to add to a timestamp without overflow.
+/// Maximum ack wait. It is effectively infinite, but small enough to add to a timestamp without overflow.
 const WAIT_MAX_US: u64 = u64::MAX / 4;
 
 /// Returns the ack wait for delivery number `attempt`.

@@ -1,5 +1,7 @@
-//! The reasons that clients give for dead letters. A reason is kept while its message is a dead letter, and only the
-//! reasons of the highest sequences are kept.
+//! Stores the text with which a client explains why it made a message a dead letter.
+//!
+//! A dead letter reason is kept only while its message is a dead letter. The number of reasons is limited, and those
+//! with the lowest sequences are deleted first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -7,8 +9,8 @@ use std::sync::Arc;
 
 use crate::model::limits::DEAD_REASONS_MAX;
 
-/// Marks a stored consumer record as a dead letter reason. The other bits of the record's number are the message's
-/// sequence.
+/// This bit is set in the number of each consumer storage record that holds a dead letter reason. The other bits of the
+/// record number are the message's sequence.
 const REASON_PART_BIT: u64 = 1 << 63;
 
 /// Dead letter reasons by sequence.
@@ -17,7 +19,7 @@ pub type DeadLetterReasons = Arc<BTreeMap<u64, Arc<str>>>;
 #[derive(Debug, Default)]
 pub(super) struct Reasons {
     all: DeadLetterReasons,
-    /// Sequences whose records are to be written or removed.
+    /// Sequences whose dead letter reasons must be written to storage or deleted from it.
     changed: BTreeSet<u64>,
 }
 
@@ -34,7 +36,7 @@ impl Reasons {
         &self.all
     }
 
-    /// Records the reason for messages that have just become dead letters.
+    /// Records the client's explanation for messages that have just become dead letters.
     pub fn add(&mut self, sequences: Range<u64>, reason: &str) {
         if reason.is_empty() {
             return;
@@ -58,8 +60,8 @@ impl Reasons {
         }
     }
 
-    /// Calls `write` with the record number and text of each reason that has changed. `None` means that the record must
-    /// be deleted.
+    /// Saves the dead letter reasons that have changed since the last call. Each is stored in its own record. `write`
+    /// receives the record's number and the text, or `None` if the record must be deleted.
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
         for sequence in std::mem::take(&mut self.changed) {
             let reason = self.all.get(&sequence);

@@ -1,4 +1,5 @@
-//! Tracks a consumer's unfinished messages as runs of consecutive sequences in the same state.
+//! Tracks a consumer's unacknowledged messages and dead letters as *runs*: ranges of consecutive sequences in the same
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -38,10 +39,10 @@ pub struct Run {
     /// Delivery count.
     pub attempt: u32,
     pub state: RunState,
-    /// The key bucket of a keyed consumer, from 1 to 4,096. Always 0 for other consumers.
+    /// For a keyed consumer, the hash of the messages' key, from 1 to 4,096. Always 0 for other consumers.
     pub key: u16,
-    /// Whether the application may have missed the last delivery. If the messages are still assigned, their session was
-    /// lost. Otherwise, their last attempt ended without an ack or nak.
+    /// Whether the application may have missed the last delivery. For messages that are still assigned, true means that
+    /// their session was lost. For other messages, true means that their last attempt ended without an ack or nak.
     pub unconfirmed: bool,
     /// The number of deliveries that ended with a lost session since the last nak, up to 3.
     pub losses: u8,
@@ -201,7 +202,7 @@ impl Runs {
         (first + run.count > sequence).then_some((*first, *run))
     }
 
-    /// Whether a message is a dead letter.
+    /// Returns whether the message at `sequence` is a dead letter.
     pub fn is_dead(&self, sequence: u64) -> bool {
         self.at(sequence).is_some_and(|run| run.state == RunState::Dead)
     }

@@ -1,4 +1,5 @@
-//! Applies acks, naks and other settlements, and takes back messages from expired or ended sessions.
+//! Applies *settlements*: acks, naks and other reports about delivered messages. Also requeues the messages whose ack
+//! wait has expired or whose session has ended.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -13,8 +14,8 @@ impl ConsumerState {
     pub(super) fn settle(&mut self, settled: &pb::Settled, done: &mut Finished) -> u64 {
         let kind = settled.kind();
         if kind == SettledKind::Ended {
-            // The session may not know yet that it has lost the exclusive consumer. A new generation keeps it from
-            // reclaiming the consumer with the old one.
+            // The session may not know yet that it is no longer the active client of the exclusive consumer.
+            // Incrementing the generation keeps the session from taking the consumer back with its old generation.
             self.generation += u64::from(self.holder != 0 && self.holder == settled.session);
             return self.end_session(settled.session);
         }
@@ -84,32 +85,35 @@ impl ConsumerState {
                 }
                 SettledKind::Passed if is_held => {
                     done.undeliverable += run.count;
-                    // The consumer never retained these messages, so from level 3 on they are not scanned for deletion.
+                    // These messages do not match the filters, so they were never retained for this consumer. From
+                    // feature level 3, the shard does not check whether they can now be deleted.
                     if level < 3 {
                         done.passed.push(range);
                     }
                     None
                 }
                 SettledKind::Returned if is_held => {
-                    // The application has received the message and survived it.
+                    // A nak shows that the application received the message and did not crash.
                     let run = Run {
                         unconfirmed: false,
                         losses: 0,
                         ..run
                     };
-                    // A message that a client returns matches the filters, so the limit applies without the client's node.
+                    // A message that a client naks is known to match the filters, so the shard can enforce
+                    // `max_deliver` itself rather than leave that to the node that serves the client.
                     let max_deliver = if level >= 3 { spec.max_deliver } else { max_deliver };
                     Some(returned(run, time.plus_us(settled.delay_us), max_deliver))
                 }
                 SettledKind::Unused if is_held => Some(unseen_run(run)),
-                // The last attempt expired before it reached the application, because the client or its node was stalled.
+                // The ack wait of the last allowed attempt expired before the message reached the application, because
+                // the client or its node was stalled. That attempt does not count.
                 SettledKind::Unused if has_expired && !(1..spec.max_deliver).contains(&settled.attempt) => {
                     let attempt = spec.max_deliver.min(run.attempt);
                     Some(unseen_run(Run { attempt, ..run }))
                 }
                 SettledKind::InProgress if is_held => {
-                    // A retried keyed claim finds its messages by deadline. The extra microsecond separates these
-                    // messages from a claim in the same entry.
+                    // When a keyed consumer's claim is retried, its messages are found by their ack deadline. The extra
+                    // microsecond keeps these messages from being mistaken for those of a claim in the same log entry.
                     let offset_us = u64::from(spec.sharing() == ConsumerSharing::Keyed);
                     let due = time.plus_us(ack_wait_us(spec, run.attempt) + offset_us);
                     let state = match run.state {
@@ -120,7 +124,9 @@ impl ConsumerState {
                 }
                 SettledKind::Dead if !is_dead => {
                     self.reasons.add(range, &settled.reason);
-                    // Only a node names the holder: it reports a filtered consumer's message that has no attempts left.
+                    // A client's dead letter request never names the session or call that holds the message. A
+                    // settlement that does comes from the node that serves a filtered consumer, and reports that the
+                    // message has no attempts left.
                     let is_exhausted = settled.session != 0 || settled.of_calls;
                     Some(Run {
                         state: RunState::Dead,
@@ -133,7 +139,8 @@ impl ConsumerState {
                     key: run.key,
                     ..Run::NEW
                 }),
-                // The kind does not apply to ranges, or the message is not in the state that the kind requires.
+                // This kind of settlement does not apply to message ranges, or the message is not in the state that the
+                // settlement requires.
                 SettledKind::Unspecified
                 | SettledKind::Ended
                 | SettledKind::Left
@@ -181,7 +188,8 @@ impl ConsumerState {
                     .change(first..end, |_, run| Some(requeued(run.lost(), from, limit)));
                 continue;
             }
-            // A single call has no session whose loss could be detected, and any message of its batch may have crashed the client.
+            // A unary call has no session, so a crash of its client cannot be detected. Count a loss anyway, because
+            // any message of the batch may have crashed the client.
             let losses = run.losses.max(u8::from(tracks_losses && session == 0));
             let middle = seen.clamp(first, end);
             if first < middle {
@@ -190,7 +198,8 @@ impl ConsumerState {
             }
             if middle < end {
                 self.runs.change(middle..end, |_, run| {
-                    // For a filtered consumer, the client's node dead-letters messages that have no attempts left.
+                    // For a filtered consumer, the node that serves the client dead-letters messages that have no
+                    // attempts left. The last attempt must therefore not count here.
                     Some(if has_filters && limit > 0 && run.attempt >= limit {
                         unseen_run(run)
                     } else {
@@ -203,8 +212,8 @@ impl ConsumerState {
 
     /// Returns the sequence below which the application may have started to process its assigned messages.
     ///
-    /// The client of an exclusive consumer works in order, so it may have started only its first message. Its other
-    /// messages are redelivered but never become dead letters.
+    /// The client of an exclusive consumer processes messages in order, so it can have started only its first message.
+    /// Its other messages are redelivered but never become dead letters.
     fn seen_below(&self) -> u64 {
         if self.spec().sharing() != ConsumerSharing::Exclusive {
             return u64::MAX;
@@ -237,7 +246,8 @@ impl ConsumerState {
             if !is_held(&run) {
                 return Some(run);
             }
-            // For a filtered consumer, the client's node dead-letters messages that have no attempts left.
+            // For a filtered consumer, the node that serves the client dead-letters messages that have no attempts
+            // left. This delivery must therefore not count as an attempt.
             if has_filters {
                 unseen += run.count;
                 return Some(unseen_run(run));
@@ -282,8 +292,8 @@ fn requeued(run: Run, from: TimeUs, max_deliver: u32) -> Run {
 
 /// Requeues messages that their client neither acked nor naked, or makes them dead letters.
 ///
-/// If the delivery count has reached `tracked_limit`, the client can still get the attempt back by reporting that it
-/// never processed them.
+/// If the delivery count has reached `tracked_limit`, the messages are marked as unconfirmed. The client can then still
+/// undo the last attempt by reporting that it never processed them.
 fn abandoned(run: Run, from: TimeUs, max_deliver: u32, tracked_limit: Option<u32>) -> Run {
     let run = returned(run, from, max_deliver);
     Run {

@@ -27,7 +27,7 @@ pub struct ConsumerStatus {
     pub dead: u64,
     pub delivered: u64,
     pub acknowledged: u64,
-    /// The id of each client session, with the number of its last request for messages.
+    /// The ID of each client session, with the number of its last request for messages.
     pub sessions: Vec<(u64, u64)>,
     /// The active session of an exclusive consumer, and a counter that increases whenever that session changes.
     pub holder: (u64, u64),
@@ -39,8 +39,8 @@ pub struct ConsumerStatus {
     pub next_time: Option<TimeUs>,
     /// Latest ack deadline or end of a redelivery delay.
     pub last_deadline: Option<TimeUs>,
-    /// For a keyed consumer that has skipped the messages of a blocked key: the sequence from which the leader must
-    /// read messages again, so that this key can continue.
+    /// For a keyed consumer that has deferred the messages of a blocked key, the sequence from which the leader must
+    /// read the shard again so that delivery for that key can continue.
     pub refill_from: Option<u64>,
     /// Timestamp of the last log entry that was applied to this consumer.
     pub time: TimeUs,
@@ -98,8 +98,8 @@ impl ConsumerStatus {
         was_ahead || self.next_time.is_some_and(|time| time <= now)
     }
 
-    /// Returns whether a request for messages would receive any. `first..until` are the unread sequences that may match
-    /// the filters.
+    /// Returns whether a request for messages would receive at least one message. `first..until` are the unread
+    /// sequences that may match the filters.
     pub fn has_any(&self, first: Sequence, until: Sequence, now: TimeUs) -> bool {
         !self.is_paused(now) && (self.is_due(now) || (self.has_capacity && first < until))
     }
