@@ -20,8 +20,8 @@ pub fn accepts_publishes(copy: Option<&pb::StreamCopy>) -> bool {
     copy.is_none_or(|copy| copy.role() == pb::CopyRole::Writer)
 }
 
-/// Returns the unique id of the period in which this cluster is the stream's writer. Returns 0 if the stream has never
-/// failed over, or if this cluster is not the writer.
+/// Returns the unique ID of this cluster's writer epoch, the period in which it is the stream's writer. Returns 0 if
+/// the stream has never failed over, or if this cluster is not the writer.
 pub fn epoch_mark(copy: Option<&pb::StreamCopy>) -> u64 {
     let epoch = copy
         .filter(|copy| copy.role() == pb::CopyRole::Writer)
@@ -29,12 +29,14 @@ pub fn epoch_mark(copy: Option<&pb::StreamCopy>) -> u64 {
     epoch.map_or(0, |epoch| epoch.mark)
 }
 
-/// Returns the parts of the cross-cluster role that shards must be notified of when they change.
+/// Returns whether this cluster is the stream's writer, and the ID of its writer epoch. The shards must be notified
+/// when either value changes.
 fn shard_role(copy: Option<&pb::StreamCopy>) -> (bool, u64) {
     (accepts_publishes(copy), epoch_mark(copy))
 }
 
-/// Returns the spec of a quarantined stream, which has no subjects and in which nothing expires.
+/// Returns the spec of a quarantined stream: a diverged copy that is kept under another name. It has no subjects, and
+/// its messages never expire.
 fn quarantine_spec(spec: &StreamSpec, name: &str) -> StreamSpec {
     StreamSpec {
         name: name.to_owned(),

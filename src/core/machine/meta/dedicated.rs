@@ -1,9 +1,11 @@
 //! The limit on dedicated Raft groups per node.
 //!
-//! A shard gets a dedicated group if its stream is created with `dedicated`, or when an update gives the stream other
-//! replicas or another placement than the shard's shared group has. The limit applies when a stream is created or
-//! updated. It does not apply to the planner: replacing a lost replica matters more. A removed stream counts until it
-//! is forgotten, so restoring a stream never exceeds the limit.
+//! A shard gets a dedicated group if its stream is created with `dedicated`. It also gets one if an update changes the
+//! stream's replica count or placement so that the shard's shared group no longer fits.
+//!
+//! The limit is checked when a stream is created or updated. It does not apply to the planner, because replacing a lost
+//! replica matters more. A removed stream counts toward the limit until it is deleted from the catalog, so restoring a
+//! stream never exceeds the limit.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +68,8 @@ impl MetaMachine {
         (self.cluster_version() >= LIMITED_FROM).then(|| self.load_with(None))
     }
 
-    /// Rejects an update whose replicas or placement would exceed the limit.
+    /// Rejects a stream update if its new replica count or placement would exceed the limit on dedicated groups per
+    /// node.
     pub(super) fn check_dedicated_groups(
         &self,
         stream: &pb::StreamRecord,
@@ -93,7 +96,7 @@ impl MetaMachine {
     }
 
     /// Counts the replicas of dedicated groups per node. `update` substitutes a new spec for the stream with the given
-    /// id.
+    /// ID.
     fn load_with(&self, update: Option<(&str, &StreamSpec)>) -> DedicatedLoad {
         let mut load = DedicatedLoad::default();
         for stream in self.streams.values() {
@@ -107,7 +110,7 @@ impl MetaMachine {
                 if group.pooled && wanted_replicas(group) == spec.replicas && group.placement == spec.placement {
                     continue;
                 }
-                // A shard that leaves a pooled group first gets a dedicated group on the same nodes.
+                // A shard that leaves a shared group first gets a dedicated group on the same nodes.
                 for replica in &group.replicas {
                     load.add(NodeId::new(replica.node_id));
                 }

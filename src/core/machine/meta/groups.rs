@@ -175,7 +175,8 @@ impl MetaMachine {
                 )));
             }
         }
-        // The new replica would use the same storage keys as the old replica's data.
+        // Wait until the node has removed its former replica of this group. The new replica would otherwise use the
+        // same storage keys as the old replica's data.
         if let Some(replica) = group.removed.iter().find(|replica| replica.node_id == node_id) {
             return Err(MetaRejection::InFlight {
                 what: format!(
@@ -269,8 +270,9 @@ impl MetaMachine {
                 });
             };
             check_newer(&group, membership)?;
-            // The reported membership must be newer than any joint change that an earlier leader may have left in the
-            // log. Once the learners are removed, not even a delayed leader can promote them.
+            // The reported membership must be newer than any joint-consensus change that an earlier leader may have
+            // left in the log. It must also no longer contain the new learners, so that not even a delayed leader can
+            // promote them.
             let unchanged = set(&membership.voters) == voters(&group);
             let learners_gone = !membership.learners.iter().any(|id| change.add.contains(id));
             if !unchanged || !learners_gone {
@@ -302,7 +304,7 @@ impl MetaMachine {
         group.replicas = kept;
         for mut replica in gone {
             let node = self.nodes.get(&NodeId::new(replica.node_id));
-            // A node that was removed from the cluster will never confirm.
+            // Do not wait for a node that was removed from the cluster, because it will never confirm.
             if node.is_some_and(|node| node.state() != NodeState::Removed) {
                 replica.removed_us = time_us;
                 group.removed.push(replica);

@@ -43,7 +43,7 @@ pub use requests::{remembered, remembered_outcome};
 pub use reuse::{activation_waits_for, is_updating, late_shards};
 pub use subjects::SubjectIndex;
 
-/// The id of the catalog replica on the first node. Later replicas get increasing ids.
+/// The ID of the catalog replica on the first node. Later replicas get increasing IDs.
 pub const FIRST_META_REPLICA: u64 = 1;
 
 /// The state machine of the catalog group.
@@ -56,12 +56,12 @@ pub struct MetaMachine {
     requests: Requests,
     names: NameIndex,
     moves: MoveIndex,
-    /// The streams whose shards have yet to apply a removal, a restore or a loss of subjects. Other streams may be
-    /// waiting to reuse their names or subjects.
+    /// The streams with shards that have not yet applied the stream's removal, its restore, or an update that dropped
+    /// subjects. Other streams may be waiting to reuse the names or subjects of these streams.
     updating: BTreeSet<StreamId>,
 }
 
-/// Parses the filters of a spec; this cannot fail for a normalised spec.
+/// Parses the subject filters of a stream spec. This cannot fail for a normalised spec.
 fn filters_of(spec: &StreamSpec) -> Result<Vec<Filter>, MetaRejection> {
     spec.subjects
         .iter()
@@ -148,12 +148,13 @@ impl MetaMachine {
         Revision::new(self.cluster.as_ref().map_or(0, |cluster| cluster.revision))
     }
 
-    /// Returns all nodes in id order, including removed nodes.
+    /// Returns all nodes in ID order, including removed nodes.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<pb::NodeRecord>> {
         self.nodes.values()
     }
 
-    /// Returns the input for placement. The catalog has no liveness reports, so every node counts as live.
+    /// Returns the view of the cluster that replica placement needs. The catalog has no liveness reports, so every node
+    /// counts as live.
     pub fn shape(&self) -> ClusterShape {
         ClusterShape::of(
             &self.cluster.as_deref().cloned().unwrap_or_default(),
@@ -163,7 +164,7 @@ impl MetaMachine {
         )
     }
 
-    /// Returns all data groups in id order. The catalog group is not included.
+    /// Returns all data groups in ID order. The catalog group is not included.
     pub fn groups(&self) -> impl DoubleEndedIterator<Item = &Arc<pb::GroupRecord>> {
         self.groups.values()
     }
@@ -172,7 +173,7 @@ impl MetaMachine {
         self.groups.get(&id)
     }
 
-    /// Returns all streams in id order, including removed streams.
+    /// Returns all streams in ID order, including removed streams.
     pub fn streams(&self) -> impl Iterator<Item = &Arc<pb::StreamRecord>> {
         self.streams.values()
     }
@@ -203,8 +204,9 @@ impl MetaMachine {
         }
         let digest = requests::digest(op);
         if let Some(outcome) = requests::check(&self.requests, id, window_us, digest) {
-            // Stored responses do not expire while too few nodes report their clocks. Removing the dead nodes is the
-            // way out, so it must be allowed even if the request table is full.
+            // While too few nodes report their clocks, stored responses do not expire, so the request table can fill
+            // up. Removing the dead nodes lets the responses expire again, so a node removal must be allowed even if
+            // the table is full.
             let is_full = matches!(outcome, MetaOutcome::Rejected(MetaRejection::RequestsFull));
             if is_full && command.window_us > 0 && matches!(op, Op::RemoveNode(_)) {
                 return Ok(self.apply_op(sink, time_us, op));

@@ -1,8 +1,8 @@
 //! Moves a shard into a dedicated Raft group on the same nodes.
 //!
 //! A move has four steps: it is planned, the source group freezes the shard (*seal*), the target group takes it over
-//! (*adopt*), and the move is marked done. Exactly one group owns the shard at any time: the `group_id` of its
-//! placement. See `docs/internals/placement.md`.
+//! (*adopt*), and the move is marked done. Exactly one group owns the shard at any time, and the `group_id` in the
+//! shard's placement names that group. See `docs/internals/placement.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -85,7 +85,7 @@ impl MetaMachine {
     }
 
     /// Returns the stream's record, the shard's position in that record, and the shard's move. Fails unless the move
-    /// has the id `move_id`.
+    /// has the ID `move_id`.
     fn moving(
         &self,
         stream_id: &str,
@@ -165,7 +165,8 @@ impl MetaMachine {
         Ok(MetaOutcome::ShardMoving(stream))
     }
 
-    /// Checks that a group's membership is stable. It must not change while a shard moves.
+    /// Checks that a group is formed and has no membership change in progress. The membership must not change while a
+    /// shard moves.
     fn check_stable(&self, group: &pb::GroupRecord) -> Result<(), MetaRejection> {
         if group.change.is_some() || !group.formed {
             return Err(MetaRejection::InFlight {
@@ -180,8 +181,8 @@ impl MetaMachine {
 
     /// Checks that `group` is not the target of a move.
     ///
-    /// A group is never a source and a target at the same time. A source group may be unable to send a snapshot while a
-    /// shard is leaving, but the target group must remain able to.
+    /// A group is never a source and a target at the same time. A source group may be unable to send snapshots while a
+    /// shard is leaving it. A target group must remain able to send them, so that two groups cannot block each other.
     fn check_not_target(&self, group: &pb::GroupRecord) -> Result<(), MetaRejection> {
         match self.moves.incoming(GroupId::new(group.group_id)) {
             None => Ok(()),
@@ -228,7 +229,8 @@ impl MetaMachine {
         match moving.step() {
             MoveStep::Sealed => {}
             MoveStep::Adopted => {
-                // A repeated adoption by another leader has no effect, but it is still in the log.
+                // Another leader has repeated the adoption. The repeat has no effect, but its log entry must not be
+                // replayed by a new replica either, so `log_floor` must cover it.
                 self.raise_log_floor(sink, moving.to_group, adopted.index)?;
                 return Ok(MetaOutcome::ShardMoving(Arc::new(stream)));
             }

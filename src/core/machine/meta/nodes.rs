@@ -20,7 +20,8 @@ const REPLACE_AFTER_MAX_US: u64 = 30 * 24 * 3_600 * 1_000_000;
 /// Upper bound for the number of replicas that may move to or from one node concurrently.
 const MOVES_PER_NODE_MAX: u32 = 64;
 
-/// Converts a stored cluster version. Records that predate versions store 0, which means version 1.
+/// Converts a stored cluster version to the effective version. Records written before cluster versions existed store 0,
+/// which means version 1.
 fn version(recorded: u32) -> u32 {
     recorded.max(1)
 }
@@ -123,7 +124,8 @@ impl MetaMachine {
             return Ok(MetaOutcome::NodeRegistered { node, changed: true });
         };
         let mut cluster = pb::ClusterRecord::clone(cluster);
-        // Existing nodes that have no catalog replica get one first, so that they receive the lower ids.
+        // Existing nodes that have no catalog replica get one before the new node does, so that they receive the lower
+        // replica IDs.
         if !self.nodes.contains_key(&id) {
             self.give_meta_replicas(sink, &mut cluster);
         }
@@ -294,7 +296,7 @@ impl MetaMachine {
         node.state_since_us = time_us;
         node.meta_replica_id = 0;
         let node = self.put_node(sink, node);
-        // The node will never confirm the removal of a replica.
+        // Stop waiting for this node to confirm the removal of its former replicas, because it never will.
         let waiting: Vec<GroupId> = self
             .groups
             .iter()
@@ -434,7 +436,7 @@ impl MetaMachine {
                 actual: node.meta_replica_id,
             });
         }
-        // The replica already counts as lost, so the remaining voters must form a quorum.
+        // The replica being replaced counts as lost, so the remaining voters must form a quorum without it.
         self.check_meta_replica_removal(
             &cluster,
             &node,

@@ -56,7 +56,8 @@ pub enum MetaOutcome {
 
 /// The reason why a catalog command was rejected.
 ///
-/// The `&'static str` fields travel between nodes, which look them up in a fixed list. Their values must not change.
+/// The `&'static str` fields are sent between nodes, and the receiving node looks them up in a fixed list. Their values
+/// must therefore not change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetaRejection {
     /// There is no cluster yet.
@@ -65,7 +66,7 @@ pub enum MetaRejection {
     /// The command is for another cluster.
     #[error("this cluster is already initialised with id {cluster_id}")]
     OtherCluster { cluster_id: String },
-    /// A node of that name is registered under another id.
+    /// A node of that name is registered under another ID.
     #[error(
         "node #{node_id} is already named {name:?}: choose another name with --name. If that node is permanently \
          lost (for example, it was this machine before its disk was wiped), remove it with `mainstem node remove \
@@ -75,19 +76,19 @@ pub enum MetaRejection {
     /// A newer incarnation of the node is registered, so this process runs on a stale or copied disk.
     #[error("node #{node_id} has already been started with incarnation {known}, which is newer than this one")]
     StaleIncarnation { node_id: u64, known: u64 },
-    /// The node id is registered with a different store, so this disk was wiped or copied.
+    /// The node ID is registered with a different store (data directory), so this disk was wiped or copied.
     #[error(
         "node #{node_id} is registered with store {known}, but this is store {found}: the disk was wiped or copied. \
          Give this node its own data directory, and remove the old node"
     )]
     OtherStore { node_id: u64, known: String, found: String },
-    /// The store has already joined as another node, so this disk is a copy.
+    /// The store (data directory) has already joined as another node, so this disk is a copy.
     #[error(
         "store {store_id} has already joined as node #{node_id}: this disk is a copy of that node's disk. Empty this \
          node's data directory"
     )]
     StoreTaken { store_id: String, node_id: u64 },
-    /// The node was removed, and node ids are not reused.
+    /// The node was removed, and node IDs are not reused.
     #[error("node {name:?} (#{node_id}) was removed from the cluster; it can rejoin only with an empty data directory")]
     NodeRemoved { name: String, node_id: u64 },
     /// The cluster uses features that the node does not support.
@@ -183,16 +184,16 @@ pub enum MetaRejection {
     /// The stream spec is invalid. The node that proposed the command should have rejected it.
     #[error("the spec is not valid: {why}")]
     BadSpec { why: String },
-    /// The request id was used for another request before.
+    /// The request ID was used for another request before.
     #[error("request id {request_id:?} was used for another request")]
     RequestIdReused { request_id: String },
-    /// The catalog cannot remember another request id for deduplicating retries.
+    /// The table of request IDs, which the catalog uses to deduplicate retries, is full.
     #[error("too many recent request ids are stored; try again later")]
     RequestsFull,
 }
 
 impl MetaRejection {
-    /// Returns whether a retry can succeed.
+    /// Returns the retry class, which tells the client whether a retry can succeed.
     pub fn retry(&self) -> RetryClass {
         self.reason().retry
     }

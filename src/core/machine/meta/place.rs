@@ -152,9 +152,12 @@ impl MetaMachine {
 
     /// Removes shared Raft groups that have permanently lost their quorum and hold no shards.
     ///
-    /// A single-replica group is replaced by a new group on another node, so that the pool keeps its size. If no node
-    /// is eligible, the lost group stays for now. Other groups are recreated when a stream needs them. If `among` is
-    /// given, only the groups of those shards are considered. The caller must write the modified `cluster`.
+    /// A single-replica group is replaced by a new group on another node, so that the pool of shared groups keeps its
+    /// size. If no node is eligible, the lost group stays for now. Groups with more replicas are not replaced until a
+    /// stream needs them.
+    ///
+    /// If `among` is given, only the groups of those shards are considered. The caller must write the modified
+    /// `cluster`.
     pub(super) fn replace_lost_pool(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -222,8 +225,9 @@ struct GroupBuilder<'a> {
 impl GroupBuilder<'_> {
     /// Returns the shared groups that the stream may use.
     ///
-    /// Creates more groups while the pool is below its target size and has fewer empty groups than the stream has
-    /// shards. The target size is the number of single-replica shared groups without a placement.
+    /// The *pool* consists of the shared groups with the stream's replica count and placement. More groups are created
+    /// while the pool is below its target size and has fewer empty groups than the stream has shards. The target size
+    /// is the number of single-replica shared groups without a placement.
     fn pool(&mut self, cluster: &mut pb::ClusterRecord) -> BTreeMap<GroupId, pb::GroupRecord> {
         let alike = |group: &pb::GroupRecord| {
             group.pooled && wanted_replicas(group) == self.spec.replicas && group.placement == self.spec.placement

@@ -18,8 +18,9 @@ type ShardsInUse<'a> = BTreeMap<u64, Vec<(&'a str, u32)>>;
 impl MetaMachine {
     /// Checks that a node may enter maintenance.
     ///
-    /// A node in maintenance can go offline at any time, so no quorum may depend on two such nodes. Groups that would
-    /// lose their quorum without this node alone are ignored, because they have too few replicas for any maintenance.
+    /// A node in maintenance can go offline at any time, so every group must keep its quorum if all nodes in
+    /// maintenance are offline together. The check ignores groups that cannot tolerate the loss of even one voter,
+    /// because they have too few replicas for any maintenance.
     pub(super) fn check_maintenance(&self, node: &pb::NodeRecord) -> Result<(), MetaRejection> {
         let mut resting = self.present_nodes().filter(|other| other.leaders_only);
         let Some(other) = resting.find(|other| other.node_id != node.node_id) else {
@@ -58,8 +59,8 @@ impl MetaMachine {
 
     /// Checks that the catalog keeps a quorum without the node's replica.
     ///
-    /// The reachable voters must be a majority of the desired voters and also of the voters in the Raft log, which may
-    /// include removed nodes.
+    /// The reachable voters must form a majority of two sets: the desired voters in the catalog's record, and the
+    /// actual voters in the Raft log. The actual voters may include removed nodes.
     pub(super) fn check_meta_replica_removal(
         &self,
         cluster: &pb::ClusterRecord,
@@ -93,8 +94,9 @@ impl MetaMachine {
         };
         check(&meta.voters)?;
         let Some(in_log) = in_log else { return Ok(()) };
-        // A change that entered the log after the sets were read leads to the voters that the catalog wanted at that
-        // time. The check above covers those voters, provided that the epoch is unchanged.
+        // A membership change may have entered the Raft log after the proposing node read `in_log`. That change leads
+        // to the voters that the catalog's record listed at the time. The check above covers those voters, but only if
+        // the record's epoch has not changed since.
         if in_log.epoch != meta.epoch {
             return Err(MetaRejection::StaleEpoch {
                 what: "the catalog's membership".into(),
@@ -133,7 +135,7 @@ impl MetaMachine {
             let check = |voters: Vec<&pb::ReplicaRecord>| {
                 let votes = voters.iter().any(here);
                 let live = voters.iter().copied().filter(|r| !here(r)).filter(reached).count() as u32;
-                // The change that replaces it needs a majority of the current voters.
+                // The membership change that replaces this node's replica needs a majority of the current voters.
                 let needed = voters.len() as u32 / 2 + 1;
                 if votes && live < needed {
                     Err(MetaRejection::WouldBreakQuorum {
@@ -181,8 +183,8 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Returns whether a group holds data that is still needed. From cluster version 2, data of removed streams does
-    /// not count.
+    /// Returns whether a group holds data that is still needed. From cluster version 2, only the shards in `used`
+    /// count, which normally excludes those of removed streams.
     fn holds_data(&self, group: &pb::GroupRecord, used: &ShardsInUse<'_>) -> bool {
         if self.cluster_version() >= 2 {
             used.contains_key(&group.group_id)
@@ -197,7 +199,8 @@ impl MetaMachine {
             for place in &stream.shards {
                 let shard = (spec_of(stream).name.as_str(), place.index);
                 used.entry(place.group_id).or_default().push(shard);
-                // The shard may already be sealed, in which case the move cannot be aborted.
+                // The target group of a move also counts as holding the shard. The source group may already have frozen
+                // the shard, and then the move cannot be aborted.
                 let moving = place.moving.filter(|moving| moving.step() != pb::MoveStep::GivenUp);
                 if let Some(moving) =
                     moving.filter(|moving| moving.to_group != place.group_id && self.cluster_version() >= 2)

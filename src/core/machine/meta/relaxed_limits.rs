@@ -37,8 +37,8 @@ pub fn shards_behind(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::Sha
 }
 
 impl MetaMachine {
-    /// Returns the revision that all shards must apply before an update from `old` to `new` completes. It advances only
-    /// if the update relaxes limits or follows a rescue.
+    /// Returns the stream revision that all shards must apply before an update from `old` to `new` completes. This
+    /// revision advances only if the update relaxes limits or is the first update after a rescue.
     pub(super) fn next_loosened_revision(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
         if self.checks_revisions() && (is_looser(old, new) || stream.rescued_revision != 0) {
             stream.next_revision()

@@ -9,11 +9,11 @@ use crate::wire::v1::{Remote, RemoteRight};
 
 type Outcome = Result<MetaOutcome, MetaRejection>;
 
-/// The longest host name (255 bytes), a colon and a port.
+/// Maximum length of an address: the longest host name (255 bytes), a colon and a port.
 const ADDRESS_BYTES_MAX: usize = 261;
 
-/// Maximum number of link names from configuration files that the catalog remembers. The names keep a restart from
-/// recreating a link that an operator has removed.
+/// Maximum number of link names from configuration files that the catalog remembers. Remembering a name keeps a
+/// restarting node from recreating a configured link that an operator has removed.
 const CONFIGURED_MAX: usize = 4 * REMOTES_MAX;
 
 /// The reason why a link to another cluster is invalid.
@@ -58,7 +58,7 @@ pub fn normalise_remote(remote: &mut Remote, own_name: &str) -> Result<(), Remot
     Ok(())
 }
 
-/// Returns the subset of a remote's reported addresses that the catalog stores.
+/// Returns the addresses that the catalog stores, out of those that a linked cluster has reported.
 pub fn addresses_to_keep(reported: &[String]) -> Vec<String> {
     let fitting = reported.iter().filter(|address| address.len() <= ADDRESS_BYTES_MAX);
     fitting.take(REMOTE_ADDRESSES_MAX).cloned().collect()
@@ -119,9 +119,9 @@ impl MetaMachine {
         Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
     }
 
-    /// Records the id and addresses of the cluster that responded on a link.
+    /// Records the ID and addresses of the cluster that responded on a link.
     ///
-    /// Once recorded, the id does not change. A node that has reached a different cluster on that link detects the
+    /// Once recorded, the ID does not change. A node that has reached a different cluster on that link detects the
     /// mismatch at its next handshake.
     pub(super) fn pin_remote(&mut self, sink: &mut dyn ShardSink, pin: &pb::PinRemote) -> Outcome {
         let Some(known) = &self.cluster else {

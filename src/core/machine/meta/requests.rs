@@ -1,4 +1,4 @@
-//! Makes catalog commands idempotent by storing the responses to recent request ids.
+//! Makes catalog commands idempotent by storing the responses to recent request IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -107,8 +107,8 @@ impl Requests {
 
 /// Returns the response to `op` from a stored request record, unless the record has expired at `time_us`.
 ///
-/// A proposing node calls this before it rejects a request, because the first attempt of the same request may have
-/// changed the values that it checks, such as a revision or a name.
+/// A proposing node calls this before it rejects a request. The request may be a retry whose first attempt succeeded
+/// and changed a value that the node checks, such as a revision or a name.
 pub fn remembered(record: &[u8], op: &pb::meta_command::Op, time_us: u64) -> Result<Option<MetaOutcome>, LoadError> {
     let mut requests = Requests::default();
     requests.load(record)?;
@@ -118,8 +118,8 @@ pub fn remembered(record: &[u8], op: &pb::meta_command::Op, time_us: u64) -> Res
     Ok(check(&requests, &id, time_us, digest(op)))
 }
 
-/// Like [`remembered`], but does not check that the stored request was the same request. The caller must verify that
-/// from the outcome.
+/// Like [`remembered`], but does not check that the stored response belongs to the same request. The caller must verify
+/// that by inspecting the outcome.
 pub fn remembered_outcome(record: &[u8], time_us: u64) -> Result<Option<MetaOutcome>, LoadError> {
     let mut requests = Requests::default();
     requests.load(record)?;
@@ -135,7 +135,7 @@ fn is_expired(at_us: u64, now_us: u64) -> bool {
 /// format.
 ///
 /// Rejections are not stored, so a rejected command can be retried. Node joins and completed shard moves are not stored
-/// either, because those commands are idempotent without a request id.
+/// either, because those commands are idempotent without a request ID.
 fn encode_outcome(outcome: &MetaOutcome) -> Option<pb::RequestRecord> {
     let mut record = pb::RequestRecord::default();
     let (code, stream) = match outcome {
@@ -192,8 +192,9 @@ fn decode_outcome(record: &pb::RequestRecord) -> Option<MetaOutcome> {
     })
 }
 
-/// Returns a digest that identifies a request when its id is reused: the kind and the name, and for a new stream the
-/// whole spec. Values that the proposing node chooses for each attempt are excluded.
+/// Returns a digest of a request, which tells a retry apart from a different request with the same ID. The digest
+/// covers the kind of command and the name of its target, and for a new stream the whole spec. Values that the
+/// proposing node chooses for each attempt are excluded.
 ///
 /// The digest is stored, so its input must never change.
 pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
@@ -206,7 +207,7 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         Op::DrainNode(drain) => return digest_of(12, &node(drain.node_id)),
         Op::UndrainNode(undrain) => return digest_of(13, &node(undrain.node_id)),
         Op::RemoveNode(remove) => return digest_of(14, &node(remove.node_id)),
-        // The id of the quarantined stream is unique to the request.
+        // The ID of the quarantined stream is unique to the request.
         Op::SetAside(set) => return digest_of(15, &set.aside_id),
         Op::SetClusterVersion(_)
         | Op::UpdateSettings(_)
@@ -259,7 +260,7 @@ fn digest_of(kind: u8, name: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(&bytes)
 }
 
-/// Returns the stored response for `id`, or a rejection if the id was used for another request or the table is full.
+/// Returns the stored response for `id`, or a rejection if the ID was used for another request or the table is full.
 /// Returns `None` if the request should be executed.
 pub(super) fn check(requests: &Requests, id: &str, time_us: u64, digest: u64) -> Option<MetaOutcome> {
     match requests.get(id, time_us) {

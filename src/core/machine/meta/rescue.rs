@@ -1,8 +1,8 @@
 //! Repairs the catalog after `mainstem rescue`, which restarts the catalog from a single replica and can lose committed
 //! log entries.
 //!
-//! The lost entries may have assigned ids and revisions, or restored streams. The catalog therefore skips a range of
-//! ids and revisions, and extends the grace period of removed streams.
+//! The lost entries may have assigned IDs and revisions, or restored streams. The catalog therefore skips a range of
+//! IDs and revisions, and extends the grace period of removed streams.
 
 use std::sync::Arc;
 
@@ -12,28 +12,28 @@ use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::StreamState;
 
-/// Number of ids and revisions to skip after a rescue. It exceeds the number that the lost log entries can have
+/// Number of IDs and revisions to skip after a rescue. It exceeds the number that the lost log entries can have
 /// assigned.
 const SKIPPED: u64 = 1_000_000_000;
-/// Number of node ids to skip after a rescue, because lost log entries may have assigned them.
+/// Number of node IDs to skip after a rescue, because lost log entries may have assigned them.
 const NODE_IDS_SKIPPED: u64 = 10_000;
 /// Minimum time for which removed streams can be restored after a rescue: one week.
 const GRACE_US: u64 = 7 * 24 * 3_600 * 1_000_000;
 
 impl pb::ClusterRecord {
     /// Returns whether `id` may have been assigned by a log entry that was lost in a rescue. `kind` selects group,
-    /// replica or shard ids.
+    /// replica or shard IDs.
     pub fn is_skipped(&self, id: u64, kind: impl Fn(&pb::SkippedIds) -> u64) -> bool {
         let mut firsts = self.skipped.iter().map(kind);
         firsts.any(|first| (first..first + SKIPPED).contains(&id))
     }
 
-    /// Returns the highest node id that may have been assigned by log entries that were lost in a rescue.
+    /// Returns the highest node ID that may have been assigned by log entries that were lost in a rescue.
     pub fn skipped_node_ids(&self) -> u64 {
         self.skipped.len() as u64 * NODE_IDS_SKIPPED
     }
 
-    /// Returns whether a replica's id was assigned before the last rescue.
+    /// Returns whether a replica's ID was assigned before the last rescue.
     pub fn is_from_before_rescue(&self, replica: u64) -> bool {
         self.skipped
             .last()
@@ -55,8 +55,8 @@ impl pb::StreamRecord {
 }
 
 impl MetaMachine {
-    /// Returns whether log entries that were lost in a rescue may have promoted `learner` to voter. Its node could then
-    /// return with the only copy of the data.
+    /// Returns whether log entries that were lost in a rescue may have promoted `learner` to voter. If so, the
+    /// learner's node could come back online with the only copy of the group's data.
     pub(super) fn may_be_voter(&self, learner: &pb::ReplicaRecord) -> bool {
         let last = self.cluster.as_ref().and_then(|cluster| cluster.skipped.last());
         let node = self.nodes.get(&NodeId::new(learner.node_id));
@@ -64,11 +64,11 @@ impl MetaMachine {
             && node.is_some_and(|node| node.state() != pb::NodeState::Removed)
     }
 
-    /// Forgets the most recently created streams if they never became active. Returns the first ids that are unknown to
-    /// the catalog afterwards.
+    /// Deletes the most recently created streams from the catalog if they never became active. Returns the first group,
+    /// replica and shard IDs that the catalog does not know after that deletion.
     ///
     /// The log entries that created these streams may never have been committed, and lost entries may have assigned the
-    /// same ids to other streams.
+    /// same IDs to other streams.
     fn forget_unconfirmed(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord) -> pb::SkippedIds {
         let mut first = pb::SkippedIds {
             group_id: cluster.next_group_id,
@@ -78,7 +78,7 @@ impl MetaMachine {
         let mut streams: Vec<_> = self.streams.values().cloned().collect();
         streams.sort_by_key(|stream| stream.shards.first().map(|place| place.shard_id));
         let is_new = |stream: &&Arc<pb::StreamRecord>| {
-            // A stream that replaces a quarantined stream and has never been active.
+            // A stream that replaces a quarantined stream also counts as new if it has never been active.
             let replaces = stream.copy.as_ref().is_some_and(|copy| !copy.aside_id.is_empty());
             let replaces = replaces && stream.publish_revision == 0;
             stream.state() == StreamState::Creating && (stream.revision == 1 || replaces)
@@ -91,7 +91,7 @@ impl MetaMachine {
             self.requests.forget_stream(sink, &stream.stream_id);
             first.shard_id = stream.shards.first().map_or(first.shard_id, |place| place.shard_id);
         }
-        // Remove the groups that were created for those streams.
+        // Remove the groups that were created for the deleted streams.
         for id in before.iter().copied().rev() {
             let is_used = |group: &Arc<pb::GroupRecord>| group.formed || group.shards > 0;
             if unconfirmed.is_empty() || self.groups.get(&id).is_some_and(is_used) || self.moves.shard_in(id).is_some()
@@ -107,8 +107,8 @@ impl MetaMachine {
         first
     }
 
-    /// Assigns the rescued replica, which is now the only voter, to its node. The catalog may list an earlier or later
-    /// replica for that node.
+    /// Records that the rescued replica, which is now the only voter, is its node's catalog replica. The catalog may
+    /// currently list an earlier or later replica for that node.
     fn keep_rescuer(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord, by: &pb::Rescued) {
         let node = self.present_node(by.node_id).ok();
         let node = node.filter(|node| node.meta_replica_id != by.replica_id);
@@ -140,8 +140,8 @@ impl MetaMachine {
         cluster.next_move_id += SKIPPED;
         let streams = self.streams.values().map(|stream| pb::StreamRecord::clone(stream));
         for mut stream in streams.collect::<Vec<_>>() {
-            // Keep the revision itself. Raising it would push the catalog's older settings, which may retain less, to
-            // the shards.
+            // Skip only future revisions, and leave the current one unchanged. Raising it would push the catalog's
+            // older settings to the shards, and those settings may retain fewer messages.
             stream.revision_floor = stream.next_revision() + SKIPPED;
             if stream.rescued_revision == 0 {
                 stream.rescued_revision = stream.revision;

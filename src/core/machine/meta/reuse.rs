@@ -1,7 +1,8 @@
 //! Decides when a name or subjects may pass from one stream to another.
 //!
-//! A node with a stale view of the catalog still publishes to the former stream. Every shard of that stream must
-//! therefore apply the change first, after which it rejects such publishes. See `docs/internals/state-machines.md`.
+//! A node with a stale view of the catalog still publishes to the stream that used to have the name or subjects. Every
+//! shard of that stream must therefore apply the change before another stream can take them over. Once a shard has
+//! applied the change, it rejects the stale publishes. See `docs/internals/state-machines.md`.
 
 use std::sync::Arc;
 
@@ -16,14 +17,14 @@ type Outcome = Result<MetaOutcome, MetaRejection>;
 /// From this cluster version on, shards check publishes against the stream's revision.
 pub(super) const CHECKED_FROM: u32 = 2;
 
-/// Returns the shards that have yet to apply the stream's last removal, restore or loss of subjects. They may still
-/// accept publishes from nodes with a stale catalog.
+/// Returns the shards that have not yet applied the stream's last removal, restore, or update that dropped subjects.
+/// These lagging shards may still accept publishes from nodes with a stale view of the catalog.
 pub fn late_shards(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::ShardPlacement> {
     let late = move |place: &&pb::ShardPlacement| place.updated_revision < stream.publish_revision;
     stream.shards.iter().filter(late)
 }
 
-/// Returns whether any shard has yet to apply the stream's last removal, restore or loss of subjects.
+/// Returns whether any shard has not yet applied the stream's last removal, restore, or update that dropped subjects.
 pub fn is_updating(stream: &pb::StreamRecord) -> bool {
     late_shards(stream).next().is_some()
 }

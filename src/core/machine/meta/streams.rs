@@ -40,7 +40,8 @@ impl MetaMachine {
             }
             let current = spec_of(stream);
             let requested = if create.copy.is_some() {
-                // A mirror takes all other settings from its origin.
+                // Compare only the replica count and placement, because a mirror takes all other settings from its
+                // origin.
                 StreamSpec {
                     replicas: spec.replicas,
                     placement: spec.placement.clone(),
@@ -88,7 +89,7 @@ impl MetaMachine {
         let stream = self.put_stream(
             sink,
             pb::StreamRecord {
-                // Store the id in its canonical form.
+                // Store the ID in its canonical form.
                 stream_id: id.to_string(),
                 epoch: 1,
                 revision: 1,
@@ -149,7 +150,7 @@ impl MetaMachine {
         if spec::difference(old, new).is_none() && stream.rescued_revision == 0 {
             return Ok(MetaOutcome::StreamUpdated(stream));
         }
-        // A mirror accepts any change that its origin made.
+        // Only the writer checks for reverted permanent settings. A mirror accepts any change that its origin made.
         if accepts_publishes(stream.copy.as_ref())
             && let Some(fault) = spec::permanent_setting_error(old, new)
         {
@@ -186,8 +187,8 @@ impl MetaMachine {
         Ok(MetaOutcome::StreamUpdated(stream))
     }
 
-    /// Updates the desired replica count and placement of the stream's dedicated groups. The planner moves the stream's
-    /// shards out of shared groups.
+    /// Updates the desired replica count and placement of the stream's dedicated groups. Shared groups are left
+    /// unchanged, because the planner moves the stream's shards out of them instead.
     fn retarget_groups(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord, spec: &StreamSpec) {
         for place in &stream.shards {
             let group_id = place.moving.as_ref().map_or(place.group_id, |moving| moving.to_group);
@@ -266,7 +267,8 @@ impl MetaMachine {
                 state: LOST,
             });
         }
-        // The stream may have been removed before all its shards existed. The proposer checks that and activates it.
+        // The stream returns to the "creating" state, because it may have been removed before all its shards existed.
+        // The proposing node checks the shards and then activates the stream.
         let stream = self.put_stream(
             sink,
             pb::StreamRecord {
@@ -282,7 +284,7 @@ impl MetaMachine {
         Ok(MetaOutcome::StreamUndeleted(stream))
     }
 
-    /// Finds the removed stream with the given id, or the most recently removed stream with the given name. From
+    /// Finds the removed stream with the given ID, or the most recently removed stream with the given name. From
     /// cluster version 2, a stream that can be restored takes precedence.
     fn find_removed(
         &self,
@@ -358,7 +360,8 @@ impl MetaMachine {
             }
         }
         if let Some(cluster) = &self.cluster {
-            // These may have been the last shards of groups that were lost with their nodes.
+            // The deleted shards may have been the last in shared groups that have permanently lost their quorum. Those
+            // groups can now be replaced.
             let mut cluster = pb::ClusterRecord::clone(cluster);
             self.replace_lost_pool(sink, &mut cluster, &[], Some(&stream.shards));
             self.put_cluster(sink, cluster);
@@ -378,8 +381,9 @@ impl MetaMachine {
 
     /// Returns whether a removed stream can still be restored.
     ///
-    /// From cluster version 2, it can be restored until a separate command marks it as permanently deleted (`doomed`),
-    /// so that one fast clock cannot end the grace period. At version 1, the grace period is compared with `time_us`.
+    /// From cluster version 2, the stream can be restored until a separate command marks it as permanently deleted
+    /// (`doomed`), so that one node's fast clock cannot end the grace period. At version 1, the end of the grace period
+    /// is compared with `time_us`.
     fn can_restore(&self, stream: &pb::StreamRecord, time_us: u64) -> bool {
         !stream.doomed && (self.checks_revisions() || stream.removed_until_us > time_us)
     }

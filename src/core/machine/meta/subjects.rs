@@ -1,5 +1,5 @@
-//! Finds the streams whose filters overlap a given filter. A trie of tokens avoids comparing against each of thousands
-//! of streams.
+//! Finds the streams whose filters overlap a given filter. The filters are stored in a trie of tokens, so that a lookup
+//! need not examine each of thousands of streams.
 
 use std::collections::BTreeMap;
 
@@ -111,7 +111,7 @@ impl Node {
     }
 }
 
-/// The filters of a namespace's live streams.
+/// The subject filters of a namespace's streams, excluding removed streams.
 #[derive(Debug, Default)]
 pub struct SubjectIndex {
     root: Node,
