@@ -19,19 +19,19 @@ pub struct Request<'a> {
     pub placement: Option<&'a Placement>,
     /// Nodes that must not be chosen, each with the reason.
     pub exclude: BTreeMap<NodeId, String>,
-    /// Allows nodes in maintenance if there are not enough others. They keep their data and will return, so stream
-    /// creation need not wait for them.
+    /// Whether nodes in maintenance may be chosen if there are not enough other nodes. A node in maintenance keeps its
+    /// data and will return, so stream creation need not wait for the maintenance to end.
     pub or_in_maintenance: bool,
 }
 
-/// The chosen nodes, with the reasons.
+/// The chosen nodes, and an explanation of why each node was or was not chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {
     /// The nodes in the order in which they were chosen. There are fewer than requested if not enough are eligible.
     pub nodes: Vec<NodeId>,
-    /// The number of nodes that could not be found.
+    /// The number of requested nodes for which no eligible node was found.
     pub missing: u32,
-    /// A verdict for each node, in id order.
+    /// A verdict for each node, in ID order.
     pub verdicts: Vec<Verdict>,
 }
 
@@ -170,7 +170,7 @@ fn eligible(request: &Request<'_>, node: &NodeShape) -> Result<(), VerdictKind> 
 /// Chooses nodes for new replicas.
 ///
 /// A node is eligible if it is live, active, not excluded, and allowed by the placement. Eligible nodes are ranked by
-/// the number of the group's replicas in their zone, then by replica count, leader count, bytes and id. Nodes in
+/// the number of the group's replicas in their zone, then by replica count, leader count, bytes and ID. Nodes in
 /// maintenance, if allowed, rank last. Nodes are chosen one at a time, so the first choices do not depend on how many
 /// are requested.
 pub fn place(nodes: &Nodes, request: &Request<'_>) -> Choice {
@@ -187,7 +187,7 @@ pub fn place(nodes: &Nodes, request: &Request<'_>) -> Choice {
         *in_zone.entry(&node.zone).or_default() += 1;
     }
     let mut chosen = Vec::new();
-    // The number of replicas in the last choice's zone before that choice.
+    // For the last chosen node: how many replicas of the group its zone held before it was chosen, and that zone.
     let mut last: Option<(u32, &str)> = None;
     while (chosen.len() as u32) < request.replicas {
         let taken = |node: &NodeShape| in_zone.get(node.zone.as_str()).copied().unwrap_or(0);

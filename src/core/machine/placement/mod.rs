@@ -1,7 +1,8 @@
 //! Replica placement.
 //!
 //! [`ClusterShape`] is the subset of the catalog that placement needs. [`place`] is a pure function that chooses nodes
-//! and explains its choice. The catalog uses it for new groups, and the control plane's planner for all other changes.
+//! and explains its choice. The catalog calls it to place new groups, and the control plane's planner calls it for all
+//! other changes.
 
 mod choose;
 mod shape;

@@ -8,7 +8,7 @@ use crate::model::{GroupId, NodeId, ReplicaId, ShardId, StreamId};
 use crate::wire::internal::v1::{self as pb, ChangeReason, MoveStep, NodeState, ReplicaRole};
 use crate::wire::v1::{Placement, StreamState};
 
-/// All nodes by id.
+/// All nodes by ID.
 pub type Nodes = BTreeMap<NodeId, NodeShape>;
 
 /// The placement properties of a node.
@@ -71,7 +71,7 @@ pub struct ChangeShape {
     pub reason: ChangeReason,
     pub add: BTreeSet<ReplicaId>,
     pub remove: BTreeSet<ReplicaId>,
-    /// All new replicas have caught up, so the joint-consensus change may have started.
+    /// Whether all new replicas have caught up. If so, the joint-consensus change may have started.
     pub ready: bool,
 }
 
@@ -89,7 +89,8 @@ pub struct GroupShape {
     pub change: Option<ChangeShape>,
     pub shards: u32,
     pub log_floor: u64,
-    /// Nodes that have not yet confirmed the removal of their former replica of this group. They cannot take a new one.
+    /// Nodes that have not yet confirmed the removal of their former replica of this group. Until they do, they cannot
+    /// take a new replica of the group.
     pub leaving: BTreeSet<NodeId>,
 }
 
@@ -169,8 +170,8 @@ pub fn voters_after(record: &pb::GroupRecord) -> impl Iterator<Item = &pb::Repli
     })
 }
 
-/// Returns whether the group may already have committed its membership change. Only the leader knows until it reports
-/// to the catalog.
+/// Returns whether the group may already have committed its membership change. The catalog cannot know for certain
+/// until the group's leader reports the result.
 pub fn may_have_changed(record: &pb::GroupRecord) -> bool {
     record.change.as_ref().is_some_and(|change| change.ready)
 }
