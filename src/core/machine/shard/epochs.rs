@@ -1,19 +1,20 @@
 //! The writer epochs of a shard's messages, used to find where two copies of a shard diverge.
 //!
-//! An epoch has a single writer. A new epoch begins when a cluster takes over writing the stream from another. Two
-//! copies are therefore equal up to the end of the last epoch that they share.
+//! A *writer epoch* is a period in which one cluster is the stream's writer. A new epoch begins when another cluster
+//! takes over as the writer. Two copies are therefore equal up to the end of the last epoch that they share.
 
 use crate::model::Sequence;
 use crate::wire::internal::v1::EpochStart;
 
-/// Number of writer changes between clusters that a shard remembers even after their messages are deleted. Copies that
-/// share no remembered writer are treated as unrelated.
+/// Number of writer epochs that a shard remembers even after their messages are deleted. Copies that share no
+/// remembered epoch are treated as unrelated.
 const EPOCHS_KEPT: usize = 32;
-/// Hard limit on the number of remembered writer changes. The whole list is rewritten with every log entry.
+/// Maximum number of writer epochs that a shard remembers. The limit is needed because every log entry rewrites the
+/// whole list.
 const EPOCHS_MAX: usize = 1_024;
 
-/// The history of which cluster wrote which sequences of a shard, oldest first. Each *epoch* is a period with one
-/// writer, identified by a unique `mark`.
+/// The writer epochs of a shard, oldest first. Each epoch is a range of sequences that one cluster wrote, and has a
+/// unique ID, its `mark`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Epochs(
     /// Empty if the stream has never failed over to another cluster.
@@ -37,34 +38,34 @@ impl Epochs {
         if self.0.is_empty() { &[FIRST] } else { &self.0 }
     }
 
-    /// Returns the id and first sequence of each writer's period, oldest first.
+    /// Returns the ID and first sequence of each writer epoch, oldest first.
     pub fn starts(&self) -> Vec<EpochStart> {
         self.all().to_vec()
     }
 
-    /// Returns the sequence at which the next writer took over from the writer period `mark`. Returns `None` if that
-    /// period is the current one or is unknown.
+    /// Returns the sequence at which the writer epoch `mark` ended and the next one began. Returns `None` if that epoch
+    /// is the current one or is unknown.
     pub fn end(&self, mark: u64) -> Option<u64> {
         let at = self.all().iter().position(|epoch| epoch.mark == mark)?;
         self.all().get(at + 1).map(|next| next.start)
     }
 
-    /// Returns the id of the current writer's period, or 0 if the stream has never failed over.
+    /// Returns the ID of the current writer epoch, or 0 if the stream has never failed over.
     pub fn newest(&self) -> u64 {
         self.all().last().map_or(0, |epoch| epoch.mark)
     }
 
-    /// Returns the first sequence of the current writer's period.
+    /// Returns the first sequence of the current writer epoch.
     pub fn newest_start(&self) -> Sequence {
         self.all()
             .last()
             .map_or(Sequence::FIRST, |epoch| Sequence::new(epoch.start))
     }
 
-    /// Records that a new writer takes over at sequence `tail`, and forgets old writer periods.
+    /// Records that a new writer epoch begins at sequence `tail`, and forgets old epochs.
     ///
-    /// The period just before `floor`, the first retained sequence, is kept. A new mirror starts there and needs a
-    /// period in common with this copy.
+    /// The epoch just before `floor`, the first retained sequence, is kept. A new mirror starts at `floor` and needs an
+    /// epoch in common with this copy.
     pub(super) fn begin(&mut self, mark: u64, floor: Sequence, tail: Sequence) {
         if self.0.is_empty() {
             self.0.push(FIRST);
@@ -79,7 +80,7 @@ impl Epochs {
         self.0.drain(..excess);
     }
 
-    /// Returns the writer periods that start below the sequence `tail`.
+    /// Returns the writer epochs that start below the sequence `tail`.
     #[must_use]
     pub fn below(&self, tail: Sequence) -> Self {
         let written = self.0.iter().filter(|epoch| epoch.start < tail.get());
@@ -91,14 +92,14 @@ impl Epochs {
         }
     }
 
-    /// Returns the exclusive end of the writer period at `index`, in a copy whose next sequence is `tail`.
+    /// Returns the exclusive end of the writer epoch at `index`, in a copy whose next sequence is `tail`.
     fn end_of(&self, index: usize, tail: Sequence) -> Sequence {
         let next = self.all().get(index + 1);
         next.map_or(tail, |next| Sequence::new(next.start).min(tail))
     }
 
-    /// Returns whether a reader can continue at sequence `next` after reading in the writer period `mark`. It cannot if
-    /// it has read messages that a failover discarded.
+    /// Returns whether a reader can continue at sequence `next` after reading in the writer epoch `mark`. The reader
+    /// cannot continue if it has read messages that a failover discarded.
     pub fn continues(&self, next: Sequence, mark: u64) -> bool {
         let at = self.all().iter().position(|epoch| epoch.mark == mark);
         at.is_some_and(|at| next <= self.end_of(at, Sequence::new(u64::MAX)))
@@ -124,8 +125,8 @@ impl Epochs {
         Some(self.end_of(index, tail).min(other.end_of(at, other_tail)))
     }
 
-    /// Returns whether this copy, whose next sequence is `tail`, has not diverged from the writer history `other`. The
-    /// length of the other copy need not be known.
+    /// Returns whether this copy, whose next sequence is `tail`, has not diverged from the copy with the writer epochs
+    /// `other`. The length of the other copy need not be known.
     pub fn is_part_of(&self, tail: Sequence, other: &Self) -> bool {
         self.common(tail, other, Sequence::new(u64::MAX)) == Some(tail)
     }

@@ -22,7 +22,7 @@ impl ShardMachine {
         }
     }
 
-    /// Deletes a single message and removes its id from the deduplication window.
+    /// Deletes a single message and removes its ID from the deduplication window.
     pub(super) fn delete_one(
         &mut self,
         view: &dyn ShardView,
@@ -47,8 +47,8 @@ impl ShardMachine {
 
     /// Returns the position of the first record in a batch that would exceed its subject's message limit.
     ///
-    /// `groups` holds each record's index in `subjects`, which also counts the messages that earlier batches of the
-    /// same log entry have stored.
+    /// `groups` holds the index in `subjects` of each record's subject. `subjects` also counts the messages that
+    /// earlier batches of the same log entry have stored.
     pub(super) fn first_over_subject_limit(
         &self,
         view: &dyn ShardView,

@@ -1,7 +1,7 @@
 //! Applies data mirrored from another cluster's copy of the shard, the origin.
 //!
-//! Batches are stored exactly as they are at the origin, with the same sequences, times and bytes. Expectations, limits
-//! and duplicates are not checked again.
+//! Batches are stored exactly as they are at the origin, with the same sequences, times and bytes. Publish conditions,
+//! limits and duplicates are not checked again.
 
 use std::cell::RefCell;
 
@@ -23,7 +23,7 @@ thread_local! {
     static SUBJECTS: RefCell<Subjects> = RefCell::default();
 }
 
-/// A mirror keeps expired message ids and producers on disk for an extra `1 / SLACK` of their lifetime, so that it can
+/// A mirror keeps expired message IDs and producers on disk for an extra `1 / SLACK` of their lifetime, so that it can
 /// delete many at a time.
 const SLACK: u64 = 16;
 
@@ -44,7 +44,7 @@ fn stored(batch: &pb::MirroredBatch) -> StoredBatch {
 }
 
 impl ShardMachine {
-    /// Returns the history of which cluster wrote which sequences of this shard.
+    /// Returns the shard's writer epochs.
     pub fn epochs(&self) -> &Epochs {
         &self.epochs
     }
@@ -59,8 +59,8 @@ impl ShardMachine {
         self.epochs.newest() != 0 && self.epochs.newest_start() >= self.tail
     }
 
-    /// Records the start of this cluster's period as the stream's writer, if new settings have just promoted it.
-    /// `did_follow` is whether the shard was a mirror before.
+    /// Begins a writer epoch if new settings have just made this cluster the stream's writer. `did_follow` is whether
+    /// the shard was a mirror before.
     pub(super) fn begin_epoch(&mut self, did_follow: bool) {
         let (mark, newest) = (self.config.epoch_mark, self.epochs.newest());
         if self.config.follows || newest == mark {
@@ -69,8 +69,8 @@ impl ShardMachine {
         if mark != 0 && self.epochs.end(mark).is_none() {
             self.epochs.begin(mark, self.floor, self.tail);
         } else if did_follow {
-            // A rescue lost the failover that ended this epoch. Start a distinct epoch, so that new messages cannot be
-            // mistaken for the other cluster's.
+            // A rescue of the catalog lost the failover that ended the configured epoch. Start an epoch with a new ID,
+            // so that new messages cannot be mistaken for those that the other cluster wrote.
             let own = xxh3_64_with_seed(&newest.to_le_bytes(), self.revision.get()).max(1);
             self.epochs.begin(own, self.floor, self.tail);
         }
@@ -104,10 +104,11 @@ impl ShardMachine {
         // Mirrored messages do not update the cache of last messages.
         self.last_messages.clear();
         self.clock = self.clock.max(TimeUs::new(mirror.clock_us));
-        // In the shard's record, 0 means "equal to `clock`", so these must be at least 1.
+        // The shard's record stores 0 to mean "equal to `clock`", so `window` and `stamped` must be at least 1.
         let earliest = self.clock.min(TimeUs::new(1));
         (self.window, self.stamped) = (self.window.max(earliest), self.stamped.max(earliest));
-        // Use the origin's time. A fast clock may have advanced the shard's own time while this cluster was the writer.
+        // Use the origin's time, because a fast clock may have advanced the shard's own time while this cluster was the
+        // writer.
         if let Some(last) = mirror.batches.last() {
             let time = TimeUs::new(mirror.clock_us.max(last.append_time_us));
             self.advance_window(sink, level, time, time);
@@ -115,8 +116,8 @@ impl ShardMachine {
         self.ids.forget(self.window, self.config.duplicate_window_us);
         let known = self.follow_ids(sink, mirror.ids.as_ref());
         let mut work = WorkBudget::of(level, &self.config);
-        // The origin deleted the scheduled originals in the entry that delivered them, but reports those deletions
-        // later.
+        // When the origin delivers a scheduled message, it deletes the original in the same log entry, but reports that
+        // deletion only later. Find those originals now, so that the mirror also deletes them in the same entry.
         let waited = self.schedules.follow(&mirror.batches);
         let stored = SUBJECTS.with_borrow_mut(|subjects| {
             subjects.clear();
@@ -129,7 +130,7 @@ impl ShardMachine {
         }
         self.delete_ranges(view, sink, waited)?;
         self.delete_mirrored(view, sink, &mirror.deleted, &mut work)?;
-        // Trimming gets a separate budget, so that repeating the same entry always makes progress.
+        // Trimming gets a separate work budget, so that repeating the same command always makes progress.
         let mut work = WorkBudget::of(level, &self.config);
         let floor = Sequence::new(mirror.floor);
         if mirror.is_empty && floor > self.tail {
@@ -175,20 +176,20 @@ impl ShardMachine {
             if end <= self.tail {
                 continue;
             }
-            // The origin has deleted the messages in the gap.
+            // A gap before the batch is allowed if the origin has deleted the messages in the gap.
             let is_after_gap = base > next && next == self.tail && mirror.floor >= batch.base;
             if base != next && !is_after_gap {
                 return Some(MirrorRejection::Gap { tail: self.tail });
             }
             next = end;
         }
-        // The proposer may have read from a copy that is no longer the origin.
+        // Check for divergence, because the proposing node may have read from a copy that is no longer the origin.
         (!self.epochs.is_part_of(self.tail, epochs)).then_some(MirrorRejection::OtherHistory {
             common: self.epochs.common(self.tail, epochs, Sequence::new(u64::MAX)),
         })
     }
 
-    /// Stores the new batches with their subject index entries and message ids. Returns a rejection only for data that
+    /// Stores the new batches with their subject index entries and message IDs. Returns a rejection only for data that
     /// passed its checksum but is not a valid batch.
     fn store_mirrored(
         &mut self,
@@ -213,8 +214,8 @@ impl ShardMachine {
                 return Ok(Some(MirrorRejection::Damaged { at: self.tail }));
             }
         }
-        // The per-subject limit is not enforced here. The origin reports those deletions, and messages that it has
-        // deleted since may not count toward the limit.
+        // `max_per_subject` is not enforced here, because the origin reports the deletions that the limit causes. The
+        // mirror could also count wrongly, by including messages that the origin has deleted since.
         let Some(base) = first else { return Ok(None) };
         self.put_postings(sink, subjects, base);
         self.put_timers(sink, base);
@@ -272,14 +273,15 @@ impl ShardMachine {
                 bytes += u64::from(brief.size);
                 messages += 1;
             }
-            // Keep the ids of deleted messages too, because a producer that has no response yet may retry.
+            // Keep the message IDs of deleted messages too, because a producer that has not received its response yet
+            // may retry.
             if remembers_ids
                 && let Some(id) = brief.message_id
                 && !known.is_forgotten(next)
                 && let Ok(id) = std::str::from_utf8(id)
             {
-                // A duplicate here means that the origin had forgotten the id. Its window may have been shorter at the
-                // time.
+                // Ignore duplicates. A duplicate here means that the origin had forgotten the message ID, perhaps
+                // because its deduplication window was shorter at the time.
                 let _ = self.ids.insert(self.written.level, id, next);
             }
             next = next.plus(1);
@@ -304,15 +306,16 @@ impl ShardMachine {
                 time: batch.append_time,
                 term: batch.term,
             };
-            // The digest must match the batch as it was sent. Deleted messages may have been erased, and counters and
-            // transforms rewrite batches.
+            // The digest must be that of the batch as the producer sent it. It is unknown if the stored batch may
+            // differ: deleted messages may have been erased, and counters and subject transforms rewrite batches.
             let is_as_sent = !self.config.counters && !self.config.renames;
             let digest = if deleted.is_empty() && is_as_sent {
                 Digest::of_batch(&batch.batch)
             } else {
                 Digest::UNKNOWN
             };
-            // Expire producers as the origin did, because one of them may have restarted with a lower epoch.
+            // Expire idle producers as the origin did. A producer that expired there may have restarted with a lower
+            // epoch, and would otherwise look fenced here.
             let (shard, idle_us) = (self.shard, self.config.producer_idle_us);
             self.producers
                 .forget(batch.append_time, idle_us, |id| sink.drop_producer(shard, id));
@@ -320,7 +323,7 @@ impl ShardMachine {
             self.producers.follow(&stamp, batch.append_time, response, digest, max);
         }
         if self.messages == 0 {
-            // The first message may be deleted. The trim that follows determines `first_time`.
+            // The batch's first message may already be deleted, so leave `first_time` to the trim that follows.
             self.first_time = None;
             self.forget_head();
         }
@@ -368,14 +371,14 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Periodically removes expired ids and producers from memory and from disk.
+    /// Periodically removes expired IDs and producers from memory and from disk.
     fn forget_mirrored(&mut self, sink: &mut dyn ShardSink) {
         let clock = self.window;
         let is_due = |oldest: Option<TimeUs>, time_us: u64| {
             oldest.is_some_and(|oldest| oldest.plus_us(time_us + time_us / SLACK) <= clock)
         };
-        // After a fast clock, append times stand still and ids stop expiring, so also enforce the most ids that any
-        // origin can hold.
+        // After a clock was ahead, append times stop advancing until real time catches up, and message IDs stop
+        // expiring. To bound their number, also enforce the highest limit that the origin can have.
         let configured = if self.written.level >= 3 {
             self.config.duplicate_ids_max
         } else {

@@ -4,7 +4,7 @@
 //! each of which is one batch. See [`port`](super::port) for the storage terms.
 //!
 //! Every field is either stored in the shard's records or derived from them, so a reloaded machine behaves exactly like
-//! the one that wrote the records. Fields marked as caches never affect the writes or the outcome of an apply.
+//! the one that wrote the records. Fields marked as caches never affect the writes or the outcome of a log entry.
 
 mod consumers;
 mod epochs;
@@ -51,8 +51,8 @@ use retention::trim::{Head, Rule, Trimmed, WorkBudget};
 use retention::ttl::{ExpiredSubjects, TtlIndex};
 use schedules::ScheduleIndex;
 
-/// If a log entry's timestamp is more than this before the latest timestamp of a message id or producer, an earlier
-/// leader's clock was ahead.
+/// How far a log entry's timestamp may be behind the latest timestamp of a message ID or producer. A larger gap means
+/// that an earlier leader's clock was ahead.
 const CLOCK_REGRESSION_LIMIT_US: u64 = 30_000_000;
 
 /// The effective limits, derived from the shard's config.
@@ -79,7 +79,8 @@ impl Bounds {
             max_age_us: limits.max_age_us,
             max_bytes: limits.max_bytes,
             max_messages: limits.max_messages,
-            // A message larger than `max_bytes` would be acknowledged and then immediately deleted.
+            // A message larger than `max_bytes` is rejected too. It would otherwise be acknowledged and then
+            // immediately deleted.
             message_bytes_max: (MESSAGE_BYTES_MAX as u64).min(message_bytes).min(max_bytes),
             discard_new: limits.discard == DiscardPolicy::New as i32,
         }
@@ -109,13 +110,14 @@ pub struct ShardMachine {
     first_time: Option<TimeUs>,
     /// The latest timestamp of any applied log entry.
     clock: TimeUs,
-    /// The time against which message ids and producers expire. While the nodes' clocks disagree, it follows the
-    /// slowest.
+    /// The current time for the purpose of expiring message IDs and producers. While the nodes' clocks disagree, it
+    /// follows the slowest clock.
     window: TimeUs,
-    /// The timestamp given to new ids and producers. It follows `clock`, but moves back after a clock that was ahead.
+    /// The timestamp given to new message IDs and producers. It follows `clock`, but moves back if an earlier leader's
+    /// clock turns out to have been ahead.
     stamped: TimeUs,
     ids: IdWindow,
-    /// The number of message ids that purges have removed from the deduplication window.
+    /// The number of message IDs that purges have removed from the deduplication window.
     ids_purged: u64,
     producers: Producers,
     moves: MoveState,
@@ -132,7 +134,8 @@ pub struct ShardMachine {
     head: Option<Head>,
     /// Cache: the location of the last message of recently written subjects.
     last_messages: LastMessageCache,
-    /// The writes of the current apply, which the view may not reflect yet. Empty between applies.
+    /// The writes of the log entry that is being applied, which the storage view may not reflect yet. Empty between log
+    /// entries.
     written: PendingWrites,
 }
 
@@ -203,8 +206,8 @@ impl ShardMachine {
         }
     }
 
-    /// Loads a shard from its encoded `ShardRecord`, its `ProducerRecord`s by id, and its `IdBlock`s in ascending key
-    /// order.
+    /// Loads a shard from its encoded `ShardRecord`, its `ProducerRecord`s by producer ID, and its blocks of message
+    /// IDs in ascending order of their first sequence.
     pub fn load<'a>(
         shard: ShardId,
         group: GroupId,
@@ -260,7 +263,7 @@ impl ShardMachine {
         })
     }
 
-    /// Returns the shard's id.
+    /// Returns the shard's ID.
     pub fn shard(&self) -> ShardId {
         self.shard
     }
@@ -279,7 +282,7 @@ impl ShardMachine {
         self.config.closed
     }
 
-    /// Returns the id of the shard's stream, or `None` if the config has no valid id.
+    /// Returns the ID of the shard's stream, or `None` if the config has no valid ID.
     pub fn stream_id(&self) -> Option<StreamId> {
         StreamId::parse(&self.config.stream_id)
     }
@@ -325,7 +328,7 @@ impl ShardMachine {
         (self.tail > self.first()).then_some(self.last_time)
     }
 
-    /// Returns the number of message ids in the deduplication window.
+    /// Returns the number of message IDs in the deduplication window.
     pub fn ids(&self) -> usize {
         self.ids.len()
     }
@@ -352,12 +355,13 @@ impl ShardMachine {
 
     /// Applies an expiry command at feature level `level`.
     ///
-    /// Deletes messages that have exceeded the age limit, their TTL, or a lowered size limit. Also expires message ids
+    /// Deletes messages that have exceeded the age limit, their TTL, or a lowered size limit. Also expires message IDs
     /// and producers, and delivers scheduled messages that are due. The work per log entry is bounded, so the outcome
     /// may ask for another expiry.
     ///
-    /// The leader adjusts the command's timestamp for wrong clocks, and that adjustment is valid only for the age limit
-    /// it knew. From feature level 2, age expiry is therefore skipped if the shard's settings have changed since.
+    /// The leader adjusts the command's timestamp to compensate for wrong clocks. That adjustment is valid only for the
+    /// age limit that the leader knew. From feature level 2, age expiry is therefore skipped if the shard's settings
+    /// have changed since the command was proposed.
     pub fn apply_expire(
         &mut self,
         view: &dyn ShardView,
@@ -442,14 +446,15 @@ impl ShardMachine {
         if did_follow && !self.config.follows {
             self.schedules.take_over(self.clock);
         }
-        // Drop expired ids from disk now. Otherwise a longer window would bring them back after a reload.
+        // Drop expired message IDs from disk now. If the deduplication window has become longer, a reload would
+        // otherwise bring them back.
         self.forget_ids(sink);
         let mut work = WorkBudget::of(level, &self.config);
         self.trim(view, sink, Rule::Limits, &mut work)?;
         if did_follow && !self.config.follows && !self.consumers.is_empty() {
             // As a mirror, the shard had to keep messages that local consumers had acknowledged. Delete them now. If
-            // there are no local consumers, keep everything: consumers in the previous writer cluster may still need
-            // it.
+            // there are no local consumers, keep all messages, because consumers in the previous writer cluster may
+            // still need them.
             self.start_cleanup(view, sink)?;
         }
         self.write(sink);
@@ -461,7 +466,7 @@ impl ShardMachine {
         sink.drop_shard(self.shard);
     }
 
-    /// Removes expired ids from memory and from disk.
+    /// Removes expired IDs from memory and from disk.
     fn forget_ids(&mut self, sink: &mut dyn ShardSink) {
         self.ids.forget(self.window, self.config.duplicate_window_us);
         if let Some(below) = self.ids.take_undropped() {
@@ -469,18 +474,19 @@ impl ShardMachine {
         }
     }
 
-    /// Advances the two times that govern deduplication. New message ids and producers are stamped with `time`, and
-    /// existing ones expire against `earliest`, the slowest clock in the cluster.
+    /// Advances the two times that govern deduplication. New message IDs and producers get the timestamp `time`. Their
+    /// age is measured against `earliest`, the time of the slowest clock in the cluster.
     ///
-    /// If an earlier leader's clock was ahead, its timestamps are moved back to `time`. Otherwise nothing would expire
-    /// until real time had caught up.
+    /// If an earlier leader's clock was ahead, the timestamps that it assigned are moved back to `time`. Otherwise
+    /// nothing would expire until real time had caught up.
     fn advance_window(&mut self, sink: &mut dyn ShardSink, level: u32, time: TimeUs, earliest: TimeUs) {
         if level < 2 {
             (self.window, self.stamped) = (self.clock, self.clock);
             return;
         }
         if time.plus_us(CLOCK_REGRESSION_LIMIT_US) < self.stamped {
-            // Drop expired ids from disk first, so that a reload does not bring them back once the window moves back.
+            // Drop expired message IDs from disk first. Once `self.window` has moved back, a reload would otherwise
+            // bring them back.
             self.forget_ids(sink);
             let shard = self.shard;
             self.ids.backdate(time, |at, block| sink.put_ids(shard, at, block));
@@ -506,7 +512,7 @@ impl ShardMachine {
         self.written.holes.insert(base, holes);
     }
 
-    /// Returns the last batch that starts at or before `sequence`, including batches written by the current apply.
+    /// Returns the last batch that starts at or before `sequence`, including batches written by the current log entry.
     fn batch_at_or_before(&self, view: &dyn ShardView, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
         let at = self.written.batches.partition_point(|batch| batch.base <= sequence);
         let batch = match at.checked_sub(1) {
@@ -517,7 +523,7 @@ impl ShardMachine {
     }
 
     /// Returns the offsets of the deleted messages in the batch whose first sequence is `base`, including deletions by
-    /// the current apply.
+    /// the current log entry.
     fn holes(&self, view: &dyn ShardView, base: Sequence) -> Result<Vec<u32>, ViewError> {
         match self.written.holes.get(&base) {
             Some(holes) => Ok(holes.clone()),
@@ -525,7 +531,7 @@ impl ShardMachine {
         }
     }
 
-    /// Writes the shard's record. This is the last step of every apply.
+    /// Writes the shard's record. This is the last step of applying every log entry.
     fn write(&mut self, sink: &mut dyn ShardSink) {
         self.written.batches.clear();
         self.written.holes.clear();

@@ -1,8 +1,8 @@
 //! Moves a shard between two Raft groups on the same nodes. The source group freezes the shard (*seal*), and the target
 //! group takes it over (*adopt*).
 //!
-//! The storage keys of a shard do not contain the group, so no data is copied. The source group stops writing those
-//! keys at the seal, and the target group starts at the adoption.
+//! The storage keys of a shard do not contain the group ID, so no data is copied. The source group stops writing those
+//! keys at the seal, and the target group starts writing them at the adoption.
 
 use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
@@ -12,8 +12,8 @@ use crate::machine::port::{ShardSink, ShardState, ShardView, ViewError};
 use crate::model::{GroupId, Sequence, ShardId};
 use crate::wire::internal::v1 as pb;
 
-/// A fatal error while a Raft group takes over a moving shard. The replica must stop; the error is not a response to
-/// the command.
+/// A fatal error while a Raft group takes over a moving shard. The replica must stop. Unlike a rejection, this error is
+/// not a response to the command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdoptFault {
     /// The local replica of the source group has not frozen the shard yet. The caller should have waited for that.
@@ -45,7 +45,7 @@ pub(super) struct MoveState {
     pub seal: Option<pb::ShardSeal>,
     /// The Raft group that owned the shard before its last move.
     pub origin: Option<pb::ShardOrigin>,
-    /// The id of the last aborted move, or 0. Commands that freeze the shard for this or an earlier move are ignored.
+    /// The ID of the last aborted move, or 0. Commands that freeze the shard for this or an earlier move are ignored.
     pub aborted: u64,
 }
 
@@ -60,7 +60,7 @@ impl MoveState {
 }
 
 impl ShardMachine {
-    /// Returns the target group and id of the move for which the shard is frozen, if any.
+    /// Returns the target group and ID of the move for which the shard is frozen, if any.
     pub fn seal(&self) -> Option<&pb::ShardSeal> {
         self.moves.seal.as_ref()
     }
@@ -70,7 +70,7 @@ impl ShardMachine {
         self.moves.origin.as_ref()
     }
 
-    /// Returns a digest of the state that must be equal on all replicas: counts, settings, producers, message ids and
+    /// Returns a digest of the state that must be equal on all replicas: counts, settings, producers, message IDs and
     /// consumers. Freezing the shard for a move does not change the digest.
     pub fn digest(&self) -> u64 {
         let mut hash = Xxh3::new();
@@ -115,7 +115,7 @@ impl ShardMachine {
         Some(GroupId::new(seal.to_group))
     }
 
-    /// Returns the id of the move for which a shard is frozen, given its encoded `ShardRecord`.
+    /// Returns the ID of the move for which a shard is frozen, given its encoded `ShardRecord`.
     pub fn move_in(record: &[u8]) -> Option<u64> {
         Some(pb::ShardRecord::decode(record).ok()?.seal?.move_id)
     }
@@ -138,7 +138,7 @@ impl ShardMachine {
     /// leader with a stale view.
     pub fn is_superseded(view: &dyn ShardView, adopt: &pb::AdoptShard) -> Result<bool, ViewError> {
         let found = view.shard_summary(ShardId::new(adopt.shard_id))?;
-        // If the record cannot be read, the adoption itself reports it.
+        // An unreadable record is ignored here, because the adoption itself reports that error.
         let record = found.and_then(|(_, record)| pb::ShardRecord::decode(record).ok());
         let origin = record.and_then(|record| record.origin);
         Ok(origin.is_some_and(|origin| origin.move_id > adopt.move_id))

@@ -23,7 +23,7 @@ use crate::wire::internal::v1 as pb;
 /// Number of bytes of scheduled messages after which delivery stops and continues in the next log entry.
 const DELIVERY_BYTES_MAX: usize = 8 << 20;
 
-/// A writer cluster with a correct clock delivers each message within this time of its deadline.
+/// The longest delay with which a writer cluster with a correct clock is assumed to deliver a scheduled message.
 const DELIVERY_DELAY_MAX_US: u64 = 2_000_000;
 
 /// The stream revision assigned to batches that the shard generates itself, so that they are never rejected as stale.
@@ -67,8 +67,8 @@ impl Timing {
         self.at_us.map_or_else(|| stamped.plus_us(self.after_us), TimeUs::new)
     }
 
-    /// Returns the time from which the intervals of a repeating message are counted: its start time, or else its append
-    /// time.
+    /// Returns the time from which the intervals of a repeating message are counted. This is the schedule's start time
+    /// if it has one, and otherwise the message's append time.
     fn origin(self, stamped: TimeUs, level: u32) -> TimeUs {
         match self.at_us {
             Some(start) if self.repeats && level >= 3 => TimeUs::new(start),
@@ -92,8 +92,8 @@ pub(super) struct ScheduleIndex {
     next_delivery: Option<TimeUs>,
     /// After a failover, the time up to which the previous writer cluster has delivered all repeating schedules.
     repeated_until: TimeUs,
-    /// The scheduled messages that the current log entry has stored, as ascending sequence ranges by append time and
-    /// timing.
+    /// The scheduled messages that the current log entry has stored, as ascending sequence ranges. They are grouped by
+    /// append time and timing.
     pending: BTreeMap<(TimeUs, Timing), Vec<Range<u64>>>,
 }
 
@@ -122,8 +122,8 @@ impl ScheduleIndex {
         }
     }
 
-    /// Writes timers for the collected messages. `posting` is the first sequence of the current log entry, which
-    /// locates their subject index entries.
+    /// Writes timers for the collected messages. `posting` is the first sequence of the current log entry, and is used
+    /// later to find the messages' subject index entries.
     pub fn flush(&mut self, sink: &mut dyn ShardSink, shard: ShardId, posting: Sequence) {
         for ((stamped, timing), ranges) in std::mem::take(&mut self.pending) {
             self.put(sink, shard, timing.first(stamped), (stamped, posting, timing), ranges);
@@ -190,8 +190,7 @@ pub(super) struct Delivery {
     allows_ttl: bool,
     bytes: usize,
     batch: BatchBuilder,
-    /// The timing of the messages in `batch`, and the sequence of the scheduled message from which the first was
-    /// copied.
+    /// The timing of the messages in `batch`, and the sequence of the scheduled original of the batch's first message.
     current: Option<(Timing, u64)>,
 }
 
@@ -212,7 +211,7 @@ impl Delivery {
         let fields = RecordFields {
             subject: target.unwrap_or(record.subject),
             key: record.key,
-            // The id belongs to the original. Keeping it would make the copy a duplicate.
+            // The message ID belongs to the original. With the same ID, the copy would be dropped as a duplicate.
             message_id: None,
             event_time: record.event_time,
             headers: &headers,
@@ -256,7 +255,7 @@ impl Delivery {
     }
 }
 
-/// A decoded batch. It is reused for all of its due messages, which often have separate timer records.
+/// A decoded batch. It is decoded once and reused for all of its due messages, which often have separate timers.
 struct OpenBatch {
     batch: StoredBatch,
     view: BatchView,
@@ -294,7 +293,8 @@ pub(super) fn split(ranges: &[Range<u64>], end: u64) -> (Vec<Range<u64>>, Vec<Ra
 }
 
 impl ShardMachine {
-    /// Returns the next delivery time, if delivery is active.
+    /// Returns the next delivery time of a scheduled message. Returns `None` if there is none, or if the stream is
+    /// sealed, is removed or does not allow schedules.
     pub(super) fn due_for_delivery(&self) -> Option<TimeUs> {
         let delivers = self.config.allow_schedules && !self.config.sealed && !self.config.closed;
         if delivers { self.schedules.next_delivery } else { None }
@@ -320,7 +320,7 @@ impl ShardMachine {
         let (mut first, mut next) = (Sequence::new(0), None);
         let (mut gone, mut postings) = (Vec::new(), Postings::new());
         let mut opened: Option<OpenBatch> = None;
-        // Rescheduling below sets this again.
+        // The value is recomputed below, as timers are rescheduled.
         self.schedules.next_delivery = None;
         while let Some((due, from, raw)) = view.due_from(self.shard, TimerKind::Delivery, at, first)? {
             if due > now || work.is_spent() || delivery.bytes >= DELIVERY_BYTES_MAX {
@@ -337,7 +337,8 @@ impl ShardMachine {
             let mut begin = timing.first(stamped).max(due);
             let origin = timing.origin(stamped, work.level());
             if origin < stamped {
-                // A start time in the past only sets the phase.
+                // A start time in the past does not cause an immediate delivery. It only sets the time from which the
+                // intervals are counted.
                 begin = begin.max(timing.next(origin, stamped));
             }
             if timing.repeats && begin <= self.schedules.repeated_until {
@@ -364,7 +365,7 @@ impl ShardMachine {
                 repeating.extend(processed.repeating);
                 left = split(&here, processed.upto).1;
                 left.extend(rest);
-                // Check the budget only after the first batch, so that every entry makes progress.
+                // Check the work budget only after the first batch, so that every log entry makes progress.
                 if work.is_spent() || delivery.bytes >= DELIVERY_BYTES_MAX {
                     break;
                 }
@@ -453,8 +454,8 @@ impl ShardMachine {
         Ok(processed)
     }
 
-    /// Deletes the schedules that are replaced by a new schedule with the same name, which is the message's subject.
-    /// The new messages start at sequence `base` and are not in the subject index yet.
+    /// Deletes the scheduled messages that are replaced by a new schedule with the same name. A schedule's name is its
+    /// message's subject. The new messages start at sequence `base` and are not in the subject index yet.
     pub(super) fn drop_replaced_schedules(
         &mut self,
         view: &dyn ShardView,
@@ -473,7 +474,8 @@ impl ShardMachine {
             new.get(place).is_some_and(|range| range.start <= *sequence)
         };
         let mut gone = Vec::new();
-        // The previous last message of each subject, with its posting if no other message remains in that posting.
+        // Maps the previous last message of each subject to its subject index entry, or to `None` if that entry still
+        // lists other messages.
         let mut before = BTreeMap::new();
         for (subject, offsets, _) in subjects.sorted() {
             let of_subject = offsets.iter().map(|offset| base.get() + u64::from(*offset));
@@ -511,8 +513,8 @@ impl ShardMachine {
         self.delete_ranges(view, sink, gone)
     }
 
-    /// Removes scheduled messages from `ranges`. Consumers skip them, so they look finished although they have not been
-    /// delivered.
+    /// Removes scheduled messages from `ranges`, to protect them from deletion. Consumers skip scheduled messages, so
+    /// they appear to be no longer needed although they have not been delivered yet.
     pub(super) fn without_scheduled(
         &self,
         view: &dyn ShardView,
@@ -561,8 +563,8 @@ impl ShardMachine {
     }
 }
 
-/// Records which scheduled messages a generated batch delivers. The information is stored in the batch's producer
-/// field, where mirrors read it.
+/// Encodes which scheduled messages a batch of copies delivers. The result is stored in the batch's producer field,
+/// where mirrors read it.
 pub(super) fn delivery_number(item: &pb::PublishItem) -> Option<ProducerNumber> {
     item.waited.map(|waited| ProducerNumber {
         producer: waited.first,
@@ -571,8 +573,8 @@ pub(super) fn delivery_number(item: &pb::PublishItem) -> Option<ProducerNumber> 
     })
 }
 
-/// Returns whether a batch replaces existing messages, as a one-time scheduled delivery or a delete marker does. Such a
-/// batch is exempt from the size limits.
+/// Returns whether a batch takes the place of existing messages, as a delete marker or the copy of a one-time scheduled
+/// message does. These batches are exempt from the size limits.
 pub(super) fn replaces_existing(item: &pb::PublishItem) -> bool {
     match item.waited {
         Some(waited) => waited.count > 0,

@@ -1,5 +1,5 @@
-//! Deletes the messages that are no longer needed after a consumer is removed or reset, or after a mirror is promoted.
-//! In a large shard, the scan takes several log entries.
+//! Scans a shard for messages that no consumer needs, and deletes them. A scan starts after a consumer is removed or
+//! reset, or after a mirror is promoted. In a large shard, the scan takes several log entries.
 
 use std::ops::Range;
 
@@ -81,7 +81,8 @@ impl ShardMachine {
         self.delete_ranges(view, sink, gone)
     }
 
-    /// Returns the first sequence in `range` that may be deletable. Consumers need all messages before it.
+    /// Returns the first sequence in `range` that may be deletable. All earlier messages in `range` are still needed by
+    /// a consumer.
     fn first_done(&self, range: Range<u64>) -> Option<u64> {
         if range.is_empty() {
             return None;

@@ -1,6 +1,6 @@
-//! Applies consumer commands to a shard, and deletes the messages that consumers have finished.
+//! Applies consumer commands to a shard, and deletes the messages that consumers no longer need.
 //!
-//! The first shard of a stream is the authority on which consumers the stream has.
+//! The first shard of a stream holds the authoritative list of the stream's consumers.
 
 mod cleanup;
 pub(crate) mod table;
@@ -22,7 +22,7 @@ use crate::wire::v1::RetentionPolicy;
 pub use table::ConsumerConflict;
 
 impl ShardMachine {
-    /// Loads the shard's consumers from their stored records, which must be sorted by consumer id and record number.
+    /// Loads the shard's consumers from their stored records, which must be sorted by consumer ID and record number.
     pub fn with_consumers(mut self, records: &[((u64, u64), Bytes)]) -> Result<Self, LoadError> {
         for records in records.chunk_by(|((one, _), _), ((other, _), _)| one == other) {
             let Some(((id, _), _)) = records.first() else { continue };
@@ -32,7 +32,7 @@ impl ShardMachine {
         Ok(self)
     }
 
-    /// Returns the id and state of each consumer.
+    /// Returns the ID and state of each consumer.
     pub fn consumers(&self) -> impl Iterator<Item = (u64, &ConsumerState)> {
         self.consumers.values().map(|state| (state.consumer().id, state))
     }
@@ -57,8 +57,9 @@ impl ShardMachine {
         {
             return Ok(Err(conflict));
         }
-        // If two consumers have the same name, one of them was removed. Only the first shard knows which, because this
-        // command may be the stale one.
+        // If two consumers have the same name, one of them was removed. This command may be the stale one, so only the
+        // first shard knows which. The existing consumer is therefore replaced only if the command names it in
+        // `replaces`.
         let same_name = self.consumers.same_name(&consumer);
         let mut may_free = same_name.is_some();
         if let Some(other) = same_name.cloned() {
@@ -73,9 +74,10 @@ impl ShardMachine {
             next => Sequence::new(next).clamp(self.floor, self.tail),
         };
         match self.consumers.get_mut(id) {
-            // The command is idempotent.
+            // This revision or a newer one was already applied, so there is nothing to do.
             Some(state) if state.consumer().revision >= consumer.revision => return Ok(Ok(())),
-            // The shard has not applied this reset yet. Any later update can carry it.
+            // The consumer was reset, and this shard has not applied the reset yet. The reset can arrive with any later
+            // update.
             Some(state) if state.consumer().reset_revision < consumer.reset_revision => {
                 sink.drop_consumer(shard, id);
                 state.reset(consumer, begin);
@@ -136,7 +138,8 @@ impl ShardMachine {
             return Ok(None);
         };
         let (consumed, done) = state.consume(level, consume, floor, tail);
-        // Consumers also skip scheduled messages, which must not count as lost.
+        // Consumers also skip scheduled messages, which must not be reported as deleted before delivery. Nothing is
+        // counted if the shard may contain any.
         if level >= 3 && !has_schedules {
             state.count_skipped(&done);
         }
@@ -167,8 +170,8 @@ impl ShardMachine {
         }
     }
 
-    /// Returns the messages in `ranges` that no consumer needs, because each has either acknowledged them or does not
-    /// match them.
+    /// Returns the messages in `ranges` that no consumer needs. A consumer does not need a message that it has
+    /// acknowledged or that does not match its filters.
     pub(super) fn finished_by_all(
         &self,
         view: &dyn ShardView,
@@ -202,8 +205,8 @@ impl ShardMachine {
         Ok(done)
     }
 
-    /// Returns the messages in `ranges` that match the consumer's filters. An acknowledged range can include other
-    /// messages.
+    /// Returns the messages in `ranges` that match the consumer's filters. This is needed because an acknowledged range
+    /// can include messages that do not match.
     fn matching_consumer(
         &self,
         view: &dyn ShardView,
@@ -249,7 +252,7 @@ impl ShardMachine {
     }
 
     /// Deletes the newly published messages, from sequence `base` on, that match no consumer. Applies only to streams
-    /// that retain messages just for their consumers.
+    /// with interest retention, which keep messages only for their consumers.
     pub(super) fn drop_unwanted(
         &mut self,
         view: &dyn ShardView,
@@ -266,9 +269,9 @@ impl ShardMachine {
         self.delete_ranges(view, sink, gone)
     }
 
-    /// Deletes all messages in `ranges`, without a work limit, because no later command would look for them.
+    /// Deletes all messages in `ranges`. There is no work limit, because no later command would finish the deletion.
     ///
-    /// Reclaiming batches that were already empty may be left to later expiry commands.
+    /// Dropping batches whose messages were all deleted earlier may be left to later expiry commands.
     pub(super) fn delete_ranges(
         &mut self,
         view: &dyn ShardView,

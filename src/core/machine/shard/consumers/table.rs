@@ -27,7 +27,8 @@ pub enum ConsumerConflict {
     Removed,
 }
 
-/// Number of removed consumer ids that a shard remembers, so that a late command cannot recreate them.
+/// Maximum number of removed consumer IDs that a shard remembers, so that a delayed command cannot recreate those
+/// consumers.
 const REMOVED_MAX: usize = 16;
 
 fn name_of(consumer: &pb::ConsumerRecord) -> &str {
@@ -42,12 +43,12 @@ pub(crate) struct ConsumerTable {
     by_name: BTreeMap<String, u64>,
     unfiltered: BTreeSet<u64>,
     by_filter: FilterIndex,
-    /// Ids of the most recently removed consumers, oldest first.
+    /// IDs of the most recently removed consumers, oldest first.
     removed: Vec<u64>,
 }
 
 impl ConsumerTable {
-    /// Creates a table without consumers. `removed` lists the ids of recently removed consumers.
+    /// Creates a table without consumers. `removed` lists the IDs of recently removed consumers.
     pub fn with_removed(removed: Vec<u64>) -> Self {
         Self {
             removed,
@@ -55,7 +56,7 @@ impl ConsumerTable {
         }
     }
 
-    /// Returns the ids of the most recently removed consumers, oldest first.
+    /// Returns the IDs of the most recently removed consumers, oldest first.
     pub fn removed(&self) -> &[u64] {
         &self.removed
     }
@@ -91,7 +92,7 @@ impl ConsumerTable {
         self.states.get_mut(&id)
     }
 
-    /// Returns all consumers in id order.
+    /// Returns all consumers in ID order.
     pub fn values(&self) -> impl Iterator<Item = &ConsumerState> {
         self.states.values()
     }
@@ -113,7 +114,8 @@ impl ConsumerTable {
         self.by_filter.any_match(subject, |id| self.get(id).is_some_and(&test))
     }
 
-    /// Returns the other consumer with the lowest id that can receive some of the same messages as `consumer`.
+    /// Returns another consumer that can receive some of the same messages as `consumer`. If there are several, returns
+    /// the one with the lowest ID.
     fn first_overlap(&self, consumer: &pb::ConsumerRecord) -> Option<&ConsumerState> {
         let mut filters = filters_of(consumer);
         if filters.is_empty() {
@@ -155,7 +157,7 @@ impl ConsumerTable {
         })
     }
 
-    /// Returns the consumer that has the same name but a different id, if any.
+    /// Returns the consumer that has the same name but a different ID, if any.
     pub fn same_name(&self, consumer: &pb::ConsumerRecord) -> Option<&pb::ConsumerRecord> {
         let named = self.named(name_of(consumer))?.consumer();
         (named.id != consumer.id).then_some(named)

@@ -1,4 +1,4 @@
-//! The message ids of one log entry, in memory and as an `IdBlock` record.
+//! A *block* holds the message IDs of one log entry. It is kept in memory and stored as an `IdBlock` record.
 
 use std::ops::Range;
 
@@ -11,16 +11,16 @@ use crate::wire::internal::v1 as pb;
 
 const FINGERPRINT_BYTES: usize = 16;
 
-/// A message id in 16 bytes. This is a storage format.
+/// A 16-byte representation of a message ID. It is part of the storage format.
 ///
-/// An id of up to 15 bytes is stored verbatim after its length. A longer id is represented by the first 16 bytes of its
+/// An ID of up to 15 bytes is stored verbatim after its length. A longer ID is represented by the first 16 bytes of its
 /// SHA-256, with the high bit of the first byte set. The hash must be a cryptographic one: a collision would drop a
-/// message, and clients choose the ids.
+/// message, and clients choose the IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Fingerprint(u128);
 
 impl Fingerprint {
-    /// The tombstone of a purged id. No real id has this fingerprint.
+    /// The tombstone that replaces a purged message ID. No real ID has this fingerprint.
     const PURGED: Self = Self(0x7f);
 
     pub fn of(id: &str) -> Self {
@@ -36,18 +36,19 @@ impl Fingerprint {
     }
 }
 
-/// A block record that decodes, but is inconsistent.
+/// The error for a stored block of message IDs that decodes but is inconsistent.
 #[derive(Debug, thiserror::Error)]
 #[error("its ids and their sequences do not match")]
 pub(super) struct InconsistentBlock;
 
-/// Returns the sequences of the ids in a record, as ascending ranges.
+/// Returns the sequences of the messages whose IDs are in a stored block, as ascending ranges.
 pub(in crate::machine::shard) fn sequences_of(record: &pb::IdBlock) -> impl Iterator<Item = Range<u64>> {
     let singles = record.ids.iter().map(|id| id.sequence..id.sequence.saturating_add(1));
     singles.chain(decode_runs(&record.runs))
 }
 
-/// Decodes pairs of numbers: the distance from the end of the previous range, and the length of the range.
+/// Decodes sequence ranges from pairs of numbers. Each pair holds the distance from the end of the previous range, and
+/// the length of the range.
 pub(in crate::machine::shard) fn decode_runs(runs: &[u64]) -> impl Iterator<Item = Range<u64>> {
     runs.chunks_exact(2).scan(0u64, |end, run| {
         let start = end.saturating_add(run[0]);
@@ -69,7 +70,7 @@ pub(in crate::machine::shard) fn encode_runs(ranges: impl IntoIterator<Item = Ra
     runs
 }
 
-/// The full text of a block's message ids, concatenated. Feature levels 1 and 2 store the text instead of a
+/// The full text of a block's message IDs, concatenated. Feature levels 1 and 2 store the text instead of a
 /// fingerprint, and include it in the shard's digest.
 #[derive(Debug, Default)]
 pub(super) struct Texts {
@@ -96,27 +97,28 @@ impl Texts {
 
 #[derive(Debug)]
 pub(super) struct Block {
-    /// The sequence under which the block is stored. The block's ids belong to messages from this sequence up to the
+    /// The sequence under which the block is stored. The block's IDs belong to messages from this sequence up to the
     /// start of the next block.
     pub at: Sequence,
     pub time: TimeUs,
-    /// The insertion number of the block's first id, by which the hash index refers to it. A purged id keeps its slot,
-    /// so that later numbers stay valid.
+    /// The insertion number of the block's first message ID. The hash index refers to IDs by their insertion numbers. A
+    /// purged ID keeps its slot, so that the numbers of later IDs stay valid.
     pub first_ordinal: u64,
     ids: Box<[Fingerprint]>,
-    /// The offset of each id's message from `at`. Empty if the offsets are 0, 1, 2 and so on, as when every message has
-    /// an id.
+    /// The offset of each ID's message from `at`. Empty if the offsets are 0, 1, 2 and so on, as when every message has
+    /// an ID.
     offsets: Box<[u32]>,
-    /// The number of ids that are not purged.
+    /// The number of IDs that are not purged.
     live: usize,
-    /// The full text of the ids, or `None` if the block was written at feature level 3 or later.
+    /// The full text of the IDs, or `None` if the block was written at feature level 3 or later.
     texts: Option<Box<Texts>>,
-    /// The hash of the record, so that a digest of the shard need not read millions of fingerprints.
+    /// The hash of the block's stored record, so that computing the shard's digest need not read millions of
+    /// fingerprints.
     checksum: u64,
 }
 
 impl Block {
-    /// Creates a block from ids and their sequences, which must ascend from `at`.
+    /// Creates a block from IDs and their sequences, which must ascend from `at`.
     pub fn new(
         at: Sequence,
         time: TimeUs,
@@ -171,12 +173,12 @@ impl Block {
         })
     }
 
-    /// The number of ids that are not purged.
+    /// Returns the number of message IDs that are not purged.
     pub fn len(&self) -> usize {
         self.live
     }
 
-    /// Returns the fingerprints in insertion order, including the tombstones of purged ids.
+    /// Returns the fingerprints in insertion order, including the tombstones of purged IDs.
     pub fn fingerprints(&self) -> &[Fingerprint] {
         &self.ids
     }
@@ -186,7 +188,7 @@ impl Block {
         self.at.plus(offset.unwrap_or(position as u64))
     }
 
-    /// Returns the position in the block of the first id whose message is at or after `sequence`.
+    /// Returns the position in the block of the first ID whose message is at or after `sequence`.
     fn position(&self, sequence: u64) -> usize {
         let offset = sequence.saturating_sub(self.at.get());
         if self.offsets.is_empty() {
@@ -200,18 +202,18 @@ impl Block {
         (0..self.ids.len()).filter(move |position| self.ids[*position] != Fingerprint::PURGED)
     }
 
-    /// The sequence of the last id that is not purged.
+    /// Returns the sequence of the last message whose ID is not purged.
     pub fn last_sequence(&self) -> Option<Sequence> {
         self.live_positions().next_back().map(|last| self.sequence(last))
     }
 
-    /// Returns the sequence of the message with `id`, if the block holds that id under the insertion number `ordinal`.
+    /// Returns the sequence of the message with `id`, if the block holds that ID under the insertion number `ordinal`.
     pub fn sequence_of(&self, ordinal: u64, id: Fingerprint) -> Option<Sequence> {
         let position = usize::try_from(ordinal.checked_sub(self.first_ordinal)?).ok()?;
         (self.ids.get(position) == Some(&id)).then(|| self.sequence(position))
     }
 
-    /// Purges the ids of the messages in these ascending ranges. Returns the number of ids purged.
+    /// Purges the IDs of the messages in these ascending ranges. Returns the number of IDs purged.
     pub fn purge(&mut self, ranges: &[Range<u64>]) -> usize {
         let before = self.live;
         for range in ranges {

@@ -1,8 +1,9 @@
-//! A hash index over message ids that never rehashes and never deletes single entries.
+//! A hash index over message IDs that never rehashes and never deletes single entries.
 //!
-//! Ids are numbered in the order of their insertion; that number is the *ordinal*. The index is a queue of fixed-size
-//! tables, each for a range of ordinals. A table is dropped when its last id has expired, so neither growth nor expiry
-//! pauses an apply. A slot holds only an ordinal and a few bits of the hash: the caller must verify each candidate.
+//! Message IDs are numbered in the order of their insertion. That insertion number is called the *ordinal*. The index
+//! is a queue of fixed-size tables, each for a range of ordinals. A table is dropped when its last ID has expired, so
+//! neither growth nor expiry stalls the state machine. A slot holds only an ordinal and a few bits of the hash, so the
+//! caller must verify each candidate match.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -11,18 +12,18 @@ use foldhash::quality::RandomState;
 
 use super::block::Fingerprint;
 
-/// The low bits of a slot hold the id's position in its table, plus one. The high bits hold a part of the hash.
+/// The low bits of a slot hold the ID's position in its table, plus one. The high bits hold a part of the hash.
 const POSITION_BITS: u32 = 21;
 const POSITION_MASK: u32 = (1 << POSITION_BITS) - 1;
 const SLOTS_MIN: usize = 32;
 const SLOTS_MAX: usize = 1 << POSITION_BITS;
-/// A new table has this many slots for each remembered id, so that a lookup visits few tables.
+/// A new table has this many slots for each message ID in the deduplication window, so that a lookup visits few tables.
 const GROWTH: usize = 4;
 
 /// An open-addressing table with linear probing. An empty slot is 0.
 #[derive(Debug)]
 struct Table {
-    /// The insertion number of the table's first id.
+    /// The insertion number of the table's first ID.
     first: u64,
     len: u32,
     slots: Box<[u32]>,
@@ -39,23 +40,24 @@ pub(super) struct Index {
     /// The hash tables, oldest first.
     tables: VecDeque<Table>,
     next_ordinal: u64,
-    /// Randomly seeded, because clients choose the ids. The seed does not affect any result.
+    /// The hasher is randomly seeded, so that clients cannot choose message IDs that collide. The seed does not affect
+    /// any result.
     hasher: RandomState,
 }
 
 impl Index {
-    /// Returns the insertion number that the next id will get.
+    /// Returns the insertion number that the next ID will get.
     pub fn next_ordinal(&self) -> u64 {
         self.next_ordinal
     }
 
-    /// Returns the start of the id's probe sequence, and the hash bits to store in its slot.
+    /// Returns the start of the ID's probe sequence, and the hash bits to store in its slot.
     fn hash(&self, id: Fingerprint) -> (usize, u32) {
         let hash = self.hasher.hash_one(id);
         (hash as usize, (hash >> 32) as u32 & !POSITION_MASK)
     }
 
-    /// Adds an id under the next insertion number. `remembered` is the current number of ids, which determines the size
+    /// Adds an ID under the next insertion number. `remembered` is the current number of IDs, which determines the size
     /// of a new table.
     pub fn push(&mut self, id: Fingerprint, remembered: usize) {
         if self.tables.back().is_none_or(Table::is_full) {
@@ -97,7 +99,7 @@ impl Index {
         None
     }
 
-    /// Frees the tables in which all ids have insertion numbers below `ordinal`.
+    /// Frees the tables in which all IDs have insertion numbers below `ordinal`.
     pub fn drop_below(&mut self, ordinal: u64) {
         let is_expired = |table: &Table| table.first + u64::from(table.len) <= ordinal;
         while self.tables.front().is_some_and(is_expired) {

@@ -1,7 +1,7 @@
 //! Keeps a mirror's deduplication window in step with its origin.
 //!
-//! A purge removes message ids from the window, but other deletions do not. A mirror cannot tell the two apart from the
-//! deleted messages alone, so the origin sends it the set of ids that remain.
+//! A purge removes message IDs from the window, but other deletions do not. A mirror cannot tell the two apart from the
+//! deleted messages alone, so the origin sends it the set of IDs that remain.
 
 use std::ops::Range;
 
@@ -15,13 +15,14 @@ use crate::machine::shard::ShardMachine;
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
-/// Maximum size of the encoded ranges, which must fit in one log entry.
+/// Maximum encoded size of the sequence ranges that tell a mirror which message IDs remain. They must fit in one log
+/// entry.
 const RUNS_BYTES_MAX: usize = 8 << 20;
 
-/// Returns the sequences below `upto` whose ids are in the shard's `IdBlock`s. `purged` is the shard's count of purged
-/// ids, taken before the blocks were read.
+/// Returns the sequences below `upto` whose message IDs are in the shard's stored `blocks`. `purged` is the shard's
+/// count of purged IDs, taken before the blocks were read.
 ///
-/// If the ids are scattered over millions of ranges, the oldest are left out. The mirror then forgets those ids early,
+/// If the IDs are scattered over millions of ranges, the oldest are left out. The mirror then forgets those IDs early,
 /// which can admit a duplicate after a failover, but never drops a message.
 pub fn known_ids(blocks: &[(Sequence, Bytes)], upto: Sequence, purged: u64) -> Result<pb::KnownIds, DecodeError> {
     let mut ranges = Vec::new();
@@ -49,16 +50,16 @@ pub fn known_ids(blocks: &[(Sequence, Bytes)], upto: Sequence, purged: u64) -> R
 /// Tracks whether a mirror's deduplication window reflects the purges at its origin.
 #[derive(Debug, Default)]
 pub struct PurgesSent {
-    /// The origin's count of purged message ids when it last sent its ids to the mirror.
+    /// The origin's count of purged message IDs when it last sent its IDs to the mirror.
     purged: u64,
-    /// The origin's next sequence at that time. Batches below it may contain purged ids, so they must be sent together
-    /// with the current ids.
+    /// The origin's next sequence when it last sent its message IDs. Batches below this sequence may contain purged
+    /// IDs, so each transfer of those batches must include the IDs that remain.
     below: u64,
 }
 
 impl PurgesSent {
-    /// Returns whether the origin must include its current message ids in the next transfer to the mirror. `purged` is
-    /// the shard's count of purged ids, and `first` is the first batch of the transfer.
+    /// Returns whether the origin must include its current message IDs in the next transfer to the mirror. `purged` is
+    /// the shard's count of purged IDs, and `first` is the first batch of the transfer.
     pub fn needs_ids(&self, purged: u64, first: Option<&pb::MirroredBatch>) -> bool {
         purged > self.purged || first.is_some_and(|first| first.base < self.below)
     }
@@ -71,7 +72,7 @@ impl PurgesSent {
     }
 }
 
-/// The messages whose ids are still in the deduplication window of a mirror's origin.
+/// The messages whose IDs are still in the deduplication window of a mirror's origin.
 #[derive(Debug, Default)]
 pub(crate) struct OriginIds {
     upto: u64,
@@ -86,7 +87,7 @@ impl OriginIds {
         }
     }
 
-    /// Returns the sequences for which the origin has no id, as ascending ranges.
+    /// Returns the sequences whose message IDs are not in the origin's deduplication window, as ascending ranges.
     fn gaps(&self) -> Vec<Range<u64>> {
         let starts = std::iter::once(0).chain(self.runs.iter().map(|run| run.end));
         let ends = self.runs.iter().map(|run| run.start).chain([self.upto]);
@@ -94,7 +95,7 @@ impl OriginIds {
         gaps.filter(|gap| !gap.is_empty()).collect()
     }
 
-    /// Returns whether the origin has no id for the message at `sequence`.
+    /// Returns whether the ID of the message at `sequence` is absent from the origin's deduplication window.
     pub fn is_forgotten(&self, sequence: Sequence) -> bool {
         let at = self.runs.partition_point(|run| run.end <= sequence.get());
         let is_known = self.runs.get(at).is_some_and(|run| run.start <= sequence.get());
@@ -108,13 +109,14 @@ impl ShardMachine {
         self.ids.bytes()
     }
 
-    /// Returns the number of message ids that purges have removed from the deduplication window.
+    /// Returns the number of message IDs that purges have removed from the deduplication window.
     pub fn ids_purged(&self) -> u64 {
         self.ids_purged
     }
 
-    /// Runs `forget`, which removes purged ids from the deduplication window, and counts the removed ids. `forget`
-    /// receives the window, and a callback that it must call to store each block that it changes.
+    /// Runs `forget`, which removes purged message IDs from the deduplication window, and counts the removed IDs.
+    /// `forget` receives the window and a callback. It must pass each block of IDs that it changes to the callback,
+    /// which stores the block.
     pub(crate) fn purge_ids(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -125,13 +127,14 @@ impl ShardMachine {
         self.ids_purged += (before - self.ids.len()) as u64;
     }
 
-    /// Removes from a mirror's deduplication window the ids that its origin no longer has. Returns the origin's
-    /// remaining ids.
+    /// Removes from a mirror's deduplication window the IDs that its origin no longer has. Returns the origin's
+    /// remaining IDs.
     pub(crate) fn follow_ids(&mut self, sink: &mut dyn ShardSink, ids: Option<&pb::KnownIds>) -> OriginIds {
         let Some(ids) = ids else { return OriginIds::default() };
         let known = OriginIds::of(ids);
         self.purge_ids(sink, |window, rewrite| window.purge_ranges(&known.gaps(), rewrite));
-        // Mirrors that follow this copy later must also be sent the ids.
+        // Take over the origin's purge count, so that this copy also sends its remaining message IDs to any mirror that
+        // follows it later.
         self.ids_purged = self.ids_purged.max(ids.purged);
         known
     }

@@ -1,11 +1,12 @@
-//! The message ids of the deduplication window.
+//! The message IDs of the deduplication window. The IDs of one log entry form a *block*, and are stored and expired
+//! together.
 //!
-//! Memory always holds exactly the stored ids with `time + window > clock`, so a reloaded machine behaves like one that
-//! kept running. Expired ids stay on disk until an expiry log entry or a change of the window drops them, because
-//! dropping them on every publish would cost a range delete each time.
+//! Memory always holds exactly the stored IDs that have not expired (`time + window > clock`), so a reloaded machine
+//! behaves like one that kept running. Expired IDs stay on disk until an expiry command or a change of the window's
+//! length drops them, because dropping them on every publish would cost a range delete each time.
 //!
-//! From feature level 3 on, an id takes about 24 bytes of memory whatever its length. Forgetting ids costs one step per
-//! block, not per id.
+//! From feature level 3 on, an ID takes about 24 bytes of memory whatever its length. The cost of expiring IDs is
+//! proportional to the number of blocks, not the number of IDs.
 
 mod block;
 mod index;
@@ -27,31 +28,32 @@ use crate::machine::LoadError;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 
-/// The message ids of the log entry that is being applied. They enter the index only at the end of the log entry,
-/// because the ids of a rejected batch are rolled back.
+/// The message IDs of the log entry that is being applied. They enter the index only at the end of the log entry,
+/// because the IDs of a rejected batch are rolled back.
 #[derive(Debug, Default)]
 struct Fresh {
     ids: Vec<(Fingerprint, Sequence)>,
     sequences: HashMap<Fingerprint, Sequence, RandomState>,
-    /// The full text of the ids. Stored only below feature level 3.
+    /// The full text of the IDs. Stored only below feature level 3.
     texts: Option<Box<Texts>>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct IdWindow {
     index: Index,
-    /// The ids in the window, in one block per log entry, oldest first.
+    /// The IDs in the window, in one block per log entry, oldest first.
     blocks: VecDeque<Block>,
-    /// The number of ids in `blocks`.
+    /// The number of IDs in `blocks`.
     stored: usize,
     fresh: Fresh,
-    /// Describes the expired blocks that are still on disk: the sequence below which they lie, and the time of the
-    /// oldest.
+    /// Describes the expired blocks of message IDs that are still on disk: the sequence below which they all start, and
+    /// the timestamp of the oldest block.
     undropped: Option<(Sequence, TimeUs)>,
 }
 
 impl IdWindow {
-    /// Loads the stored blocks, which must be in ascending key order.
+    /// Loads the deduplication window from its stored blocks of message IDs, which must be in ascending order of their
+    /// first sequence.
     pub fn load<'a>(
         blocks: impl IntoIterator<Item = (Sequence, &'a [u8])>,
         clock: TimeUs,
@@ -84,7 +86,7 @@ impl IdWindow {
         self.undropped = Some((at.plus(1), first));
     }
 
-    /// Returns the number of ids in the window.
+    /// Returns the number of IDs in the window.
     pub fn len(&self) -> usize {
         self.stored + self.fresh()
     }
@@ -94,7 +96,7 @@ impl IdWindow {
         self.index.bytes() + self.blocks.iter().map(Block::bytes).sum::<usize>()
     }
 
-    /// Adds each remembered id to a digest.
+    /// Adds each message ID in the window to the shard's state digest.
     pub fn digest(&self, hash: &mut Xxh3) {
         self.blocks.iter().for_each(|block| block.digest(hash));
     }
@@ -106,7 +108,7 @@ impl IdWindow {
         })
     }
 
-    /// Adds an id of the log entry being applied at feature level `level`. If the id is a duplicate, returns `Err` with
+    /// Adds an ID of the log entry being applied at feature level `level`. If the ID is a duplicate, returns `Err` with
     /// the sequence of the earlier message.
     pub fn insert(&mut self, level: u32, id: &str, sequence: Sequence) -> Result<(), Sequence> {
         let fingerprint = Fingerprint::of(id);
@@ -124,12 +126,12 @@ impl IdWindow {
         Ok(())
     }
 
-    /// Returns the number of ids that the current log entry has added so far.
+    /// Returns the number of IDs that the current log entry has added so far.
     pub fn fresh(&self) -> usize {
         self.fresh.ids.len()
     }
 
-    /// Keeps only the first `fresh` ids of the current log entry. The others belong to a rejected batch.
+    /// Keeps only the first `fresh` IDs of the current log entry. The others belong to a rejected batch.
     pub fn roll_back(&mut self, fresh: usize) {
         for (id, _) in self.fresh.ids.drain(fresh..) {
             self.fresh.sequences.remove(&id);
@@ -139,8 +141,8 @@ impl IdWindow {
         }
     }
 
-    /// Moves the ids of the current log entry into a new block and returns its encoding. Returns `None` if there are no
-    /// such ids.
+    /// Moves the IDs of the current log entry into a new block and returns its encoding. Returns `None` if there are no
+    /// such IDs.
     pub fn close_block(&mut self, at: Sequence, time: TimeUs) -> Option<Vec<u8>> {
         let Fresh { ids, texts, .. } = std::mem::take(&mut self.fresh);
         if ids.is_empty() {
@@ -160,7 +162,7 @@ impl IdWindow {
         self.blocks.push_back(block);
     }
 
-    /// Forgets the ids outside the window.
+    /// Removes the expired message IDs from memory.
     pub fn forget(&mut self, clock: TimeUs, window_us: u64) {
         let is_expired = |block: &Block| block.time.plus_us(window_us) <= clock;
         while self.blocks.front().is_some_and(is_expired) {
@@ -172,7 +174,7 @@ impl IdWindow {
         }
     }
 
-    /// Removes the oldest blocks of ids from memory, as long as at least `count` ids remain.
+    /// Removes the oldest blocks of IDs from memory, as long as at least `count` IDs remain.
     pub fn forget_beyond(&mut self, count: usize) {
         while self
             .blocks
@@ -183,8 +185,8 @@ impl IdWindow {
         }
     }
 
-    /// Moves the timestamps of ids that are later than `time` back to `time`, after a clock that was ahead. Calls
-    /// `rewrite` to store each changed block.
+    /// Corrects the timestamps that a fast clock gave to message IDs, by moving those later than `time` back to `time`.
+    /// Calls `rewrite` to store each changed block of IDs.
     pub fn backdate(&mut self, time: TimeUs, mut rewrite: impl FnMut(Sequence, &[u8])) {
         let from = self.blocks.partition_point(|block| block.time <= time);
         for block in self.blocks.range_mut(from..) {
@@ -193,7 +195,7 @@ impl IdWindow {
         }
     }
 
-    /// Removes the oldest block of ids from memory. The block stays on disk until the caller acts on
+    /// Removes the oldest block of IDs from memory. The block stays on disk until the caller acts on
     /// [`take_undropped`](Self::take_undropped).
     fn forget_front(&mut self) {
         let Some(block) = self.blocks.pop_front() else { return };
@@ -203,10 +205,11 @@ impl IdWindow {
         self.index.drop_below(oldest.unwrap_or(u64::MAX));
     }
 
-    /// Forgets the ids of purged messages below `below`. Passes the block that straddles the boundary, if any, to
-    /// `rewrite`. The caller must drop the earlier blocks; see [`IdWindow::take_undropped`].
+    /// Forgets the IDs of purged messages below the sequence `below`. If a block has IDs on both sides of that
+    /// boundary, it is passed to `rewrite`. The caller must delete the earlier blocks from disk; see
+    /// [`IdWindow::take_undropped`].
     pub fn purge_below(&mut self, below: Sequence, rewrite: impl FnMut(Sequence, &[u8])) {
-        // An empty block has lost all of its ids to earlier purges.
+        // A block has no last sequence if earlier purges have removed all of its IDs.
         let is_below = |block: &Block| block.at < below && block.last_sequence().is_none_or(|last| last < below);
         while self.blocks.front().is_some_and(is_below) {
             self.forget_front();
@@ -214,8 +217,8 @@ impl IdWindow {
         self.purge_ranges(std::slice::from_ref(&(0..below.get())), rewrite);
     }
 
-    /// Forgets the ids of the purged messages in `gone`, which must be in ascending order. Passes each changed block to
-    /// `rewrite`.
+    /// Forgets the IDs of the purged messages in `gone`, which must be in ascending order. Passes each changed block of
+    /// IDs to `rewrite`.
     pub fn purge(&mut self, gone: &[Sequence], rewrite: impl FnMut(Sequence, &[u8])) {
         let mut ranges = Vec::new();
         gone.iter()
@@ -223,7 +226,7 @@ impl IdWindow {
         self.purge_ranges(&ranges, rewrite);
     }
 
-    /// Forgets the ids of the messages in these ascending ranges. Passes each changed block to `rewrite`.
+    /// Forgets the IDs of the messages in these ascending ranges. Passes each changed block of IDs to `rewrite`.
     pub fn purge_ranges(&mut self, mut ranges: &[Range<u64>], mut rewrite: impl FnMut(Sequence, &[u8])) {
         let Some(first) = ranges.first() else { return };
         let after = self.blocks.partition_point(|block| block.at.get() <= first.start);
@@ -240,12 +243,12 @@ impl IdWindow {
         }
     }
 
-    /// Returns the sequence below which the caller must now delete expired blocks of ids from disk.
+    /// Returns the sequence below which the caller must now delete expired blocks of IDs from disk.
     pub fn take_undropped(&mut self) -> Option<Sequence> {
         self.undropped.take().map(|(below, _)| below)
     }
 
-    /// Returns the time of the oldest block on disk, even if it has expired.
+    /// Returns the timestamp of the oldest block of message IDs on disk, even if that block has expired.
     pub fn oldest(&self) -> Option<TimeUs> {
         match (self.undropped, self.blocks.front()) {
             (Some((_, time)), _) => Some(time),

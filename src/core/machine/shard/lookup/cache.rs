@@ -59,7 +59,7 @@ impl LastMessageCache {
         self.unless_deleted(last)
     }
 
-    /// Caches the last message of `subject`, and returns the previous one as [`take`](Self::take) does.
+    /// Caches the last message of `subject`, and returns the previously cached message as [`take`](Self::take) does.
     pub fn replace(&mut self, subject: &str, last: MessageLocation) -> Option<MessageLocation> {
         if let Some(known) = self.recent.get_mut(subject) {
             let before = std::mem::replace(known, last);

@@ -1,7 +1,8 @@
 //! Finds the last messages of a subject by walking its subject index entries backwards.
 //!
-//! A purge by subject leaves the subject index entries of deleted messages in place. There can be a million of them
-//! above the wanted message, so skipping one must cost no more than a search in a cached list of deleted offsets.
+//! A purge by subject leaves the subject index entries of deleted messages in place. A lookup may have to skip a
+//! million of these entries before it reaches a retained message. Skipping an entry must therefore cost no more than a
+//! search in a cached list of deleted offsets.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +15,8 @@ type Holes = (Sequence, Vec<u32>);
 
 /// Returns the sequence of the last retained message of `subject`. Wildcards are not expanded.
 ///
-/// `place` is the shard's id and its first retained sequence. `written` holds the deletions of the current apply, which
-/// the view may not reflect yet. It is `None` if the shard has no deleted messages at all.
+/// `place` is the shard's ID and its first retained sequence. `written` holds the deletions of the current log entry,
+/// which the view may not reflect yet. `written` is `None` if the shard has no deleted messages at all.
 pub fn last_of_subject(
     view: &dyn ShardView,
     place: (ShardId, Sequence),
@@ -142,7 +143,8 @@ fn walk(
     mut each: impl FnMut(SubjectMessage) -> bool,
 ) -> Result<(), ViewError> {
     let none = (Sequence::new(0), Vec::new());
-    // The walk descends, so the last list of holes stays valid until the position falls below its base.
+    // The walk goes from newer to older messages, so a batch's list of deleted messages can be reused until the walk
+    // passes that batch's first sequence.
     let mut holes: Option<Holes> = written.is_none().then(|| none.clone());
     let mut posting = view.posting(shard, subject, None)?;
     while let Some(Posting {
@@ -208,7 +210,8 @@ mod tests {
     use crate::machine::port::{ShardState, TimerEntry, TimerKind};
     use crate::model::{StoredBatch, TimeUs};
 
-    /// A subject that keeps one message. Each of the first `changes` lookups triggers a new message that replaces it.
+    /// A view of a subject that keeps one message. Each of the first `changes` lookups triggers a new message that
+    /// replaces the previous one.
     struct Busy {
         last: Cell<u64>,
         changes: Cell<u32>,

@@ -32,7 +32,8 @@ pub fn matching_subjects(
     while let Some(subject) = view.subject_after(shard, &prefix, &after)? {
         let posting = view.last_posting(shard, &subject)?;
         let last = posting.and_then(|(base, offsets)| Some(base.plus(u64::from(*offsets.last()?))));
-        // Replicas drop postings below the floor at different times, so counting those would not be deterministic.
+        // Count only subjects that have messages at or above `floor`. Replicas drop older index entries at different
+        // times, so counting the other subjects would not be deterministic.
         if last.is_some_and(|last| last >= floor) {
             let Some(left) = budget.checked_sub(1) else {
                 return Ok(None);

@@ -23,7 +23,8 @@ fn total_in(payload: &[u8]) -> i64 {
 pub(crate) struct Counted {
     /// The batch to store in place of the producer's batch.
     pub view: BatchView,
-    /// The total of each record's counter. A duplicate record gets the current total.
+    /// For each record, the total of its subject's counter after that record. A duplicate record gets the current
+    /// total.
     pub totals: Vec<i64>,
 }
 

@@ -63,7 +63,7 @@ impl ShardMachine {
         } else {
             None
         };
-        // The postings of this entry are not written yet.
+        // Check the messages of the current log entry first, because they are not in the subject index yet.
         let in_entry = match &filter {
             Some(filter) => subjects.last_matching(filter),
             None => subjects.last(subject),

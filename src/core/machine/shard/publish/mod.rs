@@ -23,7 +23,8 @@ use crate::wire::internal::v1 as pb;
 use producers::{BatchResponse, Check, Digest, ProducerLimits};
 use subjects::Subjects;
 
-/// Buffers for an apply, kept per thread so that ten thousand shards do not each have their own.
+/// Reusable buffers for applying a publish. They are kept per thread so that ten thousand shards do not each need their
+/// own.
 #[derive(Default)]
 struct Scratch {
     subjects: Subjects,
@@ -69,16 +70,16 @@ struct ScannedItem {
     view: BatchView,
     duplicates: Vec<Duplicate>,
     duplicate_bytes: u64,
-    /// Number of message ids that earlier batches of the same log entry have added.
+    /// Number of message IDs that earlier batches of the same log entry have added.
     fresh_before: usize,
-    /// For a counter stream, the total of each record.
+    /// For a counter stream, the total of each record's subject after that record.
     totals: Vec<i64>,
 }
 
-/// Returns the position of a duplicate that violates an atomic batch, if there is one.
+/// Returns the position of a duplicate message that makes an atomic batch invalid, if there is one.
 ///
-/// Either none or all of the messages may be duplicates. If all are, their originals must be consecutive, as an earlier
-/// attempt of this batch would have stored them.
+/// In an atomic batch, either no message or every message must be a duplicate. If all are duplicates, their originals
+/// must have consecutive sequences, as they would if an earlier attempt of this batch had stored them.
 fn partial_duplicate(item: &pb::PublishItem, duplicates: &[Duplicate], messages: u64) -> Option<u32> {
     if !item.atomic {
         return None;
@@ -99,9 +100,9 @@ impl ShardMachine {
     /// Applies the batches of a publish command in order.
     ///
     /// Each batch is stored entirely, except for duplicate records, or not at all. Regardless of the number of batches,
-    /// the command writes one subject index entry per subject, one block of message ids and the shard's record.
+    /// the command writes one subject index entry per subject, one block of message IDs and the shard's record.
     ///
-    /// A batch whose message ids are all duplicates is reported as a duplicate even if its expected sequence no longer
+    /// A batch whose message IDs are all duplicates is reported as a duplicate even if its expected sequence no longer
     /// matches, because it is a retry of a batch that was stored.
     pub fn apply_publish(
         &mut self,
@@ -112,8 +113,8 @@ impl ShardMachine {
         publish: &pb::Publish,
     ) -> Result<Vec<ItemOutcome>, ViewError> {
         if self.config.follows {
-            // The sender has a stale view, and another cluster now writes the stream. Do not consume the producer
-            // sequence.
+            // This shard is a mirror, so the sending node's view is stale: another cluster is now the stream's writer.
+            // Reject the batches without consuming their producer sequences.
             let rejection = PublishRejection::StreamChanged {
                 revision: self.revision.get(),
             };
@@ -169,8 +170,8 @@ impl ShardMachine {
         self.advance_window(sink, entry.level, TimeUs::new(publish.time_us), TimeUs::new(earliest));
         self.ids.forget(self.window, self.config.duplicate_window_us);
         if self.has_just_taken_over() {
-            // A mirror applies no expiry entries. The former writer has expired these producers, so they may have
-            // restarted at sequence 1.
+            // Expire idle producers now, because the shard applied no expiry commands while it was a mirror. The former
+            // writer has already expired these producers, so they may have restarted at producer sequence 1.
             let (shard, idle_us) = (self.shard, self.config.producer_idle_us);
             self.producers
                 .forget(self.window, idle_us, |id| sink.drop_producer(shard, id));
@@ -233,7 +234,7 @@ impl ShardMachine {
             }
             let mut parts = offsets.chunks(POSTING_OFFSETS_MAX);
             sink.put_posting(self.shard, subject, base, parts.next().unwrap_or_default());
-            // Only an entry with many highly compressed batches gets here.
+            // A subject needs more than one index entry only if the log entry has many highly compressed batches.
             for part in parts {
                 let first = part[0];
                 let rebased: Vec<u32> = part.iter().map(|offset| offset - first).collect();
@@ -259,7 +260,7 @@ impl ShardMachine {
                 return Ok(ItemOutcome::Rejected(rejection));
             }
             let outcome = if source.is_some() && item.batch.is_empty() {
-                // This range of the source has no messages for this shard.
+                // This range of the source stream has no messages for this shard.
                 ItemOutcome::AllDuplicates(DuplicateItem {
                     tail: self.tail,
                     append_time: self.clock,
@@ -344,8 +345,9 @@ impl ShardMachine {
             },
             Err(rejection) => Err(rejection),
         };
-        // If the revisions differ, a limit violation is retriable. Either the limit was raised and this shard has not
-        // applied that yet, or it was lowered and the client's node will have the batch split once it learns that.
+        // If the batch was validated against another revision of the stream, a limit violation is retriable. There are
+        // two cases. If the limit was raised, this shard has not applied the update yet. If the limit was lowered, the
+        // sending node will ask the client to split the batch once that node learns the new limit.
         let revision = self.revision.get();
         let is_other = item.stream_revision > revision || (item.divisible && item.stream_revision < revision);
         let checked = checked.map_err(|rejection| {
@@ -383,7 +385,7 @@ impl ShardMachine {
         })
     }
 
-    /// Scans a batch once to check record sizes, group the records by subject, and detect duplicate message ids.
+    /// Scans a batch once to check record sizes, group the records by subject, and detect duplicate message IDs.
     fn scan(
         &mut self,
         item: &pb::PublishItem,
@@ -458,7 +460,7 @@ impl ShardMachine {
         }))
     }
 
-    /// Checks a well-formed batch against the stream's rules and limits.
+    /// Checks a well-formed batch against its publish conditions, and against the stream's settings and limits.
     fn check(
         &mut self,
         entry: &Entry<'_>,
@@ -581,7 +583,8 @@ impl ShardMachine {
         // The duplicates are either all records, or those that the stored batch lists as rejected.
         let positions = match count {
             0 => BatchView::trusted(item.batch.clone()).map_or(vec![], |view| (0..view.len()).collect()),
-            // Replicas drop batches below the floor at different times, so reading one would not be deterministic.
+            // The batch has been trimmed, so report no duplicates. Replicas drop trimmed batches from disk at different
+            // times, so reading this one would not be deterministic.
             _ if first.plus(count) <= self.floor => vec![],
             _ => match self.batch_at_or_before(entry.view, first)? {
                 Some(batch) if batch.base == first => batch.rejected,

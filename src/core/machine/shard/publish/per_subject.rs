@@ -16,7 +16,7 @@ pub(crate) fn single(sequence: Sequence) -> Range<u64> {
 }
 
 impl ShardMachine {
-    /// Returns whether the current apply has deleted the message at `sequence`.
+    /// Returns whether the current log entry has deleted the message at `sequence`.
     fn is_deleted_now(&self, sequence: Sequence) -> bool {
         let (base, holes) = match self.written.holes.range(..=sequence).next_back() {
             Some(found) => found,
@@ -39,10 +39,11 @@ impl ShardMachine {
             return Ok(());
         }
         let (mut gone, mut known) = (Vec::new(), Vec::new());
-        // Counter totals are written into the batches, so the stored sizes differ from the sizes that were sent.
+        // Counter streams do not use the cache. Their totals are written into the batches, so the stored message sizes
+        // differ from the sizes that were sent.
         let is_cached = max == 1 && !self.config.counters;
         for (subject, all, size) in subjects.sorted() {
-            // In a mirrored entry, some messages may have been deleted before they arrived.
+            // In a log entry with mirrored data, some messages may have been deleted before they arrived.
             let is_deleted = |offset: &u32| self.is_deleted_now(base.plus(u64::from(*offset)));
             let offsets: Cow<'_, [u32]> = if !self.written.holes.is_empty() && all.iter().any(is_deleted) {
                 all.iter().copied().filter(|offset| !is_deleted(offset)).collect()
@@ -68,8 +69,8 @@ impl ShardMachine {
                 }
                 Some(_) | None => {}
             }
-            // A subject normally has at most `max` messages. A former mirror can have more, because its origin reports
-            // deletions after the new messages.
+            // A subject normally has at most `max` messages. On a former mirror it can have more, because the origin
+            // sends new messages first and reports the resulting deletions later.
             let deleted = self.has_holes().then_some(&self.written.holes);
             let place = (self.shard, self.floor);
             let mut before = newest_of_subject(view, place, subject, deleted, max)?;
@@ -82,7 +83,7 @@ impl ShardMachine {
             for old in before.into_iter().skip(max - new.len()) {
                 gone.push(single(old.sequence));
                 known.extend(old.located);
-                // The posting has no retained messages left, so drop it to speed up later lookups.
+                // The subject index entry has no retained messages left, so drop it to speed up later lookups.
                 if old.is_last {
                     sink.drop_posting(self.shard, subject, old.posting);
                 }
@@ -104,7 +105,7 @@ impl ShardMachine {
     /// The stored location lets a later publish delete the message without reading its batch.
     pub(super) fn location_of_last(&self, base: Sequence, offsets: &[u32], size: u32) -> Option<Location> {
         let config = &self.config;
-        // The stored size of a counter's message is not the size that was sent.
+        // Counter streams are excluded, because the stored size of their messages differs from the size that was sent.
         let is_replaceable = (config.max_per_subject > 0 || config.allow_rollup) && !config.counters;
         if self.written.level < 3 || !is_replaceable || offsets.len() > POSTING_OFFSETS_MAX {
             return None;

@@ -35,8 +35,8 @@ pub(crate) enum BatchResponse {
 pub(crate) struct Digest(u64);
 
 impl Digest {
-    /// Stands for a missing digest, and matches any batch. Feature level 1 stores no digests, and an empty batch that
-    /// only uses up a producer sequence may have none.
+    /// Stands for a missing digest, and matches any batch. Feature level 1 stores no digests. An empty batch, which
+    /// only consumes a producer sequence, may also have no digest.
     pub const UNKNOWN: Self = Self(0);
 
     /// Returns the digest of the batch that the producer sent, for a log entry at feature level `level`.
@@ -65,8 +65,8 @@ pub fn batch_digest(batch: &[u8]) -> u64 {
     xxh3_64(batch).max(1)
 }
 
-/// How long a producer that has closed its session is safe from eviction. No publish stays in flight this long, because
-/// forwarded requests time out.
+/// How long a producer that has closed its session is safe from eviction. None of its publishes can still be in flight
+/// after this time, because forwarded requests time out sooner.
 const CLOSED_EVICTION_DELAY_US: u64 = 20_000_000;
 
 /// The limits on the producers that a shard tracks.
@@ -77,12 +77,12 @@ pub(crate) struct ProducerLimits {
     pub max: u32,
     /// A producer expires after this idle time, even if the table is not full.
     pub idle_us: u64,
-    /// The time of the cluster's slowest clock, against which the idle time of producers with an open session is
-    /// measured. It can stall for hours.
+    /// The time of the cluster's slowest clock. The idle time of producers with an open session is measured against
+    /// this time, which can stop advancing for hours.
     pub slowest: TimeUs,
 }
 
-/// The result of checking a batch's producer id, epoch and sequence.
+/// The result of checking a batch's producer ID, epoch and sequence.
 pub(crate) enum Check {
     /// The batch has the next sequence and should be applied.
     Next,
@@ -100,7 +100,7 @@ struct Producer {
     time: TimeUs,
     /// The responses to `sequence`, `sequence - 1`, and so on, each with the digest of its batch.
     responses: VecDeque<(BatchResponse, Digest)>,
-    /// The producer closed its session after receiving all responses, and has sent nothing since.
+    /// Whether the producer closed its session after receiving all responses, and has sent nothing since.
     closed: bool,
     /// Whether the current log entry has changed this producer, so that its record must be written.
     dirty: bool,
@@ -168,7 +168,7 @@ impl Producers {
         self.known.get(&id).map(|producer| (producer.epoch, producer.sequence))
     }
 
-    /// Decides from a batch's producer id, epoch and sequence whether the batch is new, a retry, or must be rejected.
+    /// Decides from a batch's producer ID, epoch and sequence whether the batch is new, a retry, or must be rejected.
     ///
     /// A new producer or epoch is registered even if the batch later fails with a retriable error, so that the
     /// following batches are detected as out of order.
@@ -243,8 +243,9 @@ impl Producers {
         self.touch(id, time);
     }
 
-    /// Records a batch that the origin of a mirror has stored. Skipped sequences were rejected at the origin or held
-    /// only duplicates, so their responses are unknown here.
+    /// Records, on a mirror, a producer's batch that the origin has stored. If producer sequences are missing before
+    /// it, the origin rejected those batches or found only duplicates in them. Their responses are unknown to the
+    /// mirror.
     pub fn follow(
         &mut self,
         stamp: &pb::ProducerStamp,
@@ -268,7 +269,8 @@ impl Producers {
                 dirty: false,
             }
         });
-        // Each batch is mirrored only once. If its sequence was already consumed here, the origin has reused it.
+        // Each batch is mirrored only once, so this is never a retry. If its producer sequence was already consumed
+        // here, the origin has accepted that sequence again for a new batch.
         if stamp.epoch < producer.epoch || stamp.sequence == 0 {
             return;
         }
@@ -289,12 +291,12 @@ impl Producers {
     }
 
     /// Marks a producer as closed, which makes it the first choice for eviction. `stamp` identifies the last batch for
-    /// which it received a response before ending its session.
+    /// which the producer received a response before it ended its session.
     pub fn close(&mut self, stamp: &pb::ProducerStamp) {
         let Some(producer) = self.known.get_mut(&stamp.producer_id) else {
             return;
         };
-        // A producer that this entry has changed is active again.
+        // Do not close a producer that the current log entry has changed, because it is active again.
         let is_last = (producer.epoch, producer.sequence) == (stamp.epoch, stamp.sequence);
         if is_last && !producer.closed && !producer.dirty {
             producer.closed = true;
@@ -304,11 +306,12 @@ impl Producers {
         }
     }
 
-    /// Evicts a producer to admit a new one. Prefers the longest idle closed producer, and otherwise takes the longest
-    /// idle of all.
+    /// Evicts a producer to admit a new one. Prefers the closed producer that has been idle longest. If no closed
+    /// producer can be evicted, takes the producer that has been idle longest of all.
     ///
-    /// An attempt of the producer's first batch may still be in flight and would then be stored twice, so a producer is
-    /// kept for a minimum time. That time is longer for an open producer, which may still retry the batch.
+    /// Every producer is kept for a minimum time. An attempt of its first batch may still be in flight, and would be
+    /// stored a second time if it arrived after the eviction. The minimum time is longer for a producer with an open
+    /// session, because it may still retry the batch.
     fn evict_one(&mut self, now: TimeUs, limits: ProducerLimits) -> bool {
         if limits.level < 2 {
             return false;
@@ -354,7 +357,7 @@ impl Producers {
     pub fn write_dirty(&mut self, tail: Sequence, term: Term, mut write: impl FnMut(u64, &[u8])) {
         let mut buffer = Vec::new();
         for id in self.dirty.drain(..) {
-            // A producer that this entry closed may have been evicted since.
+            // A producer that the current log entry closed may have been evicted since.
             let Some(producer) = self.known.get_mut(&id) else {
                 continue;
             };
@@ -399,7 +402,8 @@ impl Producers {
         count
     }
 
-    /// Moves activity timestamps that are later than `time` back to `time`, after a clock that was ahead.
+    /// Corrects the activity timestamps that a fast clock gave to producers, by moving those later than `time` back to
+    /// `time`.
     pub fn backdate(&mut self, time: TimeUs) {
         let later: Vec<u64> = self.by_time.range((time.plus_us(1), 0)..).map(|(_, id)| *id).collect();
         for id in later {
@@ -412,7 +416,7 @@ impl Producers {
         }
     }
 
-    /// Adds each remembered producer to a digest.
+    /// Adds each tracked producer to the shard's state digest.
     pub fn digest(&self, hash: &mut Xxh3) {
         for (time, id) in &self.by_time {
             let (epoch, sequence) = self.get(*id).unwrap_or_default();
@@ -464,7 +468,8 @@ fn decode_response(record: &pb::ProducerRecord, numbers: &[u64]) -> Option<Batch
     Some(BatchResponse::Stored {
         first: Sequence::new(record.tail.checked_sub(value)?),
         count: kind / 2,
-        // The append time can be later than the record's time, which may have been backdated.
+        // The subtraction can wrap. The producer record's timestamp may have been moved back to correct a fast clock,
+        // so the append time can be later.
         time: TimeUs::new(record.time_us.wrapping_sub(time)),
         term: Term::new(record.term.wrapping_sub(term)),
     })

@@ -39,8 +39,8 @@ impl ShardMachine {
         replaces(instructions) && !self.config.allow_rollup
     }
 
-    /// Finds the previously stored messages that the rollups in a batch replace. If they exceed the limit for one
-    /// publish, returns the position of the record that crosses the limit.
+    /// Finds the previously stored messages that the rollups in a batch replace. If there are more than one publish may
+    /// delete, returns the position of the record whose rollup crosses that limit.
     pub(super) fn find_replaced(
         &mut self,
         view: &dyn ShardView,
@@ -87,7 +87,7 @@ impl ShardMachine {
     }
 
     /// Deletes all messages if the batch that is about to be stored contains a rollup of the whole shard. Returns the
-    /// position of the last such record.
+    /// position of the batch's last record that is a rollup of the whole shard.
     pub(super) fn clear_for_rollup(
         &mut self,
         view: &dyn ShardView,
@@ -102,7 +102,7 @@ impl ShardMachine {
         let is_new = |position: &u32| duplicates.binary_search_by_key(position, |one| one.position).is_err();
         let last = found.rfind(is_new);
         if last.is_some() {
-            // Moving the floor takes constant time, regardless of the number of messages.
+            // Advancing the first retained sequence takes constant time, regardless of the number of messages.
             self.jump_to(view, sink, self.tail)?;
             self.written.rollup = RollupState::default();
         }
@@ -129,7 +129,7 @@ impl ShardMachine {
             subjects.drop_before(at.since(base) as u32);
             self.trim(view, sink, Rule::Below(at), &mut WorkBudget::unlimited(&self.config))?;
         }
-        // Start at the end, because a subject's last rollup covers its earlier ones.
+        // Start at the end of the batch, because a subject's last rollup also replaces its earlier rollups.
         for position in positions(&instructions.replace_subject, batch.record_count).rev() {
             let Some(at) = batch.sequence_of(position) else {
                 continue;
@@ -144,7 +144,8 @@ impl ShardMachine {
             let before = replaced.before.get_mut(subject).map(std::mem::take).unwrap_or_default();
             replaced.gone.extend(before.messages.into_iter().map(single));
             replaced.located.extend(before.located);
-            // Drop the postings, so that later lookups and rollups need not skip them.
+            // Drop the subject index entries of the replaced messages, so that later lookups and rollups need not skip
+            // them.
             for posting in before.postings {
                 sink.drop_posting(self.shard, subject, posting);
             }

@@ -1,7 +1,7 @@
 //! Groups the records of one publish by subject, so that each subject gets one subject index entry.
 //!
-//! This is on the hot path of every record. The tables are reused between publishes, so there is no allocation per
-//! record.
+//! This code runs for every published record. The tables are therefore reused between publishes, so that there is no
+//! allocation per record.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -33,7 +33,7 @@ struct Slot {
 /// Groups the records of one publish by subject. The table is cleared and reused for each publish.
 #[derive(Debug)]
 pub(crate) struct Subjects {
-    /// Open addressing; the size is a power of two, and at most half is used.
+    /// A hash table with open addressing. Its size is a power of two, and at most half of the slots are used.
     slots: Vec<Slot>,
     groups: Vec<Group>,
     used: usize,
@@ -41,8 +41,8 @@ pub(crate) struct Subjects {
     order: Vec<u32>,
     /// Whether `order` is up to date.
     is_sorted: bool,
-    /// A random seed, so that clients cannot choose subjects that collide. It does not affect the writes, because
-    /// groups are visited in subject order.
+    /// A random seed, so that clients cannot choose subjects that collide. The seed does not affect the writes to
+    /// storage, because subjects are visited in sorted order.
     seed: u64,
 }
 
@@ -145,14 +145,14 @@ impl Subjects {
         (0..self.used as u32).for_each(|group| drop(self.take_before(group, offset)));
     }
 
-    /// Returns the last offset of any subject that matches `filter`.
+    /// Returns the offset of the last record whose subject matches `filter`.
     pub fn last_matching(&self, filter: &Filter) -> Option<u32> {
         let groups = self.groups[..self.used].iter();
         let matching = groups.filter(|group| filter.matches(&group.subject));
         matching.filter_map(|group| group.offsets.last().copied()).max()
     }
 
-    /// Returns the last offset of `subject`.
+    /// Returns the offset of the last record of `subject`.
     pub fn last(&self, subject: &str) -> Option<u32> {
         let hash = xxh3_64_with_seed(subject.as_bytes(), self.seed);
         let mask = self.slots.len() - 1;

@@ -3,8 +3,9 @@
 use crate::machine::shard::ShardMachine;
 use crate::model::TimeUs;
 
-/// Upper bound on how long expiry is postponed after the first message or id is due. The delay is a sixteenth of the
-/// age limit, and lets one log entry delete many messages.
+/// Maximum time by which expiry is postponed after the first message, message ID or producer is due. Below this
+/// maximum, the delay is a sixteenth of its lifetime, such as the age limit. The delay lets one log entry delete many
+/// at once.
 const EXPIRY_SLACK_MAX_US: u64 = 1_000_000;
 
 /// The next deadline for each kind of expiry, or `None` if there is none.

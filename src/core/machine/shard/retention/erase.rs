@@ -19,18 +19,19 @@ const STUBBED_BYTES_MIN: usize = 128;
 
 /// Returns whether a batch of `all` messages should be rewritten now that `left` remain instead of `before`.
 ///
-/// A batch is rewritten each time it shrinks to a quarter, and when it becomes empty. All rewrites together therefore
-/// cost less than the original write.
+/// A batch is rewritten each time its number of remaining messages falls to a quarter, and again when none remain. All
+/// rewrites together therefore cost less than the original write.
 fn is_due(all: u64, before: u64, left: u64) -> bool {
     left == 0 || (all / before.max(1)).max(1).ilog(4) < (all / left).max(1).ilog(4)
 }
 
 impl ShardMachine {
     /// Returns whether the batch at sequence `base` should be rewritten without its deleted messages. The batch
-    /// originally had `all` messages. `holes` lists the deleted ones, of which `new` were just deleted.
+    /// originally had `all` messages. `holes` lists the deleted messages, and `new` is the number that were just
+    /// deleted.
     pub(super) fn should_erase(&self, base: Sequence, all: u64, holes: &[u32], new: usize) -> bool {
         let left = all.saturating_sub(holes.len() as u64);
-        // The batch at the floor will be dropped soon anyway.
+        // The oldest retained batch is not rewritten, because it will be dropped soon anyway.
         base > self.floor && is_due(all, left + new as u64, left)
     }
 
@@ -68,7 +69,7 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Replaces the records of a batch, if there is a smaller encoding.
+    /// Replaces a stored batch with its `smaller` encoding, if there is one.
     fn shrink(&mut self, sink: &mut dyn ShardSink, batch: &StoredBatch, smaller: Option<Bytes>) {
         let Some(smaller) = smaller else { return };
         let batch = StoredBatch {

@@ -1,8 +1,8 @@
 //! The expiry of delete markers, from feature level 3 on.
 //!
-//! A marker hides the earlier values of its subject, so those values are deleted together with it. The shard also
-//! records the highest sequence of an expired marker, because a watch that has not read that far may have missed a
-//! deletion.
+//! A delete marker hides the earlier values of its subject, so those values are deleted when the marker expires. The
+//! shard also records the highest sequence of an expired delete marker, because a watch that has not read up to that
+//! sequence may have missed a deletion.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,8 @@ impl ExpiredMarkers {
 }
 
 impl ShardMachine {
-    /// Deletes the older values that the expired delete markers were hiding, and records the highest expired marker.
+    /// Deletes the older values that the expired delete markers were hiding, and records the highest sequence of those
+    /// markers.
     pub(crate) fn finish_markers(
         &mut self,
         view: &dyn ShardView,
@@ -52,7 +53,7 @@ impl ShardMachine {
         for (subject, marker) in &markers.0 {
             let deleted = self.has_holes().then_some(&self.written.holes);
             let mut values = newest_of_subject(view, (self.shard, self.floor), subject, deleted, history)?;
-            // A key that was written again keeps its history.
+            // A subject that was written again after its delete marker keeps its history.
             if values.first().is_some_and(|newest| newest.sequence > *marker) {
                 continue;
             }

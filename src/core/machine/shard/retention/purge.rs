@@ -14,7 +14,7 @@ use crate::wire::internal::v1 as pb;
 enum Keep {
     /// The messages below this sequence should be deleted.
     Below(Sequence),
-    /// The search reached the work limit. `remaining` more messages below `below` must be kept.
+    /// The search reached the work limit. It must still find `remaining` messages to keep, before the sequence `below`.
     Unfinished { remaining: u64, below: Sequence },
 }
 
@@ -30,8 +30,8 @@ impl ShardMachine {
     /// Applies a purge. A rejected purge returns `Ok(Err(_))` and changes nothing. The work is bounded, so the outcome
     /// may contain a follow-up purge to propose.
     ///
-    /// The ids of purged messages leave the deduplication window, so the messages can be published again. A purge
-    /// without a filter also removes the ids of all older messages.
+    /// The IDs of purged messages leave the deduplication window, so the messages can be published again. A purge
+    /// without a filter also removes the IDs of all older messages.
     pub fn apply_purge(
         &mut self,
         view: &dyn ShardView,
@@ -141,7 +141,8 @@ impl ShardMachine {
         Ok(Keep::Below(if keep == 0 { below } else { self.floor }))
     }
 
-    /// Marks messages of a batch as deleted and appends their sequences to `gone`. `messages` holds offsets and sizes.
+    /// Marks messages of a batch as deleted and appends their sequences to `gone`. `messages` holds each message's
+    /// offset in the batch and its size.
     pub(crate) fn mark_deleted(
         &mut self,
         view: &dyn ShardView,
@@ -159,7 +160,8 @@ impl ShardMachine {
         self.delete_in(view, sink, AffectedBatch::Read(batch), messages, level)
     }
 
-    /// Marks messages as deleted in a batch that may not have been read. `messages` holds offsets and sizes.
+    /// Marks messages as deleted in a batch that may not have been read from storage. `messages` holds each message's
+    /// offset in the batch and its size.
     pub(crate) fn delete_in(
         &mut self,
         view: &dyn ShardView,
@@ -176,7 +178,8 @@ impl ShardMachine {
             AffectedBatch::Read(batch) => (batch.base, batch.stored_count()),
             AffectedBatch::Known(base, all) => (base, all),
         };
-        // The list replaces the stored one, so it includes holes below the floor, which no longer matter.
+        // The new list of deleted offsets overwrites the stored list, so start from the stored one. It can include
+        // offsets before the first retained sequence, which no longer matter.
         let mut holes = self.holes(view, base)?;
         for (offset, size) in messages {
             holes.push(offset);

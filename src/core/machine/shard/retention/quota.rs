@@ -16,8 +16,8 @@ pub(crate) struct SubjectQuota {
 }
 
 impl SubjectQuota {
-    /// Creates a quota from a log entry's remaining budget. It admits at least one subject, so that every log entry
-    /// makes progress.
+    /// Creates a quota from a log entry's remaining work budget. The quota admits at least one subject, so that every
+    /// log entry makes progress.
     pub fn new(work: &WorkBudget) -> Self {
         Self {
             limit: work.subjects_left().max(1),

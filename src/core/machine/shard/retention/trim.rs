@@ -62,17 +62,17 @@ pub(crate) fn batches_max(config: &pb::ShardConfig) -> usize {
 /// The work budget of one log entry.
 ///
 /// The budget keeps a purge of a large shard from stalling its Raft group. Every replica must stop at the same batch,
-/// so the counts must not depend on cached state.
+/// so the work that is counted must not depend on cached state.
 #[derive(Debug)]
 pub(crate) struct WorkBudget {
     /// Feature level of the log entry.
     level: u32,
     batches: usize,
     bytes: usize,
-    /// Number of records in the batches that were read. Limited from feature level 3.
+    /// Number of records in the batches that were read. The budget limits this number from feature level 3.
     records: usize,
-    /// Number of subjects that need index lookups because a message expired or was delivered. Limited from feature
-    /// level 3.
+    /// Number of subjects that need index lookups because a message expired or was delivered. The budget limits this
+    /// number from feature level 3.
     subjects: usize,
     batches_max: usize,
     /// Maximum number of fully deleted batches to skip at the start of the shard. This applies even to an otherwise
@@ -108,7 +108,7 @@ impl WorkBudget {
         self.level
     }
 
-    /// Charges a batch that was read to the budget. From feature level 2, the batch's decompressed size counts.
+    /// Charges the read of a batch to the budget. From feature level 2, the batch's decompressed size counts.
     pub fn add(&mut self, batch: &StoredBatch) {
         self.batches += 1;
         self.records += batch.record_count as usize;
@@ -172,7 +172,7 @@ pub(crate) struct Head {
 #[derive(Debug, Default)]
 pub(crate) struct Trimmed {
     pub messages: u64,
-    /// The work limit of one log entry was reached before the rule was satisfied.
+    /// Whether the log entry reached its work limit before all selected messages were deleted.
     pub more: bool,
 }
 
@@ -273,7 +273,7 @@ impl ShardMachine {
     }
 
     /// Returns whether the shard still starts with fully deleted batches, because there were too many to skip in one
-    /// log entry. The next expiry continues.
+    /// log entry. The next expiry command continues to skip them.
     pub(crate) fn is_unsettled(&self) -> bool {
         self.messages > 0 && self.first_time.is_none()
     }
@@ -304,7 +304,8 @@ impl ShardMachine {
                 }
             }
             self.first_time = Some(head.append_time);
-            // Most batches are trimmed whole or not at all, so keep the sizes only while the floor is inside the batch.
+            // Most batches are trimmed whole or not at all, so keep the message sizes only while the batch is partly
+            // trimmed.
             if self.floor == head.base {
                 head.sizes = None;
             }
@@ -332,8 +333,9 @@ impl ShardMachine {
 
     /// Returns the summary of the oldest retained batch at the start of a log entry, from the cache or from storage.
     ///
-    /// The read is not charged to the budget, because only replicas without a cached summary need it. Feature level 1
-    /// keeps its original rule, which does charge the read.
+    /// The read is not charged to the work budget, because only replicas without a cached summary need it, and all
+    /// replicas must count the same work. Feature level 1 does charge the read, because the behaviour of a released
+    /// level never changes.
     fn first_head(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<Head, ViewError> {
         if let Some(head) = self.head.take() {
             return Ok(head);

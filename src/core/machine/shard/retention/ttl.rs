@@ -1,6 +1,6 @@
 //! Expires messages by TTL and by age.
 //!
-//! A timer index orders messages by TTL deadline, and expiry entries delete the messages that are due. When the last
+//! A timer index orders messages by TTL deadline, and expiry commands delete the messages that are due. When the last
 //! message of a subject expires, the shard can store a delete marker in its place.
 
 use std::collections::BTreeMap;
@@ -23,8 +23,8 @@ use crate::wire::internal::v1 as pb;
 pub(crate) struct TtlIndex {
     /// The earliest TTL deadline. Its messages may already have been deleted for another reason.
     next_deadline: Option<TimeUs>,
-    /// The messages with a TTL that the current log entry has stored, as ascending sequence ranges by append time and
-    /// TTL.
+    /// The messages with a TTL that the current log entry has stored, as ascending sequence ranges. They are grouped by
+    /// append time and TTL.
     pending: BTreeMap<(TimeUs, u64), Vec<Range<u64>>>,
 }
 
@@ -48,8 +48,8 @@ impl TtlIndex {
         }
     }
 
-    /// Writes timers for the collected messages. `posting` is the first sequence of the current log entry, which
-    /// locates their subject index entries.
+    /// Writes timers for the collected messages. `posting` is the first sequence of the current log entry, and is used
+    /// later to find the messages' subject index entries.
     pub fn flush(&mut self, sink: &mut dyn ShardSink, shard: ShardId, posting: Sequence) {
         for ((stamped, ttl_us), ranges) in std::mem::take(&mut self.pending) {
             let Some(first) = ranges.first().map(|range| Sequence::new(range.start)) else {
@@ -113,7 +113,7 @@ pub(crate) fn stamp_correction(early: &[pb::EarlyStamp], stamped_us: u64) -> u64
 /// The subjects that have lost messages in the current expiry, and may need a delete marker.
 #[derive(Default)]
 pub(crate) struct ExpiredSubjects {
-    /// Each subject with its newest expired message that is not a delete marker.
+    /// Maps each subject to the sequence of its newest expired message that is not a delete marker.
     values: BTreeMap<String, Sequence>,
     pub markers: ExpiredMarkers,
 }
@@ -132,7 +132,8 @@ fn record_expired(emptied: &mut ExpiredSubjects, sequence: Sequence, record: &Re
     }
 }
 
-/// The sequences of deleted messages, by the subject and starting sequence of the subject index entry that lists them.
+/// The sequences of deleted messages, grouped by the subject index entry that lists them. An entry is identified by its
+/// subject and its starting sequence.
 pub(crate) type Postings = BTreeMap<(String, Sequence), Vec<u64>>;
 
 impl ShardMachine {
@@ -158,7 +159,8 @@ impl ShardMachine {
         self.schedules.flush(sink, self.shard, posting);
     }
 
-    /// Returns the next TTL deadline, if TTL expiry is active.
+    /// Returns the next TTL deadline. Returns `None` if there is none, or if the stream is sealed or does not allow
+    /// TTLs.
     pub(super) fn due_by_ttl(&self) -> Option<TimeUs> {
         if self.config.allow_ttl && !self.config.sealed {
             self.ttls.next_deadline
@@ -215,7 +217,7 @@ impl ShardMachine {
                 gone.extend(ranges);
                 continue;
             };
-            // The rest of the record stays due, for the next entry.
+            // The timer's remaining messages stay due, and the next log entry expires them.
             let (expired, rest) = split(&ranges, cut.get());
             gone.extend(expired);
             let rest = pb::DueRecord {
@@ -283,7 +285,7 @@ impl ShardMachine {
     ) -> Result<(), ViewError> {
         for ((subject, base), mut gone) in postings {
             gone.sort_unstable();
-            // Postings below the floor are dropped together with their batches.
+            // Subject index entries before the first retained sequence are dropped together with their batches.
             if gone.last().is_none_or(|last| *last < self.floor.get()) {
                 continue;
             }
@@ -310,7 +312,8 @@ impl ShardMachine {
             return self.trim(view, sink, rule, work);
         }
         let before = self.messages;
-        // Deletion gets a separate budget from reading the subjects, so that every entry makes progress.
+        // Deleting messages and reading their subjects have separate work budgets, so that every log entry makes
+        // progress.
         let mut removal = WorkBudget::of(work.level(), &self.config);
         while self.messages > 0 && rule.wants(self) && !work.is_spent() && !removal.is_spent() {
             let mut below = self.floor;
@@ -333,8 +336,8 @@ impl ShardMachine {
         })
     }
 
-    /// Returns whether `subject` needs a delete marker after the message at `removed` has expired. It does if it has no
-    /// messages left, or if its last message is an older one that signals a deletion.
+    /// Returns whether `subject` needs a delete marker after the message at `removed` has expired. A marker is needed
+    /// if the subject has no messages left, or if its last message is older than `removed` and signals a deletion.
     fn needs_marker(&self, view: &dyn ShardView, subject: &str, removed: Sequence) -> Result<bool, ViewError> {
         let Some(last) = self.last_by_subject(view, subject)?.map(Sequence::get) else {
             return Ok(true);
