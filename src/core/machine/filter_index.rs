@@ -1,4 +1,4 @@
-//! An index from subject filters to the ids of their owners.
+//! An index that maps subject filters to IDs, such as the IDs of the consumers that use the filters.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::model::Filter;
 pub struct FilterIndex {
     /// Child nodes by token. The wildcards `*` and `>` are ordinary keys, because no subject contains them.
     children: HashMap<Box<str>, FilterIndex>,
-    /// The ids that were inserted with the filter that ends at this trie node.
+    /// The IDs that were inserted with the filter that ends at this trie node.
     ids: BTreeSet<u64>,
 }
 
@@ -46,17 +46,18 @@ impl FilterIndex {
         }
     }
 
-    /// Calls `visit` with the set of ids of each distinct filter that matches `subject`.
+    /// Calls `visit` once for each distinct filter that matches `subject`, and passes that filter's IDs.
     pub fn matching<'a>(&'a self, subject: &str, visit: &mut impl FnMut(&'a BTreeSet<u64>)) {
         self.visit_overlaps(Some(subject), visit);
     }
 
-    /// Calls `visit` with the set of ids of each distinct filter that has a subject in common with `filter`.
+    /// Calls `visit` once for each distinct filter that has a subject in common with `filter`, and passes that filter's
+    /// IDs.
     pub fn overlapping<'a>(&'a self, filter: &Filter, visit: &mut impl FnMut(&'a BTreeSet<u64>)) {
         self.visit_overlaps(Some(filter.as_str()), visit);
     }
 
-    /// Returns whether `test` holds for the id of any filter that matches `subject`.
+    /// Returns whether `test` holds for the ID of any filter that matches `subject`.
     pub fn any_match(&self, subject: &str, mut test: impl FnMut(u64) -> bool) -> bool {
         let mut found = false;
         self.matching(subject, &mut |ids| found = found || ids.iter().any(|id| test(*id)));

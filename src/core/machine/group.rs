@@ -42,8 +42,8 @@ pub enum GroupOutcome {
     Mirrored(MirrorOutcome),
     /// The outcome of a catalog command.
     Meta(MetaOutcome),
-    /// The shard is frozen for a move to another Raft group. The target group checks its copy against `tail`, the next
-    /// sequence, and `digest`.
+    /// The shard is frozen for a move to another Raft group. The target group checks its copy of the shard against
+    /// `tail` (the shard's next sequence) and `digest`.
     Sealed {
         tail: Sequence,
         digest: u64,
@@ -51,7 +51,7 @@ pub enum GroupOutcome {
     },
     /// The shard move was aborted. The shard stays in this Raft group and accepts commands again.
     Unsealed,
-    /// This Raft group has taken over a moving shard. `existed` is true if the command was a repetition.
+    /// This Raft group has taken over a moving shard. `existed` is true if an earlier command had already done so.
     Adopted {
         tail: Sequence,
         existed: bool,
@@ -69,8 +69,8 @@ pub enum GroupOutcome {
 
 /// Returns the Raft group and log index that the local node must have applied before it can apply `command`.
 ///
-/// Only a command that takes over a moving shard waits, namely for the source group to freeze that shard. This cannot
-/// deadlock, because the command is proposed only after the freeze is committed.
+/// Only a command that takes over a moving shard has to wait: the source group must first have frozen the shard on this
+/// node. The wait cannot deadlock, because the command is proposed only after the freeze is committed.
 pub fn waits_for(command: &pb::GroupCommand) -> Option<(GroupId, LogIndex)> {
     match &command.op {
         Some(Op::AdoptShard(adopt)) => {
@@ -84,7 +84,7 @@ pub fn waits_for(command: &pb::GroupCommand) -> Option<(GroupId, LogIndex)> {
 /// Returns whether `command` takes over a moving shard and can do so immediately, because the frozen shard is stored
 /// locally or was already taken over.
 ///
-/// Such a command must not wait for the source group, whose local replica may no longer exist.
+/// If so, the command must not wait for the source group, because that group's local replica may no longer exist.
 pub fn is_adoptable(command: &pb::GroupCommand, view: &dyn ShardView) -> Result<bool, ViewError> {
     match &command.op {
         Some(Op::AdoptShard(adopt)) => ShardMachine::is_adoptable(view, adopt),
@@ -127,7 +127,7 @@ impl GroupMachine {
         self.shards.get(&shard)
     }
 
-    /// Returns all shards in id order.
+    /// Returns all shards in ID order.
     pub fn shards(&self) -> impl ExactSizeIterator<Item = &ShardMachine> {
         self.shards.values()
     }
@@ -187,7 +187,8 @@ impl GroupMachine {
                 Err(outcome) => outcome,
             },
             Op::Purge(purge) => match self.open_shard(purge.shard_id) {
-                // The proposer's view of the catalog is stale. The name may now belong to another stream.
+                // The stream was removed or is now a mirror, so the proposing node's view of the catalog is stale. The
+                // stream's name may now belong to another stream.
                 Ok(shard) if shard.is_closed() || shard.follows() => GroupOutcome::NoShard,
                 Ok(shard) => GroupOutcome::Purged(shard.apply_purge(view, sink, level, purge)?),
                 Err(outcome) => outcome,
@@ -239,8 +240,8 @@ impl GroupMachine {
         }
     }
 
-    /// Returns the state digest of each shard, or 0 for a missing shard. Shards that are frozen for a move count as
-    /// missing, because a replica that restarted since then may no longer have them.
+    /// Returns the state digest of each shard, or 0 for a missing shard. A shard that is frozen for a move counts as
+    /// missing, because a replica that has restarted since the freeze may no longer have it.
     fn digests(&self, shards: &[u64]) -> Vec<u64> {
         let open = |id: &u64| {
             self.shards

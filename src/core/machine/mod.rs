@@ -3,8 +3,8 @@
 //! The machines use no I/O, async code, clock or randomness. Their behaviour depends only on the log entry and on the
 //! Raft group's own applied state, which they read through [`port`].
 //!
-//! A machine must not be used after an apply has failed, because its in-memory state may be ahead of the stored state.
-//! The group stops and reloads it.
+//! A machine must not be used after it has failed to apply a log entry, because its in-memory state may be ahead of the
+//! stored state. The Raft group stops, and the machine is reloaded from storage.
 
 pub mod consumer;
 mod filter_index;
@@ -46,7 +46,8 @@ pub fn feature_level_of(cluster_version: u32) -> u32 {
     allowed.map(|(_, level)| *level).max().unwrap_or(1).min(FEATURE_LEVEL)
 }
 
-/// A fatal error while applying a log entry. The replica must stop; the error is not a response to a client.
+/// A fatal error while applying a log entry. The replica must stop. Unlike a rejection, this error is not a response to
+/// a client.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ApplyError {
     /// Applied state could not be read.

@@ -1,4 +1,4 @@
-//! Results of applying shard commands. The leader turns them into acks and errors; followers discard them.
+//! Results of applying shard commands. The leader turns the results into acks and errors, and followers discard them.
 
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
@@ -12,7 +12,7 @@ use crate::wire::internal::v1 as pb;
 pub enum ItemOutcome {
     /// At least one record was stored.
     Stored(StoredItem),
-    /// Every record had a duplicate message id, so nothing was stored.
+    /// Every record had a duplicate message ID, so nothing was stored.
     AllDuplicates(DuplicateItem),
     /// The batch was rejected and nothing was stored.
     Rejected(PublishRejection),
@@ -25,8 +25,8 @@ pub struct StoredItem {
     pub first: Sequence,
     /// Sequence of the last stored record.
     pub last: Sequence,
-    /// The next sequence that the shard will assign. For a retried batch, this is the current value rather than the
-    /// original one.
+    /// The next sequence that the shard will assign. For a retried batch, this is the value at the time of the retry,
+    /// not at the time of the first attempt.
     pub tail: Sequence,
     pub append_time: TimeUs,
     /// Raft term of the log entry that stored the batch.
@@ -34,15 +34,15 @@ pub struct StoredItem {
     /// Records that were skipped as duplicates, ordered by position. Empty for a retried batch that is no longer
     /// retained.
     pub duplicates: Vec<Duplicate>,
-    /// The producer had already sent this batch. This outcome repeats the original response, and nothing new was
-    /// stored.
+    /// Whether the producer had already sent this batch. If so, this outcome repeats the original response, and nothing
+    /// new was stored.
     pub whole_duplicate: bool,
     /// For a counter stream, the total of each record's subject after that record. A duplicate record gets the current
     /// total. Empty for a retried batch.
     pub totals: Vec<i64>,
 }
 
-/// The outcome of a published batch in which every message id was a duplicate, so that nothing was stored.
+/// The outcome of a published batch in which every message ID was a duplicate, so that nothing was stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DuplicateItem {
     /// Next sequence of the shard.
@@ -53,18 +53,18 @@ pub struct DuplicateItem {
     pub term: Term,
     /// All records of the batch, ordered by position.
     pub duplicates: Vec<Duplicate>,
-    /// The producer had already sent this batch.
+    /// Whether the producer had already sent this batch.
     pub whole_duplicate: bool,
     /// For a counter stream, the current total of each record's subject. Empty for a retried batch.
     pub totals: Vec<i64>,
 }
 
-/// A record that was not stored because its message id is a duplicate.
+/// A record that was not stored because its message ID is a duplicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Duplicate {
     /// Zero-based position in the batch.
     pub position: u32,
-    /// Sequence of the first message with this id, or `None` if that message was trimmed or is no longer tracked.
+    /// Sequence of the first message with this ID, or `None` if that message was trimmed or is no longer tracked.
     pub original: Option<Sequence>,
 }
 
@@ -80,10 +80,11 @@ pub enum PublishRejection {
     /// The stream rejects new messages when full, and the batch would not fit even if the stream were empty.
     #[error("the batch exceeds the limits of the entire stream")]
     LargerThanStream,
-    /// The batch has more new message ids than the shard's deduplication window can hold.
+    /// The batch has more new message IDs than the shard's deduplication window can hold.
     #[error("the batch has more message ids than the stream's deduplication window can hold ({max})")]
     TooManyIds { max: u32 },
-    /// The stream is partitioned by key, or wildcard filters exceed their work limit.
+    /// The publish condition on a subject's last sequence cannot be checked. Either the stream is partitioned by key,
+    /// or the condition's wildcard filters would examine too many subjects.
     #[error(
         "an expected last subject sequence is not supported on a stream partitioned by key, or if more than 1000 \
          subjects share the prefixes before the first wildcards of the expected filters"
@@ -95,7 +96,7 @@ pub enum PublishRejection {
     /// The subject's last sequence is not the expected one. `actual` is 0 if the subject has no retained message.
     #[error("the subject's last sequence is {actual}")]
     SubjectLastSequence { actual: Sequence },
-    /// Producer sequences start at 1.
+    /// The batch has producer sequence 0, but producer sequences start at 1.
     #[error("producer sequences start at 1")]
     ProducerSequenceZero,
     /// A newer session of the same producer, with the higher epoch `epoch`, has fenced this session.
@@ -127,7 +128,7 @@ pub enum PublishRejection {
     /// The stream is full and is configured to reject new messages.
     #[error("the stream is full")]
     StreamFull,
-    /// The shard's deduplication window holds the maximum number of message ids.
+    /// The shard's deduplication window holds the maximum number of message IDs.
     #[error("the shard has reached its limit of {max} message ids in the deduplication window")]
     IdsFull { max: u32 },
     /// The batch comes from a source stream and does not start at the shard's position in that source.
@@ -143,10 +144,10 @@ pub enum PublishRejection {
     )]
     SubjectFull {
         position: u32,
-        /// The client may split the batch and retry. The producer sequence was not consumed.
+        /// Whether the client may split the batch and retry. If so, the producer sequence was not consumed.
         divisible: bool,
     },
-    /// The batch is atomic, and only some of its message ids are duplicates.
+    /// The batch is atomic, and only some of its message IDs are duplicates.
     #[error(
         "message {position}: its id is a duplicate, but the rest of the atomic batch was not stored with it; nothing \
          was stored"
@@ -156,11 +157,11 @@ pub enum PublishRejection {
     #[error("message {position}: its counter total would overflow 64 bits")]
     CounterFull {
         position: u32,
-        /// The client may split the batch and retry. The producer sequence was not consumed.
+        /// Whether the client may split the batch and retry. If so, the producer sequence was not consumed.
         divisible: bool,
     },
-    /// A message would replace too many earlier messages. A rollup must delete them within one log entry, so their
-    /// number is limited.
+    /// A rollup message would replace too many earlier messages. The number is limited because one log entry must
+    /// delete them all.
     #[error(
         "message {position}: a rollup can replace at most {TRIM_BATCHES_MAX} messages; publish the message without \
          the header, then purge the earlier messages of its subject: `mainstem stream purge --filter SUBJECT \
@@ -168,23 +169,24 @@ pub enum PublishRejection {
     )]
     RollupTooLarge {
         position: u32,
-        /// The client may split the batch and retry. The producer sequence was not consumed.
+        /// Whether the client may split the batch and retry. If so, the producer sequence was not consumed.
         divisible: bool,
     },
-    /// The publish expected the last sequences of several subjects, and the expectation at `index` failed.
+    /// The publish had conditions on the last sequences of several subjects, and the condition at `index` failed.
     #[error("the last sequence of expected subject {index} (counting from 0) is {actual}")]
     OneOfSubjects { index: u32, actual: Sequence },
-    /// The batch was validated against an older revision of the stream. Since then, the stream was removed or lost
-    /// subjects.
+    /// The batch was validated against an older revision of the stream. Since then, the stream was removed or some of
+    /// its subjects were dropped.
     #[error("the stream was removed or its subjects were changed (revision {revision}); nothing was stored, try again")]
     StreamChanged { revision: u64 },
 }
 
-/// The first on-disk code for `OneOfSubjects`. The stored code is this value plus the index of the failed expectation.
+/// The first on-disk code for `OneOfSubjects`. The stored code is this value plus the index of the publish condition
+/// that failed.
 const ONE_OF_SUBJECTS: u64 = 1_000;
 
 impl PublishRejection {
-    /// Returns whether a retry can succeed.
+    /// Returns the retry class, which tells the client whether a retry can succeed.
     pub fn retry(self) -> RetryClass {
         if matches!(
             self,
@@ -355,7 +357,7 @@ pub struct ExpireOutcome {
     pub messages: u64,
     /// Number of producers expired.
     pub producers: u64,
-    /// Whether more is due than one log entry may delete. If so, the leader should propose another expiry immediately.
+    /// Whether more work is due than one log entry may do. If so, the leader should propose another expiry immediately.
     pub more: bool,
 }
 
@@ -413,8 +415,8 @@ pub enum MirrorRejection {
     Gap { tail: Sequence },
     #[error("contains an invalid batch at {at}")]
     Damaged { at: Sequence },
-    /// The mirror has messages that the origin does not have. The two are equal below sequence `common`, which is
-    /// `None` if they share nothing.
+    /// The mirror has messages that the origin does not have. The two copies are equal below sequence `common`. If they
+    /// have nothing in common, `common` is `None`.
     #[error("comes from a copy that is missing messages stored here")]
     OtherHistory { common: Option<Sequence> },
 }

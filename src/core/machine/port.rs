@@ -1,7 +1,7 @@
 //! The storage interface of the state machines.
 //!
-//! [`ShardView`] reads a Raft group's applied state, and [`ShardSink`] receives the writes of an apply. The `storage`
-//! module implements both, and tests implement them with in-memory maps.
+//! [`ShardView`] reads a Raft group's applied state, and [`ShardSink`] receives the writes that applying a log entry
+//! produces. The `storage` module implements both, and tests implement them with in-memory maps.
 //!
 //! A shard stores its messages in batches. The interface uses these terms:
 //!
@@ -22,9 +22,9 @@ pub struct ViewError(pub String);
 
 /// Read access to a Raft group's applied state, as of the previous log entry.
 ///
-/// Reads are deterministic: they depend only on the entries applied so far. They may or may not include writes of the
-/// current apply, so the machine tracks those itself. The view may still contain messages below a shard's first
-/// retained sequence, which the machine must ignore.
+/// Reads are deterministic: they depend only on the log entries applied so far. They may or may not include the writes
+/// of the entry that is being applied, so the machine tracks those writes itself. The view may still contain messages
+/// below a shard's first retained sequence, which the machine must ignore.
 pub trait ShardView {
     /// Returns the last stored batch that starts at or before `sequence`. The batch may end before `sequence`.
     fn batch_at_or_before(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError>;
@@ -41,13 +41,13 @@ pub trait ShardView {
     /// Returns the deleted messages of the batch whose first sequence is `base`, as ascending offsets from `base`.
     fn holes(&self, shard: ShardId, base: Sequence) -> Result<Vec<u32>, ViewError>;
 
-    /// Finds the last batch that starts at or before `sequence` and has deleted messages. Returns its first sequence,
-    /// and the offsets of the deleted messages from that sequence.
+    /// Finds the last batch that starts at or before `sequence` and has deleted messages. Returns the batch's first
+    /// sequence, and the deleted messages as offsets from that first sequence.
     fn holes_at_or_before(&self, shard: ShardId, sequence: Sequence)
     -> Result<Option<(Sequence, Vec<u32>)>, ViewError>;
 
-    /// Returns the newest subject index entry of `subject`, as a starting sequence and the offsets of the subject's
-    /// messages from it. Wildcards are not expanded.
+    /// Returns the newest subject index entry of `subject`: its starting sequence, and the subject's messages as
+    /// offsets from that sequence. Wildcards are not expanded.
     fn last_posting(&self, shard: ShardId, subject: &str) -> Result<Option<(Sequence, Vec<u32>)>, ViewError>;
 
     /// Returns the newest subject index entry of `subject` whose starting sequence is below `below`.
@@ -63,7 +63,7 @@ pub trait ShardView {
     fn subject_after(&self, shard: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError>;
 
     /// Returns the newest subject index entry of `subject`. If `below` is given, only entries that start below that
-    /// sequence count. The result includes the location of the last message if that was stored.
+    /// sequence count. If the entry stores the location of its last message, the result includes that location.
     fn posting(&self, shard: ShardId, subject: &str, below: Option<Sequence>) -> Result<Option<Posting>, ViewError> {
         let found = match below {
             Some(below) => self.posting_before(shard, subject, below)?,
@@ -86,11 +86,11 @@ pub trait ShardView {
     ) -> Result<Option<TimerEntry>, ViewError>;
 
     /// Returns the last written state of a shard, regardless of which Raft group owns it. A group reads another group's
-    /// shard only to take it over in a shard move.
+    /// shard only to take the shard over during a move.
     fn shard_state(&self, shard: ShardId) -> Result<Option<ShardState>, ViewError>;
 
-    /// Returns only the owning group and the encoded `ShardRecord`. The full [`shard_state`](Self::shard_state) can be
-    /// very large.
+    /// Returns only the owning group and the encoded `ShardRecord`, because the full [`shard_state`](Self::shard_state)
+    /// can be very large.
     fn shard_summary(&self, shard: ShardId) -> Result<Option<(GroupId, Bytes)>, ViewError> {
         Ok(self.shard_state(shard)?.map(|state| (state.group, state.record)))
     }
@@ -102,7 +102,7 @@ pub struct Posting {
     pub base: Sequence,
     /// Offsets from `base`, in ascending order.
     pub offsets: Vec<u32>,
-    /// The batch and size of the last listed message, if they were stored.
+    /// The batch and size of the last listed message, if the entry stores them.
     pub location: Option<Location>,
 }
 
@@ -127,9 +127,9 @@ pub struct Location {
 /// independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TimerKind {
-    /// TTL deadlines. The records are `DueRecord`s.
+    /// TTL deadlines. Each timer is stored as a `DueRecord`.
     Expiry,
-    /// Delivery times of scheduled messages. The records are `WaitingRecord`s.
+    /// Delivery times of scheduled messages. Each timer is stored as a `WaitingRecord`.
     Delivery,
 }
 
@@ -143,22 +143,22 @@ pub struct ShardState {
     pub group: GroupId,
     /// An encoded `ShardRecord`.
     pub record: Bytes,
-    /// Encoded `ProducerRecord`s by id.
+    /// Encoded `ProducerRecord`s by producer ID.
     pub producers: Vec<(u64, Bytes)>,
-    /// Encoded `IdBlock`s, ascending by key.
+    /// The blocks of message IDs, as encoded `IdBlock`s in ascending order of their first sequence.
     pub id_blocks: Vec<(Sequence, Bytes)>,
-    /// Encoded consumer records, by consumer id and record number.
+    /// Encoded consumer records, by consumer ID and record number.
     pub consumers: Vec<((u64, u64), Bytes)>,
 }
 
-/// Receives the writes of an apply. The writes between two commits take effect atomically, together with the Raft
-/// group's applied index.
+/// Receives the writes that applying a log entry produces. The writes between two storage commits take effect
+/// atomically, together with the Raft group's applied index.
 pub trait ShardSink {
     fn put_batch(&mut self, shard: ShardId, batch: &StoredBatch);
     /// Overwrites a stored batch with a copy from which the content of deleted messages was erased.
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch);
     /// Writes a subject index entry, which lists messages of `subject` as ascending offsets from the sequence `base`.
-    /// Each publish command writes one per subject.
+    /// Each publish command writes one entry per subject.
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32]);
     /// Like [`put_posting`](Self::put_posting), but also stores the batch and size of the last listed message. That
     /// information only saves reads, so a sink may discard it.
@@ -169,9 +169,10 @@ pub trait ShardSink {
     fn drop_posting(&mut self, shard: ShardId, subject: &str, base: Sequence);
     /// Sets the deleted messages of the batch whose first sequence is `base`, as offsets from `base`.
     fn put_holes(&mut self, shard: ShardId, base: Sequence, offsets: &[u32]);
-    /// Writes an encoded `IdBlock`. The key `at` is the first sequence of the publish that contained the ids.
+    /// Writes a block of message IDs, as an encoded `IdBlock`. The key `at` is the first sequence of the publish that
+    /// contained the IDs.
     fn put_ids(&mut self, shard: ShardId, at: Sequence, block: &[u8]);
-    /// Deletes the blocks of message ids that start below the sequence `below`.
+    /// Deletes the blocks of message IDs that start below the sequence `below`.
     fn drop_ids(&mut self, shard: ShardId, below: Sequence);
     /// Writes an encoded `ProducerRecord`.
     fn put_producer(&mut self, shard: ShardId, producer: u64, record: &[u8]);
@@ -205,6 +206,6 @@ pub enum MetaKind {
     Node = 2,
     Group = 3,
     Stream = 4,
-    /// Responses to recent requests, by request id.
+    /// Responses to recent requests, by request ID.
     Request = 5,
 }
