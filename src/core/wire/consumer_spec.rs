@@ -11,7 +11,8 @@ use crate::model::limits::{
 
 /// Minimum ack wait. A shorter one would redeliver messages that are still in flight.
 const ACK_WAIT_MIN_US: u64 = 100_000;
-/// Minimum inactivity timeout. Active clients contact the server every few seconds.
+/// Minimum inactivity timeout of a consumer. It must not be shorter, because active clients contact the server only
+/// every few seconds.
 const INACTIVE_MIN_US: u64 = 10_000_000;
 
 fn check_min(field: &str, value: u64, least: u64) -> Result<(), SpecError> {
@@ -267,7 +268,8 @@ pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String
     Err(SpecError::new(&fixed.join(", "), why))
 }
 
-/// Returns the delay for a nak that specifies none: the backoff step for this attempt, or 0 without a backoff.
+/// Returns the redelivery delay for a nak that does not specify one. This is the entry of `backoff_us` for this
+/// attempt, or 0 if the consumer has no backoff.
 pub fn retry_delay_us(spec: &super::v1::ConsumerSpec, attempt: u32) -> u64 {
     let step = spec.backoff_us.get(attempt.saturating_sub(1) as usize);
     step.or(spec.backoff_us.last()).copied().unwrap_or(0)

@@ -5,14 +5,14 @@ use prost::Message as _;
 use super::internal as pb;
 use crate::model::limits::ACK_PENDING_MAX;
 
-/// Maximum total [`weight`] of the acks that one call sends to one shard. Their log entry must fit in a peer protocol
-/// frame and be quick to apply.
+/// Maximum total [`weight`] of the acks that one RPC sends to one shard. The log entry that holds them must fit in a
+/// peer protocol frame and be quick to apply.
 pub const CALL_WEIGHT_MAX: u64 = 16 << 20;
 /// Total [`weight`] of acks at which a log entry is considered full.
 pub const ENTRY_WEIGHT: u64 = 1 << 20;
 
-/// Estimates the cost of acks: their encoded size, an allowance for fields that the server adds, and 8 for each message
-/// that they cover.
+/// Estimates the cost of acks in a log entry. The cost is their encoded size, plus a fixed overhead for fields that the
+/// server adds, plus 8 for each message that they cover.
 pub fn weight(settled: &[pb::Settled]) -> u64 {
     let of_one = |settled: &pb::Settled| {
         let messages = settled.ranges.chunks_exact(2).map(|pair| pair[1].min(ACK_PENDING_MAX));

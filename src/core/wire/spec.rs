@@ -71,8 +71,8 @@ const FIXED: &[&str] = &[
 
 /// A validation error for one field of a spec.
 ///
-/// The command line parses these messages and those of [`difference`] to replace fields with flags, so their structure
-/// must stay compatible with released clients.
+/// The command-line client parses these error messages and the output of [`difference`], to replace field names with
+/// flag names. The structure of the text must therefore stay compatible with released clients.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {problem}")]
 pub struct SpecError {
@@ -132,8 +132,8 @@ pub(super) fn check_range<T: PartialOrd + Debug>(field: &str, value: T, least: T
     Ok(value)
 }
 
-/// Validates a spec, sorts its unordered lists, and fills in the defaults documented in `types.proto`, except that of
-/// `duplicate_ids_max`. This is idempotent.
+/// Validates a spec, sorts its unordered lists, and fills in the defaults documented in `types.proto`. The default of
+/// `duplicate_ids_max` is not filled in. This function is idempotent.
 pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
     let namespace = namespace(&spec.namespace)?;
     check_name(&spec.name)?;
@@ -261,7 +261,8 @@ fn normalise_partitioning(wire: Option<&Partitioning>) -> Result<Partitioning, S
 
 fn normalise_subjects(name: &str, subjects: &[String]) -> Result<Vec<String>, SpecError> {
     if subjects.is_empty() {
-        // A name can be as long as the subject limit, in which case `.>` does not fit.
+        // A stream name can be as long as the longest allowed subject. In that case `NAME.>` would be too long and is
+        // omitted.
         let below = format!("{name}.>");
         let mut subjects = vec![name.to_string()];
         subjects.extend(Filter::parse(&below).is_ok().then_some(below));
@@ -475,8 +476,8 @@ pub fn apply_mask<S: AsRef<str>>(
     let mut spec = current.clone();
     let wanted_limits = wanted.limits.unwrap_or_default();
     let mut named = false;
-    // Older clients do not know `discard_new_per_subject`, so changing the discard policy clears it unless the update
-    // also names it.
+    // Older clients do not know `discard_new_per_subject`. Changing the discard policy therefore clears that field,
+    // unless the update names it too.
     let mut keeps_discard = false;
     for path in paths {
         named = true;

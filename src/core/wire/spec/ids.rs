@@ -1,7 +1,8 @@
-//! The limit on message ids in the deduplication window. Its default and maximum depend on the cluster version.
+//! The limit on message IDs in the deduplication window. Its default and maximum depend on the cluster version.
 //!
-//! From version 3, a stream with the default limit has no `duplicate_ids_max`. A cluster at an earlier version would
-//! reject the value and could not mirror the stream.
+//! From cluster version 3, the spec of a stream with the default limit leaves `duplicate_ids_max` unset. If the spec
+//! contained the default value, a cluster at an earlier version would reject it as too high and could not mirror the
+//! stream.
 
 use super::SpecError;
 use crate::model::limits::{
@@ -9,15 +10,16 @@ use crate::model::limits::{
 };
 use crate::wire::v1::StreamSpec;
 
-// The catalog treats a change to an absent limit as an increase.
+// The default must equal the maximum, because the catalog assumes that unsetting `duplicate_ids_max` raises the limit.
 const _: () = assert!(DUPLICATE_IDS_DEFAULT == DUPLICATE_IDS_MAX);
 
-/// Returns the maximum number of message ids per shard of the stream.
+/// Returns the maximum number of message IDs per shard of the stream.
 pub fn ids_max(spec: &StreamSpec) -> u32 {
     spec.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT)
 }
 
-/// Adapts a normalised spec to the active feature level. Below level 3, shards keep the full text of each id in memory.
+/// Adapts a normalised spec to the active feature level. Below level 3, the default and maximum of `duplicate_ids_max`
+/// are lower, because shards keep the full text of each message ID in memory.
 pub fn for_level(mut spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecError> {
     if level < 3 && *spec.duplicate_ids_max.get_or_insert(DUPLICATE_IDS_DEFAULT_LEVEL_2) > DUPLICATE_IDS_MAX_LEVEL_2 {
         let why = format!(
@@ -28,10 +30,10 @@ pub fn for_level(mut spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecErr
     Ok(spec)
 }
 
-/// Returns the spec to compare with an existing stream when `requested` is created again.
+/// Returns the spec to compare with the `current` one when a client asks to create a stream that already exists.
 ///
-/// A request for the default limit also matches the default of cluster version 2, so that an application that creates
-/// its streams on every start survives an upgrade.
+/// A request that leaves `duplicate_ids_max` unset also matches a stream that has the default of cluster version 2. An
+/// application that creates its streams on every start therefore keeps working after an upgrade.
 pub fn keeping_ids_max(requested: &StreamSpec, current: &StreamSpec) -> StreamSpec {
     let earlier_default = current
         .duplicate_ids_max

@@ -4,7 +4,8 @@ use super::{SpecError, check_range};
 use crate::model::instruction::MARKER_BYTES;
 use crate::wire::v1::{RetentionPolicy, StreamSpec};
 
-/// Checks `allow_schedules`. A due message must always be stored, regardless of limits.
+/// Checks `allow_schedules` against the stream's other settings. A scheduled message must always be stored when it is
+/// due, so no setting may reject it.
 fn check_schedules(spec: &StreamSpec) -> Result<(), SpecError> {
     if !spec.allow_schedules {
         return Ok(());
@@ -21,7 +22,8 @@ fn check_schedules(spec: &StreamSpec) -> Result<(), SpecError> {
 }
 
 const FIELD: &str = "delete_marker_ttl_us";
-/// Minimum TTL of a delete marker. Storing and expiring markers costs extra log entries.
+/// Minimum TTL of a delete marker. There is a minimum because storing and expiring delete markers costs extra log
+/// entries.
 const MARKER_TTL_MIN_US: u64 = 1_000_000;
 
 pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
