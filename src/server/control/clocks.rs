@@ -1,9 +1,9 @@
 //! Exchanges clock readings between nodes, so that no node relies on its own clock alone. `base::clock` evaluates the
 //! readings.
 //!
-//! Every node polls every other node. The round-trip time bounds the error of a reading and is small compared with the
-//! clock skew that matters. Older nodes do not return a reading in a ping response, so their time is taken from their
-//! node report.
+//! Every node polls every other node. The round-trip time bounds the error of a reading, and is much smaller than any
+//! harmful clock skew. Nodes of older versions do not include a reading in their ping response, so their time is taken
+//! from their node report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a clock request. The error of a reading is at most half of this.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// Time after startup at which a node without readings from a majority raises the alarm.
+/// Time after startup at which a node raises the clock alarm if it still has no clock readings from a majority of the
+/// nodes.
 const NO_MAJORITY_ALARM_DELAY: Duration = Duration::from_secs(60);
 
 /// Compares this node's clock with the clocks of its peers, until cancelled.
@@ -116,7 +117,7 @@ impl LocalNode {
         let readings: Vec<PeerReading> = samples.values().copied().collect();
         let standing = self.clock.compare_with_peers(others.len() + 1, &readings).agreement;
         match self.alarm_text(standing, &samples, begun.elapsed()) {
-            // The skew changes constantly. Keep the alarm's original text.
+            // Keep the alarm's original text, because the measured skew changes with every reading.
             Some(_) if self.alarms.is_on(AlarmKind::ClockOff) => {}
             Some(reason) => self.alarms.raise(AlarmKind::ClockOff, reason),
             None => self.alarms.clear(AlarmKind::ClockOff),
@@ -124,15 +125,16 @@ impl LocalNode {
         standing
     }
 
-    /// Returns all other nodes that have not been removed. Includes the peers whose addresses were saved in the hints
-    /// file, because the local catalog may be stale after a restart.
+    /// Returns all other nodes that have not been removed. Includes the peers whose addresses were saved on disk before
+    /// the last restart, because the local copy of the catalog may be stale.
     fn clock_peers(&self, peers: &Peers) -> BTreeSet<NodeId> {
         let is_removed = |node: &NodeId| {
             let record = self.view.node(*node);
             record.is_some_and(|record| record.state() == pb::NodeState::Removed)
         };
         let known = self.view.nodes().into_iter().map(|node| NodeId::new(node.node_id));
-        // Skip nodes that a rescue dropped from the catalog. They cannot be removed, so they would count forever.
+        // Skip nodes that are missing from the catalog because a rescue rolled it back. Such nodes cannot be removed,
+        // so they would otherwise count towards the cluster's size forever.
         let skipped = self.view.cluster().map_or(0, |cluster| cluster.skipped_node_ids());
         let remembered = peers.known().into_iter().map(|peer| peer.node);
         let remembered = remembered.filter(|node| node.get() > skipped);

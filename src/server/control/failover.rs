@@ -1,11 +1,11 @@
 //! The region failover state machine, which decides which cluster writes a mirrored stream.
 //!
-//! Each cluster keeps a *copy state* for the stream: its role, such as writer or mirror, and the latest epoch that it
-//! knows. An *epoch* is the period during which one cluster writes the stream. Epochs are ordered by number, then by
-//! whether the previous writer granted them, then by `mark`, a random token that identifies the promotion. A writer
-//! that learns of a later epoch is *fenced*: it stops accepting publishes.
+//! Each cluster keeps a *failover state* (`StreamCopy`) for the stream: its role, such as writer or mirror, and the
+//! latest writer epoch that it knows. A *writer epoch* is the period during which one cluster writes the stream. Epochs
+//! are ordered by number, then by whether the previous writer granted them, then by `mark`, a random token that
+//! identifies the promotion. A writer that learns of a later epoch is *fenced*: it stops accepting publishes.
 //!
-//! All functions are pure, and use no clocks or leases. The caller commits each new copy state to its own catalog,
+//! All functions are pure, and use no clocks or leases. The caller commits each new failover state to its own catalog,
 //! which rejects the update if the state has changed concurrently. See `docs/internals/regions.md`.
 
 use crate::machine::meta::accepts_publishes;
@@ -40,7 +40,7 @@ pub enum FailoverError {
     NoOtherWriter,
 }
 
-/// Returns the writer epoch, treating `None` as the epoch of a stream that has never failed over.
+/// Returns the given writer epoch or, for `None`, the epoch of a stream that has never failed over.
 pub fn epoch_of(epoch: Option<WriterEpoch>) -> WriterEpoch {
     epoch.unwrap_or(FIRST_EPOCH)
 }
@@ -55,15 +55,17 @@ pub fn is_later(one: Option<WriterEpoch>, other: Option<WriterEpoch>) -> bool {
     order(one) > order(other)
 }
 
-/// Returns this cluster's new failover state for a stream after `cluster` announces its own as `theirs`, or `None` if
-/// nothing changes. A mirror switches to a different origin cluster only if `may_follow` allows that cluster.
+/// Returns this cluster's new failover state for a stream, or `None` if nothing changes. `theirs` is the failover state
+/// that `cluster` has announced. A mirror switches to a different origin cluster only if `may_follow` allows that
+/// cluster.
 pub fn on_remote_state(
     own: &StreamCopy,
     cluster: &str,
     theirs: &CopyState,
     may_follow: impl Fn(&str) -> bool,
 ) -> Option<StreamCopy> {
-    // The mirror already knows this epoch, but could not switch to its writer at the time.
+    // True if the mirror already knows the announced epoch, but could not switch to that epoch's writer when it first
+    // learned of it.
     let missed_switch = own.role() == CopyRole::Mirror
         && theirs.role() == CopyRole::Writer
         && own.cluster != cluster
@@ -93,9 +95,11 @@ pub fn on_remote_state(
         }
     };
     match own.role() {
-        // An epoch without a token has no writer. It is only a number kept by a mirror; see `follow`.
+        // Ignore an epoch without a promotion token, because it has no writer. It is only an epoch number that a mirror
+        // has kept; see `follow`.
         CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced if epoch_of(theirs.epoch).mark == 0 => None,
-        // Another cluster was promoted. This is announced by that cluster and by any of its mirrors.
+        // Another cluster was promoted, so stop writing. The announcement may come from the new writer or from any of
+        // its mirrors.
         CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced => Some(StreamCopy {
             role: CopyRole::Fenced.into(),
             cluster: writer.to_owned(),
@@ -103,11 +107,12 @@ pub fn on_remote_state(
             hand_over: 0,
             ..own.clone()
         }),
-        // Follow the writer directly, because the current upstream or its link may fail permanently.
+        // Mirror the writer directly, because the current origin or the link to it may fail permanently.
         CopyRole::Mirror if own.cluster == cluster && may_follow(writer) => Some(following(writer)),
-        // Record the epoch, so that a later promotion picks a higher number.
+        // Keep the current origin but record the epoch, so that a later promotion picks a higher number.
         CopyRole::Mirror if own.cluster == cluster => Some(following(cluster)),
-        // A third cluster has replaced the upstream. Do not switch while a grant for this cluster may still be pending.
+        // The announcement comes from a cluster other than the mirror's origin. Switch to that cluster if it is the new
+        // writer, unless the origin may still grant this cluster's own promotion request.
         CopyRole::Mirror => {
             let next = epoch_of(theirs.epoch);
             let went_elsewhere = next.granted && next.mark != own.hand_over;
@@ -118,8 +123,8 @@ pub fn on_remote_state(
     }
 }
 
-/// Fails if this mirror has asked to become the writer and has no answer yet. The old writer may already have given up
-/// the stream, so changing the mirror's state could leave the stream without a writer.
+/// Fails if this mirror has asked to become the writer and has no response yet. The old writer may already have granted
+/// the request and stopped writing, so changing the mirror's state could leave the stream without a writer.
 fn check_no_pending_promotion(own: &StreamCopy) -> Result<(), FailoverError> {
     if own.role() == CopyRole::Mirror && own.hand_over != 0 {
         Err(FailoverError::PromotionPending {
@@ -132,8 +137,9 @@ fn check_no_pending_promotion(own: &StreamCopy) -> Result<(), FailoverError> {
 
 /// Makes `cluster` the origin of a mirror. Returns `None` if it already is.
 ///
-/// The mirror's writer epoch is lowered to the earliest one with the same number. If `cluster` is itself only a mirror,
-/// the epoch that it announces next then counts as later, which redirects this mirror to the actual writer.
+/// The mirror keeps only the number of its writer epoch, and forgets the promotion token and whether the epoch was
+/// granted. The full epoch that `cluster` announces next therefore counts as later. If `cluster` is itself only a
+/// mirror, that announcement redirects this mirror to the actual writer.
 pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, FailoverError> {
     match own.role() {
         CopyRole::Mirror if own.cluster == cluster => Ok(None),
@@ -159,7 +165,8 @@ pub fn force_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, Failov
             role: CopyRole::Writer.into(),
             cluster: String::new(),
             epoch: Some(WriterEpoch {
-                // Skip one number. The next epoch may already be granted to a cluster that has not received the grant.
+                // Skip one number, because the next epoch may already have been granted to another cluster that has not
+                // received the grant yet.
                 number: epoch_of(own.epoch).number + 2,
                 granted: false,
                 mark,
@@ -217,12 +224,13 @@ pub fn accept_grant(own: &StreamCopy, granted: WriterEpoch) -> Option<StreamCopy
 /// The writer's decision on a promotion request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum PromotionDecision {
-    /// The writer must first commit this failover state to its catalog, which stops publishes to the stream.
+    /// Before the request can be granted, the writer must commit this failover state to its catalog, which stops
+    /// publishes to the stream.
     Seal(Box<StreamCopy>),
     /// Publishes have stopped. The request can be granted once the requesting cluster has copied every message.
     Sealed,
-    /// The requesting cluster knows a different writer epoch than this one. It will learn the current epoch shortly,
-    /// unless the request is stale.
+    /// The requesting cluster and the writer know different writer epochs. Either the request is stale, or the
+    /// requesting cluster will learn the current epoch shortly.
     EpochMismatch,
     /// The request was already granted.
     Granted(WriterEpoch),
@@ -298,7 +306,8 @@ pub fn grant(own: &StreamCopy) -> (StreamCopy, WriterEpoch) {
     (copy, granted)
 }
 
-/// Aborts a failover that was not completed and resumes writing. The aborted request is never granted afterwards.
+/// Aborts an incomplete planned failover on the writer, which then accepts publishes again. The aborted promotion
+/// request is never granted afterwards.
 pub fn abort_failover(own: &StreamCopy) -> Option<StreamCopy> {
     (own.role() == CopyRole::HandingOver).then(|| {
         let mut given_up = own.given_up.clone();

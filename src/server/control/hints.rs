@@ -39,7 +39,7 @@ impl HintsKeeper {
         })
     }
 
-    /// Seeds the transport with the last known addresses.
+    /// Gives the Raft transport the node addresses that were last saved in the hints file.
     pub fn seed(&self, map: &PeerMap) {
         for peer in &self.hints.lock().peers {
             if !peer.address.is_empty() {
@@ -97,8 +97,8 @@ impl HintsKeeper {
 
     fn update_from_view(&self, view: &View) {
         let mut hints = self.hints.lock();
-        // This node's catalog replica may have been replaced. Identify this node by the old replica id, so that the new
-        // id can be recorded.
+        // Find this node's entry by the catalog replica id that was saved last. If the catalog has replaced that
+        // replica since, the new id is recorded below.
         let is_own = |peer: &&PeerHint| peer.meta_replica == Some(hints.meta_replica);
         let own = hints.peers.iter().find(is_own).map(|peer| peer.node);
         for node in view.nodes() {

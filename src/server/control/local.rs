@@ -23,7 +23,7 @@ const MAX_CONCURRENT_TRANSFERS: usize = 32;
 /// A node with no contact with the catalog leader for this long is considered partitioned.
 const PARTITION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// This node, as shared by all parts of the control plane.
+/// The state and components of this node that all parts of the control plane share.
 pub(super) struct LocalNode {
     pub view: Arc<View>,
     pub groups: Arc<Groups>,
@@ -131,8 +131,8 @@ impl LocalNode {
         found
     }
 
-    /// Returns the local replicas that can never contribute to a quorum again, either because a restart cannot repair
-    /// them or because the nodes of their group's new voters were removed.
+    /// Returns the local replicas that can never contribute to a quorum again. Either a replica has a failure that a
+    /// restart cannot repair, or its group started a voter change and the nodes of the new voters were then removed.
     pub fn unrecoverable(&self) -> Vec<ReplicaId> {
         self.local_replicas_where(|group, replica| {
             self.groups.is_unrecoverable(group, replica) || self.is_stranded(group)
@@ -151,8 +151,9 @@ impl LocalNode {
         own.is_some_and(|own| self.groups.is_unrecoverable(group, ReplicaId::new(own.replica_id)))
     }
 
-    /// Returns true if the local replica's log contains a voter change whose new voters were removed with their nodes.
-    /// Only this replica knows that the change started. The catalog still lists the previous voters.
+    /// Returns true if the local replica's log contains a voter change that can never complete, because the nodes of
+    /// the new voters were removed. The catalog cannot detect this: it still lists the previous voters, and only this
+    /// replica knows that the change started.
     fn is_stranded(&self, group: GroupId) -> bool {
         let record = self.view.group_record(group).filter(|record| may_have_changed(record));
         let (Some(record), Some(replica)) = (record, self.groups.get(group)) else {

@@ -15,8 +15,8 @@ use pb::meta_command::Op;
 /// Maximum number of attempts to change a stream's failover state when its catalog record changes concurrently.
 const MAX_ATTEMPTS: usize = 8;
 
-/// Rewrites the sources in a remote stream's settings so that cluster names are relative to this cluster. `other` is
-/// the remote cluster and `own` is this one.
+/// Returns the sources of a remote stream, with their cluster names rewritten to be relative to this cluster. `other`
+/// is the name of the remote cluster, and `own` is the name of this cluster.
 ///
 /// This cluster reads the sources only after it becomes the stream's writer. Until then, the sources' messages arrive
 /// through the mirror.
@@ -105,7 +105,8 @@ impl StreamAdmin {
         ))
     }
 
-    /// Quarantines a stream's data under a new name, and creates an empty mirror with the stream's name and id.
+    /// Sets a stream's data aside under a new name (quarantines it), and creates an empty mirror with the stream's
+    /// original name and id.
     pub async fn quarantine_stream(
         &self,
         stream: &StreamView,

@@ -1,8 +1,9 @@
-//! The control plane: access to the catalog (the metadata Raft group, `GroupId::META`), this node's view of the
-//! catalog, and the background tasks that make the node and the cluster match it.
+//! The control plane: access to the catalog (the metadata Raft group, `GroupId::META`), this node's in-memory copy of
+//! the catalog, and the background tasks that make the node and the cluster match the catalog.
 //!
-//! [`Control`] owns the parts and starts them. `Catalog` sends proposals and barriers to the catalog leader,
-//! [`StreamAdmin`] builds stream operations on it, and the `executor` and `reconcile` modules run in the background.
+//! [`Control`] owns these components and starts them. `Catalog` sends proposals and read barriers to the catalog
+//! leader, and [`StreamAdmin`] uses `Catalog` to implement stream operations. The `executor` and `reconcile` modules
+//! run in the background.
 
 mod catalog;
 mod clocks;
@@ -56,12 +57,12 @@ impl Control {
         &self.local.view
     }
 
-    /// Returns the operations on streams and mirrors.
+    /// Returns the API for administering streams and mirrors.
     pub fn streams(&self) -> &StreamAdmin {
         &self.streams
     }
 
-    /// Returns the operations on links to other clusters.
+    /// Returns the API for administering links to other clusters.
     pub fn remotes(&self) -> RemoteAdmin<'_> {
         RemoteAdmin::new(&self.local.view, &self.catalog)
     }

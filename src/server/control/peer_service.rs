@@ -59,7 +59,7 @@ async fn handle(control: &Control, method: PeerMethod, payload: Bytes) -> Result
                     "the catalog leader runs an older version that does not support this command".into(),
                 ));
             }
-            // Never forward a second time. The caller is responsible for finding the leader.
+            // Never forward the proposal to another node, because the caller is responsible for finding the leader.
             let (index, outcome) = control.catalog.propose_as_leader(command).await?;
             let answer = pb::MetaAnswer {
                 index: index.get(),

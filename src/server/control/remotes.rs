@@ -48,8 +48,8 @@ impl<'a> RemoteAdmin<'a> {
         self.change(String::new(), Op::SetRemote(set)).await
     }
 
-    /// Records the id of the first cluster that responded under a link's name, so that another cluster with that name
-    /// is rejected later.
+    /// Records the id of the first cluster that responded on a link, so that a different cluster with the same name is
+    /// rejected later.
     pub async fn pin(&self, pin: pb::PinRemote) -> Result<(), OperationError> {
         self.change(String::new(), Op::PinRemote(pin)).await.map(drop)
     }

@@ -22,9 +22,10 @@ impl LocalNode {
         })
     }
 
-    /// Returns true if the catalog, after a rescue rolled it back, lists a shard move as only planned although the move
-    /// may already have been executed. Such a move must be completed rather than aborted. The target group takes over a
-    /// shard only after every source replica has stopped writing it.
+    /// Returns true if a shard move may already have been executed, although the catalog lists it as only planned
+    /// because a rescue rolled the catalog back. Such a move must be completed rather than aborted. Returns false if
+    /// the local replica still accepts writes to the shard, because the target group takes over a shard only after
+    /// every source replica has stopped writing it.
     pub(super) fn is_in_doubt(&self, on: &MovingShard) -> bool {
         let handle = self.groups.directory().get(on.shard);
         let is_open = handle.is_some_and(|at| at.group().get() == on.moving.from_group && at.target().is_none());
@@ -32,8 +33,8 @@ impl LocalNode {
         if is_open || !cluster.is_some_and(|cluster| cluster.may_have_moved(on.moving.to_group)) {
             return false;
         }
-        // Check the term first. Once an entry of the current term is applied, any adoption from before the rescue has
-        // either been applied or never will be.
+        // Check the target group's term before checking for the shard. Once that group has applied an entry of its
+        // current term, any adoption from before the rescue has either been applied or never will be.
         let is_current = self
             .groups
             .check(GroupId::new(on.moving.to_group), Group::has_applied_current_term);

@@ -23,7 +23,7 @@ use crate::raft::transport::Peers;
 use crate::raft::{Group, Groups, ProposeError, StartMode};
 use crate::wire::internal as pb;
 
-/// Timeout for a group to become ready at startup.
+/// Timeout for a Raft group to become ready at startup.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time a starting cluster member waits to learn its groups' leaders. After that it serves requests anyway and
 /// discovers the leaders on demand.
@@ -32,10 +32,10 @@ const LEADER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 const REGISTER_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Interval at which a node without a catalog checks whether it has been assigned a catalog replica.
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// If a replaced catalog replica has had no contact with a leader for this long, the node stops waiting for the group
-/// to notify it of its removal.
+/// Timeout for a catalog replica that has been replaced. If it has had no contact with a leader for this long, the node
+/// stops waiting for the leader to notify the replica of its removal.
 const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before retrying a registration that the cluster rejected.
+/// Delay before this node tries to register again after the cluster rejected its registration.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// The identity and configuration that a node registers with its cluster.
@@ -48,7 +48,7 @@ pub struct NodeIdentity {
     pub cluster_name: String,
     /// Number of Raft groups shared by streams that are not dedicated. Fixed when the cluster is founded.
     pub pool_groups: u32,
-    /// The unique id of the node's data directory. This field and the following ones are unused on a standalone node.
+    /// The unique id of the node's data directory. This field and all fields after it are unused on a standalone node.
     pub store_id: u128,
     pub peer_address: String,
     /// Address for links from other clusters. Empty if the node has no gateway.
@@ -170,9 +170,10 @@ impl Control {
         );
         let watch = eviction::watch(self.local.clone(), start.peers.clone(), tasks.token());
         tasks.spawn("removal", watch);
-        // The hints file may name an older replica than the one on disk.
+        // Prefer the replica id that is stored with the Raft log, because the hints file may name an older replica.
         let replica = self.local.groups.owner(GroupId::META).unwrap_or(start.replica);
-        // A replacement for the first replica must join the group, even though the hints mark this node as the founder.
+        // Only the founder's original catalog replica bootstraps the group. Its replacement must join, even though the
+        // hints file still marks this node as the founder.
         let is_first =
             replica.get() == FIRST_META_REPLICA && !self.local.groups.needs_replacement(GroupId::META, replica);
         let founds = start.founder && is_first;
@@ -286,8 +287,8 @@ impl Control {
             if running.is_some_and(|meta| !has_lost_leader_contact(&meta)) {
                 return;
             }
-            // The others may have no leader because they need this replica's vote. Wait until a leader confirms that it
-            // has none. Leaders at cluster version 1 do not send this confirmation.
+            // The other voters may have no leader because they need the old replica's vote. Keep it until a leader
+            // confirms that it is no longer a voter. Leaders at cluster version 1 do not send this confirmation.
             if self.local.view.feature_level() >= 2 && !self.catalog.liveness.has_no_vote(former) {
                 return;
             }
@@ -345,8 +346,8 @@ impl Control {
         Ok(())
     }
 
-    /// Decides how a replica starts. The initial voters of a new group bootstrap it together. A replica added to an
-    /// existing group starts empty and joins.
+    /// Decides whether a replica bootstraps or joins its group. The initial voters of a new group bootstrap it
+    /// together. A replica added to an existing group starts empty and joins.
     fn origin(&self, group: GroupId, replica: ReplicaId) -> StartMode {
         let Some(record) = self.local.view.group_record(group) else {
             return StartMode::Join;

@@ -50,7 +50,8 @@ impl PurgeUpto {
                 return Ok(pb::Purge {
                     shard_id: shard.get(),
                     only_sequence: Some(sequence.get()),
-                    // Feature level 1 ignores `only_sequence`. This bound makes the command a no-op there.
+                    // Feature level 1 ignores `only_sequence`. This bound makes the command delete nothing at that
+                    // level.
                     before_sequence: Some(0),
                     ..pb::Purge::default()
                 });
@@ -277,11 +278,11 @@ impl StreamAdmin {
         }
     }
 
-    /// Waits until every shard rejects subjects that the stream no longer owns. After that, no node stores or serves
-    /// those subjects under this stream, however stale its view is.
+    /// Waits until every shard of the stream rejects the subjects that the stream no longer owns. After that, no node
+    /// stores or serves those subjects under this stream, however stale its copy of the catalog is.
     ///
-    /// The timeout is short because a shard without a quorum cannot apply anything. Timing out is safe: the catalog
-    /// does not reassign the name or the subjects until the shards have applied the change.
+    /// The timeout is short because a shard without a quorum cannot apply anything. Timing out is safe, because the
+    /// catalog does not reassign the name or the subjects until the shards have applied the change.
     async fn wait_for_shards(&self, stream: StreamId) {
         let mut changes = self.local.view.watch();
         let wait = async {
@@ -293,7 +294,7 @@ impl StreamAdmin {
         }
     }
 
-    /// Proposes a stream update. Retries while the update needs subjects that another stream has given up, until that
+    /// Proposes a stream update. If the update needs subjects that another stream has just released, retries until that
     /// stream's shards have stopped accepting them.
     async fn propose_update(&self, request_id: &str, update: pb::UpdateStream) -> Result<MetaOutcome, AdminError> {
         let begun = tokio::time::Instant::now();
@@ -316,7 +317,8 @@ impl StreamAdmin {
         paths: &[String],
         (stream_id, expected_revision): (&str, Option<u64>),
     ) -> Result<pb::UpdateStream, AdminError> {
-        // A stale view could map the name to a stream that has since been replaced.
+        // Run a read barrier, because a stale copy of the catalog could map the name to a stream that has since been
+        // replaced.
         self.catalog.barrier().await?;
         let current = self.find(namespace, &requested.name).await?;
         if !stream_id.is_empty() && stream_id != current.id.to_string() {
@@ -390,10 +392,11 @@ impl StreamAdmin {
             Some(refusal) => Self::rejection_error(namespace, name, refusal),
             None => unexpected_response(),
         })?;
-        // Build the result from the outcome, because the reconciler may delete the stream before the view is read.
+        // Build the result from the command's outcome, because the reconciler may delete the stream before this node
+        // reads it from the catalog.
         let stream = StreamView::compile(&record)?;
-        // The view must show the removal before it can tell which shards are lagging. If the stream is absent, a
-        // barrier distinguishes a deleted stream from a stale view.
+        // This node's copy of the catalog must show the removal before it can tell which shards have not applied it. If
+        // the stream is absent, a read barrier distinguishes a deleted stream from a stale copy.
         let is_known = self.local.view.stream_by_id(stream.id).is_some() || self.catalog.barrier().await.is_ok();
         let is_shown = || {
             let now = self.local.view.stream_by_id(stream.id);

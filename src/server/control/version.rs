@@ -12,16 +12,16 @@ use super::Control;
 use crate::model::GroupId;
 use crate::wire::internal as pb;
 
-/// Maximum interval between checks, which also retries failed proposals.
+/// Maximum interval between checks for a higher cluster version. A failed proposal is retried at the next check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the highest version that a node supports. Nodes that predate cluster versions report 0 and support version
-/// 1.
+/// Returns the highest cluster version that a node supports. Nodes that predate cluster versions report 0 and support
+/// version 1.
 pub(super) fn supported_by(node: &pb::NodeRecord) -> u32 {
     node.cluster_version_max.max(1)
 }
 
-/// Returns the highest version supported by all nodes, and the highest supported by any node.
+/// Returns the highest cluster version supported by all nodes, and the highest supported by any node.
 pub(super) fn supported_versions(nodes: &[pb::NodeRecord]) -> (u32, u32) {
     let present = || nodes.iter().filter(|node| node.state() != pb::NodeState::Removed);
     let all = present().map(supported_by).min().unwrap_or(1);
@@ -29,7 +29,7 @@ pub(super) fn supported_versions(nodes: &[pb::NodeRecord]) -> (u32, u32) {
     (all, any)
 }
 
-/// Activates the highest version that all nodes support, if it is above the current one.
+/// Activates the highest cluster version that all nodes support, if it is above the active version.
 pub(super) async fn raise(control: &Control) {
     let now = control
         .local
@@ -49,7 +49,7 @@ pub(super) async fn raise(control: &Control) {
     }
 }
 
-/// Raises the version whenever possible while this node leads the catalog. Runs until cancelled.
+/// Raises the cluster version whenever possible while this node leads the catalog. Runs until cancelled.
 pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
     let mut changes = control.local.view.watch();
     loop {
@@ -62,7 +62,8 @@ pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
         {
             raise(&control).await;
         }
-        // Node changes wake this task through the catalog. A leader change does not, hence the timeout.
+        // A change to a node's catalog record wakes this task, but a change of the catalog leader does not. The timeout
+        // covers that case.
         let wait = tokio::time::timeout(CHECK_INTERVAL, changes.changed());
         if token.run_until_cancelled(wait).await.is_none() {
             return;

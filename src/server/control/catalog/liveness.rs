@@ -127,7 +127,8 @@ impl Liveness {
         let pongs = self.ping_nodes(&[], PING_TIMEOUT).await;
         let groups = pongs.into_iter().flat_map(|(_, pong)| pong.groups);
         let led = groups.filter(|pong| pong.group_id == group.get() && pong.leads);
-        // After a rescue, the group may depend on voters that the catalog has forgotten.
+        // Ignore a leader that has voters which the catalog does not list. That can happen after a rescue has rolled
+        // the catalog back.
         let is_listed = |id: &u64| record.replicas.iter().any(|known| known.replica_id == *id);
         let led = led.filter(|pong| pong.voters.iter().all(is_listed));
         let complete = led.map(|pong| {
@@ -164,7 +165,8 @@ impl Liveness {
     /// Returns the replicas that have failed and may never run again. A Raft group with too many failed replicas
     /// receives no new shards. Call this only on the catalog leader.
     pub fn failed_replica_ids(&self) -> Vec<u64> {
-        // Older nodes ignore this field and would compute a different placement.
+        // Report none below feature level 2, because older nodes ignore this list and would place shards differently
+        // from newer nodes.
         if self.local.view.feature_level() < 2 {
             return Vec::new();
         }

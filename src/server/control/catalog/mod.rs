@@ -27,11 +27,11 @@ use crate::raft::transport::{CallError, PeerMethod};
 use crate::raft::{Applied, BarrierError, ProposeError};
 use crate::wire::internal as pb;
 
-/// Maximum time a request waits for a leader to be elected.
+/// Maximum time a catalog request waits for a catalog leader to be elected.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Delay between attempts to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(30);
-/// A leader that has not been acknowledged by a quorum within this time rejects proposals.
+/// The catalog leader rejects proposals if a quorum has not acknowledged it within this time.
 pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Timeout for a proposal sent to another node.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,7 +86,7 @@ impl Catalog {
         let (begun, mut may_have_happened) = (Instant::now(), false);
         loop {
             if self.local.clock.paused_since(begun) {
-                // The process was paused, so the client may have retried on another node long ago.
+                // Do not propose after a process pause, because the client may have retried on another node long ago.
                 return Err(AdminError::Propose(ProposeError::Unknown { group: GroupId::META }));
             }
             let error = match self.propose_once(&command).await {
@@ -194,8 +194,8 @@ impl Catalog {
     fn meta_leader(&self) -> Result<Leader, AdminError> {
         let status = self.local.meta()?.status();
         if self.local.groups.serving(GroupId::META).is_none() {
-            // The local replica's leader hint may be stale. Try a random node: a non-leader rejects the request, and
-            // the caller retries with another.
+            // The local catalog replica is not serving, so the leader that it last knew may be outdated. Try a random
+            // node instead. If that node is not the leader, it rejects the request and the caller tries another.
             let mut others = self.local.view.nodes();
             others.retain(|node| node.node_id != self.local.facts.node.get() && node.state() != pb::NodeState::Removed);
             let other = others.get(rand::random_range(0..others.len().max(1)));
@@ -268,7 +268,8 @@ impl Catalog {
     }
 
     async fn enrich_and_propose(&self, mut command: pb::MetaCommand) -> Result<(LogIndex, MetaOutcome), AdminError> {
-        // Wait for a verified clock. A wrong timestamp would expire the catalog's time-limited records incorrectly.
+        // Wait until this node's clock has been checked against its peers. A command with a wrong timestamp would
+        // expire the catalog's time-limited records at the wrong time.
         if self.local.view.cluster().is_some() {
             self.local.clock.settled().await;
         }

@@ -1,7 +1,7 @@
 //! Safety checks for permanently removing a node or a failed catalog replica.
 //!
-//! Before the catalog leader proposes a removal, it pings all nodes and reads the current voters from the Raft log.
-//! Earlier reports may be stale, and the voters that the catalog requests may differ from the actual ones.
+//! Before the catalog leader proposes a removal, it pings all nodes, because their earlier reports may be stale. It
+//! also reads the current voters from the Raft log, because they may differ from the voters that the catalog requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,11 +20,12 @@ use pb::meta_command::Op;
 
 /// First feature level at which a removal command can include the catalog's current voters, as read from its Raft log.
 const LOG_VOTERS_FEATURE_LEVEL: u32 = 2;
-/// Timeout for responses from the other nodes.
+/// Timeout for ping responses from the other nodes, and for committing the no-op entry that tests their disks.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Maximum wait for a catalog voter change that must complete before the removal.
+/// Maximum time a node removal waits for a change of the catalog's voters that must complete first.
 const REQUIRED_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum wait for a catalog voter change that should complete first but is not required.
+/// Maximum time a node removal waits for a change of the catalog's voters that should complete first. After this time,
+/// the removal proceeds anyway.
 const OPTIONAL_CHANGE_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Interval between checks for a completed voter change.
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
@@ -68,7 +69,8 @@ impl<'a> RemovalCheck<'a> {
     }
 
     /// Runs on the catalog leader before a removal is proposed. Waits until the catalog's quorum does not depend on the
-    /// node, and adds the leader's observations to the command. The returned guard blocks catalog voter changes.
+    /// node, and adds the leader's observations, such as the unreachable nodes, to the command. The catalog's voters
+    /// cannot change while the returned guard is held.
     pub(super) async fn prepare(
         self,
         meta: &Group,
@@ -82,7 +84,7 @@ impl<'a> RemovalCheck<'a> {
                 OPTIONAL_CHANGE_TIMEOUT,
             )
         } else if let Op::ReplaceMetaReplica(replace) = &*op {
-            // The planner retries automatically.
+            // Do not wait, because the placement planner retries a rejected replacement automatically.
             (NodeId::new(replace.node_id), Duration::ZERO, Duration::ZERO)
         } else {
             return Ok(None);
@@ -104,8 +106,8 @@ impl<'a> RemovalCheck<'a> {
                 }));
             };
             responses.exclude_removed(&self.local.view.nodes());
-            // Read in this order. A change that enters the log between the two reads then leads to the voters that the
-            // catalog requests at this epoch.
+            // Read the requested voters before the actual voters in the Raft log. If a voter change enters the log
+            // between the two reads, its target is then the voter set that was requested at this membership epoch.
             let wanted = self
                 .local
                 .view
@@ -198,7 +200,7 @@ impl<'a> RemovalCheck<'a> {
     }
 
     /// Determines whether the catalog keeps its quorum without the node. If waiting cannot make the removal safe, the
-    /// removal is proposed anyway and the catalog's state machine rejects it.
+    /// removal is proposed anyway, so that the catalog's state machine rejects it.
     fn quorum_impact(
         &self,
         node: NodeId,
@@ -255,7 +257,8 @@ impl<'a> RemovalCheck<'a> {
     }
 
     /// Returns the Raft groups that have shards and could lose their majority of caught-up replicas if the node were
-    /// removed. If a voter change may have been committed, both the old and the new voters are checked.
+    /// removed. If a group's pending voter change may already have been committed, checks both its old and its new
+    /// voters.
     fn groups_at_risk_without(&self, node: NodeId, responses: &PingResults) -> Vec<u64> {
         let is_weak = |record: &pb::GroupRecord| {
             let Some(current) = responses.current.get(&GroupId::new(record.group_id)) else {
@@ -299,7 +302,8 @@ fn voters_to_pb(epoch: u64, sets: &[BTreeSet<ReplicaId>]) -> pb::MetaVoters {
 mod tests {
     use super::*;
 
-    /// When two nodes are removed concurrently, the second removal still holds a response from the first node.
+    /// When two nodes are removed concurrently, the second removal may still hold a ping response from the node that
+    /// was removed first. That response must not count.
     #[test]
     fn node_removed_after_responding_is_excluded() {
         let record = |node_id, state: pb::NodeState| pb::NodeRecord {

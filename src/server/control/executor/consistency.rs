@@ -1,7 +1,7 @@
-//! Checks that the replicas of each locally led group have identical state, and rebuilds a replica that diverges from
-//! the majority.
+//! Checks that the replicas of each Raft group that this node leads have identical state, and rebuilds a replica that
+//! diverges from the majority.
 //!
-//! Entries written before feature level 2 could make replicas diverge, and later entries do not repair that. See
+//! Log entries written before feature level 2 could make replicas diverge, and later entries do not repair that. See
 //! `docs/internals/placement.md`.
 //!
 //! The leader compares the digests of all shards before it acts. A replica is correct only if it agrees with the
@@ -33,16 +33,16 @@ use pb::{CompareStep, MoveStep};
 /// shards.
 const MIN_FEATURE_LEVEL: u32 = 2;
 /// Maximum number of shards checked by one Raft log entry. Replicas compute the shard digests while they apply the
-/// entry, which takes about a millisecond per 200,000 stored message ids.
+/// entry, which takes about a millisecond per 200,000 stored message IDs.
 const SHARDS_MAX: usize = 16;
-/// Delay before a comparison starts after a leader or membership change, and before an incomplete comparison is
-/// retried.
+/// Delay before a leader starts to compare its group's replicas after a leader or membership change. Also the delay
+/// before an incomplete comparison is retried.
 const START_DELAY: Duration = Duration::from_secs(10);
 /// Timeout for a replica to return its digests.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(2);
 const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 const PURGE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of shards listed in a message.
+/// Maximum number of shards listed in a log or alarm message.
 const MAX_LISTED_SHARDS: usize = 5;
 
 /// The digests that each replica returned, one for each compared shard.
@@ -54,14 +54,14 @@ struct Comparison {
     epoch: u64,
     /// Earliest time at which the comparison starts.
     start_at: Instant,
-    /// A shard move is waiting for this comparison, so it takes priority over moves.
+    /// True if a shard move is waiting for this comparison. The comparison then runs before any shard move.
     urgent: bool,
     /// The shards that remain to be compared, or `None` before the comparison starts.
     remaining: Option<Vec<ShardId>>,
     compared: Vec<ShardId>,
     digests_by_replica: Digests,
     finished: bool,
-    /// The comparison has finished, and no majority of the voters had identical shards.
+    /// True if the comparison has finished and no majority of the voters had identical shards.
     undecided: bool,
 }
 
@@ -98,13 +98,13 @@ impl Comparison {
     }
 }
 
-/// The result of a comparison.
+/// The result of comparing the shards of a Raft group's replicas.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Equal,
     /// The shards of these replicas differ from those of the majority of the voters.
     Diverged(BTreeSet<ReplicaId>),
-    /// No majority agrees on all shards.
+    /// No majority of the voters has identical digests for all shards.
     Undecided,
 }
 
@@ -125,7 +125,7 @@ fn evaluate_digests(voters: &BTreeSet<ReplicaId>, answers: &Digests) -> Verdict 
     }
 }
 
-/// Lists the shards on which the replicas differ, for messages.
+/// Lists the shards on which the replicas differ, for log and alarm messages.
 fn describe_divergent_shards(compared: &[ShardId], answers: &Digests) -> String {
     let differs = |at: &usize| {
         let digests: BTreeSet<_> = answers.values().map(|digests| digests.get(*at)).collect();
@@ -135,7 +135,8 @@ fn describe_divergent_shards(compared: &[ShardId], answers: &Digests) -> String 
     abbreviate_list(found.iter(), MAX_LISTED_SHARDS)
 }
 
-/// Compares the replicas of locally led groups, and serves the comparisons of other leaders.
+/// Compares the replicas of the Raft groups that this node leads, and responds when other leaders compare this node's
+/// replicas.
 pub(super) struct ConsistencyChecker {
     local: Arc<LocalNode>,
     catalog: Arc<Catalog>,
@@ -177,8 +178,8 @@ impl ConsistencyChecker {
         can.then_some(urgent)
     }
 
-    /// Returns true if the group's replicas can be compared now: no membership change is in progress, and no planned
-    /// shard move has started.
+    /// Returns true if the group's replicas can be compared now: no membership change is in progress, and all shard
+    /// moves into or out of the group are still only planned.
     fn may_compare(&self, group: GroupId, record: &pb::GroupRecord) -> bool {
         let moves = self.local.view.moves_of(group);
         record.change.is_none() && moves.iter().all(|on| on.moving.step() == MoveStep::Planned)
@@ -193,7 +194,7 @@ impl ConsistencyChecker {
         }
     }
 
-    /// Discards the comparisons of groups that no longer run on this node.
+    /// Discards the replica comparisons of groups that no longer run on this node.
     pub(super) fn prune_comparisons(&self) {
         let is_gone = |group: &&GroupId| self.local.groups.get(**group).is_none();
         let gone: Vec<GroupId> = self.comparisons.lock().keys().filter(is_gone).copied().collect();
@@ -241,7 +242,8 @@ impl ConsistencyChecker {
         let Some((compared, mut answers)) = finished.flatten() else {
             return Ok(());
         };
-        // Ignore replicas with incomplete digests. Their node was removed during the comparison.
+        // Ignore replicas that did not return a digest for every shard. That happens if their node was removed during
+        // the comparison.
         answers.retain(|_, digests| digests.len() == compared.len());
         let subject = group.id.to_string();
         match evaluate_digests(&group.members().voters, &answers) {
@@ -275,8 +277,8 @@ impl ConsistencyChecker {
         Ok(())
     }
 
-    /// Rebuilds one diverged replica. Later comparisons handle any others. A diverged leader transfers leadership
-    /// instead.
+    /// Rebuilds one diverged replica, and leaves any others to later comparisons. If the leader itself has diverged, it
+    /// transfers leadership instead.
     async fn rebuild_diverged(
         &self,
         group: &Group,

@@ -27,18 +27,20 @@ use crate::raft::{ChangeError, Group, Members, ProposeError};
 use crate::wire::internal as pb;
 use pb::meta_command::Op;
 
-/// Interval between checks for tasks when no event arrives. Also the delay before a failed task is retried.
+/// Interval at which a node checks the groups that it leads for pending tasks, unless an event wakes it earlier. Also
+/// the delay before a failed task is retried.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Timeout for one task. A task that times out is started again if it is still needed.
+/// Timeout for one task of a group's leader, such as a voter change. A task that times out is started again if it is
+/// still needed.
 const TASK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which a blocked voter change or shard move is aborted.
 pub(super) const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of queued leadership transfers.
 const MAX_QUEUED_TRANSFERS: usize = 256;
 
-/// Tracks how long voter changes and shard moves have been blocked, so that they can be aborted after a timeout. A
-/// voter change is identified by its group's membership epoch, and a move by its id. A group never has both at the same
-/// time.
+/// Tracks how long voter changes and shard moves have been blocked, so that they can be aborted after a timeout. The
+/// key is the group together with its membership epoch for a voter change, or with the move id for a shard move. The
+/// two kinds of key cannot collide, because a group never has a voter change and a move at the same time.
 #[derive(Default)]
 pub(super) struct BlockedOperations(Mutex<HashMap<(GroupId, u64), (Instant, Instant)>>);
 
@@ -197,8 +199,8 @@ fn next_data_task(
         ));
     }
     if !wanted.contains(&own) {
-        // A leader that is being removed first transfers leadership to a remaining voter. If no current voter remains,
-        // there is no transfer target yet, so it proceeds with the joint change.
+        // A leader that is being removed first transfers leadership to a voter that stays. If the change replaces all
+        // current voters, no replica can take over yet, so the leader executes the change itself.
         let candidate = wanted
             .iter()
             .find(|id| members.voters.contains(id) && current.contains(id));
@@ -245,14 +247,14 @@ fn to_change_error(group: GroupId, error: &ProposeError) -> ChangeError {
     }
 }
 
-/// Runs the tasks of the groups that this node leads.
+/// Runs the leader's tasks, such as membership changes and shard moves, for the Raft groups that this node leads.
 pub(in crate::control) struct GroupTasks {
     pub(super) local: Arc<LocalNode>,
     pub(super) catalog: Arc<Catalog>,
     pub(super) blocked: Arc<BlockedOperations>,
     pub(super) consistency: Arc<ConsistencyChecker>,
     pub(super) mover: ShardMover,
-    /// Requested leadership transfers.
+    /// Requested leadership transfers that have not started yet, each with its group and target replica.
     transfers: Mutex<VecDeque<(GroupId, ReplicaId)>>,
     transfer_queued: Notify,
 }
@@ -348,8 +350,8 @@ impl GroupTasks {
         let work = async {
             match &duty {
                 GroupTask::Report(what, op) => {
-                    // A deposed leader's log is also missing the learners, but its successor may have executed the
-                    // change. Confirm leadership before reporting an abort.
+                    // Confirm leadership before reporting an abort. The log of a deposed leader may show an abort that
+                    // was never committed, while the next leader has executed the change.
                     if matches!(op, Op::AbortChange(_))
                         && (group.read_barrier().await.is_err() || self.next_task(&group).as_ref() != Some(&duty))
                     {

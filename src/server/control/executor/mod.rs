@@ -1,4 +1,4 @@
-//! Executes the planner's decisions.
+//! Executes the placement planner's decisions.
 //!
 //! Once a second, the catalog leader pings every node, runs the planner, proposes the resulting catalog changes, and
 //! requests leadership transfers. On every node, the leaders of Raft groups then perform the membership changes and
@@ -41,7 +41,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of planned actions that are executed after one run of the placement planner.
 const MAX_ACTIONS_PER_ROUND: usize = 64;
 
-/// The catalog leader's observations, collected from ping responses.
+/// The state of the nodes and shards, as the catalog leader has collected it from ping responses.
 struct Observations {
     begun: Instant,
     reports: Reports,
@@ -63,7 +63,8 @@ impl Observations {
         }
     }
 
-    /// Returns the monotonic time since this node became leader. The result is at least 1, because 0 means "never".
+    /// Returns the monotonic time since this node became the catalog leader. The result is at least 1, because a time
+    /// of 0 means "never".
     fn now(&self) -> TimeUs {
         TimeUs::new(1 + micros(self.begun.elapsed()))
     }
@@ -213,8 +214,8 @@ impl Executor {
             voters: if members.committed && !members.joint {
                 members.voters
             } else {
-                // A membership change is in progress. Report no voters, which matches no membership that the catalog
-                // can request.
+                // A membership change is in progress. Report an empty voter set, which never equals the voters that the
+                // catalog requests, so that the planner treats the change as unfinished.
                 Default::default()
             },
             current: meta.in_sync_replicas(),
@@ -237,7 +238,8 @@ impl Executor {
     async fn finish_stream_transitions(&self, observed: &Observations) {
         let begun = Instant::now();
         for stream in self.local.view.transitional_streams() {
-            // Limit the time between pings, or nodes would appear unreachable. The next round continues.
+            // Stop here to keep pinging on time, because nodes would otherwise appear unreachable. The next round
+            // handles the remaining streams.
             if begun.elapsed() >= ROUND_INTERVAL {
                 break;
             }
@@ -246,7 +248,8 @@ impl Executor {
             let is_gone = |p: &ShardPlace| {
                 observed.deleted_shards.contains(&p.shard) || self.is_lost(p.group, &Default::default())
             };
-            // Corrupt data may become readable again, so record these shards for later cleanup.
+            // Shards of a group that lost its quorum to corrupt data are recorded for later cleanup, because that data
+            // may become readable again.
             let is_left = |p: &&ShardPlace| !is_gone(p);
             let may_leave = self.local.view.feature_level() >= 2;
             let gone = || {

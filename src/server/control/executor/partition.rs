@@ -1,8 +1,8 @@
-//! Transfers leadership away from a node that is partitioned from the catalog leader while other nodes are not, for
-//! example by one broken network link.
+//! Transfers leadership away from a node that cannot reach the catalog leader although other nodes can, for example
+//! because one network link is broken.
 //!
-//! Groups led by such a node would still accept publishes. However, they could not replace a lost replica, and would
-//! miss updates and removals of their streams.
+//! Raft groups led by the partitioned node would still accept publishes. However, they could not replace a lost
+//! replica, and would miss updates and removals of their streams.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use crate::wire::internal as pb;
 /// Interval between partition checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Checks for a partition periodically and transfers leadership if there is one. Runs until cancelled.
+/// Periodically checks whether this node has lost contact with the catalog leader. If so, transfers leadership of its
+/// groups to nodes that still have contact. Runs until cancelled.
 pub(in crate::control) async fn watch_for_partition(tasks: Arc<GroupTasks>, token: CancellationToken) {
     while token
         .run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL))

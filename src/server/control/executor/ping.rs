@@ -14,7 +14,8 @@ use crate::control::local::LocalNode;
 use crate::model::{GroupId, ReplicaId, ShardId, Term};
 use crate::wire::{internal as pb, v1};
 
-/// Time after a requested leadership transfer during which the balancer does not move that leadership back.
+/// Time after a requested leadership transfer during which the placement planner does not move that leadership back to
+/// balance the leaders.
 const REQUESTED_TRANSFER_HOLD_TIME: Duration = Duration::from_secs(600);
 /// Maximum time a ping response waits for a shard to be deleted.
 const SHARD_DELETE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -139,7 +140,7 @@ impl PingHandler {
                 None => missing.push(place),
             }
         }
-        // The next ping handles the rest.
+        // The next ping handles any further shards.
         missing.truncate(MAX_DELETES_PER_PING);
         let gone = join_all(missing.into_iter().map(|place| self.confirm_absent(place))).await;
         pong.shards_gone.extend(gone.into_iter().flatten());
@@ -163,7 +164,8 @@ impl PingHandler {
     async fn confirm_absent(&self, place: &pb::ShardPlacement) -> Option<u64> {
         let shard = ShardId::new(place.shard_id);
         let stream = self.local.view.stream_of(shard);
-        // Once the stream is doomed, it cannot be restored and this node no longer creates its shards.
+        // A doomed stream is one whose grace period has ended. It cannot be restored, and this node no longer creates
+        // its shards.
         let is_removed = stream.is_some_and(|stream| stream.state == v1::StreamState::Removed && stream.doomed);
         if !is_removed {
             return None;

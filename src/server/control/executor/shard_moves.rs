@@ -5,7 +5,8 @@
 //!
 //! Reporting the seal to the catalog commits the move. The seal is reported only after every replica of the source
 //! group has applied it and flushed its state, so that each node can adopt the shard regardless of what happens to the
-//! logs. If a replica does not respond, the catalog aborts the move and the source group unseals the shard.
+//! Raft logs. If a replica does not respond, the catalog aborts the move and the source group *unseals* the shard,
+//! which reopens it for writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +34,8 @@ use pb::meta_command::Op;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What every replica must have done with the log up to a given index: applied it, or also flushed the result to disk.
+/// The progress that a shard move requires of every replica: to have applied the Raft log up to a given index, or also
+/// to have flushed the result to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SyncLevel {
     Applied,
@@ -89,8 +91,9 @@ impl ShardMover {
         let leaves = |on: &&MovingShard| on.moving.from_group == group.id.get();
         let given_up = |on: &&MovingShard| leaves(on) && on.moving.step() == MoveStep::GivenUp;
         if let Some(on) = moves.iter().find(given_up) {
-            // The unseal may need a replica that is waiting for a snapshot, and no snapshot can be sent while any seal
-            // is unresolved. Abort the group's other sealed moves first.
+            // Abort the group's other moves whose shards are sealed first. Committing the unseal may need a replica
+            // that is waiting for a snapshot, and the group cannot send a snapshot while it has a sealed shard whose
+            // move is undecided.
             let mut duty = GroupTask::Unseal(on.clone());
             for other in moves.iter().filter(leaves) {
                 let Some(handle) = self.local.groups.directory().get(other.shard) else {
@@ -131,7 +134,7 @@ impl ShardMover {
     }
 
     /// Returns true if the target group of a shard move has formed and has a leader. The target group runs on the same
-    /// nodes as the source group, so its local replica can tell.
+    /// nodes as the source group, so this node can check its own replica of the target group.
     fn can_adopt(&self, to: GroupId) -> bool {
         let formed = self.local.view.group_record(to).is_some_and(|record| record.formed);
         let led = || {
@@ -154,7 +157,7 @@ impl ShardMover {
         let here = group.status().last_applied.unwrap_or_default();
         let steps = [(here, SyncLevel::Applied), (here, SyncLevel::Flushed)];
         let ready = match self.sync_all_replicas(group, &steps).await {
-            // A diverged replica would fail the adoption and stop.
+            // Compare the replicas first, because a diverged replica would fail to adopt the shard and then stop.
             Ok(()) => self.consistency.check_shard_consistent(group, on.shard).await?,
             Err(why) => Err(why),
         };
@@ -218,7 +221,7 @@ impl ShardMover {
             }
             // The shard was deleted with its stream.
             Applied::Command(GroupOutcome::NoShard) => self.finish_move_abort(on, "the shard was removed").await,
-            // The move was already aborted, and a rescue may have rolled that back in the catalog.
+            // The source group has already aborted this move. The catalog may not know that if a rescue rolled it back.
             Applied::Command(GroupOutcome::Unsealed) => {
                 self.request_move_abort(group, on, MoveBlocker::AlreadyAborted).await
             }
@@ -288,8 +291,8 @@ impl ShardMover {
             .await;
     }
 
-    /// Waits until every replica of the group has completed `steps` in order. Skips replicas on removed nodes, which
-    /// never run again.
+    /// Waits until every replica of the group has applied or flushed its log up to each index in `steps`, in order.
+    /// Skips replicas on removed nodes, which never run again.
     async fn sync_all_replicas(&self, group: &Group, steps: &[(LogIndex, SyncLevel)]) -> Result<(), MoveBlocker> {
         let record = self
             .local

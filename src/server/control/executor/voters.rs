@@ -11,15 +11,15 @@ use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::{ChangeError, Group};
 use crate::wire::internal as pb;
 
-/// Time after which a blocked change that only removes replicas is aborted. It is short because no data was copied, and
-/// the planner soon retries with the replicas that are available.
+/// Time after which a blocked voter change is aborted if it only removes replicas. The timeout is short because an
+/// abort wastes no copied data, and the planner soon retries with the replicas that are available.
 const REMOVAL_ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the new voters to respond.
 const VOTER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 
 impl GroupTasks {
-    /// Adds a learner after a read barrier confirms that the catalog still requests it. With a stale catalog, the
-    /// leader could add a replica whose membership change was aborted and whose data is being deleted.
+    /// Adds a learner after a read barrier confirms that the catalog still requests it. Without the barrier, a leader
+    /// with a stale catalog could add a replica whose membership change was aborted and whose data is being deleted.
     pub(super) async fn add_learner(&self, group: &Group, replica: ReplicaId) -> Result<(), ChangeError> {
         let is_stale = group.id != GroupId::META
             && (self.catalog.barrier().await.is_err() || self.next_task(group) != Some(GroupTask::AddLearner(replica)));
@@ -51,7 +51,8 @@ impl GroupTasks {
         let key = (group.id, record.epoch);
         let (members, current) = (group.members(), group.in_sync_replicas());
         let has_all = |id| members.joint || current.contains(id);
-        // Replicas on removed nodes never count. One may remain a voter until a later change replaces it.
+        // Replicas on removed nodes never count towards the majority, although they may remain voters until a later
+        // change replaces them.
         let is_removed = |node: u64| {
             let node = self.local.view.node(NodeId::new(node));
             node.is_some_and(|node| node.state() == pb::NodeState::Removed)

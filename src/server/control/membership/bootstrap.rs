@@ -2,8 +2,9 @@
 //!
 //! A node with both `--bootstrap` and `--join` founds a cluster only if:
 //!
-//! - it is itself at one of the join addresses, and
-//! - after it announced its intent to found one, the node at every address responded that it is not in a cluster.
+//! - one of the join addresses is its own, and
+//! - it has announced its intent to found a cluster, and afterwards the node at every join address has responded that
+//!   it is not in a cluster.
 //!
 //! `docs/internals/placement.md` explains why this cannot produce two clusters.
 
@@ -18,8 +19,8 @@ use crate::wire::internal as pb;
 /// The status that a node presents to others before it has joined a cluster.
 #[derive(Debug)]
 pub struct UnjoinedNode {
-    /// A random number chosen at each start of the process. If several nodes intend to found the cluster, the one with
-    /// the lowest number does.
+    /// A random number chosen at each start of the process. If several nodes intend to found the cluster, the node with
+    /// the lowest number becomes the founder.
     number: u64,
     /// This node's advertised peer address.
     address: String,
@@ -54,7 +55,7 @@ impl UnjoinedNode {
 /// The next step of a node that may found a cluster, decided each time it has contacted all join addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
-    /// Found a new cluster, because no node belongs to one and no other node intends to found one.
+    /// Create a new cluster, because no node belongs to a cluster and no other node intends to found one.
     Found,
     /// Announce the intent to found the cluster, and then contact all join addresses again.
     Announce,
@@ -62,7 +63,7 @@ enum Verdict {
     Wait,
 }
 
-/// Returns true if one of the join addresses belongs to the node that chose this random number at startup.
+/// Returns true if one of the join addresses belongs to the node that chose `number` as its random number at startup.
 fn is_listed(number: u64, answers: &[ProbeResult]) -> bool {
     let is_own = |answer: &ProbeResult| matches!(answer, ProbeResult::Unjoined(other) if other.number == number);
     answers.iter().any(is_own)
@@ -109,7 +110,8 @@ impl Joining {
             let answers: Vec<ProbeResult> = by_address.iter().map(|(_, answer)| answer.clone()).collect();
             let verdict = decide(seeker.number, announced, &answers);
             match verdict {
-                // Keep announcing the intent until this node responds as a member.
+                // Do not withdraw the intent to found the cluster. Other nodes must see it until this node responds as
+                // a member.
                 Verdict::Found => return Ok(None),
                 Verdict::Announce => seeker.founds.store(true, Ordering::SeqCst),
                 Verdict::Wait => {
@@ -199,7 +201,7 @@ mod tests {
         }
     }
 
-    /// A simulated node, possibly in the middle of a round.
+    /// A simulated node, which may have contacted only some of the join addresses so far.
     struct Node {
         may_found: bool,
         number: u64,
@@ -224,7 +226,8 @@ mod tests {
         }
     }
 
-    /// Advances one node: it contacts the next of the first `named` nodes, or decides once it has all responses.
+    /// Advances the simulated node `at` by one step. The node contacts the next of the first `named` nodes or, once it
+    /// has all their responses, decides whether to found a cluster.
     fn step(nodes: &mut [Node], named: usize, at: usize) {
         if nodes[at].down || nodes[at].cluster.is_some() {
             return;

@@ -71,7 +71,7 @@ pub enum JoinError {
 /// Configuration for joining a cluster.
 #[derive(Debug, Clone)]
 pub struct Joining {
-    /// `HOST:PORT` of peer listeners.
+    /// The join addresses: the `HOST:PORT` of other nodes' peer listeners.
     pub addresses: Vec<String>,
     pub token: Vec<u8>,
     /// Custom connector, for example for TLS. `None` uses plain TCP.
@@ -84,7 +84,7 @@ pub struct Joining {
 pub(super) struct JoinAddress {
     /// `HOST:PORT` as configured.
     pub address: String,
-    /// The resolved address, if the name has several.
+    /// The IP address to contact, if the host name resolves to several.
     pub at: Option<SocketAddr>,
 }
 
@@ -95,7 +95,7 @@ impl fmt::Display for JoinAddress {
     }
 }
 
-/// Resolves an address to all of its endpoints, because each may be a different node.
+/// Resolves a join address to all of its IP addresses, because each may belong to a different node.
 async fn resolve(address: &str) -> Vec<JoinAddress> {
     // Ignore resolution errors here. They are reported when the connection fails.
     let found = tokio::net::lookup_host(address).await;
@@ -135,7 +135,7 @@ fn transient(what: impl Into<String>) -> AttemptError {
     AttemptError::Transient(ProbeResult::NoResponse, what.into())
 }
 
-/// A connection to a peer that has proved that it holds the token.
+/// A connection to a peer that has proved that it holds the cluster token.
 struct Handshake {
     hello: pb::JoinHello,
     challenge: pb::JoinChallenge,
@@ -238,9 +238,9 @@ impl<'a> Rounds<'a> {
     }
 }
 
-/// Drops the unresponsive IP addresses of a host name if another of its addresses responded and all appear to belong to
-/// the same node. They do if the node advertises this host name, or if the name has exactly one IPv4 and one IPv6
-/// address.
+/// Drops the unresponsive IP addresses of a host name if all of its IP addresses appear to belong to one node that has
+/// responded. That is assumed if the responding node advertises this host name, or if the name has exactly one IPv4 and
+/// one IPv6 address.
 fn merge_endpoints(mut answers: Vec<(JoinAddress, ProbeResult)>) -> Vec<(JoinAddress, ProbeResult)> {
     let is_own_name = |(place, answer): &(JoinAddress, ProbeResult)| match answer {
         ProbeResult::Unjoined(standing) => standing.address.eq_ignore_ascii_case(&place.address),
@@ -320,7 +320,7 @@ impl Joining {
         connected.map_err(|e| transient(self.with_hint(error_chain(&e))))
     }
 
-    /// Connects, sends the hello, and verifies that the peer holds the token.
+    /// Connects, sends the first message of the join protocol, and verifies that the peer holds the cluster token.
     async fn handshake(&self, place: &JoinAddress) -> Result<Handshake, AttemptError> {
         let channel = self.connect(place).await?;
         let (frames, outbound) = mpsc::channel(4);
@@ -470,7 +470,7 @@ impl Joining {
     }
 }
 
-/// Formats a status together with its source errors.
+/// Formats a gRPC status together with its source errors.
 fn with_sources(status: &tonic::Status) -> String {
     use std::error::Error as _;
     match status.source() {

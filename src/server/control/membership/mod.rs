@@ -18,5 +18,5 @@ pub use server::{JoinServer, NoPeer};
 
 /// Version of the join protocol.
 const PROTOCOL_VERSION: u32 = 1;
-/// Timeout for the other side's next message.
+/// Maximum time that either side of the join protocol waits for the other side's next message.
 const STEP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);

@@ -27,7 +27,7 @@ impl Role {
     }
 }
 
-/// The messages exchanged so far.
+/// The join protocol messages exchanged so far, which the HMAC covers.
 #[derive(Debug, Clone, Copy)]
 pub struct Transcript<'a> {
     pub hello: &'a pb::JoinHello,
@@ -58,7 +58,8 @@ fn mac(token: &[u8], role: Role, transcript: Transcript<'_>) -> Option<Hmac<Sha2
     part(&transcript.challenge.nonce);
     part(transcript.node);
     part(transcript.accepted);
-    // The field is sent only to nodes that support it, so older nodes compute the same MAC.
+    // The join status is sent only to nodes that support it. Omit an empty status, so that older nodes compute the same
+    // HMAC.
     if !transcript.challenge.standing.is_empty() {
         part(&transcript.challenge.standing);
     }

@@ -54,7 +54,7 @@ impl<'a> Registrar<'a> {
             force: true,
             accept_loss: false,
             unreachable_nodes: down.collect(),
-            // No operator has accepted the loss of removed streams that can still be restored.
+            // Protect removed streams that can still be restored, because no operator has accepted their loss.
             keep_removed: true,
             // The catalog leader fills in the remaining fields.
             ..pb::RemoveNode::default()
@@ -123,8 +123,9 @@ impl<'a> Registrar<'a> {
     /// Returns true if a different machine presents the id of a known data directory (store), which happens when a disk
     /// image is cloned.
     ///
-    /// A node that legitimately retries its join under a new name or address has never contacted a peer. It also has a
-    /// higher incarnation (start count), unless it is being rebuilt and has not created its store yet.
+    /// A clone must be told apart from the original node retrying its join under a new name or address. The original
+    /// node has then never contacted a peer. It also has a higher incarnation (start count) than the catalog's record,
+    /// unless it is being rebuilt and has not created its store yet.
     fn is_cloned_store(&self, known: &pb::NodeRecord, join: &pb::JoinNode) -> bool {
         let is_as_before = known.name == join.name && known.peer_address == join.peer_address;
         if is_as_before || known.state() == pb::NodeState::Removed {

@@ -19,7 +19,7 @@ use pb::join_frame::Step;
 
 /// Maximum number of concurrent joins.
 const JOINS_MAX: usize = 32;
-/// Maximum size of a join message.
+/// Maximum size of a message of the join protocol, in bytes.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// The gRPC service for joining. Clones share their state.
@@ -264,8 +264,8 @@ impl Inner {
             Err(AdminError::Refused(refusal @ MetaRejection::NodeNameTaken { .. })) => {
                 rejection(refusal.to_string(), true)
             }
-            // Retryable, so that the process does not exit. Repeated restarts would raise its incarnation until it
-            // appeared to be a newer start of the other node.
+            // Retryable, so that the cloned node does not exit. Otherwise repeated restarts would raise its incarnation
+            // (start count) until it appeared to be a newer start of the original node.
             Err(AdminError::Refused(refusal @ MetaRejection::StoreTaken { .. })) => {
                 rejection(refusal.to_string(), true)
             }

@@ -20,7 +20,7 @@ use pb::meta_command::Op;
 
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of attempts at a transfer when the leader changes concurrently.
+/// Maximum number of attempts at a leadership transfer when the leader changes concurrently.
 const MAX_TRANSFER_ATTEMPTS: u32 = 5;
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -248,15 +248,16 @@ impl Operations {
         let mut nodes = self.nodes_of(&gathered, true);
         let at = nodes.iter().position(|node| node.node_id == record.node_id);
         let mut node = at.map(|at| nodes.swap_remove(at)).unwrap_or_default();
-        // Use the record from the outcome, because the view may lag behind the commit.
+        // Use the node record from the command's outcome, because this node's copy of the catalog may not include the
+        // change yet.
         node.node_id = record.node_id;
         node.name = record.name.clone();
         node.set_state(node_state(&record));
         Ok(node)
     }
 
-    /// Drains a node: moves its replicas, or only its leadership, to other nodes. The node receives no new replicas or
-    /// leadership.
+    /// Drains a node: moves its replicas, or only the leadership of its Raft groups, to other nodes. A drained node
+    /// receives no new replicas and is not chosen as a leader.
     pub async fn drain_node(
         &self,
         node: &str,
@@ -283,7 +284,8 @@ impl Operations {
         accept_loss: bool,
         request_id: String,
     ) -> Result<v1::Node, OperationError> {
-        // A stale view could resolve the name to a node that has since been replaced.
+        // Catch up first, because a stale copy of the catalog could resolve the name to a node that has since been
+        // replaced.
         self.control.catch_up().await?;
         let node_id = match self.control.catalog.cached_outcome(&request_id)? {
             // The client is retrying after a lost response.
@@ -326,7 +328,7 @@ impl Operations {
         Ok(settings)
     }
 
-    /// Returns the actions that the planner would take now, based on fresh node reports.
+    /// Returns the actions that the placement planner would take now, based on fresh node reports.
     pub async fn plan(&self) -> v1::PlanResponse {
         let gathered = self
             .gatherer

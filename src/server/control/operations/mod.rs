@@ -1,5 +1,5 @@
 //! The operator API of the cluster: reports, events, links, and commands such as drain and remove. Any node can serve
-//! it.
+//! this API.
 
 mod commands;
 mod error;
@@ -32,9 +32,9 @@ pub use report::ReportQuery;
 
 /// Default time that a report waits for node responses.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum timeout that a request may set.
+/// Maximum time that an operator request may ask to wait for node responses.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(30);
-/// Time that stream statistics wait for the nodes that host the stream's shards.
+/// Maximum time that a request for stream statistics waits for the nodes that host the stream's shards.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves operator requests on this node.
@@ -129,7 +129,7 @@ impl Operations {
             .ok_or(OperationError::GroupNotFound { group })
     }
 
-    /// Finds a node by name, or by id if no name matches. Removed nodes may share a name with a current node.
+    /// Finds a node by name, or by id if no name matches. A removed node may have the same name as a current node.
     fn find_node(&self, name: &str) -> Result<pb::NodeRecord, OperationError> {
         let nodes = self.view().nodes();
         let present = |node: &&pb::NodeRecord| node.state() != pb::NodeState::Removed;

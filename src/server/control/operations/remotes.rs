@@ -20,13 +20,14 @@ struct GatewayNotStarted;
 
 /// The control plane's interface to the gateway, which owns this node's links.
 pub trait Links: Send + Sync + 'static {
-    /// Returns the status of each link by remote name, and the recently rejected callers.
+    /// Returns the status of each link with the name of its remote cluster, and the clusters whose calls were recently
+    /// rejected.
     fn status(&self) -> (Vec<(String, v1::GatewayLink)>, Vec<v1::RefusedCaller>);
 
     /// Returns the mirrored shards that this node leads.
     fn mirrored(&self) -> Vec<pb::MirroredShard>;
 
-    /// Returns the stream sources that this node consumes.
+    /// Returns the status of the stream sources that this node is reading.
     fn sources(&self) -> Vec<v1::GatheredSource>;
 
     /// Returns the cluster that has become the stream's writer, if this node knows of a failover that is not recorded
@@ -47,16 +48,16 @@ pub trait Links: Send + Sync + 'static {
     /// Checks that another cluster allows this cluster to mirror its stream.
     fn may_mirror<'a>(&'a self, cluster: &'a str, stream_id: &'a str) -> BoxFuture<'a, Result<(), LinkError>>;
 
-    /// Returns a reason to reject a promotion if this cluster would not retain the messages that the consumers in
-    /// `origin` need.
+    /// Returns a reason to reject a promotion if this cluster would delete messages that the stream's consumers in the
+    /// cluster `origin` still need.
     fn retention_conflict<'a>(
         &'a self,
         stream: &'a StreamView,
         origin: &'a str,
     ) -> BoxFuture<'a, Result<Option<String>, LinkError>>;
 
-    /// Compares a stream with its copy in another cluster. For each shard, returns the local tail and the sequence up
-    /// to which both copies are equal.
+    /// Compares a stream with its copy in another cluster. For each shard, returns the next sequence of the local copy,
+    /// and the sequence up to which both copies are equal.
     fn compare<'a>(
         &'a self,
         stream: &'a StreamView,

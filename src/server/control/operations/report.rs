@@ -15,7 +15,7 @@ use crate::wire::{internal as pb, v1};
 /// Selects the shards that a report covers.
 #[derive(Debug, Clone, Default)]
 pub struct ReportQuery {
-    /// Namespace and name.
+    /// Namespace and name of the stream to report on. `None` selects all streams.
     pub stream: Option<(String, String)>,
     /// Shard indexes. Empty selects all shards.
     pub shards: Vec<u32>,
@@ -34,8 +34,8 @@ struct ListedShard<'a> {
 }
 
 impl ListedShard<'_> {
-    /// Returns the page token and sort key: namespace, name, stream id and shard index. Spaces are safe separators,
-    /// because names cannot contain them.
+    /// Returns the shard's sort key, which also serves as a page token. It consists of the namespace, name, stream id
+    /// and shard index, separated by spaces, which names cannot contain.
     fn key(&self) -> String {
         let spec = &self.stream.spec;
         format!(
@@ -263,7 +263,7 @@ fn summary(
     gathered: &NodeReports,
 ) -> v1::ReportSummary {
     let count = |is: &dyn Fn(&v1::GroupReport) -> bool| groups.iter().filter(|g| is(g)).count() as u64;
-    // Shards of unknown groups are counted too.
+    // A shard whose group has no report counts as matching every condition.
     let count_shards = |is: &dyn Fn(&v1::GroupReport) -> bool| {
         let group_of = |l: &ListedShard<'_>| by_group.get(&l.place.group.get()).copied();
         shards.iter().filter(|l| group_of(l).is_none_or(is)).count() as u64

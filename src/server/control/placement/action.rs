@@ -1,21 +1,21 @@
-//! The actions that the planner produces.
+//! The actions that the placement planner produces.
 
 use std::fmt;
 
 use crate::model::{GroupId, NodeId, ReplicaId, ShardId, StreamId};
 use crate::wire::internal::v1::{self as pb, ChangeReason, meta_command::Op};
 
-/// A planned step, the reason for it, and whether it is blocked.
+/// A step that the placement planner wants to take, with the reason for it and any obstacle that blocks it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Action {
     pub step: Step,
-    /// The reason, for display.
+    /// The reason why the step is needed, as shown to operators.
     pub why: String,
     /// Why the step cannot run yet, or `None` if it can.
     pub blocked: Option<String>,
 }
 
-/// An operation on the cluster.
+/// An operation that the placement planner can request, such as a membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
     /// Starts a membership change: adds learners on the nodes in `add`, then changes the voters through joint
@@ -28,8 +28,8 @@ pub enum Step {
         reason: ChangeReason,
         why: String,
     },
-    /// Aborts the membership change that has this epoch (the group's membership version). If the group may already have
-    /// entered joint consensus, its leader must first prove that it has not.
+    /// Aborts the membership change that has this epoch (the group's membership version). If the change has progressed
+    /// far enough that the group could be in joint consensus, the group's leader must first prove that it is not.
     AbortChange { group: GroupId, epoch: u64, why: String },
     /// Transfers leadership of the group.
     TransferLeader {
@@ -77,10 +77,11 @@ pub enum Step {
     SetMetaVoters { epoch: u64, voters: Vec<ReplicaId> },
     /// Assigns a new catalog replica to a node whose current one is damaged.
     ReplaceMetaReplica { node: NodeId, replica: ReplicaId },
-    /// Reports a problem that no step can fix now. Always blocked.
+    /// Reports a problem with the group that the planner cannot fix now. This step is never executed: it is always
+    /// listed as blocked, so that operators see the reason.
     ///
-    /// If `no_node` is set, the problem persists until a node is added: no existing node can take the replica, even
-    /// after all running changes complete.
+    /// If `no_node` is set, the problem persists until a node is added, because no existing node could host the group's
+    /// new replica even after all running membership changes complete.
     Hold { group: GroupId, no_node: bool },
 }
 

@@ -1,7 +1,7 @@
 //! Balances replicas across zones and nodes when no other replica change is in progress.
 //!
-//! Each move reduces the sum of squares of either a group's replicas per zone or the replicas per node. Balancing
-//! therefore terminates and never reverses a move.
+//! Each move makes either a group's replica counts per zone or the replica counts per node more even: it reduces the
+//! sum of their squares. Balancing therefore terminates and never reverses a move.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,11 @@ use crate::wire::internal::v1::ChangeReason;
 
 /// Two nodes whose replica counts differ by at most this number are always considered balanced.
 const MIN_IMBALANCE_TOLERANCE: u32 = 2;
-/// The tolerated difference in replica count between two nodes is at least the mean count per node divided by this
-/// value.
+/// Two nodes are also considered balanced if their replica counts differ by at most the mean count per node divided by
+/// this value.
 const IMBALANCE_TOLERANCE_DIVISOR: u32 = 10;
-/// Maximum number of node pairs considered for one move. The most imbalanced pairs come first.
+/// Maximum number of pairs of source and target node that are considered for one replica move. The most imbalanced
+/// pairs are considered first.
 const PAIRS_MAX: usize = 64;
 
 impl Planner<'_> {
@@ -30,9 +31,9 @@ impl Planner<'_> {
         while self.balance_one_replica() {}
     }
 
-    /// Returns true if the group may be moved for balance. Excludes groups with a replica in maintenance, which is
-    /// expected to return unchanged. Also excludes groups with a single copy of their data, because balance alone does
-    /// not justify moving it.
+    /// Returns true if the group's replicas may be moved for balance. Excludes groups with a replica on a node in
+    /// maintenance, because that node is expected to return with its data. Also excludes groups with a single copy of
+    /// their data, because balance alone does not justify moving the only copy.
     fn may_balance(&self, group: &GroupShape) -> bool {
         let is_only_copy = group.shards > 0 && group.voters().count() < 2;
         !is_only_copy && !self.is_handled(group.id) && !group.voters().any(|replica| self.in_maintenance(replica.node))

@@ -32,7 +32,8 @@ impl Planner<'_> {
             let others = replicas
                 .iter()
                 .filter(|(_, id)| **id != replica && meta.voters.contains(id));
-            // Entries acknowledged by this replica are lost with it, so a majority of the others must be caught up.
+            // Replacing the replica loses the entries that it has acknowledged, so a majority of the other voters must
+            // be caught up first.
             let complete = |id: &ReplicaId| self.reports.meta.current.contains(id);
             let live = others.filter(|(node, id)| self.is_live(**node) && complete(id)).count();
             let step = Step::ReplaceMetaReplica { node, replica };
@@ -62,8 +63,8 @@ impl Planner<'_> {
             live.count()
         };
         let committed = &self.reports.meta.voters;
-        // The leader never executes a change that would leave too few live voters. In that case, revert the request to
-        // the committed voters.
+        // The leader never executes a change that would leave too few live voters. If the catalog requests such a
+        // change, request the currently committed voters again.
         let is_hopeless = live(&meta.voters) * 2 <= meta.voters.len() && live(committed) * 2 > committed.len();
         let (wanted, why) = if is_hopeless && committed != &meta.voters {
             (
@@ -149,14 +150,14 @@ impl Planner<'_> {
             .count();
         let most = (good.len() + spare).min(max);
         let odd = if most % 2 == 0 { most.saturating_sub(1) } else { most };
-        // With two voters, a drained node must be demoted while it is still live. Once it is offline, there is no
-        // quorum to remove it.
+        // If one of only two voters is on a drained node, demote it while that node is still live. Once the node is
+        // offline, the catalog has no quorum to demote it.
         let leaves = |node: &NodeId| self.is_live(*node) && self.state(*node) == NodeState::Draining;
         let gives_up = voters.len() == 2 && good.len() == 1 && bad.iter().all(leaves);
         let votes = voters.len() - usize::from(gives_up);
         let size = odd.max(votes.min(max)).max(1);
         if good.len() > size {
-            // The limit was lowered. Keep the leader, and choose the rest for zone spread.
+            // `meta_voters_max` was lowered. Keep the leader, and choose the other voters to spread them across zones.
             let leader = self.reports.meta.leader;
             good = self.spread_meta(&good, size, |node| Some(of(&node)) == leader);
             bad.clear();
@@ -190,7 +191,8 @@ impl Planner<'_> {
         self.nodes.get(&node).map_or("", |node| node.zone.as_str())
     }
 
-    /// Chooses nodes for new voters. Ignores their load, which changes constantly and would make the choice unstable.
+    /// Chooses nodes for new catalog voters. Ignores the nodes' load, which changes constantly and would make the
+    /// choice unstable.
     fn choose_meta(
         &self,
         holding: &[NodeId],
@@ -238,8 +240,8 @@ impl Planner<'_> {
         chosen
     }
 
-    /// Finds a voter, other than the leader, that can be swapped with a node in a zone that has at least two fewer
-    /// voters.
+    /// Finds a catalog voter, other than the leader, and a node to replace it. The new node's zone must have at least
+    /// two fewer voters than the old voter's zone.
     fn better_spread(&self, set: &[NodeId], replicas: &BTreeMap<NodeId, ReplicaId>) -> Option<(NodeId, NodeId)> {
         let leader = self.reports.meta.leader;
         for node in set.iter().filter(|node| replicas.get(node).copied() != leader) {

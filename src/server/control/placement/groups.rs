@@ -101,7 +101,8 @@ impl Planner<'_> {
             self.abort_if_stuck(group);
             self.report_maintenance_hold(group);
         }
-        // Repair all groups before any other pass, because each node has only a few move slots.
+        // Plan repairs for all groups before any scaling or relocation, because each node allows only a few concurrent
+        // replica moves.
         let passes: [fn(&mut Self, &GroupHealth<'_>) -> bool; 3] = [Self::heal, Self::scale, Self::relocate];
         for pass in passes {
             for group in view.groups.values() {
@@ -147,7 +148,7 @@ impl Planner<'_> {
         self.act(step, why);
     }
 
-    /// Reports a replacement that is withheld because the offline node is in maintenance.
+    /// Reports that a voter on an offline node is not being replaced because that node is in maintenance.
     fn report_maintenance_hold(&mut self, group: &GroupShape) {
         let is_away = |node: NodeId| self.gone.contains(&node) && self.in_maintenance(node);
         let Some(replica) = group.voters().find(|replica| is_away(replica.node)) else {
@@ -213,7 +214,7 @@ impl Planner<'_> {
             0 => lost.len(),
             _ => add.len() + health.voters.len().saturating_sub(wanted),
         };
-        // A replica that is replaced on the same node must be among those removed.
+        // Sort the replicas that are replaced on the same node first, because they must be among those removed.
         lost.sort_by_key(|replica| !add.contains(&replica.node));
         let remove: Vec<ReplicaId> = lost.iter().take(removable).map(|replica| replica.id).collect();
         // Replacing a replica on the same node deletes its data first, so a majority must be caught up without it.
@@ -261,8 +262,8 @@ impl Planner<'_> {
         self.change(health, Vec::new(), remove, ChangeReason::Scale, why, None)
     }
 
-    /// Returns true if a voter's node is live and the group's leader reports the voter as caught up. Both are checked,
-    /// because the leader notices a failed voter before its node is considered offline.
+    /// Returns true if a voter's node is live and the group's leader reports the voter as caught up. Node liveness
+    /// alone is not enough, because the leader notices a failed voter before its node is considered offline.
     fn is_sound(&self, health: &GroupHealth<'_>, replica: &ReplicaShape) -> bool {
         let report = self.reports.groups.get(&health.group.id);
         self.is_live(replica.node) && report.is_none_or(|report| report.current.contains(&replica.id))
@@ -290,8 +291,8 @@ impl Planner<'_> {
                     *fate,
                     !self.is_live(replica.node),
                     !self.is_sound(health, replica),
-                    // A replica in maintenance cannot lead. Keeping it could make the planner transfer leadership back
-                    // and forth indefinitely.
+                    // Prefer to remove a replica on a node in maintenance, which cannot lead. Keeping it could make the
+                    // planner transfer leadership back and forth indefinitely.
                     self.in_maintenance(replica.node),
                     in_zone.get(zone).copied(),
                     node.map(|node| node.replicas),
@@ -334,7 +335,7 @@ impl Planner<'_> {
             .collect();
         let why = format!("{} {cause}", names.join(", "));
         let full = self.nodes_at_move_limit();
-        // The source node also needs a free move slot.
+        // The node that the replica leaves must also be below its limit of concurrent moves.
         let free = health
             .voters
             .iter()
@@ -383,7 +384,7 @@ impl Planner<'_> {
         self.blocked(Step::Hold { group, no_node: false }, why, blocked);
     }
 
-    /// Returns true if no node could take the replica even after all running membership changes complete.
+    /// Returns true if no node could host the group's new replica even after all running membership changes complete.
     fn is_final(&self, group: &GroupShape, choice: &Choice) -> bool {
         let for_now = self.temporarily_excluded(group);
         let mut verdicts = choice.verdicts.iter();
@@ -409,8 +410,8 @@ impl Planner<'_> {
             return true;
         }
         if let Some(leader) = health.leader.filter(|leader| remove.contains(leader)) {
-            // Do not transfer leadership for replica balancing, because leader balancing would revert it. Add the new
-            // replica now, and remove the surplus one later.
+            // When a leader's replica moves only for balance, do not transfer leadership first, because leader
+            // balancing would revert the transfer. Add the new replica now, and remove the surplus replica later.
             let successor = if reason == ChangeReason::Balance {
                 None
             } else {
@@ -425,8 +426,8 @@ impl Planner<'_> {
                     self.has_moves = true;
                     return true;
                 }
-                // Replace the only voter in one joint change. With two voters in between, the failure of either would
-                // stop the group.
+                // Replace the only voter in one joint-consensus change. Adding the new voter first would leave two
+                // voters, and the failure of either would stop the group.
                 None if health.voters.len() == 1 && !add.is_empty() => {}
                 None => remove.retain(|id| *id != leader),
             }

@@ -1,8 +1,8 @@
 //! Plans leadership transfers.
 //!
-//! Leadership moves off drained nodes and nodes with a full disk immediately. Otherwise it is balanced so that leader
-//! counts differ by at most one, as far as replica placement allows. A group is not balanced while one of its voters is
-//! offline or catching up.
+//! Leadership moves off drained nodes and nodes with a full disk immediately. Otherwise leaders are balanced, so that
+//! the number of groups led by each node differs by at most one, as far as replica placement allows. A group is left
+//! out of balancing while one of its voters is offline or catching up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,12 +10,12 @@ use super::{Planner, Step};
 use crate::machine::placement::{GroupShape, ReplicaShape};
 use crate::model::{GroupId, NodeId, ReplicaId};
 
-/// Maximum number of balancing transfers in one plan.
+/// Maximum number of leadership transfers that one plan makes to balance leaders.
 const TRANSFERS_MAX: usize = 16;
 
-/// A possible transfer: the group, its current leader, and the target replica.
+/// A possible leadership transfer: the group, its current leader, and the target replica.
 type Transfer = (GroupId, ReplicaId, ReplicaId);
-/// Possible transfers, indexed by source node and target node.
+/// Possible leadership transfers, indexed by source node and target node.
 type Edges = BTreeMap<NodeId, BTreeMap<NodeId, Vec<Transfer>>>;
 
 impl Planner<'_> {
@@ -31,7 +31,7 @@ impl Planner<'_> {
     /// voter on a drained node.
     ///
     /// There is no fallback if the leader's own node is active, because leadership would be transferred straight back
-    /// in an endless loop. In that case the replacement replica must be added first.
+    /// from the drained node, in an endless loop. In that case the replacement replica must be added first.
     pub(super) fn any_successor(
         &self,
         group: &GroupShape,
@@ -124,13 +124,14 @@ impl Planner<'_> {
         }
     }
 
-    /// Moves leadership from a node to one that leads at least two fewer groups, through intermediate nodes if
-    /// necessary. Each such path reduces the sum of squares of the leader counts, so balancing terminates.
+    /// Plans transfers from a node to another node that leads at least two fewer groups. If no direct transfer is
+    /// possible, uses a chain of transfers through intermediate nodes. Each chain reduces the sum of squares of the
+    /// per-node leader counts, so balancing terminates.
     fn balance_leaders(&mut self) {
         let view = self.view;
         let mut edges = Edges::new();
-        // Skip groups with an offline or lagging voter. It may become a candidate soon, and it needs the current leader
-        // to catch up. Lost voters are not waited for.
+        // Skip groups with an offline or lagging voter. That voter may soon be a candidate for leadership, and needs
+        // the current leader in order to catch up. Lost voters do not cause a group to be skipped.
         let is_whole = |group: &GroupShape| {
             let current = self.reports.groups.get(&group.id).map(|report| &report.current);
             let is_there = |id: &ReplicaId| current.is_some_and(|ids| ids.contains(id));
@@ -181,7 +182,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Finds a chain of transfers from a node to one that leads at least two fewer groups, using breadth-first search.
+    /// Uses breadth-first search to find a chain of leadership transfers from a node to another node that leads at
+    /// least two fewer groups.
     fn leader_path(&self, edges: &Edges, moved: &BTreeSet<GroupId>) -> Option<Vec<Transfer>> {
         let leaders = |id: &NodeId| self.nodes.get(id).map_or(0, |node| node.leaders);
         let mut starts: Vec<NodeId> = edges.keys().copied().collect();

@@ -1,12 +1,13 @@
 //! The placement planner.
 //!
 //! One planner decides all changes, so that repair, scaling, draining, balancing and shard moves never conflict.
-//! [`plan`] is a pure function from the catalog, the reports of nodes and leaders, and the current time to a list of
-//! actions with their reasons. Executing its actions repeatedly converges to a stable state.
+//! [`plan`] is a pure function. It takes the catalog, the reports of nodes and leaders, and the current time, and
+//! returns a list of actions with their reasons. Repeatedly planning and executing the actions converges to a stable
+//! state.
 //!
-//! In order of priority, it handles: the catalog's own group, shard moves in progress, lost replicas, replica counts,
-//! drained nodes, placement constraints, shards that must leave a pooled group, leaders, zone spread, and load. A group
-//! has at most one change at a time.
+//! In order of priority, the planner handles: the catalog's own group, shard moves in progress, lost replicas, replica
+//! counts, drained nodes, placement constraints, shards that must leave a pooled group, leaders, zone spread, and load.
+//! A group has at most one change at a time.
 
 mod action;
 mod balance;
@@ -73,8 +74,8 @@ impl<'a> Planner<'a> {
             node.bytes = report.map_or(0, |report| report.bytes);
             node.live = node.state != NodeState::Removed && reports.is_live(node.id, now);
             let silent_us = now.get().saturating_sub(reports.last_seen(node.id).get());
-            // A live node is never considered gone, however short `replace_after` is. Its replicas would be rebuilt on
-            // the same node.
+            // A live node is never considered gone, however short `replace_after` is. Otherwise its replicas would be
+            // rebuilt on the same node.
             if node.state == NodeState::Removed || (!node.live && silent_us > view.settings.replace_after_us) {
                 gone.insert(node.id);
             }
@@ -96,7 +97,8 @@ impl<'a> Planner<'a> {
             }
             if let Some(change) = &group.change {
                 busy.insert(group.id);
-                // A change in a leaderless group makes no progress, so it does not occupy a move slot.
+                // A membership change in a leaderless group makes no progress, so it does not count towards its nodes'
+                // limit of concurrent moves.
                 if !reports.groups.contains_key(&group.id) {
                     continue;
                 }
@@ -111,7 +113,7 @@ impl<'a> Planner<'a> {
             busy.extend([moving.from, moving.to]);
         }
         Self {
-            // A leaderless group does not block balancing either.
+            // A membership change in a leaderless group does not block balancing either.
             has_moves: busy.iter().any(|group| reports.groups.contains_key(group)),
             view,
             reports,
@@ -143,7 +145,7 @@ impl<'a> Planner<'a> {
         self.nodes.get(&node).map_or(NodeState::Removed, |node| node.state)
     }
 
-    /// Returns true if the node is drained of leadership only and keeps its replicas.
+    /// Returns true if the node is in maintenance: it is drained of leadership only, and keeps its replicas.
     fn in_maintenance(&self, node: NodeId) -> bool {
         let is = |node: &NodeShape| node.state == NodeState::Draining && node.leaders_only;
         self.nodes.get(&node).is_some_and(is)
@@ -216,7 +218,7 @@ impl<'a> Planner<'a> {
         excluded
     }
 
-    /// Returns the nodes that have reached `moves_per_node_max`.
+    /// Returns the nodes that have reached their limit of concurrent replica moves, `moves_per_node_max`.
     fn nodes_at_move_limit(&self) -> BTreeMap<NodeId, String> {
         let max = self.view.settings.moves_per_node_max;
         self.moving

@@ -6,7 +6,7 @@ use crate::machine::placement::{GroupShape, MoveShape, ReplicaShape};
 use crate::model::{GroupId, LogIndex};
 use crate::wire::internal::v1::{ChangeReason, MoveStep, NodeState};
 
-/// Maximum number of concurrent shard moves. Each one blocks membership changes in two groups.
+/// Maximum number of concurrent shard moves. Each move blocks membership changes in its source and target groups.
 const MOVES_MAX: usize = 8;
 
 impl Planner<'_> {
@@ -72,8 +72,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Describes a replica of the source group that is unavailable, if there is one. A shard can only move if every
-    /// replica confirms that it has stopped writing the shard, except replicas on removed nodes.
+    /// Describes a replica of a shard move's source group that is unavailable, if there is one. A shard can move only
+    /// if every replica confirms that it has stopped writing the shard. Replicas on removed nodes are exempt.
     fn unavailable_replica(&self, group: &GroupShape) -> Option<String> {
         let report = self.reports.groups.get(&group.id);
         let away = |replica: &&ReplicaShape| {
@@ -102,7 +102,7 @@ impl Planner<'_> {
         let late = group.replicas.iter().find(|replica| {
             let report = self.reports.nodes.get(&replica.node);
             let purged = report.and_then(|report| report.purged.get(&group.id));
-            // A damaged replica never purges its log. It is replaced after the move.
+            // Do not wait for a damaged replica, which never purges its log. It is replaced after the move.
             let goes_on = self.is_live(replica.node) && !self.reports.is_damaged(replica.node, replica.id);
             goes_on && purged.is_none_or(|purged| *purged < floor)
         })?;

@@ -1,5 +1,5 @@
-//! The planner's inputs: the latest reports from nodes and group leaders. They are local to the catalog leader and are
-//! not replicated.
+//! The placement planner's inputs: the latest reports from nodes and group leaders. They are local to the catalog
+//! leader and are not replicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +8,11 @@ use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, TimeUs};
 /// A node is live if it has responded within this many microseconds.
 pub const LIVENESS_TIMEOUT_US: u64 = 3_000_000;
 
-/// All reports. Times use the collecting node's monotonic clock, which is also passed to `plan`.
+/// The latest reports from all nodes and group leaders. Times use the collecting node's monotonic clock, as does the
+/// time that is passed to `plan`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Reports {
-    /// When collection started. A node that has never responded is assumed to have been live until then.
+    /// When the collection of reports started. A node that has never responded is assumed to have been live until then.
     pub since: TimeUs,
     pub nodes: BTreeMap<NodeId, NodeReport>,
     /// Reports from group leaders. A group is absent if it has no leader or its leader is unreachable.
@@ -19,16 +20,16 @@ pub struct Reports {
     pub meta: MetaReport,
 }
 
-/// A node's report.
+/// The state that a node last reported to the catalog leader.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeReport {
     pub last_seen: TimeUs,
-    /// Total size of the node's replicas.
+    /// Total size of the node's replicas, in bytes.
     pub bytes: u64,
     /// The node is shutting down and must not receive leadership.
     pub stopping: bool,
-    /// Groups whose leadership this node recently gave up on request. The balancer does not move that leadership back
-    /// yet.
+    /// Groups whose leadership this node recently transferred on request. The planner does not move that leadership
+    /// back yet to balance the leaders.
     pub recently_transferred: BTreeSet<GroupId>,
     /// Replicas with damaged logs, which can never run again.
     pub damaged: BTreeSet<ReplicaId>,
@@ -40,7 +41,7 @@ pub struct NodeReport {
     pub purged: BTreeMap<GroupId, LogIndex>,
 }
 
-/// A group leader's report.
+/// The state of a Raft group, as its leader last reported it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct GroupReport {
     pub leader: ReplicaId,

@@ -18,7 +18,8 @@ use crate::wire::{internal as pb, v1};
 #[derive(Default)]
 pub(super) struct ViewFreshness {
     terms: BTreeMap<GroupId, Term>,
-    /// A read barrier on the catalog has failed, so no more are attempted until the reconciler's next run.
+    /// True if a read barrier on the catalog has failed. No further barrier is attempted until the reconciler's next
+    /// run.
     barrier_failed: bool,
 }
 
@@ -82,7 +83,8 @@ pub(super) async fn create(
             all_here = false;
             continue;
         }
-        // The stream may have been removed during this round, and replaced by a mirror with the same id.
+        // Check the stream again. It may have been removed during this run of the reconciler, and replaced by a mirror
+        // with the same id.
         let now = control
             .local
             .view

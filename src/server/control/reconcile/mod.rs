@@ -1,8 +1,8 @@
 //! The reconciler makes this node match the catalog.
 //!
 //! It starts the node's Raft groups, creates shards, applies stream settings to them, activates streams whose shards
-//! exist, and deletes removed streams after their grace period. After a catalog change it checks the changed streams
-//! and those with pending steps. It also scans all streams periodically.
+//! exist, and deletes removed streams after their grace period. After a catalog change, it checks the streams that
+//! changed and the streams that have unfinished work. It also scans all streams periodically.
 //!
 //! Every step is idempotent and derived from the current state, so the reconciler can be interrupted at any point.
 
@@ -43,7 +43,7 @@ const FULL_SCAN_TIME_DIVISOR: u32 = 100;
 /// The streams that the reconciler still has to check.
 struct WorkQueue {
     streams: BTreeSet<StreamId>,
-    /// Time of the next full scan.
+    /// Time of the next scan of all streams.
     next_full_scan: Instant,
     terms: ViewFreshness,
 }
@@ -155,8 +155,8 @@ async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, Pro
 }
 
 /// Returns true if this node has nothing left to do for the stream. New work arises only if the stream's catalog record
-/// changes, or if a replica with older settings moves to this node. The periodic scan of all streams detects the second
-/// case.
+/// changes, or if a replica with older settings moves to this node. The periodic scan of all streams detects such a
+/// replica.
 fn is_reconciled(control: &Control, stream: &StreamView) -> bool {
     let is_up_to_date =
         |place: &ShardPlace| local_revision(control, place.shard).is_none_or(|here| here >= stream.revision);
@@ -165,8 +165,8 @@ fn is_reconciled(control: &Control, stream: &StreamView) -> bool {
         && !stream.shards.iter().any(|place| is_awaited(stream, place))
 }
 
-/// Returns true if this shard has yet to apply a change of its stream that may free a name or subjects for other
-/// streams.
+/// Returns true if the catalog is waiting for this shard to apply a change of its stream. The catalog waits for changes
+/// that may free a name or subjects for other streams.
 fn is_awaited(stream: &StreamView, place: &ShardPlace) -> bool {
     place.updated < stream.awaited
 }
@@ -274,7 +274,8 @@ async fn delete_removed_stream(control: &Control, stream: &StreamView) -> Result
         if expiry.now_for_age_us(stream.grace_us) >= stream.removed_until.get() && control.catalog.leads_meta() {
             propose_forget(control, stream, false, Vec::new()).await;
         }
-        // Deletion continues once the view shows the stream as doomed, after which it cannot be restored.
+        // Deletion continues in a later run, once this node's copy of the catalog shows the stream as doomed, which
+        // means that it can no longer be restored.
         return Ok(());
     }
     // In a cluster, the catalog leader checks that all shards are deleted.
@@ -285,7 +286,8 @@ async fn delete_removed_stream(control: &Control, stream: &StreamView) -> Result
             left.push(place.shard.get());
             continue;
         }
-        // Keep the shard until it has reported that it is closed. It could not do so after deletion.
+        // Keep the shard until the catalog knows that it has applied the stream's removal. A deleted shard could no
+        // longer report that.
         if is_awaited(stream, place) && local_revision(control, place.shard).is_some() {
             all_dropped = false;
             continue;
@@ -377,13 +379,14 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
         if group == GroupId::META || !is_removed(control, group, owner) {
             continue;
         }
-        // The membership change may have been aborted since, in which case the replica stays.
+        // The membership change that removes the replica may have been aborted since this node last saw the catalog. In
+        // that case the replica stays.
         let is_still_member = owner.is_some_and(|owner| is_member(&control.local, group, owner));
         if is_still_member && (control.catalog.barrier().await.is_err() || !is_removed(control, group, owner)) {
             continue;
         }
-        // The replica may have run again since the change was planned, and may hold entries that the others are
-        // missing.
+        // Keep the replica until a majority of the other voters is caught up. It may have run again since its removal
+        // was planned, and may hold entries that the others are missing.
         if let Some(owner) = owner.filter(|owner| is_still_member || control.local.is_forgotten_replica(group, *owner))
             && !control.catalog.liveness.has_majority_without(group, owner).await
         {
@@ -420,7 +423,7 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
 /// local group will take over, and marks the shards whose move was aborted. A group cannot send a snapshot until this
 /// is done for all its sealed shards.
 ///
-/// If `among` is set, only those streams are checked.
+/// If `among` is set, only the streams in that set are checked.
 async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<StreamId>>) {
     let directory = control.local.groups.directory();
     let left =
@@ -440,7 +443,8 @@ async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<Stream
                 .collect()
         }
     };
-    // The leader that committed the unseal may have failed, and the next leader may need to send a snapshot before it
+    // Find the shards whose move was aborted but whose unseal this replica has not applied. They cannot wait for it:
+    // the leader that committed the unseal may have failed, and the next leader may need to send a snapshot before it
     // can commit anything.
     let stays = |handle: &ShardHandle| {
         let (view, group) = (&control.local.view, handle.group());
@@ -449,12 +453,13 @@ async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<Stream
             && view.owner_of(handle.shard) == Some(group)
     };
     let found: Vec<_> = handles.into_iter().filter(|at| left(at) || stays(at)).collect();
-    // Never decide this from a stale view.
+    // Run a read barrier first, because these decisions must never be based on a stale copy of the catalog.
     if found.is_empty() || control.catalog.barrier().await.is_err() {
         return;
     }
-    // Read the cluster record first: if the shard has no move after that, all moves below `next_move_id` have ended.
-    // Skip moves that a rescue dropped from the catalog, because the shard may have been adopted.
+    // Read the cluster record before checking each shard again. If a shard has no move after that read, all of its
+    // moves with an id below `next_move_id` have ended. Skip moves that a rescue dropped from the catalog, because
+    // their target group may have adopted the shard.
     if let Some(cluster) = control.local.view.cluster() {
         let is_known = |handle: &ShardHandle| handle.target().is_some_and(|to| !cluster.may_have_moved(to.get()));
         let staying = found.iter().filter(|handle| is_known(handle) && stays(handle));
@@ -474,7 +479,8 @@ async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<Stream
 }
 
 /// Returns true if a local shard that was closed for a move now lives only on other nodes, or was permanently deleted.
-/// Relies on ids being assigned in ascending order and never reused.
+/// Shard ids are assigned in ascending order and never reused, so a shard was deleted if its id has been assigned but
+/// is not in the catalog.
 fn is_moved_or_deleted(control: &Control, shard: ShardId, group: GroupId) -> bool {
     let view = &control.local.view;
     let given = |cluster: pb::ClusterRecord| {
@@ -496,10 +502,10 @@ fn is_local(control: &Control, replica: &pb::ReplicaRecord) -> bool {
     replica.node_id == control.local.facts.node.get()
 }
 
-/// Returns true if the view shows that this replica was removed from its group.
+/// Returns true if this node's copy of the catalog shows that the replica was removed from its group.
 ///
-/// Ids are assigned in ascending order and never reused. A replica whose id is below the next unassigned id, and which
-/// is absent from the group's record, must therefore have been removed.
+/// Replica ids are assigned in ascending order and never reused. A replica must therefore have been removed if its id
+/// has been assigned but is absent from the group's record.
 fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bool {
     let Some(cluster) = control.local.view.cluster() else {
         return false;
@@ -511,7 +517,8 @@ fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bo
         // The replica has failed permanently and is being replaced on this node.
         Some(owner) if is_being_replaced_locally(control, &record, owner) => true,
         Some(owner) if owner.get() >= cluster.next_replica_id || is_member(&control.local, group, owner) => false,
-        // After a rescue, the replica may belong to a group with the same id that the catalog has lost.
+        // After a rescue has rolled the catalog back, the replica may belong to a forgotten group that had the same id.
+        // Keep such a replica unless the catalog lists it as removed.
         Some(owner) => {
             record
                 .removed
@@ -519,7 +526,8 @@ fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bo
                 .any(|gone| gone.replica_id == owner.get() && is_local(control, gone))
                 || !control.local.holds_forgotten(group)
         }
-        // Older versions quarantined replicas without recording the owner, but only did so for removed replicas.
+        // Older versions quarantined a replica's data without recording its replica id, but only if the replica had
+        // been removed.
         None => control.local.groups.is_quarantined(group),
     }
 }
@@ -551,8 +559,8 @@ fn is_being_replaced_locally(control: &Control, record: &pb::GroupRecord, owner:
     faulty && change.add.iter().any(here)
 }
 
-/// Purges each group's Raft log up to the last entry that moved a shard into or out of the group. A new replica that
-/// replayed such an entry could overwrite the shard in its other group.
+/// Purges each group's Raft log up to the last entry that moved a shard into or out of the group. Otherwise a new
+/// replica could replay such an entry and overwrite the shard's state in the other group of the move.
 async fn purge_to_floors(control: &Control) {
     for group in control.local.groups.all() {
         if let Some(record) = control.local.view.group_record(group.id) {
@@ -564,7 +572,7 @@ async fn purge_to_floors(control: &Control) {
 
 /// Raises the quarantine alarm for shards that belong to no stream. Such shards are never deleted automatically.
 fn report_unknown_shards(control: &Control) {
-    // With a stale view, new shards would appear to be unknown.
+    // With a stale copy of the catalog, new shards would appear to be unknown.
     if control.local.peers.is_some() && !control.catalog.leads_meta() && !control.catalog.follows_meta() {
         return;
     }

@@ -10,7 +10,7 @@ use crate::wire::v1;
 /// A replica that lags by at most this many log entries counts as caught up. Used only for leaders of older versions,
 /// which do not report which replicas are caught up.
 const UNREPORTED_LAG_MAX: u64 = 256;
-/// Minimum duration of a snapshot transfer before its rate is reported.
+/// Minimum duration of a snapshot transfer before its rate is reported, in microseconds.
 const RATE_AFTER_US: u64 = 200_000;
 
 /// Node reports, indexed by Raft group.
@@ -58,7 +58,7 @@ pub fn meta_record(cluster: &pb::ClusterRecord, nodes: &[pb::NodeRecord]) -> pb:
 }
 
 impl<'a> ClusterState<'a> {
-    /// Indexes the reports.
+    /// Indexes the node reports by Raft group.
     pub fn new(gathered: &'a NodeReports) -> Self {
         let mut groups: HashMap<GroupId, Vec<_>> = HashMap::new();
         let mut transfers = HashMap::new();
@@ -111,7 +111,8 @@ impl<'a> ClusterState<'a> {
         led.filter_map(|id| Some((*id, self.leader(*id)?.1))).collect()
     }
 
-    /// Returns a shard as reported by its group's leader, or by the most advanced replica if there is no leader.
+    /// Returns a shard's state as reported by its group's leader, or by the most advanced replica if there is no
+    /// leader.
     pub fn shard(&self, group: GroupId, shard: u64) -> Option<&'a pb::ShardState> {
         self.shards.get(&(group, shard)).copied()
     }
@@ -312,7 +313,7 @@ impl<'a> ClusterState<'a> {
     }
 }
 
-/// Returns bytes per second, or `None` if the transfer has only just started.
+/// Returns the rate of a snapshot transfer in bytes per second, or `None` if the transfer has only just started.
 fn rate(bytes: u64, running_us: u64) -> Option<u64> {
     let rate = u128::from(bytes) * 1_000_000 / u128::from(running_us.max(1));
     (running_us >= RATE_AFTER_US).then(|| u64::try_from(rate).unwrap_or(u64::MAX))
@@ -585,7 +586,7 @@ mod tests {
         assert_eq!(change.waiting_for, "r14 on #4 is 5000 entries behind");
         assert_eq!((change.add_nodes, change.remove_nodes), (vec![4], vec![3]));
         assert_eq!((change.bytes_left, change.bytes_per_second), (Some(500_000), None));
-        // A running snapshot transfer replaces the lag as the reason.
+        // While a snapshot is being transferred, the report describes the transfer instead of the replica's lag.
         let mut all = all;
         let transfer = pb::TransferState {
             group_id: 7,

@@ -31,7 +31,7 @@ pub struct NodeReports {
     pub reports: BTreeMap<NodeId, pb::NodeReport>,
     /// Nodes that did not respond, with the error.
     pub unresponsive: BTreeMap<NodeId, String>,
-    /// True if some nodes were not queried or not waited for.
+    /// True if some nodes were not queried, or if collection ended without waiting for their responses.
     pub partial: bool,
 }
 
@@ -169,7 +169,7 @@ impl ReportCollector {
         }
     }
 
-    /// Converts reports to the planner's input. `now_us` is the current monotonic time.
+    /// Converts node reports to the placement planner's input. `now_us` is the current monotonic time.
     pub fn for_planner(&self, gathered: &NodeReports, now_us: u64) -> crate::control::placement::Reports {
         use crate::control::placement::{GroupReport, MetaReport, NodeReport, Reports};
         use crate::model::{GroupId, LogIndex, ReplicaId, TimeUs};

@@ -16,7 +16,7 @@ pub(in crate::control) struct StatusSnapshot {
     pub problems: Vec<v1::Problem>,
 }
 
-/// Remembers the previous snapshot for one event subscriber.
+/// Remembers the previous status snapshot of the cluster for one event subscriber.
 #[derive(Debug, Default)]
 pub struct Watcher {
     last: Option<Digest>,
@@ -32,7 +32,8 @@ struct Digest {
 }
 
 impl Watcher {
-    /// Returns the events since the previous snapshot. The first call returns none.
+    /// Returns the events that occurred between the previous status snapshot and this one. The first call returns no
+    /// events.
     pub(in crate::control) fn observe(&mut self, snapshot: &StatusSnapshot) -> Vec<v1::ClusterEvent> {
         let now = Digest {
             settings: snapshot.settings,
@@ -97,7 +98,7 @@ impl Watcher {
 
 /// Returns a key that identifies a problem even when the numbers in its text change.
 fn key(problem: &v1::Problem) -> (i32, Option<u64>, Option<u64>, String) {
-    // A node can have several alarms.
+    // Include the text for alarms, because a node can have several at once.
     let text = match problem.kind() {
         v1::ProblemKind::Alarm => problem.text.clone(),
         v1::ProblemKind::Unspecified

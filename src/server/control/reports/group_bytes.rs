@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 
 use crate::raft::ShardDirectory;
 
-/// Maximum age of a cached result.
+/// Maximum age of the cached group sizes.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Size in bytes by group id.
 type Bytes = Arc<HashMap<u64, u64>>;
 
-/// Cache of the most recent result.
+/// Caches the most recently computed size of each Raft group's data on this node.
 #[derive(Default)]
 pub struct GroupBytes {
     counted: Mutex<Option<(Instant, Bytes)>>,

@@ -79,8 +79,8 @@ impl Reporter {
         let wanted: HashSet<u64> = call.groups.iter().copied().collect();
         let is_wanted = |group: u64| wanted.is_empty() || wanted.contains(&group);
         let mut shards: HashMap<u64, Vec<pb::ShardState>> = HashMap::new();
-        // Look up the requested shards directly. Stream creation requests only its own, and a full listing would make
-        // it slower as the cluster grows.
+        // Look up the requested shards directly instead of listing all shards. Creating a stream requests only that
+        // stream's shards, and must not become slower as the cluster grows.
         let directory = self.groups.directory();
         let handles = if call.shard_ids.is_empty() {
             directory.all()

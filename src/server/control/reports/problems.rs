@@ -139,7 +139,7 @@ pub(in crate::control) fn problems(
     found
 }
 
-/// Returns the next step for a group without a quorum.
+/// Returns the action that is recommended to the operator for a group without a quorum.
 fn quorum_advice(gathered: &NodeReports, group: &v1::GroupReport) -> &'static str {
     let is_known = |node| gathered.reports.contains_key(&node) || gathered.unresponsive.contains_key(&node);
     let voters = group.replicas.iter().filter(|r| r.voter);
@@ -169,7 +169,7 @@ impl EmptyGroups {
         }
     }
 
-    /// Returns one problem per kind rather than per group, because there may be many groups.
+    /// Returns one problem for each kind of problem rather than for each group, because there may be many empty groups.
     fn problems(&self) -> Vec<(ProblemKind, String, &'static str)> {
         let mut found = Vec::new();
         if !self.unavailable.is_empty() {

@@ -50,8 +50,8 @@ pub(in crate::control) fn problems(gathered: &NodeReports, streams: &[Arc<Stream
     problems
 }
 
-/// Builds a problem of kind `Alarm` without a node. `ProblemKind` is exhaustive in the released Rust client, so it
-/// cannot gain a variant.
+/// Builds a problem of kind `Alarm` that names no node. Replication problems have no kind of their own because
+/// `ProblemKind` is exhaustive in the released Rust client, and so cannot gain a variant.
 fn problem(text: String, next: String) -> v1::Problem {
     v1::Problem {
         kind: v1::ProblemKind::Alarm.into(),

@@ -1,4 +1,4 @@
-//! View lookups for mirrors and for streams that have sources.
+//! Catalog lookups for mirrors and for streams that have sources.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -46,9 +46,9 @@ struct Inner {
     transitional: BTreeSet<StreamId>,
     /// Streams that may have released a name or subjects, and whose shards have not all applied that change yet.
     updating: BTreeSet<StreamId>,
-    /// Streams that take part in mirroring or have sources.
+    /// Streams that are mirrors, have been part of a region failover, or have sources.
     copies: BTreeSet<StreamId>,
-    /// The raw catalog records.
+    /// The unparsed catalog record of each stream.
     stream_records: HashMap<StreamId, Arc<pb::StreamRecord>>,
     /// The stream and the owning group of each shard.
     owners: HashMap<ShardId, (StreamId, GroupId)>,
@@ -141,7 +141,7 @@ pub struct View {
     inner: RwLock<Inner>,
     /// Streams that changed since the reconciler last drained this set. Bounded by the number of streams.
     touched: Mutex<BTreeSet<StreamId>>,
-    /// Incremented on every change.
+    /// Incremented on every change of the catalog.
     revision: watch::Sender<Revision>,
     /// Incremented when a node joins, is removed, or changes its client address.
     addresses: watch::Sender<u64>,
@@ -162,7 +162,7 @@ impl Default for View {
 }
 
 impl View {
-    /// Subscribes to all changes.
+    /// Subscribes to all changes of the catalog.
     pub fn watch(&self) -> watch::Receiver<Revision> {
         self.revision.subscribe()
     }
@@ -252,8 +252,8 @@ impl View {
         self.inner.read().moves.values().cloned().collect()
     }
 
-    /// Returns the planner's model of the cluster, with every node marked live. Returns `None` before the cluster is
-    /// initialised.
+    /// Returns the placement planner's model of the cluster, with every node marked live. Returns `None` before the
+    /// cluster is initialised.
     pub fn shape(&self) -> Option<ClusterShape> {
         let inner = self.inner.read();
         Some(ClusterShape::of(
@@ -299,8 +299,8 @@ impl View {
             .collect()
     }
 
-    /// Returns a page of streams in order of namespace and name, starting at the given name. The page ends once the
-    /// streams after the first have more than `shards` shards in total. Excludes removed streams.
+    /// Returns a page of streams in order of namespace and name, starting at the given name. The page ends once it has
+    /// more than `shards` shards, not counting those of its first stream. Excludes removed streams.
     pub fn streams_from(&self, (namespace, name): (&str, &str), shards: usize) -> Vec<Arc<StreamView>> {
         let inner = self.inner.read();
         let listed = inner.names.range((namespace.to_owned(), name.to_owned())..);
@@ -335,7 +335,8 @@ impl View {
         ids.filter_map(|id| inner.streams.get(id).cloned()).collect()
     }
 
-    /// Returns true if a shard has not yet applied the stream's removal, its restoration, or the removal of subjects.
+    /// Returns true if some shard of the stream has not yet applied the stream's removal, its restoration, or an update
+    /// that removes subjects.
     pub fn is_updating(&self, stream: StreamId) -> bool {
         self.inner.read().updating.contains(&stream)
     }
@@ -372,12 +373,12 @@ impl View {
         })
     }
 
-    /// Drains the set of changed streams. Only the reconciler may call this.
+    /// Returns the streams that have changed since the previous call. Only the reconciler may call this.
     pub(super) fn take_touched(&self) -> BTreeSet<StreamId> {
         std::mem::take(&mut *self.touched.lock())
     }
 
-    /// Returns those of the given shards that belong to no stream.
+    /// Filters `shards` down to the shards that belong to no stream.
     pub fn unknown_shards(&self, shards: impl IntoIterator<Item = ShardId>) -> Vec<ShardId> {
         let inner = self.inner.read();
         let unknown = |shard: &ShardId| !inner.owners.contains_key(shard);
@@ -432,7 +433,8 @@ impl MetaObserver for View {
                             if let Some(known) = inner.streams.get(&stream.id) {
                                 let shards = |stream: &StreamView| stream.shards.first().map(|place| place.shard);
                                 if shards(known) != shards(&stream) {
-                                    // The previous shards were quarantined.
+                                    // The stream has new shards because the previous ones were quarantined. End the
+                                    // reads on the previous shards.
                                     known.removal.cancel();
                                 } else if !known.removal.is_cancelled() {
                                     stream.removal = known.removal.clone();

@@ -27,27 +27,27 @@ pub struct StreamView {
     pub id: StreamId,
     pub epoch: Epoch,
     pub revision: Revision,
-    /// The revision that every shard must apply before other streams can take over the name or subjects that this
-    /// stream released. 0 if there is none.
+    /// The revision of the stream's settings that every shard must apply before other streams can take over the name or
+    /// subjects that this stream released. 0 if the stream has released none.
     pub publish_revision: Revision,
-    /// The latest revision of the stream's settings for which every shard must report to the catalog that it has
-    /// applied it.
+    /// The catalog waits for every shard to report that it has applied at least this revision of the stream's settings.
     pub awaited: Revision,
     pub state: v1::StreamState,
     /// When the grace period of a removed stream ends.
     pub removed_until: TimeUs,
     /// The length of the grace period, in microseconds.
     pub grace_us: u64,
-    /// The grace period has ended. The stream cannot be restored, and its shards are being deleted.
+    /// True if the stream was removed and its grace period has ended. It cannot be restored, and its shards are being
+    /// deleted.
     pub doomed: bool,
     pub created: TimeUs,
     pub spec: v1::StreamSpec,
     pub partitioning: Partitioning,
     pub subjects: FilterSet,
-    /// `None` if messages are stored under their published subjects.
+    /// The subject transform, or `None` if messages are stored under their published subjects.
     pub transform: Option<Transform>,
     pub map: ShardMap,
-    /// Ordered by index.
+    /// The stream's shards, ordered by index.
     pub shards: Vec<ShardPlace>,
     /// This cluster's role for the stream, such as writer or mirror, and the latest writer epoch. `None` if no other
     /// cluster has ever written the stream.
@@ -55,8 +55,8 @@ pub struct StreamView {
     /// The stream revision at which the `copy` field last changed. A shard enforces the new role, such as writer or
     /// mirror, once it has applied this revision.
     pub copy_revision: Revision,
-    /// Nonzero if a rescue (a forced recovery from quorum loss) may have rolled back the stream's settings. It holds
-    /// the revision of those settings until an operator confirms them by editing the stream.
+    /// The revision of the stream's settings if a rescue (a forced recovery from quorum loss) may have rolled them
+    /// back, and otherwise 0. It stays set until an operator confirms the settings by editing the stream.
     pub rescued_revision: u64,
     /// Cancelled when the stream is removed, which ends long-running reads.
     pub removal: CancellationToken,
@@ -161,7 +161,8 @@ impl StreamView {
         Some(&copy.cluster)
     }
 
-    /// Returns the reason why a mirror is paused after a rescue (a forced recovery from quorum loss), if it is.
+    /// If this stream is a mirror that is paused after a rescue (a forced recovery from quorum loss), returns a message
+    /// that explains the pause.
     ///
     /// The rescue may have rolled back a change that made the stream independent or a writer. Mirroring the origin
     /// again would then delete the stream's own messages, so the mirror accepts neither messages nor settings until an
