@@ -99,12 +99,12 @@ impl CertifiedNames {
     }
 }
 
-/// Authorises other clusters, and tracks their calls and rejections.
+/// Authorises calls from other clusters, and tracks the calls in flight and the rejected callers.
 pub(super) struct AccessControl {
     local: Arc<LocalCluster>,
     links: Arc<LinkSet>,
     rejected: Mutex<VecDeque<v1::RefusedCaller>>,
-    /// A token for each calling cluster. It is cancelled to end that cluster's calls when it loses a right.
+    /// A cancellation token for each calling cluster. It ends that cluster's calls when the cluster loses a right.
     calls: Mutex<BTreeMap<String, CancellationToken>>,
 }
 
@@ -118,7 +118,8 @@ impl AccessControl {
         }
     }
 
-    /// Checks that `caller` has been granted `right`. Returns a token that is cancelled when its calls must end.
+    /// Checks that `caller` has been granted `right`. Returns a token that is cancelled when the caller's calls must
+    /// end, for example because it has lost a right.
     pub(super) fn authorize(&self, caller: &str, right: RemoteRight) -> Result<CancellationToken, AccessError> {
         // Lock before reading the rights, so that a revocation after the check still cancels the token.
         let mut calls = self.calls.lock();

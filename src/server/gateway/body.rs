@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::service::ServiceError;
 
-/// A request body that ends when the response ends. Otherwise the HTTP/2 stream would stay open until the client closed
-/// it.
+/// The body of a forwarded request, which ends when the response ends. Otherwise the HTTP/2 stream would stay open
+/// until the client closed it.
 pub(super) struct RequestBody {
     body: Body,
     over: BoxFuture<'static, ()>,

@@ -24,7 +24,7 @@ pub(super) enum CallError {
     NoResponse(Duration),
     #[error("the request timed out")]
     TimedOut,
-    /// The message of an error response.
+    /// The other cluster responded with an error that has this message.
     #[error("{0}")]
     Status(String),
     #[error(transparent)]

@@ -1,6 +1,6 @@
-//! Runs the region failover protocol: executes planned promotions, and exchanges *copy states* with other clusters. A
-//! copy state is a cluster's role for a stream, such as writer or mirror, together with the latest writer epoch that it
-//! knows. The state transitions are in `control::failover`.
+//! Runs the region failover protocol: executes planned promotions, and exchanges *failover states* (`CopyState`) with
+//! other clusters. A failover state is a cluster's role for a stream, such as writer or mirror, together with the
+//! latest writer epoch that it knows. The state transitions are in `control::failover`.
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -32,7 +32,8 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for a response from another cluster.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time that one step waits for a precondition, such as shards catching up, before it is retried.
+/// Maximum time that one step of a planned promotion waits for a precondition, such as shards catching up, before the
+/// step is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a writer aborts an incomplete planned failover and resumes writing.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,8 +64,8 @@ impl Gateway {
         let (this, mut calls) = (&*self, InFlightCalls::new());
         let work = async {
             loop {
-                // Exchange even without local copies. A stream has no copy state until it first fails over to another
-                // cluster.
+                // Exchange states even if this cluster has none to announce. A stream's original writer has no failover
+                // state until it learns of the first failover, which the response may report.
                 if this.local.control.leads_meta() {
                     for cluster in this.links.names() {
                         calls.start(cluster.clone(), async move {
@@ -97,7 +98,8 @@ impl Gateway {
                     .cloned()
                 {
                     if !has_led && let Some(copy) = &stream.copy {
-                        // The previous catalog leader may already have requested the grant.
+                        // The previous catalog leader may already have asked the writer to grant this promotion, so
+                        // treat it as possibly granted.
                         this.granting.lock().insert(stream.id, copy.hand_over);
                     }
                     calls.start(stream.id, async move { this.advance_promotion(&stream).await });
@@ -154,7 +156,7 @@ impl Gateway {
         let all = all.for_each_concurrent(MAX_CONCURRENT_APPLIES, |theirs| {
             self.apply_remote_state(cluster, theirs)
         });
-        // The next exchange covers any that time out.
+        // The next exchange covers any streams that are not processed in time.
         let _ = tokio::time::timeout(APPLY_STATE_TIMEOUT, all).await;
     }
 
@@ -181,8 +183,8 @@ impl Gateway {
         let may_follow = |writer: &str| can_move && allowed(writer);
         if let Some(next) = failover::on_remote_state(&own, cluster, theirs, may_follow) {
             let stops = !is_mirror;
-            // Check the reporting cluster even if it names a third one as the writer, because it may have granted the
-            // stream to that cluster.
+            // The announcing cluster needs the right to take over streams. That holds even if it names a third cluster
+            // as the writer, because it may have granted the stream to that cluster.
             if stops && !allowed(cluster) {
                 tracing::warn!(
                     cluster,
@@ -205,7 +207,7 @@ impl Gateway {
             }
             return;
         }
-        // During a promotion, the mirror takes its settings from the failover response instead.
+        // During a promotion, the mirror takes its settings from the response to its promotion request instead.
         let follows =
             own.role() == pb::CopyRole::Mirror && own.hand_over == 0 && own.cluster == cluster && theirs.exists;
         if !follows {
@@ -222,8 +224,8 @@ impl Gateway {
             .sync_mirror_spec(&stream, spec, clusters)
             .await;
         if matches!(followed, Err(AdminError::Refused(_))) {
-            // A local stream may own one of the new subjects. Apply the other settings anyway, or a forced promotion
-            // would enforce outdated limits.
+            // Another local stream may own one of the new subjects. Apply the other settings anyway, because the mirror
+            // would otherwise enforce outdated limits after a forced promotion.
             let subjects = stream.spec.subjects.clone();
             let spec = v1::StreamSpec {
                 subjects,
@@ -250,8 +252,8 @@ impl Gateway {
     ) -> pb::CompareCopiesResponse {
         let mut copies = Vec::new();
         let announced = &request.copies[..request.copies.len().min(COPIES_MAX)];
-        // Send settings only after a barrier. A partitioned node may have older settings than the mirror, and a
-        // promotion would enforce them.
+        // Send stream settings only after a read barrier on the catalog. Otherwise a partitioned node could overwrite
+        // the mirror's settings with older ones, which the mirror would enforce after a promotion.
         let is_current = async {
             let current = || tokio::time::timeout(STEP_TIMEOUT, self.local.control.catch_up());
             !announced.is_empty() && matches!(current().await, Ok(Ok(())))
@@ -262,7 +264,7 @@ impl Gateway {
             let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
             copies.push(match stream {
                 Some(stream) => pb::CopyState {
-                    // After a rescue, the mirror may have newer settings than this catalog.
+                    // Send no settings that a rescue may have rolled back, because the mirror's settings may be newer.
                     spec: (is_current && stream.rescued_revision == 0).then(|| stream.spec.clone()),
                     ..failover::copy_state(&theirs.stream_id, stream.copy.as_ref())
                 },
@@ -277,8 +279,8 @@ impl Gateway {
     }
 
     /// Returns this cluster's role and writer epoch for the streams that the caller did not list. The caller may be the
-    /// original writer of such a stream, and an original writer lists a stream only after it has learned of a failover.
-    /// If there are too many streams, returns a random subset.
+    /// original writer of such a stream, because an original writer lists a stream only after it has learned of a
+    /// failover. If there are too many streams, returns a random subset.
     fn unlisted_copies(&self, named: &[pb::CopyState]) -> Vec<pb::CopyState> {
         let named: HashSet<&str> = named.iter().map(|copy| copy.stream_id.as_str()).collect();
         let copies = self.local.control.view().copies();
@@ -309,7 +311,7 @@ impl Gateway {
                 .sync_mirror_spec(stream, &spec, clusters)
                 .await;
             asked = match settings {
-                // The mirror has caught up with the sealed tails.
+                // The mirror has copied every message that the writer stored before it stopped accepting publishes.
                 Ok(()) if self.wait_for_tails(stream, &sealed.ends).await => {
                     self.request_grant(stream, &copy, spec).await
                 }
@@ -348,10 +350,11 @@ impl Gateway {
         }
     }
 
-    /// Sends the request that completes a promotion.
+    /// Asks the current writer to grant a promotion, which completes it.
     ///
-    /// The consumers are compared again first, because they may have changed since the promotion started. That check is
-    /// skipped once a request may have been granted, because the promotion can then no longer be cancelled.
+    /// First checks again that this cluster's consumers retain the same messages as the writer's, because consumers may
+    /// have changed since the promotion started. That check is skipped once an earlier request may have been granted,
+    /// because the promotion can then no longer be cancelled.
     async fn request_grant(
         &self,
         stream: &StreamView,
@@ -365,8 +368,8 @@ impl Gateway {
         self.send_promotion_request(stream, copy, Some(spec)).await
     }
 
-    /// Asks the current writer to hand the stream over. The request reports how far each local shard has been copied
-    /// and, if `spec` is given, the settings that this cluster has adopted.
+    /// Asks the current writer to make this cluster the stream's writer. The request reports how far each local shard
+    /// has been copied and, if `spec` is given, the settings that this cluster has adopted.
     async fn send_promotion_request(
         &self,
         stream: &StreamView,
@@ -389,7 +392,8 @@ impl Gateway {
         let may_be_granted = || self.granting.lock().get(&stream.id) == Some(&copy.hand_over);
         match answer.map_err(|_| CallError::TimedOut)? {
             Ok(answer) => Ok(answer.into_inner().result),
-            // A missing right is a final rejection, unless an earlier request may have been granted.
+            // If this cluster lacks the right to take over the stream, the rejection is final, unless an earlier
+            // request may have been granted.
             Err(status) if status.code() == tonic::Code::PermissionDenied && !may_be_granted() => {
                 Ok(Some(HandOverResult::Refused(status.message().to_owned())))
             }
@@ -462,7 +466,7 @@ impl Gateway {
                     self.local.cluster_name
                 ));
             }
-            // After the failover this cluster mirrors the caller, so check that it is allowed to.
+            // After the failover, this cluster becomes a mirror of the caller, so check that the caller allows that.
             if let Err(why) = self.links.may_follow(caller, &request.stream_id).await {
                 return refused(format!(
                     "cluster {} would be unable to mirror the stream after the failover: {why}",
@@ -504,8 +508,8 @@ impl Gateway {
                     request.mark,
                     request.epoch,
                 ) {
-                    // Nothing was written since the tails were read, because writing requires another change of the
-                    // copy state.
+                    // No message was written since the shards' next sequences were read, because resuming writes would
+                    // have changed the failover state.
                     PromotionDecision::Sealed => Ok(Some(failover::grant(own).0)),
                     PromotionDecision::EpochMismatch | PromotionDecision::Granted(_) => Ok(None),
                     PromotionDecision::Seal(_) => Err("the previous writer has resumed writing".to_owned()),

@@ -1,6 +1,5 @@
-//! The sending side of a *feed*, which streams one shard to a cluster that mirrors it or uses it as a source. That
-//! cluster is the *follower*. The feed's messages, called *frames*, carry the stored batches, followed by later appends
-//! and deletions.
+//! The sending side of a *feed*, a call that streams one shard to a cluster that mirrors it or uses it as a source. The
+//! feed's responses, called *frames*, carry the stored batches, followed by later appends and deletions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,16 +22,16 @@ use crate::model::Sequence;
 use crate::service::{ServiceError, drained};
 use crate::wire::internal as pb;
 
-/// Interval at which an idle feed sends the shard's current positions, so that the receiving cluster knows it is caught
-/// up.
+/// Interval at which a call that streams an idle shard sends the shard's current range of sequences, so that the
+/// receiving cluster knows that it is caught up.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of batches whose deleted records are listed in one frame.
+/// Maximum number of batches whose deleted messages are listed in one response.
 const MAX_DELETED_BATCHES: usize = 64;
 
 /// Deletions that are withheld until the receiving cluster has every message below the sequence `tail`.
 ///
-/// A message may have been deleted because a later message superseded it. A mirror that was promoted after receiving
-/// only the deletion would have neither message.
+/// A message may have been deleted because a later message superseded it. If the deletion were sent first and the
+/// mirror were promoted at that moment, the mirror would have neither message.
 struct PendingDeletions {
     floor: Sequence,
     deleted: Vec<pb::DeletedRecords>,
@@ -51,14 +50,15 @@ struct Feed {
     /// The shard's first retained sequence, as last sent to the receiving cluster.
     floor: Sequence,
     removed: Option<PendingDeletions>,
-    /// The most recent `Positions::last_deletion` that the feed has seen.
+    /// The shard's `Positions::last_deletion` when it was last checked. A higher value means that more messages were
+    /// deleted.
     seen_deletion: u64,
     /// The sequence at which the running scan for deleted messages continues, or `None` if no scan is running.
     deleted_from: Option<Sequence>,
-    /// More messages were deleted after the running scan started, so another scan is needed.
+    /// True if more messages were deleted after the running scan started, so that another scan is needed.
     deleted_more: bool,
-    /// Tracks which purges the receiving cluster knows about, because a purge makes deduplication ids reusable. `None`
-    /// if that cluster only uses the stream as a source and stores no ids.
+    /// Tracks which purges the receiving cluster knows about, because a purge makes message IDs reusable. `None` if
+    /// that cluster only uses the stream as a source, and so does not store its message IDs.
     purges: Option<PurgesSent>,
     /// Cancelled when the stream is removed or quarantined.
     removal: CancellationToken,
@@ -79,7 +79,8 @@ pub(super) async fn follow(
         check_mirrorable(&stream)?;
     }
     if !request.gathers && request.from <= 1 && stream.rescued_revision != 0 {
-        // A new mirror would use the catalog's limits, which may retain less than the limits that the shards enforce.
+        // Reject a new mirror, because it would take its retention limits from the rolled-back catalog. Those may
+        // retain fewer messages than the limits that the shards enforce.
         let what = "a rescue may have rolled back the stream's settings: check its limits in the origin cluster and \
             confirm them with `mainstem stream edit`";
         return Err(ServiceError::new(reason::MIRROR_FAILED, what));
@@ -107,7 +108,7 @@ pub(super) async fn follow(
         seen_deletion: part.at.last_deletion,
         deleted_more: false,
         removal: stream.removal.clone(),
-        // Messages that the follower holds may have been deleted while it was disconnected.
+        // Messages that the receiving cluster holds may have been deleted while it was disconnected.
         deleted_from: (may_have_some && part.at.last_deletion > 0).then_some(Sequence::FIRST),
         purges: (!is_over && !request.gathers).then(PurgesSent::default),
         first: None,
@@ -148,7 +149,7 @@ fn check_mirrorable(stream: &StreamView) -> Result<(), ServiceError> {
 }
 
 /// Fails if the stream has failed over to another cluster. Called when the receiving cluster has all local messages,
-/// because a heartbeat would wrongly tell it that it is up to date.
+/// because a heartbeat would otherwise tell that cluster that it is up to date although the new writer may have more.
 fn check_not_fenced(stream: &StreamView) -> Result<(), ServiceError> {
     let Some(writer) = stream.taken_over_by() else {
         return Ok(());
@@ -175,7 +176,8 @@ impl Feed {
             });
         }
         if at.floor > self.sent {
-            // All messages that the follower holds are below the floor.
+            // This shard has deleted every message that the receiving cluster holds, so send the new first sequence
+            // immediately.
             (self.floor, self.sent, self.removed) = (at.floor, at.floor, None);
         }
         if let Some(last) = batches.last() {
@@ -201,8 +203,8 @@ impl Feed {
         }
     }
 
-    /// Returns the next page of deleted messages to report. Must be called before reading the batches that are sent
-    /// with the page, so that a message which superseded a deleted one is not missed.
+    /// Returns the next page of deleted messages to report. Call this before reading the batches that are sent with the
+    /// page, so that those batches include any message that superseded a deleted message.
     async fn deleted(&mut self) -> Result<Vec<pb::DeletedRecords>, ReadError> {
         let at = self.parts.positions();
         if at.last_deletion > self.seen_deletion {
@@ -213,7 +215,7 @@ impl Feed {
             return Ok(Vec::new());
         }
         if self.deleted_from.is_none() && std::mem::take(&mut self.deleted_more) {
-            // Start at the beginning, because the floor may be in the middle of a batch.
+            // Scan from the first sequence, because the first retained message may be in the middle of a batch.
             self.deleted_from = Some(Sequence::FIRST);
         }
         let Some(from) = self.deleted_from.take() else {
@@ -226,8 +228,8 @@ impl Feed {
         Ok(deleted)
     }
 
-    /// Adds the shard's deduplication ids to the response if the receiving cluster has missed a purge, which makes ids
-    /// reusable.
+    /// Adds the message IDs that the shard remembers for deduplication to the response, if the receiving cluster has
+    /// missed a purge. A purge makes message IDs reusable, so that cluster's own list is out of date.
     async fn add_ids(&mut self, at: &crate::raft::Positions, frame: &mut pb::FollowFrame) -> Result<(), ServiceError> {
         let Some(purges) = &mut self.purges else { return Ok(()) };
         if purges.needs_ids(at.ids_purged, frame.batches.first()) {

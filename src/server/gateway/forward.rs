@@ -92,8 +92,8 @@ async fn forward_to(gateway: &Gateway, cluster: &str, mut request: Request) -> R
             }
             () = drained(&mut draining) => ServiceError::stopping(),
         };
-        // A session client tracks its own unacknowledged requests. A unary call whose response has started was
-        // already executed.
+        // Only a unary call needs an "outcome unknown" error, because it has already been executed once its response
+        // has started. The client of a session tracks its unacknowledged requests itself.
         if is_session {
             refusal
         } else {

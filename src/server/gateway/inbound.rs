@@ -46,7 +46,7 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     let caller = caller.map(|caller| String::from_utf8_lossy(caller.as_bytes()).into_owned());
     let reject = {
         let (gateway, caller) = (gateway.clone(), caller.clone());
-        // A paused link is temporary, so report it as unreachable, which clients retry.
+        // A pause is temporary, so report a paused link as unreachable, which is an error that clients retry.
         move |error: AccessError| {
             let is_paused = |remote: &v1::Remote| remote.paused && Some(&remote.name) == caller.as_ref();
             if gateway.local.record().remotes.iter().any(is_paused) {

@@ -1,8 +1,8 @@
-//! Distinguishes a slow link from an unresponsive origin.
+//! Distinguishes a slow link from an origin cluster that has stopped responding while it streams a shard.
 //!
-//! gRPC yields only complete messages. A feed message holds about 2 MiB, and all feeds from one cluster share a
-//! connection, so one message can take minutes on a slow link. Timeouts are therefore based on received bytes, not
-//! messages.
+//! gRPC yields only complete responses. One response holds about 2 MiB, and all shards streamed from one cluster share
+//! a connection, so a response can take minutes on a slow link. Timeouts are therefore based on received bytes, not on
+//! complete responses.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::wire::internal as pb;
 /// A call that streams a remote shard is reopened if it receives nothing for this long. An idle shard sends a heartbeat
 /// every second.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Replaces `SILENCE_TIMEOUT` while other shards on the link are receiving messages, because they can fill the
-/// connection's whole flow-control window.
+/// Timeout that applies instead of `SILENCE_TIMEOUT` while other shards on the link are receiving messages. It is
+/// longer because those shards can fill the connection's whole flow-control window.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(300);
-/// Minimum size of a received chunk that counts as message data rather than a heartbeat.
+/// Minimum size, in bytes, of a received HTTP/2 data chunk that counts as message data rather than a heartbeat.
 const BULK_BYTES: usize = 4 << 10;
 
 /// The time at which data was last received.
@@ -42,7 +42,7 @@ impl LastReceived {
     }
 }
 
-/// Tracks received data for one call.
+/// Tracks when a call that streams a remote shard last received data.
 #[derive(Debug, Clone)]
 pub(super) struct Liveness {
     /// When this call last received any data.
@@ -131,7 +131,7 @@ pub(super) struct RemoteFeed {
 }
 
 impl RemoteFeed {
-    /// Receives the next frame. Cancel safe.
+    /// Receives the next update of the remote shard. Cancel safe.
     pub async fn next(&mut self) -> Result<pb::FollowFrame, FeedError> {
         let receive = self.link_ended.run_until_cancelled(self.frames.message());
         let received = self.liveness.unless_silent(receive).await;

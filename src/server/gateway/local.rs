@@ -58,7 +58,7 @@ impl LocalCluster {
         Ok((chunk.epochs.below(chunk.at.tail), chunk.at))
     }
 
-    /// Wraps a message in a request that identifies this cluster as the caller.
+    /// Wraps a protobuf message in a gRPC request that identifies this cluster as the caller.
     pub(super) fn as_cluster<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Ok(name) = self.cluster_name.parse() {

@@ -69,8 +69,8 @@ pub struct Gateway {
     names: Arc<StreamNames>,
     /// Becomes true when the node shuts down, which ends forwarded sessions just like local ones.
     draining: watch::Receiver<bool>,
-    /// For each stream that this cluster has asked to write, the token of the last promotion request that the current
-    /// writer may have granted. Such a promotion can no longer be cancelled.
+    /// For each stream that this cluster has asked to take over, the token of the last promotion request that the
+    /// current writer may have granted. Such a promotion can no longer be cancelled.
     granting: Mutex<HashMap<StreamId, u64>>,
     uncommitted_failovers: startup_check::UncommittedFailovers,
     /// Set once [`check_failovers_at_start`](Self::check_failovers_at_start) has finished.
@@ -78,7 +78,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Creates a gateway without links. [`start`](Self::start) creates them.
+    /// Creates a gateway. It has no links until [`start`](Self::start) is called.
     pub fn new(
         (control, broker): (Arc<Control>, Arc<Broker>),
         clock: Clock,
@@ -118,7 +118,8 @@ impl Gateway {
         tasks.spawn("names", self.names.clone().run(tasks.token()));
     }
 
-    /// Applies changes of the catalog's remote clusters to the links and to inbound calls, until cancelled.
+    /// Watches the remote clusters in the catalog until cancelled. Starts and stops links to match them, and ends
+    /// inbound calls that are no longer allowed.
     async fn follow_catalog(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
         let mut changes = self.local.control.view().watch();
         let mut known: Vec<v1::Remote> = Vec::new();

@@ -13,14 +13,14 @@ use super::link::LinkSet;
 use super::local::LocalCluster;
 use crate::wire::{internal as pb, v1};
 
-/// Interval at which linked clusters are polled for changes.
+/// Interval at which linked clusters are polled for changes to their stream names.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum total size of the stream names that are cached for one linked cluster. Streams beyond the limit can be
 /// reached only with an explicit `--cluster`.
 const NAMES_BYTES_MAX: usize = 16 << 20;
 
-/// The namespaces and names of one cluster's streams.
+/// The namespace and name of each stream in one linked cluster.
 #[derive(Debug, Default)]
 struct Names {
     version: String,
@@ -84,7 +84,8 @@ impl StreamNames {
         }
     }
 
-    /// Lists the streams that this cluster writes. Omits the list if the caller's hash of it is still current.
+    /// Lists the streams that this cluster writes. Omits the list if the hash in the request shows that the caller
+    /// already has the current list.
     pub(super) fn own_names(&self, request: &pb::ListNamesRequest) -> pb::ListNamesResponse {
         let streams = self.local.control.view().all_streams();
         let is_ours = |stream: &v1::StreamState| *stream == v1::StreamState::Active;

@@ -24,10 +24,10 @@ use crate::wire::{internal as pb, v1};
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Response;
 
-/// Timeout for one page of the origin's consumers.
+/// Timeout for fetching one page of the origin cluster's consumer list.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAGE_SIZE: u32 = 500;
-/// The number of consumers that an error message lists.
+/// Maximum number of consumers that an error message lists.
 const LISTED_MAX: usize = 5;
 
 /// The reason why a local consumer does not retain the same messages as the origin's consumer of that name.
@@ -52,8 +52,8 @@ pub(super) struct RetentionCheck<'a> {
 }
 
 impl RetentionCheck<'_> {
-    /// Returns a reason to reject a promotion if this cluster would not retain the messages of every consumer that the
-    /// stream has in `origin`. Fails if the consumers of either cluster cannot be listed.
+    /// Returns a reason to reject a promotion if this cluster would delete messages that one of the stream's consumers
+    /// in the cluster `origin` still needs. Fails if the consumers of either cluster cannot be listed.
     pub(super) async fn conflict(&self, stream: &StreamView, origin: &str) -> Result<Option<String>, PromotionError> {
         match stream.spec.retention() {
             RetentionPolicy::Interest | RetentionPolicy::WorkQueue => {}
@@ -100,7 +100,7 @@ impl RetentionCheck<'_> {
         if matches!(start, None | Some(At::Beginning(_))) && !our_spec.last_per_subject && ours.reset_revision == 0 {
             return Ok(None);
         }
-        // A listing omits the start sequences.
+        // Look the consumer up by name, because a consumer listing omits the start sequences.
         let lookup = pb::RelayConsumerLook {
             name: our_spec.name.clone(),
             max: 1,
@@ -111,7 +111,8 @@ impl RetentionCheck<'_> {
         };
         let skips_messages = ours.starts.iter().zip(floors).zip(0..).any(|((start, floor), index)| {
             let shard = theirs.shards.iter().find(|shard| shard.index == index);
-            // Dead letters can lie below the ack floor.
+            // Ignore the ack floor of a shard with dead letters, because they can lie below it and must be retained
+            // too.
             let shard = shard.filter(|shard| shard.dead_letters == 0);
             *start > shard.map_or(0, |shard| shard.ack_floor).max(*floor)
         });
@@ -195,7 +196,8 @@ fn spec_mismatch(ours: &v1::ConsumerSpec, theirs: &v1::ConsumerSpec) -> Option<M
     }
 }
 
-/// Returns true if every filter in `theirs` is covered by one in `ours`. An empty list matches every subject.
+/// Returns true if every subject filter in `theirs` is covered by a filter in `ours`. An empty list matches every
+/// subject.
 fn covers(ours: &[String], theirs: &[String]) -> bool {
     let parse = |filters: &[String]| {
         if filters.is_empty() {

@@ -11,7 +11,7 @@ use crate::base::Backoff;
 /// Bounds of the exponential backoff between attempts.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// An attempt that runs for this long resets the backoff.
+/// The backoff is reset if an attempt runs for at least this long before it fails.
 const BACKOFF_RESET_TIME: Duration = Duration::from_secs(10);
 
 /// Repeats `attempt` with backoff until `ended` is cancelled. Retries immediately when a link comes up. Calls `failed`

@@ -1,8 +1,8 @@
-//! Detects failovers that happened while this node was offline.
+//! Detects region failovers that happened while this node was offline.
 //!
 //! Before a starting node serves clients, it queries every cluster that has the right to take over its streams.
-//! Otherwise, publishers that were waiting for a lost region would store their whole backlog there, and those messages
-//! would later be quarantined.
+//! Otherwise, publishers that were waiting for this region to return would store their whole backlog in a stream that
+//! has failed over, and those messages would later be quarantined.
 
 use std::collections::HashMap;
 use std::sync::Arc;

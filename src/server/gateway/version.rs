@@ -4,7 +4,8 @@
 pub(super) const OLDEST: u32 = 1;
 pub(super) const NEWEST: u32 = 1;
 
-/// Two clusters have no protocol version in common. The message names both, because both sides display it.
+/// Two clusters have no protocol version in common. The error message names both clusters, because it is displayed in
+/// both.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{own:?} supports versions {OLDEST} to {NEWEST} of the protocol between clusters, and {other:?} supports {oldest} to \
@@ -18,7 +19,7 @@ pub(super) struct VersionMismatch {
     outdated: String,
 }
 
-/// Checks that another cluster's version range overlaps this one's.
+/// Checks that the protocol versions that another cluster supports overlap with those that this cluster supports.
 pub(super) fn check((own, other): (&str, &str), (oldest, newest): (u32, u32)) -> Result<(), VersionMismatch> {
     if oldest <= NEWEST && newest >= OLDEST {
         return Ok(());

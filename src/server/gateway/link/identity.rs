@@ -2,7 +2,7 @@
 
 use crate::wire::internal as pb;
 
-/// The responding cluster is not the linked one.
+/// The cluster that responded is not the cluster that the link was created for.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum IdentityError {
     #[error("that address belongs to this cluster itself")]
@@ -18,7 +18,7 @@ pub(super) enum IdentityError {
     Rebuilt(String),
 }
 
-/// Checks that the responding cluster is the one that is linked as `name`.
+/// Checks that the responding cluster is the cluster that the link `name` was created for.
 pub(super) fn check_identity(
     name: &str,
     own: &pb::ClusterRecord,

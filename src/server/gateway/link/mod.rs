@@ -34,32 +34,34 @@ use crate::wire::{internal as pb, v1};
 
 /// Timeout for a connection attempt and for the response to `Hello`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for recording new remote addresses in the catalog. The next `Hello` retries.
+/// Timeout for recording the other cluster's new addresses in the catalog. The next health check (`Hello`) tries again.
 const RECORD_ADDRESSES_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between health checks while the link is up.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Backoff between reconnection attempts while no node is reachable.
+/// Minimum and maximum backoff between reconnection attempts while no node of the other cluster is reachable.
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(250);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
-/// Backoff after a rejection. It starts short, because the other cluster may be about to add its side of the link.
+/// Minimum and maximum backoff after the other cluster has rejected the link. The backoff starts short, because that
+/// cluster may be about to add its side of the link.
 const MIN_REJECTED_DELAY: Duration = Duration::from_secs(1);
 const MAX_REJECTED_DELAY: Duration = Duration::from_secs(60);
 /// Time after which a link that is connected to a fallback address tries its preferred address again.
 const PREFERRED_ADDRESS_DELAY: Duration = Duration::from_secs(60);
-/// A link looks for another remote node once its current remote node has reported, in this many consecutive health
-/// checks, that it is partitioned from its own cluster. The search is repeated every `PARTITIONED_RETRY_CHECKS` checks.
+/// Number of consecutive health checks in which the connected remote node must report that it is partitioned from its
+/// own cluster before the link looks for another remote node. The search is repeated every `PARTITIONED_RETRY_CHECKS`
+/// checks.
 const PARTITIONED_CHECKS: u32 = 2;
 const PARTITIONED_RETRY_CHECKS: u32 = 12;
-/// Maximum number of calls in flight over a link. Each may have [`STREAM_WINDOW`] unread bytes.
+/// Maximum number of calls in flight over a link. Each call may buffer up to [`STREAM_WINDOW`] unread bytes.
 pub const CALLS_MAX: usize = 128;
 const STREAM_WINDOW: u32 = 1 << 20;
 /// The HTTP/2 flow-control window of the connection for forwarded calls. It is large enough that calls with unread
 /// responses cannot block other calls.
 const CONNECTION_WINDOW: u32 = (CALLS_MAX as u32 + 1) * STREAM_WINDOW;
-/// Number of read and consume sessions that get a larger flow-control window on a separate connection.
+/// Maximum number of read and consume sessions that get a larger flow-control window on a separate connection.
 ///
-/// HTTP/2 delivers one window per round trip, so [`STREAM_WINDOW`] allows only 7 MB/s at 150 ms. A large window for
-/// every call would use too much memory.
+/// HTTP/2 delivers one window per round trip, so [`STREAM_WINDOW`] allows only 7 MB/s with a round trip of 150 ms. A
+/// large window for every call would use too much memory.
 const WIDE_SESSIONS_MAX: usize = 16;
 const WIDE_STREAM_WINDOW: u32 = 8 << 20;
 const WIDE_CONNECTION_WINDOW: u32 = (WIDE_SESSIONS_MAX as u32 + 1) * WIDE_STREAM_WINDOW;
@@ -97,7 +99,7 @@ struct Welcome {
 /// An established connection to a remote node.
 struct Connection {
     address: String,
-    /// Used only for `Hello`, so that unread responses to other calls cannot block health checks.
+    /// A separate connection for health checks (`Hello`), so that unread responses to other calls cannot block them.
     hello: GatewayClient<Channel>,
     channels: Channels,
     welcome: Welcome,
@@ -131,13 +133,13 @@ pub(super) struct Link {
     pub(super) ended: CancellationToken,
     /// Notified when a call fails to connect.
     broken: Notify,
-    /// Notified when reconnecting may succeed, because the other cluster has just called or the links in the catalog
-    /// have changed.
+    /// Notified when reconnecting may succeed, because the other cluster has just called this node, or because the
+    /// links in the catalog have changed.
     retry_now: Notify,
     pub(super) call_permits: Arc<Semaphore>,
     wide_sessions: Arc<Semaphore>,
     calls: AtomicU64,
-    /// When any mirrored shard on this link last received more data than a heartbeat.
+    /// The last time that any mirrored shard on this link received more data than a heartbeat.
     last_bulk: LastReceived,
 }
 
@@ -173,7 +175,7 @@ impl Link {
             && (&known.addresses, &known.rights, known.paused) == (&remote.addresses, &remote.rights, remote.paused)
     }
 
-    /// Interrupts the backoff delay if the link is down.
+    /// Makes a link that is down reconnect immediately, without waiting for its backoff delay.
     pub(super) fn try_again(&self) {
         if self.state.lock().up.is_none() {
             self.retry_now.notify_one();
@@ -216,7 +218,8 @@ impl Link {
     }
 
     /// Like [`channel`](Self::channel), but puts a read or consume session (`is_bulk`) on the connection with large
-    /// flow-control windows if that has room. Hold the returned permit until the call ends.
+    /// flow-control windows, unless that connection has reached its session limit. Hold the returned permit until the
+    /// call ends.
     pub(super) fn channel_for(&self, is_bulk: bool) -> Result<(Channel, Option<OwnedSemaphorePermit>), LinkDown> {
         let channels = self.channels()?;
         self.calls.fetch_add(1, Ordering::Relaxed);
@@ -277,7 +280,7 @@ impl Link {
         }
     }
 
-    /// Keeps the link connected until it is ended.
+    /// Keeps the link connected until the link is stopped.
     async fn run(self: Arc<Self>, links: Arc<LinkSet>) {
         let ended = self.ended.clone();
         ended.run_until_cancelled(self.maintain(&links)).await;
@@ -311,7 +314,8 @@ impl Link {
                         failure = Some(self.monitor(links, up).await);
                         break;
                     }
-                    // Keep a rejection, which is more informative than a later connection failure.
+                    // Keep the earlier rejection as the error, because it is more informative than a later connection
+                    // failure.
                     Err(ConnectError::Down(_)) if matches!(failure, Some(ConnectError::Rejected(_))) => {}
                     Err(why) => failure = Some(why),
                 }
@@ -333,8 +337,8 @@ impl Link {
         }
     }
 
-    /// Returns the configured and the learned addresses in order of preference. Each node uses a different order, which
-    /// spreads a cluster's links across the remote nodes.
+    /// Returns the other cluster's addresses in order of preference: those that were configured and those that it has
+    /// reported. Each local node uses a different order, which spreads this cluster's links across the remote nodes.
     fn addresses(&self, links: &LinkSet) -> Vec<String> {
         let node = &links.local.node_name;
         let mut all = self.state.lock().learned.clone();
@@ -516,7 +520,7 @@ impl Link {
         if pinned.is_empty() {
             // If the catalog is unavailable, the next `Hello` records the id.
             let _ = links.local.control.remotes().pin(pin).await;
-            // Another node may have pinned a different cluster id first.
+            // Check again, because another node may have recorded a different cluster id first.
             check_identity(&self.remote.name, &links.local.record(), &answer).map_err(ConnectError::rejected)?;
         } else if !pin.addresses.is_empty() && pin.addresses != self.recorded(&own) {
             let _ = tokio::time::timeout(RECORD_ADDRESSES_TIMEOUT, links.local.control.remotes().pin(pin)).await;

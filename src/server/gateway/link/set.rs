@@ -19,7 +19,7 @@ use crate::wire::internal::gateway_client::GatewayClient;
 use crate::wire::v1::stream_service_client::StreamServiceClient;
 use crate::wire::{internal as pb, v1};
 
-/// One link for each remote cluster in the catalog.
+/// This node's links, one for each remote cluster in the catalog.
 pub(in crate::gateway) struct LinkSet {
     pub(super) local: Arc<LocalCluster>,
     /// `None` if links use plain TCP.
@@ -135,8 +135,8 @@ impl LinkSet {
         Ok(feed.next().await?)
     }
 
-    /// Returns the sequence up to which a local shard equals its copy in `cluster`, or `None` if they have nothing in
-    /// common.
+    /// Returns the sequence up to which a local shard equals its copy in `cluster`, or `None` if the two copies have no
+    /// messages in common.
     pub async fn common_prefix(
         &self,
         cluster: &str,
@@ -162,8 +162,8 @@ impl LinkSet {
     }
 }
 
-/// Builds a request to stream a remote shard from the sequence `tail` on. `epochs` lists the writer epochs of the local
-/// copy, which lets the other cluster detect divergence.
+/// Builds a request to stream a remote shard, starting at the sequence `tail`. `epochs` lists the writer epochs of the
+/// local copy, from which the other cluster detects whether the copies have diverged.
 pub(in crate::gateway) fn follow_request(
     stream: StreamId,
     shard: u32,

@@ -11,7 +11,7 @@ use crate::wire::internal as pb;
 
 pub(super) struct Frames {
     feed: RemoteFeed,
-    /// A received frame or error that could not be merged into the previous frame.
+    /// A frame or error that was received early and could not be merged into the previous frame. It is returned next.
     ahead: Option<Result<pb::FollowFrame, FeedError>>,
 }
 
@@ -60,8 +60,8 @@ fn continues(one: &pb::FollowFrame, next: &pb::FollowFrame) -> bool {
     adds(one) && adds(next) && end.is_some() && end == next.batches.first().map(|first| first.base)
 }
 
-/// Merges two consecutive frames. The result has the batches of both, and the origin's positions and writer epochs from
-/// the second.
+/// Merges two consecutive frames. The result has the batches of both frames. Its other fields, such as the origin's
+/// range of sequences and writer epochs, come from the second frame.
 fn join(one: pb::FollowFrame, next: pb::FollowFrame) -> pb::FollowFrame {
     let mut batches = one.batches;
     batches.extend(next.batches);

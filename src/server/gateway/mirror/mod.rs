@@ -33,23 +33,22 @@ use crate::wire::{internal as pb, v1};
 
 /// Interval at which a node checks which shards it must mirror, in addition to reacting to changes.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// A mirror reports permanently missing messages if it is caught up but holds fewer messages than its origin, in this
-/// many consecutive updates from the origin.
+/// Number of consecutive updates from the origin in which a caught-up mirror must hold fewer messages than the origin
+/// before it reports that messages are permanently missing.
 const MISSING_MESSAGES_FRAMES: u32 = 3;
 /// Maximum size of a Raft log entry with mirrored messages, unless a single batch is larger.
 const ENTRY_BYTES: usize = 1 << 20;
 
-/// The origin of a mirrored shard. Replication restarts when any field changes.
+/// The remote shard that a local shard mirrors. Replication restarts when any field changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Origin {
     stream: StreamId,
     index: u32,
     cluster: String,
-    /// Identifies the origin's current period as the stream's writer, as far as this cluster knows. It changes with
-    /// each failover.
+    /// The origin's current writer epoch, as far as this cluster knows. It changes with each failover.
     epoch: Option<pb::WriterEpoch>,
-    /// The former local copy, which was set aside because it had diverged from the origin. Its oldest messages may
-    /// still match the origin's.
+    /// The former local copy of the stream, which was quarantined because it had diverged from the origin. Its oldest
+    /// messages may still match the origin's.
     quarantined: Option<StreamId>,
 }
 
@@ -74,7 +73,7 @@ struct Progress {
     origin_tail: Option<u64>,
     /// Append time of the origin's newest message.
     origin_time: u64,
-    /// Average message size at the origin.
+    /// Average message size at the origin, in bytes.
     message_bytes: u64,
     last_frame: Option<Instant>,
     problem: String,
@@ -195,7 +194,7 @@ impl Mirrors {
         if let Some(quarantined) = origin.quarantined
             && let Err(error) = self.seed_from_quarantined(quarantined, writer).await
         {
-            // Not fatal: the origin has all these messages.
+            // Not fatal, because the mirror can fetch all these messages from the origin instead.
             tracing::debug!(%shard, problem = error.to_string(), "cannot reuse messages from the quarantined stream");
         }
         let (epochs, tail) = shared.epochs();
@@ -276,9 +275,10 @@ impl Mirrors {
             .chunk_reader(&access, shared.positions().tail);
         while shared.positions().tail < common {
             let mut part = parts.next().await?;
-            // Epochs always end at a batch boundary.
+            // Checking the batch's first sequence is enough, because writer epochs always end at a batch boundary.
             let is_common = |batch: &pb::MirroredBatch| batch.base < common.get();
-            // Stop at local deletions. The message may have been superseded by one that the origin does not have.
+            // Stop at the first message that only the quarantined copy may have deleted. It may have been superseded
+            // there by a message that the origin does not have.
             let is_whole = |batch: &pb::MirroredBatch| batch.deleted.is_empty() && part.at.floor <= their_floor;
             let usable = part.batches.iter().take_while(|it| is_common(it) && is_whole(it));
             let (usable, all) = (usable.count(), part.batches.len());

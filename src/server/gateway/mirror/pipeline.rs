@@ -1,8 +1,9 @@
-//! Pipelines a mirror's Raft log entries. With one entry in flight at a time, a mirror would fall behind a busy origin.
+//! Pipelines a mirror's Raft log entries. With only one entry in flight at a time, a mirror would fall behind a busy
+//! origin.
 //!
-//! Only updates from the origin (frames) that do nothing but append messages are pipelined. The shard rejects an entry
-//! that does not start at its next sequence, so after any failure the same frames can safely be stored again one at a
-//! time.
+//! An update from the origin (a frame) is pipelined only if it does nothing but append messages. The shard rejects an
+//! entry that does not start at its next sequence, so after any failure the same frames can safely be stored again one
+//! at a time.
 
 use std::collections::VecDeque;
 
@@ -93,8 +94,8 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Waits until the oldest proposed Raft log entry is applied. If the shard rejected that entry, for example after a
-    /// settings change, it rejects all later entries too. All of them are then stored again before anything new is
-    /// proposed.
+    /// settings change, it rejects all later entries too. All rejected entries are then stored again before anything
+    /// new is proposed.
     pub async fn finish_oldest(&mut self) -> Result<(), MirrorError> {
         let mut was_refused = false;
         while let Some((proposed, part, _room)) = self.in_flight.pop_front() {

@@ -50,8 +50,8 @@ impl ShardWriter<'_> {
         loop {
             let some = next_entry(&mut batches, stream.as_deref(), frame.has_schedules);
             let at = self.shard.positions();
-            // Apply deletions with the last entry, because its messages may supersede the deleted ones. The exception
-            // is an origin whose floor is beyond the local tail.
+            // Apply deletions with the last entry, because its messages may supersede the deleted messages. However,
+            // apply them first if the origin's first retained sequence is beyond the local shard's next sequence.
             let (deleted, floor) = match batches.peek() {
                 Some(_) if frame.floor <= at.tail.get() => (Vec::new(), at.floor.get()),
                 Some(_) | None => (deleted.take().unwrap_or_default(), frame.floor),
@@ -109,7 +109,7 @@ impl ShardWriter<'_> {
     }
 
     /// Waits until the shard has applied the stream's current settings, and returns their revision. Fails if the stream
-    /// no longer follows the same origin.
+    /// no longer mirrors the same origin.
     pub(super) async fn wait_for_settings(&self) -> Result<Revision, MirrorError> {
         let view = self.local.control.view();
         let (mut changes, mut positions) = (view.watch(), self.shard.watch());

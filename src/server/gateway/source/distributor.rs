@@ -15,16 +15,16 @@ use crate::wire::internal::MirroredBatch;
 
 /// Header that lists the ids of the streams a message has passed through. It prevents loops between sources.
 const VIA_HEADER: &str = "mainstem-via";
-/// Header that preserves the message id that the source stream used for deduplication.
+/// Header that preserves the message ID that the source stream used for deduplication.
 const MESSAGE_ID_HEADER: &str = "mainstem-message-id";
-/// Maximum size of an output batch.
+/// Maximum size of a batch for a destination shard, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// A batch of source messages for one destination shard.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SourceBatch {
     pub shard: usize,
-    /// Empty if no message in `from..upto` belongs to this shard.
+    /// The encoded batch, which is empty if no source message in `from..upto` belongs to this shard.
     pub batch: Bytes,
     /// The source sequence of each message.
     pub sequences: Vec<u64>,
@@ -62,8 +62,8 @@ pub(crate) struct Distributor<'a> {
     transform: &'a Transform,
     /// The next source sequence that each destination shard expects.
     next: &'a [u64],
-    /// For each destination shard: the open batch, the start of its source range, and the source sequences of its
-    /// messages.
+    /// For each destination shard: the batch that is being built, the first source sequence that it covers, and the
+    /// source sequences of its messages.
     batches: Vec<(BatchBuilder, u64, Vec<u64>)>,
     full: Vec<SourceBatch>,
     pub skipped: Vec<Skipped>,
@@ -111,7 +111,7 @@ impl<'a> Distributor<'a> {
 
     fn route(&mut self, sequence: u64, record: &RecordView<'_>) -> Result<(), SkipReason> {
         if waits(record.headers) {
-            // A scheduled message is copied when the source delivers it.
+            // Skip a pending scheduled message. It is copied later, when the source delivers it.
             return Ok(());
         }
         let mut subject = String::new();
@@ -143,7 +143,7 @@ impl<'a> Distributor<'a> {
         let fields = RecordFields {
             subject: &subject,
             key: record.key,
-            // Different sources may use the same id for different messages.
+            // Do not deduplicate by message ID, because different sources may use the same ID for different messages.
             message_id: None,
             event_time: record.event_time,
             headers: &headers,
@@ -178,12 +178,12 @@ impl<'a> Distributor<'a> {
         }
     }
 
-    /// Returns the batches to store and the skipped messages, given that all source messages below the sequence `upto`
-    /// have been added.
+    /// Returns the batches to store and the skipped messages. The caller must have added all source messages below the
+    /// sequence `upto`.
     ///
-    /// A destination shard without new messages gets an empty batch, which only advances its stored position in the
-    /// source, if that position lags by more than `idle_max`. The position matters only when a new leader resumes
-    /// reading the source.
+    /// A destination shard without new messages gets an empty batch if its stored position in the source lags by more
+    /// than `idle_max` messages. The empty batch only advances that position, which matters only when a new leader
+    /// resumes reading the source.
     pub(crate) fn finish(self, upto: u64, idle_max: u64) -> (Vec<SourceBatch>, Vec<Skipped>) {
         let mut all = self.full;
         for (shard, (mut builder, from, sequences)) in self.batches.into_iter().enumerate() {

@@ -11,7 +11,7 @@ use crate::model::transform::TransformError;
 pub(super) enum SourceError {
     #[error("a stream cannot be its own source")]
     OwnSource,
-    /// The message of a failed lookup of a local source stream.
+    /// Looking up a source stream in this cluster failed with this error message.
     #[error("{0}")]
     Lookup(String),
     #[error("the source stream was removed")]

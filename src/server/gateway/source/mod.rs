@@ -37,11 +37,12 @@ use distributor::{Distributor, Skipped};
 
 /// Interval at which a node checks which sources it must read, in addition to reacting to changes.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many source messages that were not routed to a destination shard, an empty batch advances that shard's
-/// stored position in the source. This limits how much a new leader must read again.
+/// Maximum number of source messages by which a destination shard's stored position in the source may lag, when none of
+/// them were routed to that shard. Beyond this, an empty batch advances the position, which limits how much a new
+/// leader must read again.
 const MAX_IDLE_LAG: u64 = 100_000;
-/// A sequence that no shard ever reaches. Reading a source from there returns no messages, only its list of writer
-/// epochs.
+/// A sequence that no shard ever reaches. Reading a source shard from this sequence returns only its list of writer
+/// epochs, without any messages.
 const BEYOND_TAIL: u64 = 1 << 62;
 
 /// Identifies a source by its index in one revision of the destination stream's settings.
@@ -68,7 +69,7 @@ struct SourceTask {
     ended: CancellationToken,
 }
 
-/// A writer epoch of a source shard that has not been read to its end. An epoch is the range of messages that one
+/// A writer epoch of a source shard that has not been read to its end. A writer epoch is the range of messages that one
 /// cluster wrote between two failovers.
 struct Epoch {
     epoch: pb::EpochStart,
@@ -78,7 +79,7 @@ struct Epoch {
     next: Vec<u64>,
 }
 
-/// A chunk read from a source shard.
+/// Consecutive batches that were read from a source shard.
 struct Part {
     batches: Vec<pb::MirroredBatch>,
     epochs: Epochs,
@@ -259,7 +260,7 @@ impl Sources {
         retry_until_cancelled(&self.links, &task.ended, || self.read_all(&task), failed).await;
     }
 
-    /// Reads all shards of a source until one fails.
+    /// Reads all shards of a source until reading any of them fails.
     async fn read_all(&self, task: &SourceTask) -> Result<(), SourceError> {
         let (id, shards) = self.find_source(task).await?;
         if id == task.stream.id.to_string() {
@@ -318,9 +319,9 @@ impl Sources {
         Ok(Feed::Local(parts, stream.removal.clone()))
     }
 
-    /// Reads one source shard. The messages that each cluster wrote between two failovers (a writer epoch) are read
-    /// separately, because after a forced failover the same sequence can refer to different messages in different
-    /// epochs.
+    /// Reads one source shard, one writer epoch at a time. A writer epoch is the range of messages that one cluster
+    /// wrote between two failovers. Epochs are read separately because, after a forced failover, the same sequence can
+    /// refer to different messages in different epochs.
     async fn read_shard(&self, task: &SourceTask, id: &str, shard: u32) -> Result<(), SourceError> {
         let accesses = self.local.broker.shards_of(&task.stream, &[])?;
         let mut epochs = self.source_epochs(task, id, shard).await?;
@@ -339,7 +340,7 @@ impl Sources {
                     break;
                 }
             }
-            // The newest epoch has no end, so there is always an unread one.
+            // The newest epoch has no end, so at least one epoch is always unread.
             let epoch = unread.ok_or(SourceError::AmbiguousEpochs)?;
             epochs = self.read_epoch(task, (id, shard), &accesses, epoch).await?;
         }
@@ -387,7 +388,8 @@ impl Sources {
                 distributor.add(batch, part.floor)?;
                 at = batch.base + u64::from(batch.record_count) - batch.rejected.len() as u64;
             }
-            // The epoch's last messages may have been deleted, so a batch beyond its end also ends it.
+            // A batch beyond the epoch's end also shows that the epoch is over, because the epoch's last messages may
+            // have been deleted.
             let is_over = end.is_some_and(|end| at >= end || part.batches.iter().any(|batch| batch.base >= end));
             let (upto, idle_max) = match end {
                 Some(end) if is_over => (end, 0),

@@ -16,8 +16,8 @@ use crate::machine::{ItemOutcome, PublishRejection};
 use crate::model::BatchView;
 use crate::wire::internal::SourceStamp;
 
-/// A source sequence that no destination shard ever expects. Used to query a shard's position, because the shard
-/// rejects a write at this sequence and reports the sequence that it does expect.
+/// A source sequence that no destination shard ever expects. It is used to query a shard's position in the source: the
+/// shard rejects a write at this sequence, and reports the sequence that it does expect.
 const PROBE_POSITION: u64 = u64::MAX;
 
 /// Submits batches to their shards and waits for all outcomes.
@@ -108,8 +108,8 @@ pub(super) async fn store(
     let outcomes = submit(broker, stream, accesses, gathered.iter().map(item).collect()).await?;
     let mut skipped = Vec::new();
     for (outcome, part) in outcomes.into_iter().zip(gathered) {
-        // After a temporary rejection, later batches are out of order. Fail, so that reading restarts from the stored
-        // positions.
+        // If a shard rejects a batch temporarily, it also rejects later batches as out of order. Fail, so that reading
+        // restarts from the positions that the shards have stored.
         match outcome? {
             ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => next[part.shard] = part.upto,
             ItemOutcome::Rejected(rejection) if rejection.retry() == RetryClass::CannotWork => {
@@ -123,7 +123,7 @@ pub(super) async fn store(
     Ok(skipped)
 }
 
-/// Stores a permanently rejected batch one message at a time, and skips the messages that are rejected on their own.
+/// Retries a permanently rejected batch one message at a time, and skips only the messages that are rejected again.
 async fn store_individually(
     broker: &Broker,
     stream: &StreamView,
