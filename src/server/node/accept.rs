@@ -26,8 +26,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between two warnings about the same failure from the same address.
 const WARN_INTERVAL: Duration = Duration::from_secs(600);
 const LOGGED_MAX: usize = 256;
-/// Limits on reading from a rejected client. Its input is drained so that closing the socket does not discard the
-/// response.
+/// Maximum time and maximum number of bytes for reading from a rejected client. The client's input is drained because
+/// closing a socket with unread input could discard the error response.
 const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
 const REJECT_BYTES_MAX: usize = 64 << 10;
 /// The first byte of a TLS handshake.
@@ -83,7 +83,7 @@ impl Incoming {
                 new_connection = self.listener.accept() => new_connection,
                 Some(done) = self.handshakes.join_next() => match done {
                     Ok(Some(accepted)) => return accepted,
-                    // The reason was logged.
+                    // The handshake failed, and the reason has been logged.
                     Ok(None) | Err(_) => continue,
                 },
             };
@@ -131,7 +131,7 @@ async fn reject_plaintext(connection: &mut Connection, first: &[u8]) -> io::Resu
     if first == b"PRI" {
         connection.write_all(&SETTINGS).await?;
         let mut seen = Vec::new();
-        // Wait for a request, because a response to no request would not reach the caller.
+        // Wait for the first request, because the client can only receive the error as the response to a request.
         let stream = loop {
             if let Some(stream) = first_request_stream(&seen) {
                 break stream;
@@ -153,7 +153,8 @@ async fn reject_plaintext(connection: &mut Connection, first: &[u8]) -> io::Resu
     Ok(())
 }
 
-/// Returns the stream id of the first request in an HTTP/2 client's bytes, which start with the preface.
+/// Returns the HTTP/2 stream id of the first request in the bytes that a client has sent. `sent` must start with the
+/// client preface.
 fn first_request_stream(sent: &[u8]) -> Option<[u8; 4]> {
     let mut rest = sent.get(PREFACE_BYTES..)?;
     loop {
@@ -215,7 +216,8 @@ impl FailureLog {
 
 /// A connection that is ready to be served.
 pub enum Accepted {
-    /// A plaintext connection. The address and log are kept until the first read, to warn if the client attempts TLS.
+    /// A plaintext connection. The client's address and the failure log are kept until the first read, to warn if the
+    /// client attempts TLS.
     Plain(Connection, Option<(SocketAddr, Arc<FailureLog>)>),
     Tls(Box<TlsStream<Connection>>),
 }

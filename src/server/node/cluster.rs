@@ -24,7 +24,7 @@ use crate::raft::transport::{Dial, PeerConfig, PeerConfigError, PeerIdentity, Pe
 use crate::storage::{ClusterHints, FIRST_NODE, HintsError, PeerHint, Rebuild, Store};
 use crate::wire::internal::JoinNode;
 
-/// Maximum number of peer connections. Each peer uses two, and more while it reconnects.
+/// Maximum number of peer connections. Each peer uses two connections, and more while it reconnects.
 pub const PEER_CONNECTIONS_MAX: usize = 4_096;
 /// Maximum time to finish responding to other nodes' join requests, once this node has joined or bootstrapped a
 /// cluster.
@@ -146,7 +146,8 @@ impl ClusterNode {
         if tls.is_some()
             && let Some(unfit) = certificates.and_then(|all| all.peer_incompatibility(&facts.peer_address))
         {
-            // An existing member can still run, as long as no other node has to connect to it.
+            // The certificate is fatal only for a new node. An existing member can still run, as long as no other node
+            // has to connect to it.
             match identity.cluster_id {
                 Some(_) => tracing::error!("other nodes cannot connect to this node: {unfit}"),
                 None => return Err(MembershipError::UnusableCertificate { reason: unfit }),
@@ -167,7 +168,8 @@ impl ClusterNode {
         let alone = config.cluster.bootstrap && config.cluster.join.is_none();
         let hints = match (known_hints(store)?, &rebuild) {
             (Some(hints), _) => hints,
-            // The node was admitted but lost the response before it took part in anything. The cluster sends it again.
+            // The cluster admitted this node, but the node lost its copy of the join response before it took part in
+            // any Raft group. Join again to receive the same response.
             (None, _) if identity.cluster_id.is_some() => {
                 let addresses = join_addresses(config, rebuild.as_ref());
                 if addresses.is_empty() {
@@ -184,8 +186,8 @@ impl ClusterNode {
                 }
                 let joining = joining(addresses, rebuild.as_ref().map(|rebuild| rebuild.cluster_id.clone()));
                 let joined = match &rebuild {
-                    // A node that is being rebuilt already has a cluster, so it serves no join requests until it is
-                    // back.
+                    // A node that is being rebuilt already belongs to a cluster and must not claim otherwise, so it
+                    // serves no join requests until it has rejoined.
                     Some(_) => joining.run(stop).await.map(Some),
                     None => {
                         let seeker = UnjoinedNode::new(&facts.peer_address);
@@ -311,8 +313,8 @@ async fn serve_joins_during<T>(
     Ok(done)
 }
 
-/// Searches the `--join` addresses for unreachable peers. If all nodes change their addresses together, no node can tell
-/// the others the new ones.
+/// Searches the `--join` addresses for unreachable peers. This is needed when all nodes change their addresses at once,
+/// because no node can then reach the others to announce its new address.
 async fn search_for_peers(joining: Joining, peers: Peers, token: CancellationToken) {
     let lost = || peers.links().into_iter().filter(|link| !link.up).map(|link| link.node);
     let mut backoff = Backoff::new(SEARCH_DELAY_MIN, SEARCH_DELAY_MAX);
@@ -351,8 +353,8 @@ fn join_addresses(config: &Config, rebuild: Option<&Rebuild>) -> Vec<String> {
     all
 }
 
-/// Asks the cluster to remove this node, whose data is damaged, and to add `node` in its place. Waits until a member
-/// agrees or `stop` is cancelled.
+/// Asks the cluster to remove this node's current identity, because its data is damaged, and to add `node` in its
+/// place. Waits until a member agrees or `stop` is cancelled.
 pub async fn request_replacement(
     config: &Config,
     certificates: Option<&Arc<Certificates>>,

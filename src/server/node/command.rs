@@ -27,8 +27,8 @@ struct Dev {
     scratch: Option<PathBuf>,
 }
 
-/// Runs `mainstem dev`: starts a development node and prints example commands. If `named` is set, a context or the
-/// environment overrides the default server, so the examples include `--server`.
+/// Runs `mainstem dev`: starts a development node and prints example commands. `named` is true if a CLI context or an
+/// environment variable overrides the default server address. The examples then include `--server`.
 pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
     if args.nodes > 1 || !args.regions.is_empty() {
         return run_dev_cluster(args).into();
@@ -204,7 +204,7 @@ fn usage(error: &dyn std::fmt::Display) -> Exit {
     Exit::Usage
 }
 
-/// Starts a drain on the first signal, and exits immediately on the second.
+/// Starts a graceful shutdown on the first stop signal, and exits immediately on the second.
 fn watch_signals(
     tasks: &Tasks,
     stop: &CancellationToken,

@@ -26,8 +26,8 @@ pub struct Context {
     /// The node's alarms. The engine must raise `Poisoned` after a storage failure that makes further writes unsafe,
     /// which stops the node. Other alarms, such as `Damaged` and `DiskLow`, are only reported.
     pub alarms: Alarms,
-    /// Parent of all the engine's tasks. The node stops if a task panics, or if one started with `spawn_vital` exits.
-    /// The tasks are cancelled after [`Engine::close`].
+    /// Parent of all the engine's tasks. The node stops if any task panics, or if a task started with `spawn_vital`
+    /// exits. The tasks are cancelled after [`Engine::close`].
     pub tasks: Tasks,
     /// Becomes `true` when the node starts to drain. Sessions then ask their clients to reconnect elsewhere, finish the
     /// requests that they have accepted, and end.
@@ -94,7 +94,7 @@ pub trait Engine: Send + Sync + 'static {
     /// after the drain timeout.
     fn drain(&self) -> BoxFuture<'_, ()>;
 
-    /// Stops the Raft groups, then flushes and closes the store. Called once, after everything else. On an error the
-    /// node logs it and exits with 1; acknowledged messages are still safe in the log.
+    /// Stops the Raft groups, then flushes and closes the store. Called once, as the last step of shutdown. If this
+    /// fails, the node logs the error and exits with code 1. Acknowledged messages are still safe in the Raft log.
     fn close(&self) -> BoxFuture<'_, Result<(), CloseError>>;
 }

@@ -31,7 +31,8 @@ use crate::wire::internal::CopyRole;
 use crate::wire::internal::gateway_server::GatewayServer;
 use crate::wire::{DESCRIPTOR_SET, v1};
 
-/// Maximum number of gateway connections. Each node of a linked cluster uses four, and more while it reconnects.
+/// Maximum number of gateway connections. Each node of a linked cluster uses four connections, and more while it
+/// reconnects.
 const CONNECTIONS_MAX: usize = 4_096;
 /// Maximum number of concurrent requests on one connection.
 const REQUESTS_MAX: u32 = 65_536;
@@ -92,8 +93,8 @@ fn use_gateway_setting_names(error: String) -> String {
         .replace("tls.", "gateway.")
 }
 
-/// Serves other clusters until `stop` is cancelled: the public API, limited by their rights, and the internal link
-/// protocol.
+/// Serves other clusters until `stop` is cancelled. They can call the public API, within the rights that they have been
+/// granted, and the internal gateway service.
 pub fn serve(
     (listener, config): (BoundedListener, &Config),
     certificates: Option<&Arc<Certificates>>,
@@ -112,7 +113,7 @@ pub fn serve(
     };
     let incoming = Incoming::new(Arc::new(listener), acceptor).reporting(refused).stream();
     let server = tune(Server::builder(), &config.limits)
-        // Each mirrored shard uses one stream.
+        // Each mirrored shard uses one HTTP/2 stream.
         .max_concurrent_streams(Some(REQUESTS_MAX))
         .layer(RequestLayer::new(DESCRIPTOR_SET))
         .add_routes(Routes::from(admitted));
@@ -197,7 +198,8 @@ pub fn with_other_clusters(routes: Routes, gateway: Arc<Gateway>) -> Routes {
     Routes::from(routes.into_axum_router().layer(from_fn_with_state(gateway, forward)))
 }
 
-/// Reports the lag of the node's mirrors and sources to the monitor. A mirror's lag is that of its slowest shard.
+/// Returns the lag of the node's mirrors and sources, for the monitoring endpoints. A mirror's lag is the lag of its
+/// slowest shard.
 pub fn copy_reports(gateway: &Gateway, view: &View, now_us: u64) -> Vec<CopyReport> {
     let seconds = |us: u64| us as f64 / 1e6;
     let mut behind: BTreeMap<String, f64> = BTreeMap::new();
@@ -238,7 +240,7 @@ pub fn copy_reports(gateway: &Gateway, view: &View, now_us: u64) -> Vec<CopyRepo
     mirrors.chain(gathering).collect()
 }
 
-/// Reports the status of the node's links to the monitor.
+/// Returns the status of the node's links, for the monitoring endpoints.
 pub fn link_reports(gateway: &Gateway) -> Vec<LinkReport> {
     let (links, _) = gateway.status();
     let report = |(cluster, link): (String, v1::GatewayLink)| LinkReport {

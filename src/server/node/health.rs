@@ -41,7 +41,7 @@ impl Health {
         }
     }
 
-    /// Sets the state of the node and of each service.
+    /// Reports the node and each of its services as serving or not serving.
     pub async fn set(&self, serving: bool) {
         let status = if serving {
             ServingStatus::Serving

@@ -29,12 +29,12 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 
-/// Number of connections beyond `limits.connections_max` that are accepted only to receive an error, and how long each
-/// stays open.
+/// Maximum number of connections beyond `limits.connections_max` that are accepted only to send them an error, and the
+/// time for which each stays open.
 const OVERFLOW_CONNECTIONS: usize = 64;
 const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum connection window. The HTTP/2 library limits the number of small frames in proportion to the window, so with
-/// a smaller one it would close a session that sends many small batches.
+/// Minimum HTTP/2 flow-control window of a connection. The HTTP/2 library limits the number of small frames in
+/// proportion to the window. With a smaller window, it would close a session that sends many small batches.
 const CONNECTION_WINDOW_MIN: u64 = 1 << 20;
 
 /// A client listener that is bound but not yet serving.

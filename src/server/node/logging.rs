@@ -37,7 +37,7 @@ fn wants_colour(env: impl Fn(&str) -> Option<OsString>) -> bool {
     env("NO_COLOR").is_none_or(|text| text.is_empty()) && env("TERM").is_none_or(|term| term != "dumb")
 }
 
-/// Module paths that released log filters may name, and the current paths of those modules.
+/// Module paths from earlier releases that existing log filters may still name, each with the module's current path.
 const MOVED_MODULES: [(&str, &str); 5] = [
     ("mainstem::base", "mainstem_core::base"),
     ("mainstem::wire", "mainstem_core::wire"),
@@ -46,7 +46,7 @@ const MOVED_MODULES: [(&str, &str); 5] = [
     ("mainstem::monitor", "mainstem::frontend::http"),
 ];
 
-/// Rewrites a directive that names one of [`MOVED_MODULES`], or a module below it.
+/// Rewrites a log filter directive that names one of [`MOVED_MODULES`], or a submodule of one, to use the current path.
 fn with_current_path(directive: &str) -> String {
     let moved = MOVED_MODULES.iter().find_map(|(released, current)| {
         let rest = directive.trim_start().strip_prefix(released)?;

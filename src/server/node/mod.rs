@@ -1,5 +1,5 @@
-//! The server process: loads the configuration, starts the layers, serves, and drains on shutdown. The layers between
-//! storage and the API are behind the [`Engine`] trait.
+//! The server process: loads the configuration, starts the node's components, serves, and drains on shutdown. All
+//! components from storage up to the API are behind the [`Engine`] trait.
 
 mod accept;
 pub mod cluster;

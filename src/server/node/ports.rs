@@ -52,8 +52,9 @@ pub struct PortsFile {
 }
 
 impl PortsFile {
-    /// Removes a stale ports file, so that scripts do not mistake its ports for `ours`. The file of a running node is
-    /// kept: this node will either fail to start or overwrite it when ready.
+    /// Removes a stale ports file, so that scripts do not mistake its ports for the ports that this process has bound
+    /// (`ours`). Keeps the file if the node that wrote it is still running. This node then either fails to start or
+    /// overwrites the file when it is ready.
     pub fn clear(path: &Path, ours: Ports) -> Result<(), PortsFileError> {
         if read(path).is_some_and(|theirs| theirs.is_in_use(ours)) {
             return Ok(());

@@ -12,15 +12,15 @@ use crate::base::{AlarmKind, Backoff};
 use crate::control::Control;
 use crate::storage::{self, Identity, Rebuild, Store, held_and_free, recorded_damage};
 
-/// Time that startup waits for the cluster to agree to a rebuild, if an earlier run recorded damage. The node can run
-/// without the agreement, and keeps asking in the background.
+/// Maximum time that startup waits for the cluster to agree to a rebuild, if an earlier run recorded damage. The node
+/// can run without the agreement, and keeps asking in the background.
 const STARTUP_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one rebuild request while the node runs, and the minimum and maximum backoff between requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
 const REQUEST_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
-/// Minimum and maximum interval at which a damaged node tries to transfer its leaderships. It backs off because the
-/// other nodes may be damaged too.
+/// Minimum and maximum interval at which a damaged node tries to transfer leadership of its Raft groups. It backs off
+/// because the other nodes may be damaged too.
 const TRANSFER_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TRANSFER_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
@@ -44,8 +44,8 @@ pub(super) enum RebuildError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Resumes a rebuild that an earlier run started. Returns the recorded damage if the cluster does not agree to a
-/// rebuild now.
+/// Resumes a rebuild that an earlier run started, or requests one if an earlier run recorded damage. Returns the
+/// description of the damage if the cluster does not agree to a rebuild now.
 pub(super) async fn resume(context: &Context) -> Result<Option<String>, StartError> {
     if complete(context).await? {
         return Ok(None);
@@ -84,8 +84,8 @@ pub(super) async fn complete(context: &Context) -> Result<bool, StartError> {
 /// Completes when the node's data is damaged and the cluster has agreed to rebuild the node, which must then restart.
 /// Never completes if no other node has the data.
 ///
-/// Until the agreement, the node keeps running, because its Raft votes may be needed. It never serves the damaged data,
-/// and it transfers every leadership that another node can take.
+/// Until the cluster agrees, the node keeps running, because its Raft votes may be needed. It never serves the damaged
+/// data, and it transfers leadership of every group that another node can lead.
 pub(super) async fn wait_for_agreement(context: &Context, store: &Store, control: &Control, known: Option<String>) {
     if context.peer_listener.is_none() {
         return pending().await;
@@ -131,7 +131,8 @@ async fn record_and_request(context: &Context, why: &str) -> Result<(), RebuildE
     Ok(request_rebuild(context, why).await?)
 }
 
-/// Checks that the disk can hold a new copy of the data next to the quarantined one.
+/// Checks that the disk has space for a new copy of the data in addition to the damaged copy, which is kept in
+/// quarantine.
 async fn check_free_space(context: &Context) -> Result<(), RebuildError> {
     let config = &context.config;
     let dir = config.node.data_dir.clone();
@@ -144,7 +145,7 @@ async fn check_free_space(context: &Context) -> Result<(), RebuildError> {
     Ok(())
 }
 
-/// Records damage in the data directory, for the next start.
+/// Writes a description of the damage to the data directory, so that the next start requests a rebuild.
 pub(super) async fn record_damage(context: &Context, what: String) -> Result<(), RebuildError> {
     let dir = context.config.node.data_dir.clone();
     let recorded = tokio::task::spawn_blocking(move || storage::record_damage(&dir, &what)).await;
@@ -152,7 +153,8 @@ pub(super) async fn record_damage(context: &Context, what: String) -> Result<(),
 }
 
 /// Asks the cluster to remove this node and rebuild it from the other nodes. The cluster agrees only if no group would
-/// lose its quorum, and nothing changes locally before that. The agreement is final, so free space is checked first.
+/// lose its quorum, and nothing changes locally until it agrees. The agreement cannot be undone, so free space is
+/// checked first.
 pub(super) async fn request_rebuild(context: &Context, why: &str) -> Result<(), StartError> {
     let (config, dir) = (&context.config, context.config.node.data_dir.clone());
     let planned = Rebuild::plan(&dir, context.clock.now_us() / 1_000_000);

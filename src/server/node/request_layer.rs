@@ -1,5 +1,5 @@
-//! The outermost gRPC middleware. For each request, it sets the principal and tracing span, enforces the deadline, and
-//! records metrics. It also adds error details to failed responses that have none.
+//! The outermost gRPC middleware. For each request, it sets the principal (the caller's identity) and the tracing span,
+//! enforces the deadline, and records metrics. It also adds error details to failed responses that have none.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -31,8 +31,8 @@ pub struct RequestLayer {
 }
 
 impl RequestLayer {
-    /// Creates a layer that labels metrics with the methods in an encoded `FileDescriptorSet`. Other paths count as
-    /// `other`.
+    /// Creates a layer that labels metrics with the gRPC methods in an encoded `FileDescriptorSet`. Requests for any
+    /// other path get the label `other`.
     pub fn new(descriptors: &[u8]) -> Self {
         Self {
             methods: Arc::new(Methods::new(descriptors)),

@@ -65,8 +65,8 @@ enum RescueError {
     Io(#[from] std::io::Error),
 }
 
-/// The nodes that this data directory knows of, each with its id, its name (empty if unknown), and whether it was
-/// removed.
+/// The nodes that are recorded in this data directory, each with its id, its name (empty if unknown), and whether it
+/// was removed.
 struct Nodes(Vec<(NodeId, String, bool)>);
 
 impl Nodes {
@@ -184,9 +184,9 @@ fn inspect(args: &RescueArgs) -> Result<(OfflineReplica, ClusterHints, String), 
 // There is no safe wrapper in `std`.
 #[allow(unsafe_code)]
 fn check_owner(dir: &Path) -> Result<(), RescueError> {
-    // Written at every start.
+    // The node writes this file at every start, so its owner is the user that runs the node.
     let owner = std::fs::metadata(dir.join("IDENTITY")).map(|file| file.uid());
-    // SAFETY: it has no arguments and cannot fail.
+    // SAFETY: `geteuid` has no arguments and cannot fail.
     let user = unsafe { libc::geteuid() };
     match owner.ok().filter(|owner| *owner != user) {
         None => Ok(()),
@@ -198,8 +198,8 @@ fn check_owner(dir: &Path) -> Result<(), RescueError> {
     }
 }
 
-/// Makes the stored membership name `replica`, the catalog replica whose log is on this disk. The membership may
-/// instead name a newly assigned replica that never started.
+/// Sets this node's catalog replica in the stored cluster membership to `replica`, the replica whose log is on this
+/// disk. The stored membership may instead name a newly assigned replica that never started.
 fn with_local_replica(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHints {
     let assigned = std::mem::replace(&mut hints.meta_replica, replica);
     let own = hints
@@ -230,8 +230,8 @@ fn rescue_command(
     let cluster = pb::ClusterRecord::decode(record).map_err(RescueError::ClusterRecord)?;
     let feature_level = cluster.cluster_version.max(offline.version());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // The one-week grace period of removed streams starts at this time, and the machine's clock may be far behind after
-    // a restart.
+    // Use a time no earlier than the node's last run, because the machine's clock may be far behind after a restart.
+    // The one-week grace period of removed streams starts at this time.
     let last_ran = last_time_us(&store.options().dir).unwrap_or(0);
     let command = pb::MetaCommand {
         window_us: 0,
@@ -257,7 +257,7 @@ fn check_quorum_is_lost(
     nodes: &Nodes,
     gone: &[NodeId],
 ) -> Result<(), RescueError> {
-    // Removed nodes have no hints, so they do not count as survivors.
+    // Removed nodes are not among the stored peers, so they do not count as survivors.
     let host = |id: &ReplicaId| {
         let mut peers = hints.peers.iter();
         peers.find(|peer| peer.meta_replica == Some(*id)).map(|peer| peer.node)
@@ -352,7 +352,7 @@ mod tests {
         };
         let set = |ids: &[u64]| ids.iter().map(|id| ReplicaId::new(10 + id)).collect::<BTreeSet<_>>();
         let three = [set(&[1, 2, 3])];
-        // The third machine was the first to join.
+        // Node ids do not follow the names: `n3` was the first to join, so it has id 1.
         let named = |id: u64, name: &str| (NodeId::new(id), name.to_owned(), false);
         let nodes = Nodes(vec![named(1, "n3"), named(2, "n1"), named(3, "n2")]);
         let given_up = |sets: &[BTreeSet<ReplicaId>], gone: &[&str]| {
@@ -364,7 +364,7 @@ mod tests {
         assert_eq!(given_up(&three, &["n1", "n2"]), Ok(()));
         assert_eq!(given_up(&three, &["2", "3"]), Ok(()));
         assert!(given_up(&three, &["n1", "n3"]).is_err(), "n3 is the local node");
-        // Removed nodes have no hints.
+        // Removed nodes are not among the stored peers.
         assert_eq!(given_up(&[set(&[1, 2, 4, 5, 6])], &[]), Ok(()));
         assert_eq!(given_up(&[set(&[1, 2, 3]), set(&[1, 5])], &[]), Ok(()));
     }

@@ -26,7 +26,7 @@ use crate::base::{AlarmKind, Alarms, ByteBudget, Clock, Tasks, clock};
 use crate::frontend::http::{self, Monitor, Phase, Recorder, recorder};
 use crate::storage::{last_time_us, load_past};
 
-/// Maximum drain time when a node stops because of a fault.
+/// Maximum time that a node waits for in-flight requests when it stops because of a fault.
 const FAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for the store to flush and close. Acknowledged messages are durable regardless.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,7 +88,7 @@ enum PrepareError {
 /// The reason why the node stopped serving.
 enum StopReason {
     Requested,
-    /// Its data is damaged, and the node must be rebuilt.
+    /// The node's data is damaged, and the node must be rebuilt.
     Rebuild,
     Fault(String),
 }
@@ -411,7 +411,7 @@ fn served_reason(result: Result<Result<(), ServeError>, oneshot::error::RecvErro
     }
 }
 
-/// Creates the node's clock, which is checked against the time when the node last ran.
+/// Creates the node's clock. To detect a wrong wall clock, it is compared with the time at which the node last ran.
 fn node_clock(config: &Config) -> Clock {
     let clock = match last_time_us(&config.node.data_dir) {
         Some(last_us) if !config.clock.accept => Clock::system_after(last_us, config.clock.max_offline),
@@ -434,7 +434,7 @@ async fn watch_clock(clock: Clock, alarms: Alarms, stop: CancellationToken) {
             _ = ticks.tick() => {}
         }
         match clock.check().reason() {
-            // A drifting clock's offset changes on every check, so keep the first reason.
+            // Keep the alarm's original text, because a drifting clock's offset changes with every check.
             Some(reason) if !alarms.is_on(AlarmKind::ClockJump) => alarms.raise(AlarmKind::ClockJump, reason),
             Some(_) => {}
             None => alarms.clear(AlarmKind::ClockJump),

@@ -12,7 +12,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 const TERMINAL_CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 /// Signals that the node ignores, although they terminate a process by default. SIGHUP must be first, because
-/// [`ignore_others`] returns its previous disposition.
+/// [`ignore_others`] reports whether the first signal was already ignored.
 const IGNORED: [i32; 9] = [
     libc::SIGHUP,
     libc::SIGUSR1,
@@ -21,7 +21,7 @@ const IGNORED: [i32; 9] = [
     libc::SIGVTALRM,
     libc::SIGIO,
     libc::SIGPWR,
-    // The write that exceeds the file size limit returns an error instead.
+    // If this signal is ignored, a write that exceeds the file size limit returns an error.
     libc::SIGXFSZ,
     libc::SIGXCPU,
 ];

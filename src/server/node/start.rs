@@ -101,12 +101,12 @@ enum LayerError {
     GatewayListenerInUse,
 }
 
-/// The startup phase in which damage was found.
+/// The startup phase in which damaged data was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DamagePhase {
-    /// While opening the store, before any task runs.
+    /// Damage was found while opening the store, before any task was running.
     Opening,
-    /// While starting the Raft groups.
+    /// Damage was found while starting the Raft groups.
     Running,
     /// No damage was found, or a rebuild cannot repair it.
     Nothing,
@@ -118,7 +118,7 @@ struct RunningEngine {
     store: Arc<Store>,
     groups: Arc<Groups>,
     control: Arc<Control>,
-    /// `None` for a standalone node.
+    /// The transport to other nodes, or `None` for a standalone node.
     peers: Option<Peers>,
     view: Arc<View>,
     service: Arc<Service>,
@@ -130,7 +130,7 @@ struct RunningEngine {
     /// Keeps the parent task group of `sessions` and `work` alive; a group is cancelled when its last handle is
     /// dropped.
     context: Context,
-    /// Damage recorded by an earlier run.
+    /// Description of the damaged data that an earlier run found, if any.
     known_damage: Option<String>,
 }
 
@@ -397,7 +397,7 @@ fn advertised_or(advertised: &Option<Addresses>, used: SocketAddr) -> String {
         .map_or(used.to_string(), |addresses| addresses.first().to_owned())
 }
 
-/// Collects the facts that this node reports to its cluster.
+/// Collects the identity and configuration that this node registers with its cluster.
 pub(super) fn facts(context: &Context, identity: &Identity) -> NodeIdentity {
     let config = &context.config;
     let listen = &config.listen;
@@ -426,8 +426,8 @@ pub(super) fn facts(context: &Context, identity: &Identity) -> NodeIdentity {
     }
 }
 
-/// Writes the time to the clock file, and returns a task that keeps the file up to date. The next start uses the file
-/// to detect a wall clock that is far off.
+/// Writes the current time to the clock file, and returns a task that keeps the file up to date. The next start
+/// compares the wall clock with that time, to detect a clock that is far off.
 fn start_clock_file(
     store: &Store,
     clock: Clock,
@@ -578,7 +578,8 @@ impl Engine for RunningEngine {
 
     fn drain(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            // Sessions end automatically. All unary publishes have a response once no batch holds publish memory.
+            // Sessions end automatically during a drain. Unary publishes hold publish memory until they have a
+            // response, so wait until all of it is released.
             let _ = self.sessions.finish(Duration::from_secs(3600)).await;
             while self.context.publish_memory.used() > 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;

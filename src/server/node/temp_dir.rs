@@ -9,7 +9,8 @@ use std::time::Duration;
 const PREFIX: &str = "mainstem-dev-";
 /// Lock file that is held while the directory is in use.
 const LOCK: &str = "dev.lock";
-/// Removal is retried because an exiting node may still be writing to the directory.
+/// Maximum number of attempts to remove the directory. An attempt can fail while an exiting node is still writing to
+/// it.
 const REMOVE_TRIES: u32 = 20;
 const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(50);
 

@@ -1,5 +1,5 @@
-//! The node's configuration, merged from defaults, a TOML file, the environment and flags. Each source overrides the
-//! previous ones, and the origin of each value is recorded.
+//! The node's configuration, merged from defaults, a TOML file, the environment and flags. Each of these overrides the
+//! ones before it, and the origin of each value is recorded.
 
 pub mod args;
 pub mod file;
@@ -43,7 +43,7 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeSection {
     pub name: String,
-    /// Empty if not set, which only `--print-config` accepts.
+    /// The data directory, or an empty path if none is set. Only `--print-config` accepts an empty path.
     pub data_dir: PathBuf,
     pub drain_timeout: Duration,
     pub zone: Option<String>,
@@ -62,7 +62,7 @@ pub struct ClusterSection {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ListenSection {
     pub client: SocketAddr,
-    /// `None` for a standalone node.
+    /// The address of the peer listener, or `None` for a standalone node.
     pub peer: Option<SocketAddr>,
     pub advertise_client: Option<Addresses>,
     pub advertise_peer: Option<Addresses>,
@@ -74,7 +74,7 @@ pub struct ListenSection {
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct GatewaySection {
-    /// If `None`, the node accepts no connections from other clusters.
+    /// The address of the gateway listener. If `None`, the node accepts no connections from other clusters.
     pub listen: Option<SocketAddr>,
     pub advertise: Option<Addresses>,
     pub cert: Option<PathBuf>,
@@ -126,7 +126,7 @@ pub struct RaftSection {
     pub heartbeat: Duration,
     pub election_min: Duration,
     pub election_max: Duration,
-    /// Bytes per second; 0: unlimited.
+    /// Maximum rate of snapshot transfers in bytes per second, or 0 for no limit.
     pub snapshot_rate: ByteSize,
     pub log_keep: ByteSize,
 }
@@ -238,7 +238,7 @@ fn host_name() -> String {
         .unwrap_or_else(|| "node".into())
 }
 
-/// The source that set a configuration value.
+/// Where a configuration value was set, for example in the file or by a flag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     Default,
@@ -273,7 +273,7 @@ pub struct ConfigError(pub Vec<String>);
 #[derive(Debug, Clone, PartialEq)]
 pub struct Effective {
     pub config: Config,
-    /// Origins by setting key. Settings that are not listed have their default value.
+    /// The origin of each value, by setting key. Settings that are not listed have their default value.
     pub origins: BTreeMap<String, Origin>,
     /// Warnings about possible mistakes.
     pub warnings: Vec<String>,
@@ -402,7 +402,8 @@ impl Effective {
         let (Some(rest), value::Kind::Path) = (rest, setting.kind) else {
             return Ok(text.to_owned());
         };
-        // Earlier versions took `~` literally. A node that has its data there must not start with an empty directory.
+        // Earlier versions took `~` literally. Keep the literal path if it exists, so that a node with its data there
+        // does not start with an empty directory.
         if Path::new(text).exists() {
             self.warnings.push(format!(
                 "{}: {text} exists below a directory named `~` in the working directory, and is used as it is; write ./{text} to \
@@ -443,7 +444,7 @@ impl Effective {
         }
     }
 
-    /// Checks the rules that involve several settings.
+    /// Validates the combination of settings, such as settings that require or exclude each other.
     pub fn check(&self) -> Result<(), ConfigError> {
         let wrong = rules::check(&self.config);
         if wrong.is_empty() {

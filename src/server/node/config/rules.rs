@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::Config;
 
-/// Returns a message for each violated rule, including its remedy.
+/// Validates the combination of settings. Returns a message for each error, including its remedy.
 pub fn check(config: &Config) -> Vec<String> {
     let mut errors = Vec::new();
     if config.node.data_dir.as_os_str().is_empty() {
@@ -235,7 +235,8 @@ fn windows(config: &Config, errors: &mut Vec<String>) {
     }
 }
 
-/// Minimum snapshot rate. A chunk has up to 2 MiB, so at a lower rate the transfer would appear stalled.
+/// Minimum rate of snapshot transfers, in bytes per second. A snapshot chunk has up to 2 MiB, so at a lower rate the
+/// transfer would appear stalled.
 const SNAPSHOT_RATE_MIN: u64 = 1 << 20;
 
 fn raft(config: &Config, errors: &mut Vec<String>) {

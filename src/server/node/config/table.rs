@@ -10,7 +10,7 @@ use crate::machine::placement::Settings;
 /// The definition of one setting.
 #[derive(Debug)]
 pub struct Setting {
-    /// The section of the file.
+    /// The section of the configuration file that contains the setting.
     pub section: &'static str,
     /// The key within the section.
     pub field: &'static str,
@@ -80,7 +80,7 @@ pub fn find(section: &str, field: &str) -> Option<&'static Setting> {
         .find(|setting| setting.section == section && setting.field == field)
 }
 
-/// The sections with their descriptions, in the order of the reference.
+/// The sections of the configuration file with their descriptions, in the order of the reference page.
 pub const SECTIONS: &[(&str, &str)] = &[
     ("node", "Identity and data directory of this node."),
     ("cluster", "Cluster membership."),
@@ -331,8 +331,8 @@ pub fn reference() -> String {
     page + &cluster_settings_section()
 }
 
-/// Generates the section on cluster-wide settings. They are stored in the catalog, but readers expect them on this
-/// page.
+/// Generates the reference page's section on cluster-wide settings. They are stored in the catalog rather than in the
+/// node's configuration, but users look for them on that page.
 fn cluster_settings_section() -> String {
     let default = Settings::default();
     format!(

@@ -346,7 +346,8 @@ impl SettingValue for f64 {
     }
 }
 
-/// An optional value. The empty string and `none` unset a value from a lower-priority source.
+/// An optional value. The empty string and `none` unset the value, for example to override the configuration file with
+/// a flag.
 impl<T: SettingValue> SettingValue for Option<T> {
     const KIND: Kind = T::KIND;
 
@@ -420,7 +421,8 @@ impl SettingValue for LogFilter {
                 .iter()
                 .any(|level| level.eq_ignore_ascii_case(word))
         };
-        // `EnvFilter` would treat a misspelt level as a module name, which would disable all logging.
+        // Check the levels here, because `EnvFilter` would treat a misspelt level as a module name and disable all
+        // logging.
         let words_ok = text.split(',').all(|part| {
             if part.contains(['=', '[', ':']) {
                 true

@@ -120,8 +120,8 @@ fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
-/// Chooses the nodes' addresses: those of the previous run, or the default ports if all are free, or else any free
-/// ports.
+/// Chooses the nodes' addresses. Reuses the addresses of the previous run if there was one. Otherwise uses the default
+/// ports if they are all free, and any free ports if they are not.
 fn choose_addresses(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, DevClusterError> {
     let (nodes, dir) = (u16::from(args.nodes), region.dir.as_path());
     let saved = addresses_file(dir);
@@ -189,8 +189,8 @@ fn holds_node(dir: &Path) -> bool {
     dir.join(IDENTITY_FILE).exists()
 }
 
-/// Returns an error if `dir` holds a development cluster. A single node started there would appear to have lost
-/// the cluster's data.
+/// Returns an error if `dir` holds a multi-node development cluster. A single node started in that directory would be
+/// empty, as if the cluster's data had been lost.
 pub(super) fn single_node_conflict(dir: &Path) -> Option<DevClusterError> {
     if let Err(error) = regions::check(dir, &[]) {
         return Some(error);
@@ -579,7 +579,7 @@ mod tests {
         let refused = single_node_conflict(dir.path()).unwrap().to_string();
         assert!(refused.contains("--nodes 3"), "{refused}");
 
-        // A single node's directory is rejected for a cluster. A directory that holds both can start either.
+        // A cluster cannot start in a single node's directory. If a directory holds the data of both, either can start.
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(IDENTITY_FILE), "").unwrap();
         let refused = choose_addresses(&args(3), &Region::only(dir.path()))

@@ -38,7 +38,7 @@ fn file(dir: &Path) -> PathBuf {
     dir.join("dev-regions.json")
 }
 
-/// Checks that `dir` holds either no regions or exactly these.
+/// Checks that `dir` holds either no region's data, or the data of exactly the given regions.
 pub(super) fn check(dir: &Path, regions: &[String]) -> Result<(), DevClusterError> {
     let Ok(text) = std::fs::read(file(dir)) else {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Finds and stops nodes that the user restarted manually, with the command that is printed when a node exits. They are
-//! not children of this process, but must stop with it.
+//! Finds and stops nodes that the user restarted manually, with the command that is printed when a node exits. These
+//! nodes are not children of this process, but must stop when it does.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::node::console::print_error;
 #[derive(Debug)]
 pub(super) struct RestartedNode {
     name: String,
-    /// Identifies the node's process, because the path is in its arguments.
+    /// The node's ports file. The path appears in the node's command-line arguments, and so identifies its process.
     ports_file: PathBuf,
     pid: i32,
 }
@@ -31,14 +31,15 @@ impl RestartedNode {
     }
 }
 
-/// Returns whether the process is running and was started with this ports file. A zombie process has no arguments.
+/// Returns whether the process is running and was started with this ports file. Returns false for a zombie process,
+/// because a zombie has no command-line arguments.
 fn has_ports_file(pid: i32, ports_file: &std::path::Path) -> bool {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let mut args = line.split(|byte| *byte == 0);
     args.any(|arg| arg == ports_file.as_os_str().as_bytes())
 }
 
-/// Finds running processes for the members whose child process has exited.
+/// Finds the nodes whose original child process has exited and that are running again in another process.
 pub(super) fn find(members: &[Member]) -> Vec<RestartedNode> {
     let gone: Vec<_> = members.iter().filter(|member| member.child.is_none()).collect();
     if gone.is_empty() {

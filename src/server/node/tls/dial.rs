@@ -19,7 +19,7 @@ use super::{Callers, Certificates, fault, principal};
 use crate::base::Principal;
 use crate::raft::transport::{Dial, PeerStream};
 
-/// Connect timeout for each resolved address except the last.
+/// Connect timeout for each IP address that a host name resolves to, except the last address.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(400);
 /// Buffer size for the bytes that a server sends before it receives a request.
 const FIRST_BYTES: usize = 1_024;

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::fault;
 
-/// A PEM file cannot be read. Errors are comparable, so that the watcher can tell whether a failure has changed.
+/// A PEM file cannot be read. These errors are comparable, so that the certificate reload task can tell whether a
+/// failure has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
     #[error("{key} is not set")]

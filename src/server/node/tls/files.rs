@@ -172,7 +172,8 @@ impl Loaded {
         }
     }
 
-    /// Returns why nodes or clients would reject this node's certificate, as far as it can be checked locally.
+    /// Returns the reason why other nodes or clients would reject this node's certificate, if local checks can find
+    /// one.
     pub fn rejection(&self, called: &AdvertisedAddresses) -> Option<String> {
         if let Some(refused) = self.peer_rejection(called) {
             return Some(refused);
@@ -194,9 +195,10 @@ pub struct OwnCertificate {
     /// The leaf certificate, followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
     pub validity: (SystemTime, SystemTime),
-    /// Whether the extended key usage allows server and client authentication.
+    /// Whether the certificate's extended key usage allows server authentication, and whether it allows client
+    /// authentication.
     purposes: (bool, bool),
-    /// Whether its key is an Ed25519 key, which the Python client cannot use.
+    /// Whether the certificate's key is an Ed25519 key, which the Python client cannot use.
     pub is_ed25519: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Extracts a principal from a client certificate.
+//! Extracts a principal, the identity of a caller, from a client certificate.
 
 use x509_parser::extensions::GeneralName;
 

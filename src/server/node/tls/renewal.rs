@@ -13,11 +13,11 @@ use super::{AdvertisedAddresses, Certificates};
 use crate::base::metric_names as names;
 use crate::base::{AlarmKind, Alarms};
 
-/// Interval between checks of the files. Changed files are loaded only if they are unchanged at the next check, because
-/// they may have been half written.
+/// Interval between checks of the certificate files. A changed file is loaded only once it has the same contents at two
+/// consecutive checks, because it may have been half written.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Earliest time before a certificate's expiry at which warnings start. For a short-lived certificate, they start when
-/// a fifth of its lifetime remains.
+/// Warnings about a certificate's expiry start at most this long before it expires. For a short-lived certificate, they
+/// start when a fifth of its lifetime remains.
 const EXPIRY_WARNING_LIMIT: Duration = Duration::from_secs(14 * 24 * 3_600);
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 
@@ -103,7 +103,7 @@ fn warn_of_key_type(certificates: &Certificates, watched: &Watched) {
 
 #[derive(Default)]
 struct Renewal {
-    /// The contents of the files at the previous check, if they differ from the loaded ones.
+    /// The contents of the certificate files at the previous check, if they differ from the contents that are in use.
     before: Option<Result<Files, FileError>>,
     /// Whether loading the contents in `before` has already been attempted.
     tried: bool,
