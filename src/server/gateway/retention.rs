@@ -1,8 +1,8 @@
-//! Checks that a planned promotion deletes no message that a consumer of the origin still needs.
+//! Checks that a planned promotion deletes no message that a consumer in the origin cluster still needs.
 //!
-//! With interest or work-queue retention, the consumers of the writing cluster decide when a message is deleted, and every
-//! mirror follows these deletions. Consumers are not mirrored. Each consumer of the origin therefore needs a counterpart in
-//! the promoted cluster that retains the same messages.
+//! With interest or work-queue retention, the writer's consumers decide when a message is deleted, and every mirror
+//! applies the same deletions. Consumers are not mirrored. Each consumer in the origin cluster therefore needs a
+//! counterpart in the promoted cluster that retains the same messages.
 
 use std::collections::HashMap;
 use std::time::Duration;
