@@ -7,7 +7,7 @@ use crate::client::proto::{
     ReplicaChangeReport, ReplicaReport, ReplicaState, ShardReport,
 };
 use crate::output::{self, Table};
-use crate::units::{show_age_us, show_count, show_duration_us, show_lag, show_size, show_time_us};
+use crate::units::{show_age_us, show_count, show_duration_us, show_lag, show_quantity, show_size, show_time_us};
 
 pub(super) fn node_state(node: &Node) -> &'static str {
     match node.state() {
@@ -274,16 +274,16 @@ fn summary_line(report: &GetReportResponse) -> String {
     let maintained = optional_count(s.maintenance_nodes, "in maintenance");
     let drained = optional_count(s.draining_nodes, "being drained");
     format!(
-        "{} of {} nodes online{maintained}{drained} · {} shards in {} groups: {} leaderless, {} under-replicated · \
-         {} changes and {} moves in progress",
+        "{} of {} nodes online{maintained}{drained} · {} in {}: {} leaderless, {} under-replicated · \
+         {} and {} in progress",
         s.live_nodes,
         s.nodes,
-        show_count(s.shards),
-        show_count(s.groups),
+        show_quantity(s.shards, "shard"),
+        show_quantity(s.groups, "group"),
         show_count(s.leaderless_shards),
         show_count(s.under_replicated_shards),
-        show_count(s.changes),
-        show_count(s.moves),
+        show_quantity(s.changes, "change"),
+        show_quantity(s.moves, "move"),
     )
 }
 

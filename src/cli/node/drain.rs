@@ -13,7 +13,7 @@ use crate::copy_progress;
 use crate::copy_progress::ProgressPrinter;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, FormatArg};
-use crate::units::{self, show_age_us, show_count, show_size};
+use crate::units::{self, show_age_us, show_count, show_quantity, show_size};
 
 /// Interval between progress checks. Leadership transfers are faster than replica moves, so they are checked more
 /// often.
@@ -247,7 +247,10 @@ impl Progress {
         let needing: Vec<_> = on_it().filter(|g| quorum_needs_node(g, node_id)).collect();
         let mut left = Vec::new();
         if !led.is_empty() {
-            left.push(format!("the node still leads {} groups", show_count(led.len() as u64)));
+            left.push(format!(
+                "the node still leads {}",
+                show_quantity(led.len() as u64, "group")
+            ));
         }
         if !needing.is_empty() {
             left.push(format!(
@@ -378,7 +381,7 @@ mod tests {
         let led = Progress::for_leaders_only(1, &report(group(3, &[])), &none);
         assert_eq!(
             (led.left.as_str(), led.is_stuck),
-            ("the node still leads 1 groups", false)
+            ("the node still leads 1 group", false)
         );
         assert!(!Progress::for_leaders_only(1, &report(group(3, &[])), &plan("", false)).is_stuck);
         assert!(Progress::for_leaders_only(1, &report(group(3, &[])), &plan("nobody", false)).is_stuck);

@@ -104,6 +104,11 @@ pub(super) fn show_count(n: u64) -> String {
     shown
 }
 
+/// Formats a count followed by a noun whose plural ends in "s", such as "1 shard" or "1,200 shards".
+pub(super) fn show_quantity(n: u64, noun: &str) -> String {
+    format!("{} {noun}{}", show_count(n), if n == 1 { "" } else { "s" })
+}
+
 /// Formats a size as `1.5 GiB`.
 pub(super) fn show_size(bytes: u64) -> String {
     let mut value = bytes as f64;
