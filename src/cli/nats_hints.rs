@@ -40,6 +40,11 @@ const EQUIVALENTS: &[(&str, &[&str], &str)] = &[
     ),
     ("", &["events"], "use `mainstem cluster events`"),
     (
+        "cluster",
+        &["status"],
+        "use `mainstem cluster health` or `mainstem cluster info`",
+    ),
+    (
         "stream",
         &["--mirror"],
         "`mainstem mirror create` mirrors a stream of another cluster; --source copies a local one",

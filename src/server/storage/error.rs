@@ -127,12 +127,12 @@ pub enum OpenError {
     #[error(
         "the log is damaged: {what} ({file:?}). Acknowledged data or a vote may be missing, so this node must not \
          vote or acknowledge writes again. Nothing was changed. If other nodes hold the data, replace this node \
-         with a new, empty one. If this is the only copy, restore the directory from a backup"
+         with a new, empty one. If this is the only copy, restore a copy of the directory if you have one"
     )]
     LogDamaged { what: String, file: PathBuf },
     #[error(
         "the applied state is damaged: {what} ({file:?}{}). The log is intact. Nothing was changed. Rebuild the \
-         state from another replica. If this is the only copy, restore the directory from a backup",
+         state from another replica. If this is the only copy, restore a copy of the directory if you have one",
         groups_suffix(groups)
     )]
     StateDamaged {

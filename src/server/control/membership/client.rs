@@ -64,7 +64,7 @@ pub struct Joined {
 pub enum JoinError {
     #[error("this node cannot join through {address}: {text}")]
     Refused { address: String, text: String },
-    #[error("stopped before any node of the cluster could be reached: {last}")]
+    #[error("stopped before joining the cluster; the last attempt failed: {last}")]
     Stopped { last: String },
 }
 
