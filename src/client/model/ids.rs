@@ -59,7 +59,7 @@ id!(
     Term, "t"
 );
 id!(
-    /// A stream's epoch, which increases when a mirror is promoted.
+    /// A stream's epoch, currently always 1. It is unrelated to the writer epoch of a mirrored stream.
     Epoch, "e"
 );
 id!(

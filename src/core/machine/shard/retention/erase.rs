@@ -2,7 +2,7 @@
 //!
 //! Only the oldest batches are ever dropped, so a single retained message keeps all later batches on disk. A batch with
 //! few remaining messages is therefore rewritten without the content of the deleted ones. From feature level 3, a batch
-//! with no remaining messages shrinks to a stub of about 60 bytes.
+//! with no remaining messages shrinks to a small stub.
 
 use bytes::Bytes;
 
