@@ -138,7 +138,7 @@ impl Gateway {
             let answer = match tokio::time::timeout(RESPONSE_TIMEOUT, client.compare_copies(request)).await {
                 Ok(Ok(answer)) => answer.into_inner(),
                 Ok(Err(status)) => {
-                    tracing::debug!(cluster, "cannot exchange copy states: {}", status.message());
+                    tracing::debug!(cluster, "cannot exchange failover states: {}", status.message());
                     return;
                 }
                 Err(_) => return,
@@ -202,7 +202,7 @@ impl Gateway {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::info!(stream = %stream.spec.name, %error, "cannot update the stream's copy state; retrying")
+                    tracing::info!(stream = %stream.spec.name, %error, "cannot update the failover state; retrying")
                 }
             }
             return;
