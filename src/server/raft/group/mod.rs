@@ -580,7 +580,7 @@ impl Group {
         &self.log
     }
 
-    /// Stops the replica's tasks and waits up to [`SHUTDOWN_TIMEOUT`] for its last write.
+    /// Stops the replica's tasks and waits up to `SHUTDOWN_TIMEOUT` for its last write.
     pub async fn shutdown(&self) {
         self.stop.cancel();
         if let Err(e) = self.raft.shutdown().await {

@@ -39,7 +39,7 @@ pub(crate) struct SubjectMessage {
     pub located: Option<MessageLocation>,
 }
 
-/// Like [`last_of_subject`], for a shard that may change during the lookup. If a newer message replaces the one being
+/// Like `last_of_subject`, for a shard that may change during the lookup. If a newer message replaces the one being
 /// examined, the lookup is retried.
 pub fn last_of_subject_now(
     view: &dyn ShardView,
