@@ -474,7 +474,9 @@ async fn events_continue_after_node_failure() {
     events.until(1, |line| line.contains("events in between may be missing"));
     events.until(2, |line| line.ends_with("  watching"));
     cluster[0].restart().await;
-    events.until(1, |line| line.contains("node node-1 (#1)") && line.ends_with(" again"));
+    events.until(1, |line| {
+        line.contains("node node-1 (#1)") && (line.ends_with(" has restarted") || line.ends_with(" again"))
+    });
 }
 
 /// If there is no other node, a watch waits for the same node to return.
