@@ -182,7 +182,11 @@ async fn slow_replica_does_not_block_log_purge() {
     create_replicated(&client).await;
     cluster.wait().settled().await;
     let leader = cluster.wait().leader("s").await;
-    let snapshots = || cluster[leader].log().matches("sending a snapshot").count();
+    // A failed attempt counts too: at the longest delay, a transfer fails before it starts.
+    let snapshots = || {
+        let log = cluster[leader].log();
+        log.matches("sending a snapshot").count() + log.matches("failed to send a snapshot").count()
+    };
     let (begun, before, mut sent) = (std::time::Instant::now(), snapshots(), 0);
     while snapshots() == before {
         assert!(
