@@ -165,6 +165,8 @@ async fn unavailable_shard_blocks_only_its_own_acks() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let admin = client_of(cluster.addresses());
     admin.create_stream(stream(3, 1)).await.unwrap();
+    // A publish without IDs fails if its replica is being moved.
+    cluster.wait().settled().await;
     let cumulative = ConsumerSpec {
         ack: AckPolicy::All.into(),
         ..long_ack_wait("c")
