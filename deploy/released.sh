@@ -14,9 +14,9 @@ git archive "$commit" | tar -x -C "$tree"
 sed -n '/^\[profile\./,$p' "$root/Cargo.toml" >"$tree/profiles"
 sed -i '/^# One profile for everything/,$d; /^\[profile\./,$d' "$tree/Cargo.toml"
 cat "$tree/profiles" >>"$tree/Cargo.toml"
-# Change the version, so that Cargo does not share generated protocol code between the two commits.
-sed -i "0,/^version = \"\(.*\)\"/s//version = \"\1+$commit\"/" "$tree/Cargo.toml"
-sed -i "/^name = \"mainstem\"$/{n;s/\"$/+$commit\"/}" "$tree/Cargo.lock"
+# Change the version of every workspace crate, so that Cargo does not share generated protocol code between commits.
+find "$tree" -name Cargo.toml -exec sed -i "0,/^version = \"\(.*\)\"/s//version = \"\1+$commit\"/" {} +
+sed -i "/^name = \"mainstem[a-z-]*\"$/{n;s/\"$/+$commit\"/}" "$tree/Cargo.lock"
 (cd "$tree" && cargo build --locked --workspace)
 mkdir -p "$(dirname "$file")"
 cp -- "$CARGO_TARGET_DIR/debug/mainstem" "$file.new"
