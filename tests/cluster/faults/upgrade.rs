@@ -210,7 +210,10 @@ async fn regions_upgrade_in_either_order_with_released_clients() {
             node.options = Options::plain()
                 .flag("--cluster-name", names[at])
                 .flag("--gateway-listen", gateway)
-                .flag("--gateway-remotes", &format!("{name} {url} allow=mirror,take-over"));
+                .flag(
+                    "--gateway-remotes",
+                    &format!("{name} {url} allow=mirror,take-over,publish"),
+                );
             node.restart().await;
             old_client(&regions[0], "pub orders between").unwrap();
         }
