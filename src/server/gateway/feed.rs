@@ -116,6 +116,17 @@ pub(super) async fn follow(
         is_over,
     };
     let at = part.at;
+    if !is_over {
+        // Send the deletions that the receiver has missed with the first batches, if possible. Otherwise a watch there
+        // that reloads because of an expired delete marker would still find the deleted value.
+        let deleted = feed.deleted().await?;
+        feed.removed = (!deleted.is_empty()).then(|| PendingDeletions {
+            floor: at.floor,
+            deleted,
+            // Sampled after the deletions, so that it covers the messages that superseded them.
+            tail: feed.parts.positions().tail,
+        });
+    }
     let mut first = feed.frame(part, Vec::new());
     if is_over {
         first = pb::FollowFrame {
@@ -272,16 +283,18 @@ impl Feed {
                 check_not_fenced(&stream)?;
             }
             tokio::select! {
-                            () = self.parts.changed() => {}
-                            () = self.removal.cancelled() => {}
-                            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => return if self.broker.replicas().may_be_stale(&self.access) {
-            // The replica may be stale, so it must not claim that there are no new messages.
-            Err(ServiceError::new(reason::NOT_READY, "the origin node has lost contact with the shard's leader"))
-            } else {
-            Ok(Some(frame))
-            },
-                            () = drained(&mut self.draining) => return Err(ServiceError::stopping()),
-                        }
+                () = self.parts.changed() => {}
+                () = self.removal.cancelled() => {}
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {
+                    if self.broker.replicas().may_be_stale(&self.access) {
+                        // The replica may be stale, so it must not claim that there are no new messages.
+                        let message = "the origin node has lost contact with the shard's leader";
+                        return Err(ServiceError::new(reason::NOT_READY, message));
+                    }
+                    return Ok(Some(frame));
+                }
+                () = drained(&mut self.draining) => return Err(ServiceError::stopping()),
+            }
         }
     }
 }
