@@ -19,10 +19,15 @@ pub struct Region {
 
 impl Region {
     pub async fn start(name: &str, flags: &[(&str, String)]) -> Self {
-        // Reserve a fixed address that survives restarts. The certificates are issued for 127.0.0.1.
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let gateway = free.local_addr().unwrap().to_string();
-        drop(free);
+        // The address must survive restarts, and the certificates are issued for 127.0.0.1. Use a port below the
+        // ephemeral range, so that the kernel cannot assign it to another socket while the node is not listening.
+        static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
+        let first_port = 25_000 + std::process::id() % 20 * 300;
+        let ports = std::iter::repeat_with(|| first_port + NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
+        let mut addresses = ports.take(1_000).map(|port| format!("127.0.0.1:{port}"));
+        let gateway = addresses
+            .find(|address| std::net::TcpListener::bind(address).is_ok())
+            .unwrap();
         Self::listening_at(gateway, name, flags).await
     }
 
