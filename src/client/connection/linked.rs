@@ -38,7 +38,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Like [`call`](Self::call), but for a publish or read. The call goes to the stream's leader if known, and follows
+    /// The variant of [`call`](Self::call) for publishes and reads. The call goes to the stream's leader if known, and follows
     /// a redirect to a linked cluster.
     ///
     /// Administrative calls must not use this, because a redirect could make them delete data in another region.

@@ -160,7 +160,7 @@ impl PrefetchBuffer {
             let is_lost = state.keeps_order && !state.waiting.iter().all(Delivered::is_before_deadline);
             let count = if is_lost { state.waiting.len() } else { count };
             return if state.keeps_order && !is_lost {
-                // Extend all messages at once, because their deadlines differ.
+                // Extend the ack deadlines of all prefetched messages together, because those deadlines differ.
                 let kept = state.waiting.iter_mut();
                 kept.map(|message| {
                     message.stale_at = message.ack_deadline;

@@ -7,7 +7,7 @@ use super::subject::{Filter, SubjectError, validate_subject};
 pub enum TransformError {
     #[error(transparent)]
     Subject(#[from] SubjectError),
-    /// The destination has a wildcard that the source filter lacks.
+    /// The destination has a wildcard with no counterpart in the source filter.
     #[error(
         "{to:?} has a wildcard with no counterpart in {from:?}: each wildcard is replaced by the match of the \
          corresponding wildcard in the filter"

@@ -326,7 +326,7 @@ mod tests {
         "api", "base", "broker", "control", "gateway", "machine", "monitor", "node", "raft", "storage",
     ];
 
-    /// Released metric names that lack the unit that the naming convention requires.
+    /// Released metric names that are exempt from the naming convention, which requires a unit.
     const WITHOUT_UNIT: [&str; 3] = [STORAGE_SPACE_LOW, STORAGE_POISONED, STORAGE_DAMAGE_FOUND_TOTAL];
 
     #[test]

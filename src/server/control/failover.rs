@@ -325,7 +325,7 @@ pub fn abort_failover(own: &StreamCopy) -> Option<StreamCopy> {
 }
 
 /// Turns a former writer, whose stream has failed over to another cluster, into a mirror of the new writer. Also
-/// accepts a mirror, because a mirror may hold messages that the new writer lacks and that must be quarantined.
+/// accepts a mirror, because a mirror may hold messages that the new writer is missing and that must be quarantined.
 pub fn rejoin(own: &StreamCopy) -> Result<StreamCopy, FailoverError> {
     check_no_pending_promotion(own)?;
     match own.role() {

@@ -392,7 +392,7 @@ impl Gateway {
         let may_be_granted = || self.granting.lock().get(&stream.id) == Some(&copy.hand_over);
         match answer.map_err(|_| CallError::TimedOut)? {
             Ok(answer) => Ok(answer.into_inner().result),
-            // If this cluster lacks the right to take over the stream, the rejection is final, unless an earlier
+            // If this cluster is not authorised to take over the stream, the rejection is final, unless an earlier
             // request may have been granted.
             Err(status) if status.code() == tonic::Code::PermissionDenied && !may_be_granted() => {
                 Ok(Some(HandOverResult::Refused(status.message().to_owned())))

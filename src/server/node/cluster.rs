@@ -313,7 +313,7 @@ async fn serve_joins_during<T>(
     Ok(done)
 }
 
-/// Searches the `--join` addresses for unreachable peers. This is needed when all nodes change their addresses at once,
+/// Searches the `--join` addresses for unreachable peers. This is needed when all node addresses change together,
 /// because no node can then reach the others to announce its new address.
 async fn search_for_peers(joining: Joining, peers: Peers, token: CancellationToken) {
     let lost = || peers.links().into_iter().filter(|link| !link.up).map(|link| link.node);

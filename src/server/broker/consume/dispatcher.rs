@@ -203,7 +203,7 @@ impl Dispatcher {
         is_here && consumers.is_some_and(|consumers| consumers.router.without_quorum(self.group.id).is_none())
     }
 
-    /// Returns how many log entries may be in flight at once. The limit is 1 if the next assignment of messages depends
+    /// Returns the maximum number of log entries in flight. The limit is 1 if the next assignment of messages depends
     /// on the result of the previous assignment.
     fn in_flight_max(&self, status: &ConsumerStatus) -> usize {
         if self.is_simple(status) && !status.is_exclusive() {

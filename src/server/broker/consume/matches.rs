@@ -17,7 +17,7 @@ pub(super) const RECOUNT_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for counting the backlog. The dispatcher serves no session while it counts.
 const COUNT_TIME_LIMIT: Duration = Duration::from_millis(30);
 /// Counting stops once the backlog exceeds the highest `min_behind` threshold of any session by this many messages.
-/// This also limits how many messages a session with a threshold receives at once.
+/// This also limits how many messages a session with a threshold receives in one batch.
 const COUNT_MARGIN: u64 = 1_024;
 /// Time that an exiting dispatcher waits for its last log entry to be applied.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -81,7 +81,7 @@ impl Publishes {
         Ok(())
     }
 
-    /// Returns `true` if this node leads `group` and must reject publishes for lack of disk space. While a leadership
+    /// Returns `true` if this node leads `group` and must reject publishes because disk space is low. While a leadership
     /// transfer is still possible, the leader keeps accepting publishes and uses the reserved space.
     fn leads_on_full_disk(&self, group: GroupId, space: &Space) -> bool {
         let leads = self.router.groups.get(group).is_some_and(|group| group.is_leader());

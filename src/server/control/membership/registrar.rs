@@ -123,7 +123,7 @@ impl<'a> Registrar<'a> {
     /// Returns true if a different machine presents the id of a known data directory (store), which happens when a disk
     /// image is cloned.
     ///
-    /// A clone must be told apart from the original node retrying its join under a new name or address. The original
+    /// A clone must be distinguished from the original node retrying its join under a new name or address. The original
     /// node has then never contacted a peer. It also has a higher incarnation (start count) than the catalog's record,
     /// unless it is being rebuilt and has not created its store yet.
     fn is_cloned_store(&self, known: &pb::NodeRecord, join: &pb::JoinNode) -> bool {

@@ -98,7 +98,7 @@ impl Watcher {
 
 /// Returns a key that identifies a problem even when the numbers in its text change.
 fn key(problem: &v1::Problem) -> (i32, Option<u64>, Option<u64>, String) {
-    // Include the text for alarms, because a node can have several at once.
+    // Include the text for alarms, because a node can have several active alarms.
     let text = match problem.kind() {
         v1::ProblemKind::Alarm => problem.text.clone(),
         v1::ProblemKind::Unspecified

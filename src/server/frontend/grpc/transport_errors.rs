@@ -22,7 +22,7 @@ pub fn add_error_details(headers: &mut HeaderMap) {
 }
 
 impl ServiceError {
-    /// Classifies an error from the gRPC library. Most can be told apart only by their message.
+    /// Classifies an error from the gRPC library. Most of these errors differ only in their message.
     pub fn from_transport(status: &Status) -> Self {
         let text = status.message();
         let is = |part: &str| text.contains(part);

@@ -129,7 +129,7 @@ impl Groups {
         self.start_at(id, replica, mode, LogIndex::new(0)).await
     }
 
-    /// Like [`start_as`](Self::start_as), but for a group whose log up to index `floor` cannot be replayed. An empty
+    /// The variant of [`start_as`](Self::start_as) for a group whose log up to index `floor` cannot be replayed. An empty
     /// replica rejects those entries and must be initialised from a snapshot.
     pub async fn start_at(
         &self,

@@ -32,7 +32,7 @@ struct CallSlot {
     abandoned: Option<Instant>,
 }
 
-/// Time after which a large call that nobody waits for stops counting against the limit on in-flight bytes.
+/// Time after which a large call whose caller has stopped waiting stops counting against the limit on in-flight bytes.
 const ABANDONED_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// A call below this size stops counting against the limit on in-flight bytes as soon as the caller stops waiting.
 const LARGE_BYTES: usize = 16 << 10;

@@ -270,7 +270,7 @@ impl StreamHandler {
                 .iter()
                 .map(|shard| broker.replicas().ready(shard, Consistency::Linearizable));
             match try_join_all(barriers).await {
-                // This process was paused. Meanwhile, the client may have repeated the purge on another node and then
+                // This process was paused. During the pause, the client may have repeated the purge on another node and then
                 // published messages, which must not be purged.
                 Ok(_) if broker.clock().pause_count() != pauses => {
                     let message = "the node has just resumed from a pause; nothing was purged, try again";

@@ -21,7 +21,7 @@ use pb::SettledKind;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
 
-/// Minimum and maximum number of sequences that a filtered consumer requests from the leader at once. The number adapts
+/// Minimum and maximum number of sequences that a filtered consumer requests from the leader per call. The number adapts
 /// to how many of the messages match.
 const WINDOW_MIN: u64 = 1_024;
 const WINDOW_MAX: u64 = 1 << 20;

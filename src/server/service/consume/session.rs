@@ -38,7 +38,7 @@ use pb::relay_consumer_answer::Result as ConsumerResponse;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying a shard that could not be served.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// After this many consecutive failed calls to a leader, the client is told to reconnect to another node. Each failed
+/// After this many consecutive failed calls to a leader, the server asks the client to reconnect to another node. Each failed
 /// call takes seconds.
 const FAILED_CALLS_MAX: u32 = 2;
 /// Time that a shard which has committed the client's acks waits for the other shards. After that, its acks are

@@ -112,7 +112,7 @@ pub async fn run(
             }
             () = until(deadline), if reading => reading = false,
             frame = handler.resolver.next_frame(&session.stream, &mut input), if reading => match frame {
-                // This process was paused. Meanwhile, the client may have resent the batch to another node, and its
+                // This process was paused. During the pause, the client may have resent the batch to another node, and its
                 // message IDs may have left the deduplication window.
                 Ok(Some(_)) if handler.broker.clock().pause_count() != pauses => {
                     let message = "the node has just resumed from a pause and rejects batches sent before it: open a new session";

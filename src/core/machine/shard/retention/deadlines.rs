@@ -5,7 +5,7 @@ use crate::model::TimeUs;
 
 /// Maximum time by which expiry is postponed after the first message, message ID or producer is due. Below this
 /// maximum, the delay is a sixteenth of its lifetime, such as the age limit. The delay lets one log entry delete many
-/// at once.
+/// expired items.
 const EXPIRY_SLACK_MAX_US: u64 = 1_000_000;
 
 /// The next deadline for each kind of expiry, or `None` if there is none.

@@ -181,7 +181,7 @@ fn finality(refusal: PublishRejection, may_be_in_transit: bool) -> Finality {
         // final.
         PublishRejection::StreamChanged { .. } => Finality::Provisional,
         // No earlier attempt is in the log, because the shard would otherwise have reported a duplicate. But the
-        // producer sequence is still free, so an attempt in transit may yet be stored. The client must then not be told
+        // producer sequence is still free, so an attempt in transit may yet be stored. The client must then not receive
         // "did not happen", because it could reuse the producer sequence for another batch.
         PublishRejection::OutOfOrder { .. }
         | PublishRejection::StreamFull

@@ -96,7 +96,7 @@ pub(super) enum ReceiveError {
 pub(in crate::raft) enum NoSpace {
     #[error("not enough disk space: the snapshot needs {needed} bytes, but only {available} are available")]
     Insufficient { needed: u64, available: u64 },
-    /// The group's snapshot was recently rejected for lack of disk space, and it is too early to compute the required
+    /// The group's snapshot was recently rejected because it did not fit on disk, and it is too early to compute the required
     /// space again.
     #[error("not enough disk space: the snapshot needs {needed} bytes")]
     RecentlyRejected { needed: u64 },

@@ -268,7 +268,7 @@ impl Transfers {
         })
     }
 
-    /// Fails if the group's snapshot was rejected for lack of disk space, and the retry delay of any rejected group has
+    /// Fails if the group's snapshot was rejected because it did not fit on disk, and the retry delay of any rejected group has
     /// not passed yet.
     ///
     /// To find the required space, the node compares the snapshot with its local data. During a comparison it cannot
@@ -282,7 +282,7 @@ impl Transfers {
         }
     }
 
-    /// Returns the groups whose snapshot was rejected for lack of disk space and still does not fit.
+    /// Returns the groups whose snapshot was rejected because it did not fit on disk, and still does not fit.
     pub fn groups_without_space(&self, free_space: impl FnOnce() -> u64) -> Vec<GroupId> {
         let mut rejected = self.rejected.lock();
         if !rejected.is_empty() {
