@@ -9,8 +9,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let proto = proto.iter().find(|dir| dir.join("mainstem/v1/types.proto").is_file());
     let proto = proto.ok_or("cannot find the .proto files")?;
     println!("cargo:rerun-if-changed={}", proto.join("mainstem/v1").display());
-    let files = ["types", "publish", "read", "consumer", "admin", "cluster", "gateway"]
-        .map(|name| format!("mainstem/v1/{name}.proto"));
+    let files = [
+        "types", "publish", "read", "consumer", "admin", "cluster", "gateway", "access", "upgrade",
+    ]
+    .map(|name| format!("mainstem/v1/{name}.proto"));
     let public = protox::compile(files, [proto])?;
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     // The server serves this descriptor through gRPC reflection, and a test compares it with the golden descriptor.

@@ -3,10 +3,13 @@
 
 use mainstem_harness as harness;
 
+mod access;
+mod access_admin;
 mod consumers;
 mod dev;
 mod faults;
 mod membership;
+mod monitoring;
 mod regions;
 mod replica_changes;
 mod replication;

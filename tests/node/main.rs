@@ -6,6 +6,7 @@ use mainstem_harness as harness;
 mod api;
 mod cli;
 mod client;
+mod console;
 mod golden;
 mod server;
 mod torture;

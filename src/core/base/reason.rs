@@ -93,7 +93,7 @@ reasons! {
     CONSUMER_NOT_FOUND: NotFound, CannotWork, "The stream has no consumer with this name.";
     COUNTER_FULL: FailedPrecondition, CannotWork | DidNotHappen, "The counter would overflow its 64-bit range.";
     DAMAGED: DataLoss, CannotWork, "Stored data is corrupt and is not served. Check the node's log and see [Recovery](../operate/recovery.md).";
-    DELETED: NotFound, CannotWork, "The error text has been deleted or purged.";
+    DELETED: NotFound, CannotWork, "The message has been deleted or purged.";
     DISK_LOW: ResourceExhausted, DidNotHappen, "The node is low on disk space. Free some space, or lower the stream limits. Reads still work.";
     EARLIER_UNKNOWN: Unavailable, DidNotHappen, "An earlier batch from this producer has an unknown outcome. Resend that batch first, then this one.";
     EXPECTATION_FAILED: FailedPrecondition, CannotWork, "The publish expectation was not met. `actual` holds the current value.";

@@ -1,0 +1,1 @@
+//! Administration of users, the audit stream, namespace quotas and access through gateways.

@@ -1,0 +1,1 @@
+//! Metrics per stream and per consumer.
