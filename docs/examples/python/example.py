@@ -207,7 +207,10 @@ def fetch_all(stub, stream):
         start = read.StartPosition(cursor=page.cursor)
 
 
-def read_session(stub, stream, credit=read.ReadCredit(messages=1_000_000, bytes=64 << 20)):
+CREDIT = read.ReadCredit(messages=1_000_000, bytes=64 << 20)
+
+
+def read_session(stub, stream, credit=CREDIT):
     """Reads a single-shard stream up to its tail over a session, and returns (sequence, message) pairs.
 
     Only `caught_up` marks the end of the stream. A session can end earlier because the node shuts down, or because the
@@ -221,7 +224,7 @@ def read_session(stub, stream, credit=read.ReadCredit(messages=1_000_000, bytes=
             if kind == "batch":
                 decoded = decode_batch(answer.batch.batch)
                 sequences = sequences_of(answer.batch, len(decoded))
-                messages += [(s, message) for s, message in zip(sequences, decoded) if s is not None]
+                messages += [(s, message) for s, message in zip(sequences, decoded, strict=False) if s is not None]
                 start = read.StartPosition(cursor=answer.batch.cursor)
             elif kind == "truncated":
                 report_truncated(answer.truncated)

@@ -15,7 +15,6 @@ import time
 import uuid
 
 import grpc
-
 from example import admin, admin_rpc, publish, publish_rpc, read, read_rpc, types
 
 # By default, gRPC waits up to two minutes between reconnection attempts.
@@ -62,7 +61,8 @@ class Cluster:
 
     def learn(self):
         """Appends the advertised addresses of all nodes to the configured ones."""
-        info = self.call(lambda c: admin_rpc.ServerServiceStub(c).GetServerInfo(admin.GetServerInfoRequest(), timeout=2))
+        request = admin.GetServerInfoRequest()
+        info = self.call(lambda c: admin_rpc.ServerServiceStub(c).GetServerInfo(request, timeout=2))
         advertised = [node.client_address for node in info.nodes if node.client_address]
         self.addresses += [address for address in advertised if address not in self.addresses]
 
@@ -82,7 +82,7 @@ def main():
         message = types.Message(subject=stream, payload=str(count).encode(), message_id=f"{run}-{count}")
         request = publish.PublishRequest(stream=stream, messages=[message])
         begun = time.monotonic()
-        answer = cluster.call(lambda c: publish_rpc.PublishServiceStub(c).Publish(request, timeout=CALL_SECONDS))
+        answer = cluster.call(lambda c, r=request: publish_rpc.PublishServiceStub(c).Publish(r, timeout=CALL_SECONDS))
         slowest = max(slowest, time.monotonic() - begun)
         if answer.HasField("leader"):
             cluster.follow(answer.leader)
@@ -92,7 +92,7 @@ def main():
     found, start = [], read.StartPosition(beginning=read.Beginning())
     while True:
         request = read.FetchRequest(stream=stream, start=start, max_messages=1000)
-        page = cluster.call(lambda c: read_rpc.ReadServiceStub(c).Fetch(request, timeout=CALL_SECONDS))
+        page = cluster.call(lambda c, r=request: read_rpc.ReadServiceStub(c).Fetch(r, timeout=CALL_SECONDS))
         found += [int(m.message.payload) for m in page.messages]
         if page.caught_up:
             break
