@@ -13,6 +13,7 @@ use crate::model::NodeId;
 use crate::model::node_name::{self, Known};
 use crate::wire::v1;
 use crate::wire::v1::cluster_service_client::ClusterServiceClient;
+use crate::wire::v1::upgrade_service_client::UpgradeServiceClient;
 
 /// Number of shards per page of a cluster report. The value is large because older servers rebuild the whole report for
 /// each page.
@@ -279,6 +280,20 @@ impl Client {
         request.request_id = request_id();
         let call = async |c| cluster(c).update_settings(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.settings)
+    }
+
+    /// Returns the active cluster version, and the versions that the nodes support.
+    pub async fn upgrade(&self) -> Result<v1::Upgrade, ClientError> {
+        let request = v1::GetUpgradeRequest {};
+        let call = async |c| UpgradeServiceClient::new(c).get_upgrade(self.request(request)).await;
+        required(self.connection.call(Idempotency::Safe, call).await?.upgrade)
+    }
+
+    /// Holds, releases or finishes an upgrade.
+    pub async fn update_upgrade(&self, action: v1::UpgradeAction) -> Result<v1::Upgrade, ClientError> {
+        let request = v1::UpdateUpgradeRequest { action: action.into() };
+        let call = async |c| UpgradeServiceClient::new(c).update_upgrade(self.request(request)).await;
+        required(self.connection.call(Idempotency::Safe, call).await?.upgrade)
     }
 
     /// Returns the actions that the placement planner would take now, with the reason for each.

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustls::RootCertStore;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use super::error::{ClientError, reason};
 
@@ -126,7 +126,7 @@ impl ClientConfig {
         self.addresses.iter().try_for_each(|a| self.endpoint(a).map(drop))
     }
 
-    fn endpoint(&self, address: &str) -> Result<Endpoint, ClientError> {
+    pub(crate) fn endpoint(&self, address: &str) -> Result<Endpoint, ClientError> {
         let bad = |why: String| {
             ClientError::invalid(
                 reason::BAD_CONFIG,
@@ -184,11 +184,6 @@ impl ClientConfig {
                 .map_err(|e| ClientError::invalid(reason::BAD_CONFIG, format!("invalid TLS settings: {e}")))?;
         }
         Ok(endpoint)
-    }
-
-    /// Creates a dedicated channel that connects lazily and reconnects after a failure. Requires a Tokio runtime.
-    pub(crate) fn channel(&self, address: &str) -> Result<Channel, ClientError> {
-        Ok(self.endpoint(address)?.connect_lazy())
     }
 }
 

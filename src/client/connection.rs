@@ -5,6 +5,7 @@
 //! stream, requests for that stream go to the leader for as long as it is reachable.
 
 mod identity;
+mod key;
 mod linked;
 pub(crate) mod liveness;
 mod version;
@@ -22,6 +23,7 @@ use tonic::transport;
 use tonic::{Response, Status};
 
 pub(crate) use self::identity::Channel;
+pub(crate) use self::key::Bearer;
 pub(crate) use self::liveness::Inbox;
 use self::liveness::with_liveness_check;
 use super::config::ClientConfig;
@@ -57,6 +59,8 @@ pub(crate) struct Connection {
     discovery: Mutex<Discovery>,
     /// The linked cluster to which the servers forward all calls, if any.
     linked: Option<MetadataValue<Ascii>>,
+    /// The API key that is sent with every call, if any.
+    bearer: Option<Bearer>,
     /// Forwarding connections for streams that live in linked clusters, by stream name.
     remote_streams: Mutex<HashMap<String, Arc<Connection>>>,
     /// Whether the cluster is known to run at version 2 or later.
@@ -107,7 +111,7 @@ impl Address {
 
 impl Connection {
     pub(crate) fn new(config: ClientConfig) -> Result<Arc<Self>, ClientError> {
-        Self::linked_to(None, config)
+        Self::build(None, None, config)
     }
 
     /// Creates a connection whose calls are forwarded to the linked cluster with this name.
@@ -120,10 +124,23 @@ impl Connection {
             learn_nodes: false,
             ..self.config.clone()
         };
-        Self::linked_to(Some(cluster.parse().map_err(bad)?), config)
+        Self::build(Some(cluster.parse().map_err(bad)?), self.bearer.clone(), config)
     }
 
-    fn linked_to(linked: Option<MetadataValue<Ascii>>, config: ClientConfig) -> Result<Arc<Self>, ClientError> {
+    /// Creates a connection to the same cluster that authenticates with this key.
+    pub(crate) fn with_bearer(&self, bearer: Bearer) -> Result<Arc<Self>, ClientError> {
+        let connection = Self::build(self.linked.clone(), Some(bearer), self.config.clone())?;
+        for address in &connection.config.addresses {
+            connection.endpoint(address)?;
+        }
+        Ok(connection)
+    }
+
+    fn build(
+        linked: Option<MetadataValue<Ascii>>,
+        bearer: Option<Bearer>,
+        config: ClientConfig,
+    ) -> Result<Arc<Self>, ClientError> {
         config.check()?;
         let addresses = config.addresses.iter().map(|name| Address::new(name)).collect();
         Ok(Arc::new(Connection {
@@ -133,6 +150,7 @@ impl Connection {
             leaders: Mutex::default(),
             discovery: Mutex::default(),
             linked,
+            bearer,
             remote_streams: Mutex::default(),
             has_version_2: AtomicBool::new(false),
         }))
@@ -161,7 +179,7 @@ impl Connection {
         let mut slot = address.channel.lock();
         let channel = match &*slot {
             Some(channel) => channel.clone(),
-            None => slot.insert(self.config.channel(&address.name)?).clone(),
+            None => slot.insert(self.channel(&address.name)?).clone(),
         };
         Ok(InterceptedService::new(channel, self.destination(index)))
     }
@@ -172,17 +190,17 @@ impl Connection {
         self.check_forwarding(index)
             .await
             .inspect_err(|e| self.fail_over(index, e))?;
-        let channel = self.config.channel(&self.address(index).name)?;
+        let channel = self.channel(&self.address(index).name)?;
         Ok((index, InterceptedService::new(channel, self.destination(index))))
     }
 
-    /// Returns the index of an advertised address, adding it if necessary. Returns `None` if the address is invalid or
-    /// the list is full.
+    /// Returns the index of an advertised address, adding it if necessary. Returns `None` if the address is invalid, if
+    /// it must not receive the API key, or if the list is full.
     fn index_of(&self, name: &str) -> Option<usize> {
         if let Some(index) = self.addresses.read().iter().position(|a| a.name == name) {
             return Some(index);
         }
-        if !self.config.learn_nodes || self.config.channel(name).is_err() {
+        if !self.config.learn_nodes || self.endpoint(name).is_err() {
             return None;
         }
         let mut addresses = self.addresses.write();
@@ -214,6 +232,10 @@ impl Connection {
     /// Records a failure of the address at `index`. The next attempt goes to the leader named in the error, or else to
     /// the next address.
     pub(crate) fn fail_over(&self, index: usize, error: &ClientError) {
+        if error.is_access_denied() {
+            // The node is healthy, and every other node would deny the request too.
+            return;
+        }
         if error.is_connection_failure() {
             *self.address(index).failed.lock() = Some(Instant::now());
             self.discovery.lock().stale = true;
@@ -268,16 +290,18 @@ impl Connection {
         leaders.insert(stream.to_owned(), index);
     }
 
-    /// Returns the index of an address if a node of this cluster responds there. Otherwise marks the address as failed.
+    /// Returns the index of an address if a node of this cluster responds there. Otherwise marks the address as failed,
+    /// unless the node only rejected the client's credential.
     pub(crate) async fn probe(&self, name: &str) -> Option<usize> {
         let index = self.usable(name)?;
         let request = async {
-            let mut client = ServerServiceClient::new(self.shared_channel(index).ok()?);
-            client.get_server_info(v1::GetServerInfoRequest {}).await.ok()
+            let mut client = ServerServiceClient::new(self.shared_channel(index)?);
+            Ok::<_, ClientError>(client.get_server_info(v1::GetServerInfoRequest {}).await?)
         };
         match tokio::time::timeout(PROBE_TIMEOUT, request).await {
-            Ok(Some(response)) if self.verify_cluster(index, response.get_ref()) => Some(index),
-            Ok(Some(_) | None) | Err(_) => {
+            Ok(Ok(response)) if self.verify_cluster(index, response.get_ref()) => Some(index),
+            Ok(Err(error)) if error.is_credential_rejected() => None,
+            Ok(_) | Err(_) => {
                 *self.address(index).failed.lock() = Some(Instant::now());
                 None
             }

@@ -62,6 +62,14 @@ pub mod reason {
     pub const WATCH_EXPIRED: &str = "WATCH_EXPIRED";
     /// The stream's shard map changed after the batch was built.
     pub const MAP_CHANGED: &str = "MAP_CHANGED";
+    /// The cluster is closed, and the request has no API key or registered client certificate.
+    pub const AUTHENTICATION_REQUIRED: &str = "AUTHENTICATION_REQUIRED";
+    /// The API key is unknown, revoked or expired, or its user is disabled.
+    pub const BAD_CREDENTIAL: &str = "BAD_CREDENTIAL";
+    /// The user has no grant that allows the request.
+    pub const PERMISSION_DENIED: &str = "PERMISSION_DENIED";
+    /// The client did not send its API key, because the connection to another host does not use TLS.
+    pub const INSECURE_KEY: &str = "INSECURE_KEY";
 }
 
 /// A failed operation.
@@ -213,6 +221,17 @@ impl ClientError {
     /// Returns whether a precondition of the publish failed.
     pub fn is_expectation_failed(&self) -> bool {
         self.reason == reason::EXPECTATION_FAILED
+    }
+
+    /// Returns whether the server rejected the client's credential, or the user lacks a grant. The client never retries
+    /// such an error.
+    pub fn is_access_denied(&self) -> bool {
+        matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)
+    }
+
+    /// Returns whether a Mainstem node found the client's credential missing or invalid.
+    pub(crate) fn is_credential_rejected(&self) -> bool {
+        [reason::AUTHENTICATION_REQUIRED, reason::BAD_CREDENTIAL].contains(&self.reason.as_str())
     }
 
     /// Returns whether the server is unreachable or temporarily unable to serve the call.

@@ -29,7 +29,8 @@ impl Idempotency {
     pub(crate) fn final_error(self, error: ClientError, may_have_happened: bool) -> ClientError {
         let denies = match error.retry {
             RetryClass::DidNotHappen => true,
-            RetryClass::CannotWork => self == Idempotency::ById,
+            // A server checks access before it deduplicates, so a denial says nothing about an earlier attempt.
+            RetryClass::CannotWork => self == Idempotency::ById || error.is_access_denied(),
             RetryClass::MayHaveHappened => false,
         };
         if may_have_happened && denies {

@@ -315,7 +315,7 @@ fn revision_of(ack: Option<&PubAck>) -> u64 {
 /// Returns whether the error of a coalesced request may be caused by just one of its calls, so that the calls should be
 /// retried separately.
 fn is_per_call_error(error: &ClientError) -> bool {
-    !error.is_connection_failure() && error.retry != RetryClass::DidNotHappen
+    !error.is_connection_failure() && error.retry != RetryClass::DidNotHappen && error.reason != reason::BAD_CREDENTIAL
 }
 
 async fn last_of_each(

@@ -23,6 +23,7 @@
 //!
 //! Items hidden from this documentation are shared with the server and may change in any version.
 
+mod access;
 mod admin;
 mod atomic;
 #[doc(hidden)]
@@ -70,6 +71,7 @@ pub use reader::{Fetched, MessageBatch, Messages, ReadEvent, Reader, ReaderBuild
 pub use settings::{AckMode, ConsumerConfig, Discard, PartitionBy, Replay, Retention, Sharing, Source, StreamConfig};
 
 pub use crate::model::Codec;
+pub use crate::model::access::{ApiKey, KeyError};
 pub use crate::model::batch::{RecordFields, RecordView};
 #[doc(hidden)]
 pub use crate::model::instruction::EXPIRE_DELETE_MARKERS;
@@ -117,10 +119,14 @@ pub struct Client {
 impl Client {
     /// Connects without TLS to one address or a comma-separated list (`a:7411,b:7411`). Fails if no server responds.
     pub async fn connect(addresses: &str) -> Result<Self, ClientError> {
-        let addresses = addresses.split(',').map(str::trim).filter(|a| !a.is_empty());
-        let client = Self::new(ClientConfig::new(addresses))?;
+        let client = Self::for_addresses(addresses)?;
         client.server_info().await?;
         Ok(client)
+    }
+
+    fn for_addresses(addresses: &str) -> Result<Self, ClientError> {
+        let addresses = addresses.split(',').map(str::trim).filter(|a| !a.is_empty());
+        Self::new(ClientConfig::new(addresses))
     }
 
     /// Validates the configuration and creates a client. The first call connects, and requires a Tokio runtime.

@@ -30,8 +30,15 @@ const RENEWALS_PER_LEASE: u32 = 5;
 #[derive(Debug)]
 pub struct Lock {
     token: u64,
-    lost: watch::Receiver<bool>,
+    state: watch::Receiver<LeaseState>,
     release: Option<oneshot::Sender<oneshot::Sender<Result<(), ClientError>>>>,
+}
+
+#[derive(Debug)]
+enum LeaseState {
+    Held,
+    /// The lease was not renewed. Holds the error of the last renewal, if that failed with an error.
+    Lost(Option<ClientError>),
 }
 
 fn lock_value(lease: Duration) -> Bytes {
@@ -105,7 +112,7 @@ impl Bucket {
     }
 
     fn hold(&self, (name, mine, revision): (&str, Bytes, u64), lease: Duration, renewed: Instant) -> Lock {
-        let (lose, lost) = watch::channel(false);
+        let (lose, state) = watch::channel(LeaseState::Held);
         let (release, released) = oneshot::channel();
         let held = LeaseKeeper {
             bucket: self.clone(),
@@ -118,7 +125,7 @@ impl Bucket {
         tokio::spawn(held.run(lose, released));
         Lock {
             token: revision,
-            lost,
+            state,
             release: Some(release),
         }
     }
@@ -137,11 +144,11 @@ struct LeaseKeeper {
 impl LeaseKeeper {
     async fn run(
         mut self,
-        lose: watch::Sender<bool>,
+        lose: watch::Sender<LeaseState>,
         mut released: oneshot::Receiver<oneshot::Sender<Result<(), ClientError>>>,
     ) {
         let mut next = self.renewed + self.lease / RENEWALS_PER_LEASE;
-        loop {
+        let error = loop {
             tokio::select! {
                 done = &mut released => {
                     let outcome = self.bucket.delete(&self.name, Some(self.revision)).await;
@@ -157,11 +164,14 @@ impl LeaseKeeper {
             match timeout_at(deadline, self.renew()).await {
                 Ok(Ok(true)) => (self.renewed, next) = (started, started + self.lease / RENEWALS_PER_LEASE),
                 // Retry, because a leader election may finish in time.
-                Ok(Err(_)) if started < deadline => next = started + self.lease / POLLS_PER_LEASE,
-                Ok(Ok(false) | Err(_)) | Err(_) => break,
+                Ok(Err(error)) if started < deadline && !error.is_access_denied() => {
+                    next = started + self.lease / POLLS_PER_LEASE;
+                }
+                Ok(Err(error)) => break Some(error),
+                Ok(Ok(false)) | Err(_) => break None,
             }
-        }
-        lose.send_replace(true);
+        };
+        lose.send_replace(LeaseState::Lost(error));
     }
 
     /// Renews the lease. Returns `false` if another client holds the lock.
@@ -195,16 +205,25 @@ impl Lock {
 
     /// Returns whether every renewal so far has succeeded in time.
     pub fn is_held(&self) -> bool {
-        !*self.lost.borrow()
+        matches!(*self.state.borrow(), LeaseState::Held)
+    }
+
+    /// Returns the error that made the last renewal fail, such as a revoked key. Returns `None` while the lock is held,
+    /// and if it was lost to a timeout or to another client.
+    pub fn renewal_error(&self) -> Option<ClientError> {
+        match &*self.state.borrow() {
+            LeaseState::Held => None,
+            LeaseState::Lost(error) => error.clone(),
+        }
     }
 
     /// Waits until the lock is lost because its lease could not be renewed.
     ///
-    /// Stop using the protected resource when this returns. One third of the lease remains for that.
+    /// Stop using the protected resource when this returns. At least one third of the lease remains for that.
     pub async fn lost(&self) {
-        let mut lost = self.lost.clone();
+        let mut state = self.state.clone();
         // The renewal task exits only when the lock is lost or released.
-        let _ = lost.wait_for(|lost| *lost).await;
+        let _ = state.wait_for(|state| matches!(state, LeaseState::Lost(_))).await;
     }
 
     /// Releases the lock, so that another client can acquire it immediately.

@@ -19,22 +19,20 @@ use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, v1};
 /// A gRPC channel that adds the [`Destination`] headers to every call.
 pub(crate) type Channel = InterceptedService<transport::Channel, Destination>;
 
-/// The intended recipient of a call, sent as request headers.
+/// The intended recipient of a call and the caller's API key, sent as request headers.
 #[derive(Debug, Clone)]
 pub(crate) struct Destination {
     /// The ID of the cluster that advertised the address. Servers of any other cluster reject the call.
     cluster_id: Option<MetadataValue<Ascii>>,
     /// The name of a linked cluster, to which the server forwards the calls.
     linked: Option<MetadataValue<Ascii>>,
+    authorization: Option<MetadataValue<Ascii>>,
 }
 
 impl Destination {
-    /// Returns a destination that adds no headers, so the server at the other end handles the call itself.
-    pub(super) fn direct() -> Self {
-        Self {
-            cluster_id: None,
-            linked: None,
-        }
+    /// Removes the linked cluster, so that the server at the other end handles the call itself.
+    pub(super) fn direct(self) -> Self {
+        Self { linked: None, ..self }
     }
 }
 
@@ -45,6 +43,9 @@ impl Interceptor for Destination {
         }
         if let Some(linked) = &self.linked {
             request.metadata_mut().insert(CLUSTER_HEADER, linked.clone());
+        }
+        if let Some(authorization) = &self.authorization {
+            request.metadata_mut().insert("authorization", authorization.clone());
         }
         Ok(request)
     }
@@ -65,6 +66,7 @@ impl Connection {
         Destination {
             cluster_id: cluster.and_then(|cluster| cluster.parse().ok()),
             linked: self.linked.clone(),
+            authorization: self.bearer.as_ref().map(|bearer| bearer.header.clone()),
         }
     }
 
@@ -102,10 +104,12 @@ impl Connection {
         let request = client.get_server_info(v1::GetServerInfoRequest {});
         match tokio::time::timeout(PROBE_TIMEOUT, request).await {
             Ok(Ok(response)) => !self.verify_cluster(index, response.get_ref()),
-            // An unrelated service may not implement this method at all.
+            // An unrelated service may not implement this method at all. A node checks the cluster ID before the
+            // credential, so a node that rejects the credential belongs to this cluster.
             Ok(Err(status)) => {
                 let error = ClientError::from(status);
-                error.retry == RetryClass::CannotWork || error.reason == reason::NOT_THIS_CLUSTER
+                (error.retry == RetryClass::CannotWork && !error.is_credential_rejected())
+                    || error.reason == reason::NOT_THIS_CLUSTER
             }
             Err(_) => false,
         }

@@ -7,7 +7,6 @@ use std::time::Instant;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Response, Status};
 
-use super::identity::Destination;
 use super::{Channel, Connection, DISCOVERY_INTERVAL, Idempotency, LEADERS_MAX};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;
@@ -21,7 +20,7 @@ impl Connection {
         if self.linked.is_none() || address.verified.lock().is_some_and(is_recent) {
             return Ok(());
         }
-        let channel = InterceptedService::new(self.config.channel(&address.name)?, Destination::direct());
+        let channel = InterceptedService::new(self.channel(&address.name)?, self.destination(index).direct());
         let info = ServerServiceClient::new(channel)
             .get_server_info(v1::GetServerInfoRequest {})
             .await

@@ -321,13 +321,17 @@ impl Outbox {
 
     /// Returns the error to report for an ack that may not have been stored.
     pub fn unconfirmed_error(&self) -> ClientError {
-        self.state.lock().error.clone().unwrap_or_else(|| {
-            let message =
-                "an ack may not have been stored: the consumer was closed or reset, or a shard was unavailable for \
-                 too long";
-            ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, message)
-                .with_retry(RetryClass::MayHaveHappened)
-        })
+        match self.state.lock().error.clone() {
+            // The server may have stored the ack before it ended the session.
+            Some(error) if error.is_access_denied() => error.with_retry(RetryClass::MayHaveHappened),
+            Some(error) => error,
+            None => {
+                let message = "an ack may not have been stored: the consumer was closed or reset, or a shard was unavailable for \
+                     too long";
+                ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, message)
+                    .with_retry(RetryClass::MayHaveHappened)
+            }
+        }
     }
 
     /// Drops all queued commands, which fails any callers waiting for their results.

@@ -310,6 +310,7 @@ impl Session {
             (Some(closing), ended) => drop(closing.send(ended)),
             (None, Err(error)) => {
                 self.discard_if_deleted(&error);
+                self.discard_if_denied(&error);
                 outbox.end(Some(error.clone()));
                 return self.buffer.end(Some(error));
             }

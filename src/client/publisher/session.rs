@@ -510,7 +510,12 @@ impl Session {
         let unsent_error = error.for_unsent();
         // Report later calls as permanent failures, because this publisher cannot recover.
         let ended = format!("the publisher has stopped; open a new one: {}", error.message);
-        let ended = ClientError::local(Code::Cancelled, reason::CLOSED, ended);
+        let ended = if error.is_access_denied() {
+            // Keep the reason, because a new publisher with the same credential would be denied too.
+            error.clone()
+        } else {
+            ClientError::local(Code::Cancelled, reason::CLOSED, ended)
+        };
         self.queue.close(ended.with_retry(RetryClass::CannotWork));
         let mut completed = self.flight.fail_all(&error);
         completed.extend(self.queue.drain().into_iter().map(|open| Completed {

@@ -12,7 +12,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Minimum time between two reports of the same reason.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Error reasons that are known to last a long time, so a stall with one of them is reported immediately.
-const LASTING_REASONS: [&str; 3] = [IDS_FULL, "DISK_LOW", "TOO_MANY_PRODUCERS"];
+const LASTING_REASONS: [&str; 4] = [IDS_FULL, "DISK_LOW", "QUOTA_EXCEEDED", "TOO_MANY_PRODUCERS"];
 const IDS_FULL: &str = "MESSAGE_IDS_FULL";
 /// Margin added to the deduplication window when waiting for message IDs to expire.
 const ID_EXPIRY_MARGIN: Duration = Duration::from_secs(30);

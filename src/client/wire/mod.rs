@@ -23,6 +23,15 @@ pub const PASSED_ON_HEADER: &str = "mainstem-passed-on";
 /// requests locally.
 pub const LINKED_CLUSTERS: &str = "linked-clusters";
 
+/// Returns whether the host part of an address names the loopback interface. An IPv6 address may be in brackets.
+pub fn is_loopback_host(host: &str) -> bool {
+    let ip = host.trim_start_matches('[').trim_end_matches(']');
+    host.eq_ignore_ascii_case("localhost")
+        || ip
+            .parse()
+            .is_ok_and(|ip: std::net::IpAddr| ip.to_canonical().is_loopback())
+}
+
 const PUBLIC_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mainstem.v1.bin"));
 const DETAILS_SET: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
 

@@ -76,6 +76,14 @@ impl Session {
         }
     }
 
+    /// Drops the prefetched messages if the client has lost access, because it could not acknowledge them. Under ack
+    /// policy `None` they are kept, because the server would not redeliver them.
+    pub(super) fn discard_if_denied(&self, error: &ClientError) {
+        if error.is_access_denied() && self.spec.ack() != v1::AckPolicy::None {
+            self.buffer.remove(|_| true);
+        }
+    }
+
     /// Closes the session after `go_away`. Acks that remain unconfirmed are resent in the next session.
     pub(super) async fn leave(&mut self, outbox: &Outbox) {
         if let Some(commands) = outbox.take(usize::MAX, None).now_or_never() {

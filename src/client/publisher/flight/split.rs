@@ -12,7 +12,9 @@ use crate::model::batch::BatchHeader;
 /// earlier attempt stored the batch.
 const CURRENT_STATE_ERRORS: [&str; 4] = ["PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"];
 /// Errors that individual messages in a batch can cause.
-const PER_MESSAGE_ERRORS: [&str; 9] = [
+const PER_MESSAGE_ERRORS: [&str; 11] = [
+    reason::AUTHENTICATION_REQUIRED,
+    reason::PERMISSION_DENIED,
     "BAD_MESSAGE",
     "BATCH_LARGER_THAN_STREAM",
     "COUNTER_FULL",
@@ -43,7 +45,7 @@ impl Entry {
     /// Adjusts a permanent batch error so that its retry class is correct for each message in the batch.
     pub(super) fn failure(&self, mut error: ClientError) -> ClientError {
         let reason = error.reason.as_str();
-        if self.uncertain && CURRENT_STATE_ERRORS.contains(&reason) {
+        if self.uncertain && (CURRENT_STATE_ERRORS.contains(&reason) || error.is_access_denied()) {
             error.retry = RetryClass::MayHaveHappened;
         } else if self.is_indivisible && PER_MESSAGE_ERRORS.contains(&reason) {
             error.retry = RetryClass::DidNotHappen;
