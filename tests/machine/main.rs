@@ -1,6 +1,7 @@
 //! Tests of the deterministic components: the shard and catalog state machines, and the placement planner.
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 
+mod access;
 mod catalog;
 mod consumers;
 mod mirror;

@@ -19,7 +19,7 @@ use crate::cluster::*;
 
 const META: GroupId = GroupId::META;
 
-fn change(op: Op) -> Bytes {
+pub fn change(op: Op) -> Bytes {
     command(pb::group_command::Op::Meta(pb::MetaCommand {
         window_us: 0,
         time_us: 1_000_000,

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mainstem::control::Origin;
 use mainstem::machine::meta::FIRST_META_REPLICA;
 use mainstem::model::{GroupId, NodeId, ReplicaId, Sequence, ShardId};
 use mainstem::wire::internal as pb;
@@ -58,7 +59,12 @@ impl DivergedCluster {
         }
         let begun = Instant::now();
         let stream = loop {
-            match planes[0].control.streams().create_stream(spec(3), String::new()).await {
+            match planes[0]
+                .control
+                .streams()
+                .create_stream(spec(3), Origin::default())
+                .await
+            {
                 Ok((stream, _)) => break stream,
                 // The other nodes are not ready yet.
                 Err(error) => assert!(begun.elapsed() < TIMEOUT, "{error}"),
@@ -157,7 +163,7 @@ async fn shard_moves_only_after_replicas_match() {
     let paths = ["replicas".to_owned()];
     let fewer = control
         .streams()
-        .update_stream(spec(1), &paths, ("", None), String::new());
+        .update_stream(spec(1), &paths, ("", None), Origin::default());
     fewer.await.unwrap();
     until("the shard is in a group of its own", || {
         let stream = control.view().stream("default", "s").expect("the stream exists");

@@ -3,6 +3,7 @@
 
 use mainstem_harness::{net, retained};
 
+mod access;
 mod calls;
 mod catalog;
 mod cluster;

@@ -82,6 +82,19 @@ fn acknowledged_writes_survive_a_crash() {
 }
 
 #[test]
+fn sync_writes_the_pending_commit_index() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let log = store.log();
+    append(log, g(1), 0, 3, "g1").unwrap();
+    log.save_committed(g(1), Bytes::from_static(b"c2"));
+    wait(|d| log.sync(g(1), d)).unwrap();
+    assert_eq!(log.meta(g(1)).unwrap().committed, Some(Bytes::from_static(b"c2")));
+    // A sync with nothing to write also completes.
+    wait(|d| log.sync(g(1), d)).unwrap();
+}
+
+#[test]
 fn completions_are_ordered_per_group() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());

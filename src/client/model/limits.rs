@@ -116,6 +116,21 @@ limits! {
     TRIM_BYTES_MAX: usize = 64 * MIB, "trim_bytes_max", "Bytes of stored batches that one log entry scans to delete messages.";
     POSTING_OFFSETS_MAX: usize = 1 << 19, "posting_offsets_max", "Messages per record of the subject index. A log entry with more messages on one subject writes several records.";
 
+    // ---- access control
+    USERS_MAX: usize = 10_000, "users_max", "Users per cluster. Every node keeps them in memory.";
+    ROLES_MAX: usize = 1_000, "roles_max", "Roles per cluster, not counting the built-in roles. Every node keeps them in memory.";
+    USER_NAME_BYTES_MAX: usize = 64, "user_name_bytes_max", "Length of a user or role name, not counting the `CLUSTER/` prefix of a user of a linked cluster.";
+    USER_ROLES_MAX: usize = 16, "user_roles_max", "Roles per user. Each request is checked against the grants of all of them.";
+    GRANTS_MAX: usize = 128, "grants_max", "Grants per user or role, after grants on the same streams are merged. A `PREFIX*` pattern covers many streams with one grant.";
+    GRANT_SUBJECTS_MAX: usize = 64, "grant_subjects_max", "Subject filters per grant. Each may be matched against every published message.";
+    GRANTS_BYTES_MAX: usize = 16_384, "grants_bytes_max", "Total size of the grants of a user or role. Every node keeps them in memory.";
+    CREDENTIALS_MAX: usize = 16, "credentials_max", "API keys and certificate names per user, including expired ones.";
+    CREDENTIAL_TEXT_BYTES_MAX: usize = 255, "credential_text_bytes_max", "Length of a certificate name, or of the description of a credential.";
+    NAMESPACE_QUOTAS_MAX: usize = 1_000, "namespace_quotas_max", "Namespaces that have a quota. They are listed in one response.";
+    AUDIT_PENDING_MAX: usize = 10_000, "audit_pending_max", "Audit events that the catalog holds until they are in the \
+        audit stream. At the limit, it rejects most changes that users request.";
+    AUDIT_EVENT_BYTES_MAX: usize = 4_096, "audit_event_bytes_max", "Size of the details of an audit event. Longer details are truncated.";
+
     // ---- admin
     REQUEST_MEMORY_US: u64 = 600_000_000, "request_memory_us", "How long the response to a request ID is cached for retries (10 minutes).";
     REQUESTS_MAX: usize = 100_000, "requests_max", "Cached responses to request IDs. They are kept in memory.";

@@ -1,6 +1,7 @@
 //! Data types shared by the client and the server: IDs, subjects, filters, limits and the batch format. Performs no
 //! I/O.
 
+pub mod access;
 pub mod batch;
 pub mod counter;
 pub mod cursor;

@@ -69,12 +69,18 @@ reasons! {
     ALREADY_OPEN: InvalidArgument, CannotWork, "The session received a second `open` frame. Send `open` only once.";
     ANSWER_FORGOTTEN: FailedPrecondition, MayHaveHappened, "This producer sequence was used too long ago, and the server no longer remembers its result.";
     ANSWER_TOO_LARGE: OutOfRange, CannotWork, "The response would exceed 16 MiB. Request less data at a time.";
+    AUDIT_BACKLOG: ResourceExhausted, DidNotHappen, "Too many audit events are waiting to be written to the audit stream. \
+        Restore the quorum of that stream, and retry. Nodes can still be drained and removed, and access can be revoked.";
+    AUTHENTICATION_REQUIRED: Unauthenticated, CannotWork, "The cluster is closed, and the request has no credential. Send an API key or a registered client certificate.";
     BAD_BATCH: InvalidArgument, CannotWork, "The batch does not follow the [batch format](batch.md).";
     BAD_CHANGE: InvalidArgument, CannotWork, "The requested change to replicas or Raft groups is invalid. The error text says why.";
     BAD_CONSUMER: InvalidArgument, CannotWork, "The consumer settings are invalid. The error text says why.";
+    BAD_CREDENTIAL: Unauthenticated, CannotWork, "The API key is malformed, unknown, revoked or expired, its user is \
+        disabled, or the client certificate matches more than one user.";
     BAD_CURSOR: InvalidArgument, CannotWork, "The cursor is malformed, or belongs to an earlier stream with the same name. Start again without it.";
     BAD_EXPECTATION: InvalidArgument, CannotWork, "The expectation is not valid for this stream, or names a subject that belongs to another shard.";
     BAD_FILTER: InvalidArgument, CannotWork, "A subject filter is malformed, or there are more than 64 filters.";
+    BAD_GRANT: InvalidArgument, CannotWork, "The grant is invalid, or cannot be revoked because it is part of a broader grant. The error text says why.";
     BAD_MESSAGE: InvalidArgument, CannotWork, "The subject, key, message ID or headers are invalid. The error text says why.";
     BAD_NODE: InvalidArgument, CannotWork, "The node's name, zone or tags are invalid. The error text says why.";
     BAD_PRODUCER: InvalidArgument, CannotWork, "The producer ID is 0. Omit it to have the server assign one.";
@@ -83,6 +89,7 @@ reasons! {
     BAD_SETTINGS: InvalidArgument, CannotWork, "A cluster setting is out of range. The error text names it.";
     BAD_SPEC: InvalidArgument, CannotWork, "The stream spec is invalid, or `update_mask` names a field that cannot \
         be changed. The error text has the details.";
+    BAD_USER: InvalidArgument, CannotWork, "The name, roles or credentials of the user or role are invalid. The error text says why.";
     BATCH_LARGER_THAN_STREAM: InvalidArgument, CannotWork, "The batch exceeds the stream's limits, so it would not fit even if the stream were empty.";
     BATCH_TOO_LARGE: InvalidArgument, CannotWork, "The batch exceeds 8 MiB. Use smaller batches, or publish fewer messages per request.";
     CLUSTER_NOT_FOUND: NotFound, CannotWork, "No linked cluster has this name. List the links with `mainstem gateway ls`.";
@@ -92,6 +99,8 @@ reasons! {
     CONSUMER_DIFFERS: AlreadyExists, CannotWork, "A consumer with this name exists with different settings. The error text lists the differences.";
     CONSUMER_NOT_FOUND: NotFound, CannotWork, "The stream has no consumer with this name.";
     COUNTER_FULL: FailedPrecondition, CannotWork | DidNotHappen, "The counter would overflow its 64-bit range.";
+    CREDENTIAL_NOT_FOUND: NotFound, CannotWork, "The user has no credential with this ID. List the IDs with `mainstem key ls`.";
+    CREDENTIAL_TAKEN: AlreadyExists, CannotWork, "The key ID or certificate name is already registered. Generate another key, or remove the existing credential first.";
     DAMAGED: DataLoss, CannotWork, "Stored data is corrupt and is not served. Check the node's log and see [Recovery](../operate/recovery.md).";
     DELETED: NotFound, CannotWork, "The message has been deleted or purged.";
     DISK_LOW: ResourceExhausted, DidNotHappen, "The node is low on disk space. Free some space, or lower the stream limits. Reads still work.";
@@ -107,6 +116,8 @@ reasons! {
     HAND_OVER_FAILED: FailedPrecondition, DidNotHappen | MayHaveHappened, "The leadership transfer failed. The error text says why.";
     HEADER_NOT_ALLOWED: InvalidArgument, CannotWork, "A header requests a feature that the stream does not allow, such as a TTL. The error text names the setting.";
     IN_FLIGHT: FailedPrecondition, DidNotHappen, "A conflicting operation is in progress and must finish first. The error text names it.";
+    LAST_ADMINISTRATOR: FailedPrecondition, CannotWork, "A closed cluster needs an enabled administrator with a valid \
+        credential, and the change would leave it without one. Create another administrator first.";
     LEADERLESS: Unavailable, DidNotHappen, "The Raft group has no leader. Retry if an election is in progress, or \
         bring its offline nodes back. The error text has the replica counts.";
     LIMIT_REACHED: ResourceExhausted, CannotWork, "The maximum number of such resources has been reached; see \
@@ -127,6 +138,7 @@ reasons! {
     NODE_SILENT: Unavailable, DidNotHappen | MayHaveHappened, "The node that leads the Raft group did not respond to the node that received the request.";
     NODE_TOO_OLD: FailedPrecondition, CannotWork, "The cluster uses features that this node does not support. Upgrade the node.";
     NOT_ENOUGH_NODES: FailedPrecondition, DidNotHappen, "There are fewer eligible live nodes than requested replicas. The error text has the counts.";
+    NOT_GRANTED: NotFound, CannotWork, "The user or role does not have the grant or role that the request removes.";
     NOT_INITIALISED: Unavailable, DidNotHappen, "The cluster has not been bootstrapped yet.";
     NOT_LEADER: Unavailable, DidNotHappen, "No leader responded within 5 seconds, or no replica could serve the read. Retry.";
     NOT_READY: Unavailable, DidNotHappen, "The catalog is not ready on this node. Retry.";
@@ -152,10 +164,12 @@ reasons! {
     OVERLOADED: ResourceExhausted, DidNotHappen, "The server is overloaded. Back off and retry. If this ends a read \
         session, the client stopped reading for too long; resume after the last message received.";
     PARTLY_DUPLICATE: FailedPrecondition, CannotWork, "Some, but not all, of the message IDs in an atomic publish are duplicates. Use IDs that no other publish uses.";
+    PERMISSION_DENIED: PermissionDenied, CannotWork, "The user has no grant that allows the request. The error text has the command that adds one.";
     PRODUCER_FENCED: FailedPrecondition, CannotWork, "This producer has been replaced by a session with a higher epoch, which is given in `actual`.";
     PRODUCER_SEQUENCE_REUSED: FailedPrecondition, CannotWork, "This producer sequence was already used by a \
         different or a rejected batch, and nothing from this batch was stored. Resend batches byte for byte, and \
         use the next sequence for each new batch.";
+    QUOTA_EXCEEDED: ResourceExhausted, CannotWork | DidNotHappen, "The namespace or the user has reached a quota. The error text names it. Reduce the usage, or raise the quota.";
     REMOTE_DENIED: PermissionDenied, CannotWork, "The remote cluster does not permit this operation for the calling \
         cluster. Its operator can grant it with `mainstem gateway add`.";
     REMOVAL_DENIED: FailedPrecondition, CannotWork, "The stream has `deny_purge` or `deny_delete`, which cannot be \
@@ -165,6 +179,9 @@ reasons! {
     REQUEST_ID_REUSED: InvalidArgument, CannotWork, "This request ID was already used for a different request.";
     REQUEST_TOO_LARGE: InvalidArgument, CannotWork, "The request exceeds 16 MiB, before or after decompression. Send less data at a time.";
     REVISION_MISMATCH: Aborted, CannotWork, "The stream was modified concurrently. `actual` holds its current revision.";
+    ROLE_DIFFERS: AlreadyExists, CannotWork, "A role with this name exists with different grants.";
+    ROLE_IN_USE: FailedPrecondition, CannotWork, "The role cannot be deleted while users have it. The error text names them.";
+    ROLE_NOT_FOUND: NotFound, CannotWork, "The role does not exist. List the roles with `mainstem role ls`.";
     ROLLUP_TOO_LARGE: FailedPrecondition, CannotWork | DidNotHappen, "The rollup would replace more messages than \
         `trim_batches_max` allows. Publish the message without the rollup header, then purge its subject up to its \
         sequence. The retry class is `did_not_happen` if the batch can be split at this message.";
@@ -186,6 +203,8 @@ reasons! {
         `cluster`, or promote the mirror. If that cluster has taken over the stream, also read and consume there \
         until this copy rejoins.";
     STREAM_NOT_FOUND: NotFound, CannotWork, "The stream does not exist. If exactly one linked cluster has a stream with this name, `cluster` names it.";
+    STREAM_PROTECTED: FailedPrecondition, CannotWork, "Only the cluster writes to the namespace `mainstem.system`. Its streams \
+        cannot be created, published to, purged or removed, and their retention cannot be shortened.";
     STREAM_REMOVED: NotFound, CannotWork, "The stream was removed during the request.";
     STREAM_SEALED: FailedPrecondition, CannotWork, "The stream is permanently sealed, so messages cannot be added or removed. Publish to another stream.";
     SUBJECTS_OVERLAP: AlreadyExists, CannotWork, "Another stream already accepts some of these subjects. The error text names it.";
@@ -207,6 +226,9 @@ reasons! {
         sessions cleanly.";
     UNKNOWN_FRAME: InvalidArgument, CannotWork, "The server does not recognize this frame. It may be older than the client.";
     UNKNOWN_PRODUCER: FailedPrecondition, MayHaveHappened, "The producer has expired, or its first batch never arrived. Open a session without a producer ID.";
+    UPGRADE_BLOCKED: FailedPrecondition, CannotWork, "The operation needs a cluster version that is not active, or that some nodes do not support. See `mainstem cluster upgrade`.";
+    USER_DIFFERS: AlreadyExists, CannotWork, "A user with this name exists with different settings. The error text lists the differences.";
+    USER_NOT_FOUND: NotFound, CannotWork, "The user does not exist. List the users with `mainstem user ls`.";
     VERSION_DOWN: FailedPrecondition, CannotWork, "The cluster version cannot be lowered.";
     VERSION_NOT_KNOWN: FailedPrecondition, DidNotHappen, "Some nodes do not support this cluster version. Upgrade them first.";
     WATCH_EXPIRED: OutOfRange, CannotWork, "A delete marker may have expired before the watch read it. Open a new \

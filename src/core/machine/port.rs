@@ -208,4 +208,29 @@ pub enum MetaKind {
     Stream = 4,
     /// Responses to recent requests, by request ID.
     Request = 5,
+    /// The access mode.
+    Access = 6,
+    User = 7,
+    Role = 8,
+    NamespaceQuota = 9,
+    /// The counters of the queue of audit events.
+    Audit = 10,
+    AuditEvent = 11,
+}
+
+impl MetaKind {
+    /// Every kind. A replica loads only the records of the kinds in this list.
+    pub const ALL: [MetaKind; 11] = [
+        MetaKind::Cluster,
+        MetaKind::Node,
+        MetaKind::Group,
+        MetaKind::Stream,
+        MetaKind::Request,
+        MetaKind::Access,
+        MetaKind::User,
+        MetaKind::Role,
+        MetaKind::NamespaceQuota,
+        MetaKind::Audit,
+        MetaKind::AuditEvent,
+    ];
 }

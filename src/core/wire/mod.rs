@@ -1,7 +1,8 @@
-//! Internal protobuf types for peer RPCs, the Raft log and stored state, and validation of stream and consumer specs.
+//! Internal protobuf types for peer RPCs, the Raft log and stored state, and validation of specs and grants.
 //!
 //! The public protocol is defined in the client crate and re-exported here.
 
+pub mod access;
 pub mod consumer_spec;
 pub mod settled;
 pub mod spec;

@@ -12,6 +12,7 @@ use super::v1::{
     DiscardPolicy, Durability, Limits, Partitioning, Placement, RetentionPolicy, StreamSource, StreamSpec,
 };
 use crate::model::Filter;
+use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::limits::{
     DESCRIPTION_BYTES_MAX, DUPLICATE_IDS_MAX, DUPLICATE_WINDOW_DEFAULT_US, DUPLICATE_WINDOW_MAX_US, FIRST_SEQUENCE_MAX,
     LABEL_BYTES_MAX, MAX_AGE_MIN_US, MESSAGE_BYTES_MAX, METADATA_BYTES_MAX, METADATA_PAIRS_MAX, NAME_BYTES_MAX,
@@ -96,7 +97,9 @@ pub fn namespace(text: &str) -> Result<String, SpecError> {
     if text.is_empty() {
         return Ok(DEFAULT_NAMESPACE.to_string());
     }
-    check_word("namespace", text, NAMESPACE_BYTES_MAX)?;
+    if text != SYSTEM_NAMESPACE {
+        check_word("namespace", text, NAMESPACE_BYTES_MAX)?;
+    }
     Ok(text.to_string())
 }
 
@@ -459,6 +462,15 @@ pub fn difference(current: &StreamSpec, requested: &StreamSpec) -> Option<String
         return None;
     }
     differing(current, requested, |_| true)
+}
+
+/// Lists the changes from one normalised spec to another, such as "replicas: 1 -> 3".
+pub fn changes(old: &StreamSpec, new: &StreamSpec) -> Vec<String> {
+    let pairs = fields(old).into_iter().zip(fields(new));
+    pairs
+        .filter(|((_, old), (_, new))| old != new)
+        .map(|((name, old), (_, new))| format!("{name}: {} -> {}", shortened(&old), shortened(&new)))
+        .collect()
 }
 
 /// Like [`difference`], but compares only the immutable fields.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::streams::{StreamAdmin, stream_of};
 use super::view::StreamView;
-use super::{AdminError, unexpected_response};
+use super::{AdminError, Origin, unexpected_response};
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::StreamId;
 use crate::wire::internal as pb;
@@ -45,11 +45,10 @@ impl StreamAdmin {
         spec: v1::StreamSpec,
         stream_id: String,
         copy: pb::StreamCopy,
-        request_id: String,
+        origin: Origin,
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
         if self.local.view.feature_level() < 2 {
-            let what = "mirrors require every node to be upgraded to this version; `mainstem cluster info` lists the \
-                nodes that are not";
+            let what = "mirrors need cluster version 2; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()));
         }
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
@@ -59,7 +58,7 @@ impl StreamAdmin {
             copy: Some(copy),
             ..pb::CreateStream::default()
         };
-        let outcome = self.catalog.propose_meta(request_id, Op::CreateStream(create)).await?;
+        let outcome = self.catalog.propose_as(origin, Op::CreateStream(create)).await?;
         let existed = matches!(outcome, MetaOutcome::StreamExisted(_));
         let is_created = |stream: &StreamView| stream.state != v1::StreamState::Creating;
         Ok((
@@ -75,6 +74,17 @@ impl StreamAdmin {
         stream: StreamId,
         decide: impl Fn(&pb::StreamCopy) -> Result<Option<pb::StreamCopy>, E>,
     ) -> Result<Result<Option<Arc<StreamView>>, E>, AdminError> {
+        self.change_copy_as(None, stream, decide).await
+    }
+
+    /// Like [`change_copy`](Self::change_copy), and names the caller in the audit log.
+    pub async fn change_copy_as<E>(
+        &self,
+        actor: Option<pb::Actor>,
+        stream: StreamId,
+        decide: impl Fn(&pb::StreamCopy) -> Result<Option<pb::StreamCopy>, E>,
+    ) -> Result<Result<Option<Arc<StreamView>>, E>, AdminError> {
+        let origin = Origin::step_of(actor);
         for _ in 0..MAX_ATTEMPTS {
             self.catalog.barrier().await?;
             let Some(now) = self.local.view.stream_by_id(stream) else {
@@ -90,7 +100,7 @@ impl StreamAdmin {
                 base_revision: now.revision.get(),
                 copy: Some(copy),
             };
-            let outcome = self.catalog.propose_meta(String::new(), Op::SetCopy(set)).await?;
+            let outcome = self.catalog.propose_as(origin.clone(), Op::SetCopy(set)).await?;
             if matches!(outcome, MetaOutcome::Rejected(MetaRejection::RevisionMismatch { .. })) {
                 continue;
             }
@@ -112,6 +122,7 @@ impl StreamAdmin {
         stream: &StreamView,
         aside_name: String,
         copy: pb::StreamCopy,
+        actor: Option<pb::Actor>,
     ) -> Result<Arc<StreamView>, AdminError> {
         let set = pb::SetAside {
             stream_id: stream.id.to_string(),
@@ -121,7 +132,10 @@ impl StreamAdmin {
             copy: Some(copy),
             ..pb::SetAside::default()
         };
-        let outcome = self.catalog.propose_meta(String::new(), Op::SetAside(set)).await?;
+        let outcome = self
+            .catalog
+            .propose_as(Origin::step_of(actor), Op::SetAside(set))
+            .await?;
         let (namespace, name) = stream.key();
         let is_created = |stream: &StreamView| stream.state != v1::StreamState::Creating;
         self.wait_for_outcome(&namespace, &name, outcome, is_created).await

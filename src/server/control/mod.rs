@@ -5,8 +5,11 @@
 //! leader, and [`StreamAdmin`] uses `Catalog` to implement stream operations. The `executor` and `reconcile` modules
 //! run in the background.
 
+pub mod access;
+mod audit_stream;
 mod catalog;
 mod clocks;
+mod current_rules;
 mod error;
 mod eviction;
 mod executor;
@@ -17,6 +20,7 @@ mod local;
 pub mod membership;
 pub mod mirrors;
 pub mod operations;
+mod origin;
 mod peer_service;
 pub mod placement;
 mod reconcile;
@@ -25,6 +29,7 @@ pub mod reports;
 mod rescue;
 mod start;
 mod streams;
+pub mod upgrade;
 mod version;
 pub mod view;
 
@@ -37,6 +42,7 @@ use error::unexpected_response;
 use executor::{GroupTasks, PingHandler};
 pub use hints::HintsKeeper;
 use local::LocalNode;
+pub use origin::Origin;
 pub use remotes::RemoteAdmin;
 pub use start::{MetaStart, NodeIdentity};
 pub use streams::{GRACE_DEFAULT_US, PurgeUpto, StreamAdmin};
@@ -47,6 +53,7 @@ pub struct Control {
     local: Arc<LocalNode>,
     catalog: Arc<Catalog>,
     streams: StreamAdmin,
+    access: Arc<access::AccessAdmin>,
     group_tasks: Arc<GroupTasks>,
     pings: PingHandler,
 }
@@ -60,6 +67,11 @@ impl Control {
     /// Returns the API for administering streams and mirrors.
     pub fn streams(&self) -> &StreamAdmin {
         &self.streams
+    }
+
+    /// Returns the API for administering users, roles and quotas.
+    pub fn access(&self) -> &Arc<access::AccessAdmin> {
+        &self.access
     }
 
     /// Returns the API for administering links to other clusters.

@@ -76,6 +76,8 @@ async fn handle(control: &Control, method: PeerMethod, payload: Bytes) -> Result
             control.pings.handle(&ping).await.encode_to_vec()
         }
         PeerMethod::Unspecified
+        | PeerMethod::Access
+        | PeerMethod::Upgrade
         | PeerMethod::NodeReport
         | PeerMethod::GroupAdmin
         | PeerMethod::Publish

@@ -1,9 +1,9 @@
 //! Catalog operations on links to other clusters.
 
-use super::AdminError;
 use super::catalog::Catalog;
 use super::operations::{OperationError, outcome_error};
 use super::view::View;
+use super::{AdminError, Origin};
 use crate::machine::MetaOutcome;
 use crate::wire::internal::meta_command::Op;
 use crate::wire::{internal as pb, v1};
@@ -21,13 +21,12 @@ impl<'a> RemoteAdmin<'a> {
 
     /// Proposes a change to the links. Requires cluster version 2, because a version 1 node would stop when it applied
     /// the command.
-    pub(super) async fn change(&self, request_id: String, op: Op) -> Result<pb::ClusterRecord, OperationError> {
+    pub(super) async fn change(&self, origin: Origin, op: Op) -> Result<pb::ClusterRecord, OperationError> {
         if self.view.feature_level() < 2 {
-            let what = "links to other clusters require every node to be upgraded to this version; `mainstem cluster \
-                info` lists the nodes that are not";
+            let what = "links to other clusters need cluster version 2; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()).into());
         }
-        let outcome = self.catalog.propose_meta(request_id, op).await?;
+        let outcome = self.catalog.propose_as(origin, op).await?;
         if let MetaOutcome::ClusterChanged(cluster) = &outcome {
             return Ok(pb::ClusterRecord::clone(cluster));
         }
@@ -45,12 +44,12 @@ impl<'a> RemoteAdmin<'a> {
             renew: false,
             configured: true,
         };
-        self.change(String::new(), Op::SetRemote(set)).await
+        self.change(Origin::default(), Op::SetRemote(set)).await
     }
 
     /// Records the id of the first cluster that responded on a link, so that a different cluster with the same name is
     /// rejected later.
     pub async fn pin(&self, pin: pb::PinRemote) -> Result<(), OperationError> {
-        self.change(String::new(), Op::PinRemote(pin)).await.map(drop)
+        self.change(Origin::default(), Op::PinRemote(pin)).await.map(drop)
     }
 }

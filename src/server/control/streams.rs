@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::catalog::Catalog;
 use super::local::LocalNode;
 use super::view::StreamView;
-use super::{AdminError, unexpected_response};
+use super::{AdminError, Origin, unexpected_response};
 use crate::base::abbreviate_list;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{Revision, Sequence, ShardId, StreamId};
@@ -95,6 +95,7 @@ pub(super) fn stream_of(outcome: MetaOutcome) -> Result<Arc<pb::StreamRecord>, O
         | MetaOutcome::NodeRegistered { .. }
         | MetaOutcome::NodeChanged(_)
         | MetaOutcome::ClusterChanged(_)
+        | MetaOutcome::AccessChanged(_)
         | MetaOutcome::GroupChanged(_) => Err(None),
     }
 }
@@ -125,7 +126,7 @@ impl StreamAdmin {
     pub async fn create_stream(
         &self,
         requested: v1::StreamSpec,
-        request_id: String,
+        origin: Origin,
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
         let spec = spec::normalise(&requested).and_then(|spec| spec::for_level(spec, self.local.view.feature_level()));
         let spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
@@ -138,8 +139,8 @@ impl StreamAdmin {
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
         let outcome = self
             .catalog
-            .propose_meta(
-                request_id,
+            .propose_as(
+                origin,
                 pb::meta_command::Op::CreateStream(pb::CreateStream {
                     stream_id: uuid::Uuid::now_v7().simple().to_string(),
                     spec: Some(spec),
@@ -161,8 +162,7 @@ impl StreamAdmin {
             return Ok(());
         }
         Err(AdminError::NotReady(format!(
-            "{}: every node must be upgraded to this version first; `mainstem cluster info` lists the nodes that are \
-             not",
+            "{}: needs cluster version 2; see `mainstem cluster upgrade`",
             newer.join(", ")
         )))
     }
@@ -242,7 +242,7 @@ impl StreamAdmin {
         requested: v1::StreamSpec,
         paths: &[String],
         (stream_id, expected_revision): (&str, Option<u64>),
-        request_id: String,
+        origin: Origin,
     ) -> Result<Arc<StreamView>, AdminError> {
         let namespace = if requested.namespace.is_empty() {
             "default".to_owned()
@@ -254,12 +254,12 @@ impl StreamAdmin {
             .plan_update(&namespace, &requested, paths, (stream_id, expected_revision))
             .await;
         let outcome = match planned {
-            Ok(update) => self.propose_update(&request_id, update).await?,
+            Ok(update) => self.propose_update(&origin, update).await?,
             // Validation may have failed because an earlier attempt of this request already took effect. The catalog
             // stores a change and its response atomically, so in that case the response is available.
             Err(refused) => self
                 .catalog
-                .cached_update_outcome(&request_id, &namespace, &name)?
+                .cached_update_outcome(&origin.request_id, &namespace, &name)?
                 .ok_or(refused)?,
         };
         let stream = self.wait_for_outcome(&namespace, &name, outcome, |_| true).await?;
@@ -296,11 +296,11 @@ impl StreamAdmin {
 
     /// Proposes a stream update. If the update needs subjects that another stream has just released, retries until that
     /// stream's shards have stopped accepting them.
-    async fn propose_update(&self, request_id: &str, update: pb::UpdateStream) -> Result<MetaOutcome, AdminError> {
+    async fn propose_update(&self, origin: &Origin, update: pb::UpdateStream) -> Result<MetaOutcome, AdminError> {
         let begun = tokio::time::Instant::now();
         loop {
             let op = pb::meta_command::Op::UpdateStream(update.clone());
-            let outcome = self.catalog.propose_meta(request_id.to_owned(), op).await?;
+            let outcome = self.catalog.propose_as(origin.clone(), op).await?;
             let must_wait = matches!(outcome, MetaOutcome::Rejected(MetaRejection::InFlight { .. }));
             if !must_wait || begun.elapsed() >= SUBJECT_RELEASE_TIMEOUT {
                 return Ok(outcome);
@@ -373,12 +373,12 @@ impl StreamAdmin {
         name: &str,
         grace_us: Option<u64>,
         (stream_id, expected_revision): (String, Option<u64>),
-        request_id: String,
+        origin: Origin,
     ) -> Result<Arc<StreamView>, AdminError> {
         let outcome = self
             .catalog
-            .propose_meta(
-                request_id,
+            .propose_as(
+                origin,
                 pb::meta_command::Op::RemoveStream(pb::RemoveStream {
                     namespace: namespace.to_owned(),
                     name: name.to_owned(),
@@ -430,12 +430,12 @@ impl StreamAdmin {
         namespace: &str,
         name: &str,
         stream_id: Option<String>,
-        request_id: String,
+        origin: Origin,
     ) -> Result<Arc<StreamView>, AdminError> {
         let outcome = self
             .catalog
-            .propose_meta(
-                request_id,
+            .propose_as(
+                origin,
                 pb::meta_command::Op::UndeleteStream(pb::UndeleteStream {
                     namespace: namespace.to_owned(),
                     name: name.to_owned(),

@@ -46,6 +46,7 @@ impl Pair {
 
     fn apply(&mut self, request_id: &str, op: Op) -> MetaOutcome {
         let command = pb::MetaCommand {
+            by: None,
             window_us: 0,
             time_us: self.time_us,
             request_id: request_id.into(),
@@ -133,7 +134,7 @@ fn init() -> Op {
         cluster_id: "c".into(),
         cluster_name: "test".into(),
         pool_groups: 3,
-        settings: None,
+        ..pb::InitCluster::default()
     })
 }
 
@@ -401,6 +402,7 @@ fn shards_go_to_least_loaded_groups() {
 #[test]
 fn unknown_command_is_fatal() {
     let command = pb::MetaCommand {
+        by: None,
         window_us: 0,
         time_us: 1,
         request_id: String::new(),
@@ -416,6 +418,7 @@ fn create_is_fast_among_ten_thousand_streams() {
     let mut store = Store::new(false);
     let mut apply = |op| {
         let command = pb::MetaCommand {
+            by: None,
             window_us: 0,
             time_us: 1,
             request_id: String::new(),
@@ -490,6 +493,7 @@ fn single_node_catalog_still_loads() {
     // On its next start the node becomes the first node of a cluster, and keeps its catalog replica.
     let mut apply = |op| {
         let command = pb::MetaCommand {
+            by: None,
             window_us: 0,
             time_us: 9_000,
             request_id: String::new(),

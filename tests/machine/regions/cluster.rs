@@ -53,7 +53,7 @@ impl Cluster {
             cluster_id: CLUSTERS[number].into(),
             cluster_name: CLUSTERS[number].into(),
             pool_groups: 1,
-            settings: None,
+            ..pb::InitCluster::default()
         }));
         cluster.propose(Op::JoinNode(pb::JoinNode {
             node_id: 1,
@@ -86,6 +86,7 @@ impl Cluster {
 
     pub fn propose(&mut self, op: Op) -> MetaOutcome {
         let command = pb::MetaCommand {
+            by: None,
             window_us: 0,
             time_us: 1,
             request_id: String::new(),

@@ -13,6 +13,8 @@ pub struct Catalog {
     pub machine: MetaMachine,
     pub store: Store,
     pub time_us: u64,
+    /// The actor of the following commands.
+    pub by: Option<pb::Actor>,
 }
 
 impl Catalog {
@@ -22,12 +24,13 @@ impl Catalog {
             machine: MetaMachine::new(),
             store: Store::new(false),
             time_us: 1_000,
+            by: None,
         };
         catalog.apply_ok(Op::InitCluster(pb::InitCluster {
             cluster_id: "c".into(),
             cluster_name: "test".into(),
             pool_groups: 2,
-            settings: None,
+            ..pb::InitCluster::default()
         }));
         for id in 1..=nodes {
             catalog.apply_ok(Op::JoinNode(node(id)));
@@ -56,6 +59,7 @@ impl Catalog {
             machine: load(&store),
             store,
             time_us: self.time_us,
+            by: None,
         }
     }
 
@@ -64,17 +68,32 @@ impl Catalog {
         self.request("", op)
     }
 
-    pub fn request(&mut self, request_id: &str, op: Op) -> MetaOutcome {
+    fn command(&mut self, request_id: &str, op: Op) -> pb::MetaCommand {
         self.time_us += 1;
-        let command = pb::MetaCommand {
+        pb::MetaCommand {
             window_us: 0,
             time_us: self.time_us,
             request_id: request_id.into(),
+            by: self.by.clone(),
             op: Some(op),
-        };
+        }
+    }
+
+    /// Applies a command without the comparison, whose cost grows with the size of the catalog.
+    pub fn apply_unchecked(&mut self, request_id: &str, op: Op) -> MetaOutcome {
+        let command = self.command(request_id, op);
+        self.store.0.borrow_mut().quiet = true;
+        self.machine.apply(&mut self.store, &command).unwrap()
+    }
+
+    pub fn request(&mut self, request_id: &str, op: Op) -> MetaOutcome {
+        let command = self.command(request_id, op);
         let copy = Store::new(false);
         copy.0.borrow_mut().meta = self.store.0.borrow().meta.clone();
-        let again = load(&self.store).apply(&mut copy.clone(), &command).unwrap();
+        let mut reloaded = load(&self.store);
+        assert_eq!(reloaded.access(), self.machine.access());
+        assert_eq!(reloaded.audit(), self.machine.audit());
+        let again = reloaded.apply(&mut copy.clone(), &command).unwrap();
         let revision = self.machine.revision();
         let outcome = self.machine.apply(&mut self.store, &command).unwrap();
         assert_eq!(outcome, again);

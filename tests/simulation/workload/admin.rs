@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstem::base::RetryClass;
-use mainstem::control::{AdminError, Control};
+use mainstem::control::{AdminError, Control, Origin};
 use mainstem::model::GroupId;
 use mainstem::raft::transport::PeerMethod;
 use mainstem::wire::internal as pb;
@@ -156,7 +156,7 @@ impl World {
             spec.name, spec.shards, spec.replicas
         );
         self.call_control(what, |control| async move {
-            reply_of(control.streams().create_stream(spec, String::new()).await)
+            reply_of(control.streams().create_stream(spec, Origin::default()).await)
         })
     }
 
@@ -174,7 +174,7 @@ impl World {
             reply_of(
                 control
                     .streams()
-                    .update_stream(spec, &paths, ("", None), String::new())
+                    .update_stream(spec, &paths, ("", None), Origin::default())
                     .await,
             )
         })
@@ -193,7 +193,7 @@ impl World {
                 &name,
                 Some(grace_us),
                 (String::new(), None),
-                String::new(),
+                Origin::default(),
             );
             reply_of(removed.await)
         })
@@ -208,7 +208,7 @@ impl World {
             reply_of(
                 control
                     .streams()
-                    .undelete_stream(&namespace, &name, None, String::new())
+                    .undelete_stream(&namespace, &name, None, Origin::default())
                     .await,
             )
         })

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mainstem::control::Origin;
 use mainstem::model::{GroupId, ReplicaId};
 use mainstem::wire::internal as pb;
 use mainstem::wire::v1::{StreamSpec, StreamState};
@@ -56,7 +57,7 @@ impl World {
                 ..StreamSpec::default()
             };
             self.call_control(format!("create {}", spec.name), |control| async move {
-                reply_of(control.streams().create_stream(spec, String::new()).await)
+                reply_of(control.streams().create_stream(spec, Origin::default()).await)
             })?;
         }
         self.run_until(self.now + 2_000 * MS)?;
@@ -78,7 +79,7 @@ impl World {
                 reply_of(
                     control
                         .streams()
-                        .update_stream(spec, &paths, ("", None), String::new())
+                        .update_stream(spec, &paths, ("", None), Origin::default())
                         .await,
                 )
             })?;

@@ -1,7 +1,10 @@
-//! The state machine of the catalog, which stores the cluster's settings, nodes, Raft groups and streams.
+//! The state machine of the catalog, which stores the cluster's settings, nodes, Raft groups, streams and access
+//! rules.
 //!
 //! Every change increments the cluster's revision, which nodes use as the version of their view of the catalog.
 
+mod access;
+mod audit;
 mod copies;
 mod dedicated;
 mod groups;
@@ -16,6 +19,7 @@ mod remotes;
 mod requests;
 mod rescue;
 mod reuse;
+mod shared_map;
 mod streams;
 mod subjects;
 
@@ -32,6 +36,10 @@ use crate::model::{Filter, GroupId, NodeId, Revision, StreamId};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::{StreamSpec, StreamState};
 
+pub use access::{ACCESS_VERSION, ADMIN_USER, AccessView, RoleView, UserView, check_access_command};
+pub use audit::{
+    AUDIT_BATCH_MAX, AUDIT_RESERVE, AUDIT_TRIM_MAX, AuditQueue, audit_replicas_due, bounded_event, protected_namespace,
+};
 pub use copies::{accepts_publishes, epoch_mark};
 use moves::MoveIndex;
 use names::NameIndex;
@@ -59,6 +67,8 @@ pub struct MetaMachine {
     /// The streams with shards that have not yet applied the stream's removal, its restore, or an update that dropped
     /// subjects. Other streams may be waiting to reuse the names or subjects of these streams.
     updating: BTreeSet<StreamId>,
+    access: Arc<AccessView>,
+    audit: Arc<AuditQueue>,
 }
 
 /// Parses the subject filters of a stream spec. This cannot fail for a normalised spec.
@@ -133,6 +143,12 @@ impl MetaMachine {
                     machine.streams.insert(id, stream);
                 }
                 MetaKind::Request => machine.requests.load(bytes)?,
+                MetaKind::Access => Arc::make_mut(&mut machine.access).load_record(bytes)?,
+                MetaKind::User => Arc::make_mut(&mut machine.access).load_user(bytes)?,
+                MetaKind::Role => Arc::make_mut(&mut machine.access).load_role(bytes)?,
+                MetaKind::NamespaceQuota => Arc::make_mut(&mut machine.access).load_quota(bytes)?,
+                MetaKind::Audit => Arc::make_mut(&mut machine.audit).load_record(bytes)?,
+                MetaKind::AuditEvent => Arc::make_mut(&mut machine.audit).load_event(bytes)?,
             }
         }
         Ok(machine)
@@ -200,7 +216,7 @@ impl MetaMachine {
         self.requests.forget(sink, window_us);
         let id = command.request_id.as_str();
         if id.is_empty() {
-            return Ok(self.apply_op(sink, time_us, op));
+            return Ok(self.execute(sink, command, op));
         }
         let digest = requests::digest(op);
         if let Some(outcome) = requests::check(&self.requests, id, window_us, digest) {
@@ -208,19 +224,45 @@ impl MetaMachine {
             // up. Removing the dead nodes lets the responses expire again, so a node removal must be allowed even if
             // the table is full.
             let is_full = matches!(outcome, MetaOutcome::Rejected(MetaRejection::RequestsFull));
-            if is_full && command.window_us > 0 && matches!(op, Op::RemoveNode(_)) {
-                return Ok(self.apply_op(sink, time_us, op));
+            let removes_node = command.window_us > 0 && matches!(op, Op::RemoveNode(_));
+            // Any user who can create streams can fill the table, and must not be able to prevent a revocation that way.
+            let revokes = self.cluster_version() >= ACCESS_VERSION && access::only_revokes(op);
+            if is_full && (removes_node || revokes) {
+                return Ok(self.execute(sink, command, op));
             }
             return Ok(outcome);
         }
-        let outcome = self.apply_op(sink, time_us, op);
+        let outcome = self.execute(sink, command, op);
         self.requests.remember(sink, id, time_us, digest, &outcome);
         Ok(outcome)
     }
 
-    fn apply_op(&mut self, sink: &mut dyn ShardSink, time_us: u64, op: &Op) -> MetaOutcome {
-        let outcome = match op {
-            Op::InitCluster(init) => self.init_cluster(sink, init),
+    fn execute(&mut self, sink: &mut dyn ShardSink, command: &pb::MetaCommand, op: &Op) -> MetaOutcome {
+        let outcome = self.admit(op).and_then(|()| self.apply_audited(sink, command, op));
+        outcome.unwrap_or_else(MetaOutcome::Rejected)
+    }
+
+    /// Runs the checks that precede every command.
+    fn admit(&self, op: &Op) -> Result<(), MetaRejection> {
+        let active = self.cluster_version();
+        if check_access_command(op)? && active < ACCESS_VERSION {
+            return Err(MetaRejection::UpgradeNeeded {
+                needed: ACCESS_VERSION,
+                active,
+            });
+        }
+        self.check_protection(op)
+    }
+
+    fn apply_op(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        command: &pb::MetaCommand,
+        op: &Op,
+    ) -> Result<MetaOutcome, MetaRejection> {
+        let time_us = command.time_us;
+        match op {
+            Op::InitCluster(init) => self.init_cluster(sink, time_us, init),
             Op::RegisterNode(node) => self.register_node(sink, time_us, node),
             Op::JoinNode(join) => self.join_node(sink, time_us, join),
             Op::DrainNode(drain) => self.drain_node(sink, time_us, drain),
@@ -255,11 +297,27 @@ impl MetaMachine {
             Op::SetCopy(set) => self.set_copy(sink, set),
             Op::SetAside(set) => self.set_aside(sink, time_us, set),
             Op::Rescued(rescued) => self.rescued(sink, time_us, rescued),
-        };
-        outcome.unwrap_or_else(MetaOutcome::Rejected)
+            Op::SetAccessMode(mode) => self.set_access_mode(sink, time_us, command.by.as_ref(), *mode),
+            Op::CreateUser(user) => self.create_user(sink, time_us, user),
+            Op::UpdateUser(update) => self.update_user(sink, time_us, update),
+            Op::DeleteUser(name) => self.delete_user(sink, time_us, name),
+            Op::CreateRole(role) => self.create_role(sink, role),
+            Op::UpdateRole(update) => self.update_role(sink, update),
+            Op::DeleteRole(name) => self.delete_role(sink, name),
+            Op::SetNamespaceQuota(quota) => self.set_namespace_quota(sink, quota),
+            Op::RecoverAdmin(key) => self.recover_admin(sink, time_us, key),
+            Op::RecordAudit(record) => self.record_audit(sink, command, record),
+            Op::TrimAudit(upto) => self.trim_audit(sink, command, *upto),
+            Op::EnsureAuditStream(ensure) => self.ensure_audit_stream(sink, time_us, ensure),
+        }
     }
 
-    fn init_cluster(&mut self, sink: &mut dyn ShardSink, init: &pb::InitCluster) -> Result<MetaOutcome, MetaRejection> {
+    fn init_cluster(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        init: &pb::InitCluster,
+    ) -> Result<MetaOutcome, MetaRejection> {
         if let Some(cluster) = &self.cluster {
             if cluster.cluster_id != init.cluster_id {
                 return Err(MetaRejection::OtherCluster {
@@ -271,6 +329,8 @@ impl MetaMachine {
                 existed: true,
             });
         }
+        let cluster_version = init.cluster_version.max(1);
+        self.check_version_supported(cluster_version)?;
         let pool = u64::from(init.pool_groups.clamp(1, POOL_GROUPS_MAX));
         let first = GroupId::META.get() + 1;
         let mut cluster = pb::ClusterRecord {
@@ -281,7 +341,7 @@ impl MetaMachine {
             next_shard_id: 1,
             revision: 0,
             pool_groups: (first..first + pool).collect(),
-            cluster_version: 1,
+            cluster_version,
             next_move_id: 1,
             settings: init.settings,
             ..pb::ClusterRecord::default()
@@ -302,9 +362,12 @@ impl MetaMachine {
         if let Some(node) = self.nodes.keys().next().copied() {
             self.give_pool_to(sink, &mut cluster, node);
         }
-        let cluster = self.put_cluster(sink, cluster);
+        self.put_cluster(sink, cluster);
+        if let Some(key) = &init.admin {
+            self.close_new_cluster(sink, time_us, key)?;
+        }
         Ok(MetaOutcome::ClusterInitialised {
-            cluster,
+            cluster: self.cluster.clone().ok_or(MetaRejection::NotInitialised)?,
             existed: false,
         })
     }

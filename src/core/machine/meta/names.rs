@@ -19,6 +19,11 @@ impl NameIndex {
         self.names.get(namespace)?.get(name).copied()
     }
 
+    /// Returns the number of streams in a namespace.
+    pub fn count(&self, namespace: &str) -> usize {
+        self.names.get(namespace).map_or(0, BTreeMap::len)
+    }
+
     /// Returns the subject filters of a namespace, or `None` if it has none.
     pub fn subjects(&self, namespace: &str) -> Option<&SubjectIndex> {
         self.subjects.get(namespace)

@@ -313,6 +313,22 @@ impl MetaMachine {
         Ok(MetaOutcome::NodeChanged(node))
     }
 
+    /// Checks that every node supports a cluster version.
+    pub(super) fn check_version_supported(&self, asked: u32) -> Result<(), MetaRejection> {
+        let old: Vec<&str> = self
+            .present_nodes()
+            .filter(|node| version(node.cluster_version_max) < asked)
+            .map(|node| node.name.as_str())
+            .collect();
+        if !old.is_empty() {
+            return Err(MetaRejection::VersionNotKnown {
+                asked,
+                nodes: old.join(", "),
+            });
+        }
+        Ok(())
+    }
+
     pub(super) fn set_cluster_version(&mut self, sink: &mut dyn ShardSink, set: &pb::SetClusterVersion) -> Outcome {
         let now = self.cluster_version();
         let Some(cluster) = &self.cluster else {
@@ -324,17 +340,7 @@ impl MetaMachine {
                 now,
             });
         }
-        let old: Vec<&str> = self
-            .present_nodes()
-            .filter(|node| version(node.cluster_version_max) < set.version)
-            .map(|node| node.name.as_str())
-            .collect();
-        if !old.is_empty() {
-            return Err(MetaRejection::VersionNotKnown {
-                asked: set.version,
-                nodes: old.join(", "),
-            });
-        }
+        self.check_version_supported(set.version)?;
         if set.version == now {
             return Ok(MetaOutcome::ClusterChanged(cluster.clone()));
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
+use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::{GroupId, Revision};
 use crate::wire::internal::v1 as pb;
 
@@ -50,6 +51,8 @@ pub enum MetaOutcome {
         from: GroupId,
         to: GroupId,
     },
+    /// The access rules, or the queue of audit events, are in the requested state.
+    AccessChanged(Arc<pb::AccessChange>),
     /// The command was rejected and nothing was changed.
     Rejected(MetaRejection),
 }
@@ -129,7 +132,7 @@ pub enum MetaRejection {
     /// The change is invalid in the current state.
     #[error("{why}")]
     BadChange { why: String },
-    /// The cluster has reached its limit on the number of nodes or streams.
+    /// The cluster has reached its limit on the number of nodes, streams, users, roles or quotas.
     #[error("the cluster already has {max} {what} and cannot have more")]
     TooMany { what: &'static str, max: u64 },
     /// A node would exceed its limit of dedicated Raft groups.
@@ -190,6 +193,59 @@ pub enum MetaRejection {
     /// The table of request IDs, which the catalog uses to deduplicate retries, is full.
     #[error("too many recent request ids are stored; try again later")]
     RequestsFull,
+    /// The command needs a cluster version that is not active yet.
+    #[error(
+        "access control needs cluster version {needed}, but version {active} is active; see `mainstem cluster upgrade`"
+    )]
+    UpgradeNeeded { needed: u32, active: u32 },
+    /// The name, roles or credentials of a user or role are invalid.
+    #[error("{why}")]
+    BadUser { why: String },
+    /// A grant is invalid, or cannot be removed because it is part of another.
+    #[error("{why}")]
+    BadGrant { why: String },
+    /// No such user.
+    #[error("there is no user {name:?}")]
+    UserNotFound { name: String },
+    /// A user with the same name and different settings exists.
+    #[error("user {name:?} exists and differs in {difference}")]
+    UserDiffers { name: String, difference: String },
+    /// No such role.
+    #[error("there is no role {name:?}")]
+    RoleNotFound { name: String },
+    /// A role with the same name and different grants exists.
+    #[error("role {name:?} exists with different grants")]
+    RoleDiffers { name: String },
+    /// The role cannot be deleted while users have it.
+    #[error("role {name:?} is in use; first remove it from these users: {users}")]
+    RoleInUse { name: String, users: String },
+    /// The grant or role to remove is not there.
+    #[error("{why}")]
+    NotGranted { why: String },
+    /// The credential to remove is not there.
+    #[error("user {user:?} has no credential with ID {id:?}")]
+    CredentialNotFound { user: String, id: String },
+    /// The key ID or certificate name identifies another credential.
+    #[error("{what} is already registered for user {user:?}")]
+    CredentialTaken { what: String, user: String },
+    /// Nobody could manage the closed cluster after the change.
+    #[error("{why}")]
+    LastAdministrator { why: String },
+    /// The namespace has as many streams as its quota allows.
+    #[error(
+        "namespace {namespace:?} has reached its quota of {max} streams; remove a stream, or raise the quota with \
+         `mainstem quota set`"
+    )]
+    StreamQuota { namespace: String, max: u32 },
+    /// The queue of audit events is full.
+    #[error(
+        "the change cannot be audited, because {pending} events are waiting to be written to the audit stream; run \
+         `mainstem cluster health` to see why that stream is unavailable"
+    )]
+    AuditBacklog { pending: u64 },
+    /// The command would change the system namespace in a way that only the cluster may.
+    #[error("namespace {SYSTEM_NAMESPACE:?} is protected: {why}")]
+    Protected { why: String },
 }
 
 impl MetaRejection {
@@ -234,6 +290,21 @@ impl MetaRejection {
             MetaRejection::BadSpec { .. } => reason::BAD_SPEC,
             MetaRejection::RequestIdReused { .. } => reason::REQUEST_ID_REUSED,
             MetaRejection::RequestsFull => reason::REQUESTS_FULL,
+            MetaRejection::UpgradeNeeded { .. } => reason::UPGRADE_BLOCKED,
+            MetaRejection::BadUser { .. } => reason::BAD_USER,
+            MetaRejection::BadGrant { .. } => reason::BAD_GRANT,
+            MetaRejection::UserNotFound { .. } => reason::USER_NOT_FOUND,
+            MetaRejection::UserDiffers { .. } => reason::USER_DIFFERS,
+            MetaRejection::RoleNotFound { .. } => reason::ROLE_NOT_FOUND,
+            MetaRejection::RoleDiffers { .. } => reason::ROLE_DIFFERS,
+            MetaRejection::RoleInUse { .. } => reason::ROLE_IN_USE,
+            MetaRejection::NotGranted { .. } => reason::NOT_GRANTED,
+            MetaRejection::CredentialNotFound { .. } => reason::CREDENTIAL_NOT_FOUND,
+            MetaRejection::CredentialTaken { .. } => reason::CREDENTIAL_TAKEN,
+            MetaRejection::LastAdministrator { .. } => reason::LAST_ADMINISTRATOR,
+            MetaRejection::StreamQuota { .. } => reason::QUOTA_EXCEEDED,
+            MetaRejection::AuditBacklog { .. } => reason::AUDIT_BACKLOG,
+            MetaRejection::Protected { .. } => reason::STREAM_PROTECTED,
         }
     }
 }

@@ -163,6 +163,11 @@ fn encode_outcome(outcome: &MetaOutcome) -> Option<pb::RequestRecord> {
             record.group = Some(pb::GroupRecord::clone(group));
             return Some(record);
         }
+        MetaOutcome::AccessChanged(change) => {
+            record.outcome = 13;
+            record.access = Some(pb::AccessChange::clone(change));
+            return Some(record);
+        }
         MetaOutcome::ShardMoved { .. }
         | MetaOutcome::ClusterInitialised { .. }
         | MetaOutcome::NodeRegistered { .. }
@@ -188,6 +193,7 @@ fn decode_outcome(record: &pb::RequestRecord) -> Option<MetaOutcome> {
         10 => MetaOutcome::ClusterChanged(Arc::new(record.cluster.clone()?)),
         11 => MetaOutcome::GroupChanged(Arc::new(record.group.clone()?)),
         12 => MetaOutcome::ShardMoving(stream()?),
+        13 => MetaOutcome::AccessChanged(Arc::new(record.access.clone()?)),
         _ => return None,
     })
 }
@@ -209,6 +215,7 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         Op::RemoveNode(remove) => return digest_of(14, &node(remove.node_id)),
         // The ID of the quarantined stream is unique to the request.
         Op::SetAside(set) => return digest_of(15, &set.aside_id),
+        Op::EnsureAuditStream(ensure) => return digest_of(16, &ensure.stream_id),
         Op::SetClusterVersion(_)
         | Op::UpdateSettings(_)
         | Op::SetMetaVoters(_)
@@ -230,6 +237,17 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         | Op::RemoveRemote(_)
         | Op::PinRemote(_)
         | Op::Rescued(_)
+        | Op::SetAccessMode(_)
+        | Op::CreateUser(_)
+        | Op::UpdateUser(_)
+        | Op::DeleteUser(_)
+        | Op::CreateRole(_)
+        | Op::UpdateRole(_)
+        | Op::DeleteRole(_)
+        | Op::SetNamespaceQuota(_)
+        | Op::RecoverAdmin(_)
+        | Op::RecordAudit(_)
+        | Op::TrimAudit(_)
         | Op::SetCopy(_) => {
             let mut bytes = Vec::new();
             op.encode(&mut bytes);

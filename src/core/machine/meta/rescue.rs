@@ -138,6 +138,7 @@ impl MetaMachine {
         cluster.next_replica_id += SKIPPED;
         cluster.next_shard_id += SKIPPED;
         cluster.next_move_id += SKIPPED;
+        self.skip_audit_ids(sink, SKIPPED);
         let streams = self.streams.values().map(|stream| pb::StreamRecord::clone(stream));
         for mut stream in streams.collect::<Vec<_>>() {
             // Skip only future revisions, and leave the current one unchanged. Raising it would push the catalog's

@@ -72,6 +72,7 @@ impl MetaMachine {
                 max: STREAMS_MAX as u64,
             });
         }
+        self.check_stream_quota(&spec.namespace)?;
         self.check_overlap(spec, None)?;
         let map = ShardMap::even(spec.shards).map_err(|error| bad(&error.to_string()))?;
         if spec.replicas == 0 {
@@ -259,6 +260,7 @@ impl MetaMachine {
         if self.stream_by_name(&undelete.namespace, &undelete.name).is_some() {
             return Err(MetaRejection::NameTaken { name: name() });
         }
+        self.check_stream_quota(&undelete.namespace)?;
         self.check_overlap(spec_of(&stream), None)?;
         let is_lost = |place: &pb::ShardPlacement| !self.can_apply(GroupId::new(place.group_id));
         if self.checks_revisions() && stream.shards.iter().any(is_lost) {

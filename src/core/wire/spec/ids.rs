@@ -23,7 +23,7 @@ pub fn ids_max(spec: &StreamSpec) -> u32 {
 pub fn for_level(mut spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecError> {
     if level < 3 && *spec.duplicate_ids_max.get_or_insert(DUPLICATE_IDS_DEFAULT_LEVEL_2) > DUPLICATE_IDS_MAX_LEVEL_2 {
         let why = format!(
-            "a value above {DUPLICATE_IDS_MAX_LEVEL_2} needs cluster version 3; `mainstem cluster info` lists the nodes to upgrade"
+            "a value above {DUPLICATE_IDS_MAX_LEVEL_2} needs cluster version 3; see `mainstem cluster upgrade`"
         );
         return Err(SpecError::new("duplicate_ids_max", why));
     }

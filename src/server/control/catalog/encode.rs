@@ -42,6 +42,7 @@ pub(in crate::control) fn outcome_to_pb(outcome: &MetaOutcome) -> pb::MetaResult
             from_group: from.get(),
             to_group: to.get(),
         }),
+        MetaOutcome::AccessChanged(change) => Outcome::AccessChanged(pb::AccessChange::clone(change)),
         MetaOutcome::Rejected(refusal) => Outcome::Refused(refusal_to_pb(refusal)),
     };
     pb::MetaResult { outcome: Some(outcome) }
@@ -83,6 +84,7 @@ pub(super) fn outcome_from_pb(result: pb::MetaResult) -> Option<MetaOutcome> {
             from: GroupId::new(moved.from_group),
             to: GroupId::new(moved.to_group),
         },
+        Outcome::AccessChanged(change) => MetaOutcome::AccessChanged(Arc::new(change)),
         Outcome::Refused(refused) => MetaOutcome::Rejected(refusal_from_pb(refused)?),
     })
 }
@@ -114,6 +116,9 @@ const STATIC_STRINGS: &[&str] = &[
     "nodes",
     "nodes, removed ones counted,",
     "streams",
+    "users",
+    "roles",
+    "namespace quotas",
     "in no known state",
     "still being created",
     "active",
@@ -226,6 +231,21 @@ refusals! {
     BadSpec { why }
     RequestIdReused { request_id }
     RequestsFull {}
+    UpgradeNeeded { needed, active }
+    BadUser { why }
+    BadGrant { why }
+    UserNotFound { name }
+    UserDiffers { name, difference }
+    RoleNotFound { name }
+    RoleDiffers { name }
+    RoleInUse { name, users }
+    NotGranted { why }
+    CredentialNotFound { user, id }
+    CredentialTaken { what, user }
+    LastAdministrator { why }
+    StreamQuota { namespace, max }
+    AuditBacklog { pending }
+    Protected { why }
 }
 
 #[cfg(test)]
@@ -262,6 +282,13 @@ mod tests {
                 node: Arc::default(),
                 changed: existed,
             });
+        }
+        assert_round_trip(MetaOutcome::AccessChanged(Arc::new(pb::AccessChange {
+            revision: 4,
+            ..pb::AccessChange::default()
+        })));
+        for what in ["users", "roles", "namespace quotas"] {
+            assert_round_trip(MetaOutcome::Rejected(MetaRejection::TooMany { what, max: 1 }));
         }
         let refusals = [
             MetaRejection::NotInitialised,

@@ -19,9 +19,11 @@ use removal::RemovalCheck;
 
 use super::local::LocalNode;
 use super::view::StreamView;
-use super::{AdminError, unexpected_response};
+use super::{AdminError, Origin, unexpected_response};
 use crate::base::RetryClass;
-use crate::machine::{GroupOutcome, MetaOutcome, MetaRejection};
+use crate::machine::meta::{ACCESS_VERSION, bounded_event, check_access_command, protected_namespace};
+use crate::machine::{GroupOutcome, MetaOutcome, MetaRejection, feature_level_of};
+use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
 use crate::raft::transport::{CallError, PeerMethod};
 use crate::raft::{Applied, BarrierError, ProposeError};
@@ -72,11 +74,34 @@ impl Catalog {
     /// Proposes a catalog command through the catalog leader and returns its outcome. On return, this node's in-memory
     /// copy of the catalog reflects the command, unless the local replica is lagging badly. The leader adds the
     /// timestamp and the list of unreachable nodes to the command.
+    ///
+    /// The command is not audited. Use [`propose_as`](Self::propose_as) for a change that a client has requested.
     pub async fn propose_meta(&self, request_id: String, op: pb::meta_command::Op) -> Result<MetaOutcome, AdminError> {
+        self.propose_as(Origin::system(request_id), op).await
+    }
+
+    /// Like [`propose_meta`](Self::propose_meta), and names the caller in the audit log.
+    pub async fn propose_as(&self, origin: Origin, mut op: pb::meta_command::Op) -> Result<MetaOutcome, AdminError> {
+        if self
+            .check_command(&op)
+            .is_err_and(|refusal| matches!(refusal, MetaRejection::UpgradeNeeded { .. }))
+        {
+            // The version may have been activated since this node last applied an entry.
+            self.barrier().await?;
+        }
+        self.check_command(&op).map_err(AdminError::Refused)?;
+        if let pb::meta_command::Op::RecordAudit(record) = &mut op {
+            record.events = record.events.iter().map(bounded_event).collect();
+        }
+        let mut by = origin.actor;
+        if let Some(actor) = by.as_mut().filter(|actor| actor.node.is_empty()) {
+            actor.node.clone_from(&self.local.facts.name);
+        }
         let mut command = pb::MetaCommand {
             window_us: 0,
             time_us: 0,
-            request_id,
+            request_id: origin.request_id,
+            by,
             op: Some(op),
         };
         if self.local.peers.is_none() {
@@ -114,6 +139,25 @@ impl Catalog {
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Rejects a command that must not enter the log, because it is invalid or because an older catalog replica would
+    /// stop at it.
+    fn check_command(&self, op: &pb::meta_command::Op) -> Result<(), MetaRejection> {
+        let view = &self.local.view;
+        if check_access_command(op)? && view.feature_level() < feature_level_of(ACCESS_VERSION) {
+            return Err(MetaRejection::UpgradeNeeded {
+                needed: ACCESS_VERSION,
+                active: view.cluster().map_or(1, |cluster| cluster.cluster_version.max(1)),
+            });
+        }
+        // An older catalog leader would create the stream.
+        if let pb::meta_command::Op::CreateStream(pb::CreateStream { spec: Some(spec), .. }) = op
+            && spec.namespace == SYSTEM_NAMESPACE
+        {
+            return Err(protected_namespace());
+        }
+        Ok(())
     }
 
     /// Proposes a catalog command once, for background tasks that retry on their next run. Returns true if the catalog
@@ -331,6 +375,10 @@ impl Catalog {
                 set.unreachable_nodes = self.liveness.unreachable_nodes();
                 set.ended_replicas = self.liveness.failed_replica_ids();
             }
+            Some(Op::EnsureAuditStream(ensure)) => {
+                ensure.unreachable_nodes = self.liveness.unreachable_nodes();
+                ensure.ended_replicas = self.liveness.failed_replica_ids();
+            }
             Some(_) | None => {}
         }
     }
@@ -411,6 +459,15 @@ fn ensure_request_id(command: &mut pb::MetaCommand) -> bool {
                 | Op::UpdateSettings(_)
                 | Op::SetCopy(_)
                 | Op::SetAside(_)
+                | Op::SetAccessMode(_)
+                | Op::CreateUser(_)
+                | Op::UpdateUser(_)
+                | Op::DeleteUser(_)
+                | Op::CreateRole(_)
+                | Op::UpdateRole(_)
+                | Op::DeleteRole(_)
+                | Op::SetNamespaceQuota(_)
+                | Op::RecordAudit(_)
         )
     );
     if command.request_id.is_empty() && needs_request_id {

@@ -151,6 +151,7 @@ impl<'a> RemovalCheck<'a> {
             time_us: self.local.clock.now_us(),
             window_us: self.catalog.request_cache_window_us(),
             request_id: String::new(),
+            by: None,
             op: Some(Op::SetClusterVersion(pb::SetClusterVersion { version: level })),
         };
         let mut pending = meta.submit(level, pb::group_command::Op::Meta(command)).await?;

@@ -8,10 +8,10 @@ use tokio::time::Instant;
 use super::status::{node_state, settings_report};
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::base::RetryClass;
-use crate::control::AdminError;
 use crate::control::placement::{Settings, Step, plan};
 use crate::control::reports::service::{MAX_TRANSFER_TIMEOUT, transfer_leadership};
 use crate::control::reports::{ClusterState, NodeReports};
+use crate::control::{AdminError, Origin};
 use crate::machine::MetaOutcome;
 use crate::model::{GroupId, NodeId, ReplicaId, TimeUs, micros};
 use crate::raft::transport::PeerMethod;
@@ -166,7 +166,7 @@ impl Operations {
         from: &str,
         to: &str,
         whole_group: bool,
-        request_id: String,
+        origin: Origin,
     ) -> Result<v1::MoveReplicaResponse, OperationError> {
         let group = self.group_of(target).await?;
         if group == GroupId::META {
@@ -179,7 +179,7 @@ impl Operations {
         let (from, to) = (self.find_node(from)?, self.find_node(to)?);
         let record = self.group_record(group)?;
         // The client may be retrying after a lost response.
-        if let Some(MetaOutcome::GroupChanged(planned)) = self.control.catalog.cached_outcome(&request_id)?
+        if let Some(MetaOutcome::GroupChanged(planned)) = self.control.catalog.cached_outcome(&origin.request_id)?
             && planned.group_id == record.group_id
             && planned.replicas.iter().any(|r| r.node_id == to.node_id)
         {
@@ -204,8 +204,8 @@ impl Operations {
         let outcome = self
             .control
             .catalog
-            .propose_meta(
-                request_id,
+            .propose_as(
+                origin,
                 Op::PlanReplicaChange(pb::PlanReplicaChange {
                     group_id: record.group_id,
                     base_epoch: record.epoch,
@@ -236,8 +236,8 @@ impl Operations {
         }
     }
 
-    async fn change_node(&self, request_id: String, op: Op) -> Result<v1::Node, OperationError> {
-        let outcome = self.control.catalog.propose_meta(request_id, op).await?;
+    async fn change_node(&self, origin: Origin, op: Op) -> Result<v1::Node, OperationError> {
+        let outcome = self.control.catalog.propose_as(origin, op).await?;
         let MetaOutcome::NodeChanged(record) = outcome else {
             return Err(outcome_error(outcome));
         };
@@ -258,21 +258,16 @@ impl Operations {
 
     /// Drains a node: moves its replicas, or only the leadership of its Raft groups, to other nodes. A drained node
     /// receives no new replicas and is not chosen as a leader.
-    pub async fn drain_node(
-        &self,
-        node: &str,
-        leaders_only: bool,
-        request_id: String,
-    ) -> Result<v1::Node, OperationError> {
+    pub async fn drain_node(&self, node: &str, leaders_only: bool, origin: Origin) -> Result<v1::Node, OperationError> {
         let node_id = self.find_node(node)?.node_id;
         let drain = pb::DrainNode { node_id, leaders_only };
-        self.change_node(request_id, Op::DrainNode(drain)).await
+        self.change_node(origin, Op::DrainNode(drain)).await
     }
 
     /// Ends a drain, so that the node can receive replicas and leadership again.
-    pub async fn undrain_node(&self, node: &str, request_id: String) -> Result<v1::Node, OperationError> {
+    pub async fn undrain_node(&self, node: &str, origin: Origin) -> Result<v1::Node, OperationError> {
         let node_id = self.find_node(node)?.node_id;
-        self.change_node(request_id, Op::UndrainNode(pb::UndrainNode { node_id }))
+        self.change_node(origin, Op::UndrainNode(pb::UndrainNode { node_id }))
             .await
     }
 
@@ -282,12 +277,12 @@ impl Operations {
         node: &str,
         force: bool,
         accept_loss: bool,
-        request_id: String,
+        origin: Origin,
     ) -> Result<v1::Node, OperationError> {
         // Catch up first, because a stale copy of the catalog could resolve the name to a node that has since been
         // replaced.
         self.control.catch_up().await?;
-        let node_id = match self.control.catalog.cached_outcome(&request_id)? {
+        let node_id = match self.control.catalog.cached_outcome(&origin.request_id)? {
             // The client is retrying after a lost response.
             Some(MetaOutcome::NodeChanged(removed)) if removed.name == node => removed.node_id,
             Some(_) | None => self.find_node(node)?.node_id,
@@ -306,19 +301,19 @@ impl Operations {
             // The catalog leader fills in the remaining fields.
             ..pb::RemoveNode::default()
         };
-        self.change_node(request_id, Op::RemoveNode(remove)).await
+        self.change_node(origin, Op::RemoveNode(remove)).await
     }
 
     /// Updates the cluster settings. Unset fields keep their values.
     pub async fn update_settings(
         &self,
         update: pb::UpdateSettings,
-        request_id: String,
+        origin: Origin,
     ) -> Result<v1::ClusterSettings, OperationError> {
         let outcome = self
             .control
             .catalog
-            .propose_meta(request_id, Op::UpdateSettings(update))
+            .propose_as(origin, Op::UpdateSettings(update))
             .await?;
         let MetaOutcome::ClusterChanged(cluster) = outcome else {
             return Err(outcome_error(outcome));

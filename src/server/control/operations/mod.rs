@@ -3,9 +3,11 @@
 
 mod commands;
 mod error;
+mod readiness;
 mod remotes;
 mod report;
 mod status;
+mod survey;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -29,6 +31,7 @@ pub(super) use commands::outcome_error;
 pub use error::OperationError;
 pub use remotes::{LinkError, Links};
 pub use report::ReportQuery;
+pub use survey::Survey;
 
 /// Default time that a report waits for node responses.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
+use crate::control::Origin;
 use crate::control::view::StreamView;
 use crate::model::Sequence;
 use crate::wire::internal::meta_command::Op;
@@ -85,7 +86,7 @@ impl Operations {
         &self,
         remote: v1::Remote,
         renew: bool,
-        request_id: String,
+        origin: Origin,
     ) -> Result<v1::Remote, OperationError> {
         let name = remote.name.clone();
         let set = pb::SetRemote {
@@ -93,16 +94,16 @@ impl Operations {
             renew,
             configured: false,
         };
-        let cluster = self.control.remotes().change(request_id, Op::SetRemote(set)).await?;
+        let cluster = self.control.remotes().change(origin, Op::SetRemote(set)).await?;
         let set = cluster.remotes.into_iter().find(|remote| remote.name == name);
         Ok(set.unwrap_or_default())
     }
 
-    pub async fn remove_remote(&self, name: String, request_id: String) -> Result<(), OperationError> {
+    pub async fn remove_remote(&self, name: String, origin: Origin) -> Result<(), OperationError> {
         let remove = pb::RemoveRemote { name };
         self.control
             .remotes()
-            .change(request_id, Op::RemoveRemote(remove))
+            .change(origin, Op::RemoveRemote(remove))
             .await
             .map(drop)
     }

@@ -76,10 +76,10 @@ impl Operations {
         let settings = settings_report(Settings::of(&record));
         let nodes = self.view().nodes();
         let present = nodes.iter().filter(|n| n.state() != pb::NodeState::Removed).count();
-        let (_, newest) = version::supported_versions(&nodes);
-        let held_back = nodes
-            .iter()
-            .filter(|n| n.state() != pb::NodeState::Removed && version::supported_by(n) < newest);
+        let supported = |n: &pb::NodeRecord| version::supported_by(n, gathered.reports.get(&NodeId::new(n.node_id)));
+        let members = || nodes.iter().filter(|n| n.state() != pb::NodeState::Removed);
+        let newest = members().map(supported).max().unwrap_or(1);
+        let held_back = members().filter(|n| supported(n) < newest);
         let streams = self.view().all_streams();
         let streams: Vec<_> = streams.iter().filter(|s| is_live(s)).collect();
         v1::GetClusterResponse {
@@ -148,7 +148,7 @@ impl Operations {
             alarms: report.map(|r| r.alarms.clone()).unwrap_or_default(),
             registered_us: node.registered_us,
             restarted_us: node.restarted_us,
-            cluster_version_max: version::supported_by(node),
+            cluster_version_max: version::supported_by(node, report),
             ..v1::Node::default()
         };
         if report.is_none() && node.state() != pb::NodeState::Removed {

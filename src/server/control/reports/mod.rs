@@ -2,6 +2,7 @@
 
 mod cluster_state;
 mod collect;
+mod consumers;
 pub(super) mod events;
 mod group_bytes;
 pub(super) mod problems;
@@ -52,6 +53,7 @@ impl Reporter {
             incarnation: self.incarnation,
             time_us: self.clock.now_us(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster_version_max: crate::machine::CLUSTER_VERSION,
             free_bytes: space.free,
             used_bytes: space.held,
             alarms: self.alarms.names().into_iter().map(str::to_owned).collect(),
@@ -93,10 +95,16 @@ impl Reporter {
         } else {
             Arc::default()
         };
+        let mut consumer_budget = consumers::ReportBudget::default();
         for shard in handles {
             let at = shard.positions();
             report.bytes += at.bytes;
             if call.shards && is_wanted(shard.group().get()) && !at.removed {
+                let consumers = if call.consumers {
+                    consumer_budget.positions(&shard, &at)
+                } else {
+                    Some(Vec::new())
+                };
                 shards.entry(shard.group().get()).or_default().push(pb::ShardState {
                     shard_id: shard.shard.get(),
                     floor: at.floor.get(),
@@ -107,6 +115,8 @@ impl Reporter {
                     last_time_us: at.last_time.map(|t| t.get()),
                     message_ids: Some(at.ids),
                     revision: at.revision.get(),
+                    consumers_omitted: consumers.is_none(),
+                    consumers: consumers.unwrap_or_default(),
                 });
             }
         }

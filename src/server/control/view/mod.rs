@@ -2,6 +2,7 @@
 //!
 //! Every request reads the view, so a lookup costs only a short read lock and an `Arc` clone.
 
+mod access;
 mod feature_level;
 mod mirrors;
 mod stream;
@@ -12,7 +13,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-use crate::machine::meta::{SubjectIndex, activation_waits_for, is_updating, late_shards, shards_behind};
+pub use crate::machine::meta::{AccessView, RoleView, UserView};
+use crate::machine::meta::{AuditQueue, SubjectIndex, activation_waits_for, is_updating, late_shards, shards_behind};
 use crate::machine::placement::{ClusterShape, is_lost};
 use crate::model::subject::Filter;
 use crate::model::{GroupId, NodeId, ReplicaId, Revision, ShardId, StreamId};
@@ -57,6 +59,8 @@ struct Inner {
     names: BTreeMap<(String, String), StreamId>,
     /// Subject indexes by namespace. Excludes removed streams.
     subjects: HashMap<String, SubjectIndex>,
+    access: Arc<AccessView>,
+    audit: Arc<AuditQueue>,
 }
 
 fn filters(stream: &StreamView) -> impl Iterator<Item = Filter> {
@@ -145,6 +149,10 @@ pub struct View {
     revision: watch::Sender<Revision>,
     /// Incremented when a node joins, is removed, or changes its client address.
     addresses: watch::Sender<u64>,
+    /// The revision of the access rules.
+    access_revision: watch::Sender<u64>,
+    /// Set once the view is at least as recent as the creation of this node's catalog replica.
+    replayed: std::sync::atomic::AtomicBool,
     /// The highest active feature level reported by another node.
     peer_feature_level: std::sync::atomic::AtomicU32,
 }
@@ -156,6 +164,8 @@ impl Default for View {
             touched: Mutex::default(),
             revision: watch::Sender::new(Revision::new(0)),
             addresses: watch::Sender::new(0),
+            access_revision: watch::Sender::new(0),
+            replayed: false.into(),
             peer_feature_level: 0.into(),
         }
     }
@@ -389,6 +399,7 @@ impl View {
 impl MetaObserver for View {
     fn changed(&self, changes: &[MetaChange]) {
         let mut moved = false;
+        let mut access_revision = None;
         {
             let mut inner = self.inner.write();
             for change in changes {
@@ -477,6 +488,11 @@ impl MetaObserver for View {
                             inner.index(&stream);
                         }
                     },
+                    MetaChange::Access(access) => {
+                        access_revision = Some(access.revision());
+                        inner.access = access.clone();
+                    }
+                    MetaChange::Audit(audit) => inner.audit = audit.clone(),
                     MetaChange::StreamForgotten(id) => inner.forget(*id),
                     MetaChange::Streams(ids) => {
                         let known = inner.streams.keys().copied();
@@ -485,6 +501,10 @@ impl MetaObserver for View {
                     }
                 }
             }
+        }
+        if let Some(revision) = access_revision {
+            self.access_revision
+                .send_if_modified(|known| std::mem::replace(known, revision) != revision);
         }
         self.revision.send_modify(|r| *r = Revision::new(r.get() + 1));
         if moved {

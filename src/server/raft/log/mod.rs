@@ -270,6 +270,16 @@ impl GroupLog {
         self.tail.lock().committed
     }
 
+    /// Makes the commit index durable, so that the replica reapplies every applied entry when it restarts.
+    pub async fn sync_committed(&self) -> io::Result<()> {
+        let (tx, rx) = oneshot::channel();
+        self.db.sync(self.group, Box::new(move |result| drop(tx.send(result))));
+        let result = rx
+            .await
+            .map_err(|_| io::Error::other("the log's committer has stopped"))?;
+        result.map_err(io_error)
+    }
+
     /// Lowers the local commit index to just before `from`. The leader will send the commit index again.
     pub fn forget_committed(&self, from: u64) -> io::Result<()> {
         let before = match from.checked_sub(1) {

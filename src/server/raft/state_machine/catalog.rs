@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::machine::meta::{AccessView, AuditQueue};
 use crate::machine::{MetaMachine, MetaOutcome};
 use crate::model::{GroupId, StreamId};
 use crate::wire::internal as pb;
@@ -22,6 +23,10 @@ pub enum MetaChange {
     StreamForgotten(StreamId),
     /// The complete set of existing streams.
     Streams(BTreeSet<StreamId>),
+    /// The complete access rules.
+    Access(Arc<AccessView>),
+    /// The complete queue of audit events.
+    Audit(Arc<AuditQueue>),
 }
 
 /// Receives every catalog change, in order, after it has been applied.
@@ -92,7 +97,15 @@ fn whole_catalog(meta: &MetaMachine) -> Vec<MetaChange> {
         .chain(meta.groups().cloned().map(MetaChange::Group))
         .chain(meta.streams().cloned().map(MetaChange::Stream))
         .chain([groups_of(meta), MetaChange::Streams(streams.collect())])
+        .chain(access_of(meta))
         .collect()
+}
+
+fn access_of(meta: &MetaMachine) -> [MetaChange; 2] {
+    [
+        MetaChange::Access(meta.access().clone()),
+        MetaChange::Audit(meta.audit().clone()),
+    ]
 }
 
 fn groups_of(meta: &MetaMachine) -> MetaChange {
@@ -103,7 +116,10 @@ fn groups_of(meta: &MetaMachine) -> MetaChange {
 /// record is harmless.
 pub(crate) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChange> {
     let mut out: Vec<MetaChange> = meta.cluster().cloned().map(MetaChange::Cluster).into_iter().collect();
+    // Any command may have queued an audit event.
+    out.extend(access_of(meta));
     let stream = match outcome {
+        MetaOutcome::AccessChanged(_) => return out,
         MetaOutcome::Rejected(_) | MetaOutcome::StreamExisted(_) => return Vec::new(),
         // These outcomes can affect any record. A new cluster version changes which shards a stream must wait for
         // before it becomes active. Removing a node can cause the loss of groups, and a rescue can cause the loss of

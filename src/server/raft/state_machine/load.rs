@@ -33,13 +33,7 @@ pub(crate) fn machine(
 ) -> io::Result<machine::GroupMachine> {
     if group == GroupId::META {
         let mut records = Vec::new();
-        for kind in [
-            MetaKind::Cluster,
-            MetaKind::Node,
-            MetaKind::Group,
-            MetaKind::Stream,
-            MetaKind::Request,
-        ] {
+        for kind in MetaKind::ALL {
             for (key, raw) in state.meta_records(kind).map_err(io_error)? {
                 records.push((kind, key, raw));
             }

@@ -81,6 +81,7 @@ enum Change {
     Quarantined,
     Cleared(Option<ReplicaId>),
     Owned(ReplicaId),
+    Synced,
     Rejected,
     /// A truncation was rejected, so the entries that it hid from readers become visible again.
     TruncationRejected,
@@ -289,9 +290,13 @@ impl Committer {
         let mut plan = self.plans.get(&group).copied().unwrap_or_default();
         let rejected = match request.op {
             Op::Truncate(_) => Change::TruncationRejected,
-            Op::Append(_) | Op::Vote(_) | Op::Purge(..) | Op::Quarantine | Op::Clear(_) | Op::SetOwner(_) => {
-                Change::Rejected
-            }
+            Op::Append(_)
+            | Op::Vote(_)
+            | Op::Purge(..)
+            | Op::Quarantine
+            | Op::Clear(_)
+            | Op::SetOwner(_)
+            | Op::Sync => Change::Rejected,
         };
         let planned = if plan.quarantined && !matches!(request.op, Op::Clear(_)) {
             Err(StorageError::Quarantined(group))
@@ -333,6 +338,7 @@ impl Committer {
                     put(batch, &Key::Owner(group), &replica.get().to_le_bytes());
                     Ok(Change::Owned(replica))
                 }
+                Op::Sync => Ok(Change::Synced),
             }
         };
         let (change, result) = match planned {
@@ -490,7 +496,7 @@ impl Committer {
                 Change::TruncationRejected => {
                     log.truncating.pop_front();
                 }
-                Change::Rejected => {}
+                Change::Synced | Change::Rejected => {}
             }
         }
         for (group, hint) in committed {

@@ -171,6 +171,11 @@ impl LogDb {
         self.0.queue.set_committed(group, committed);
     }
 
+    /// Calls `done` once the group's earlier requests and its last saved committed log ID are fsynced.
+    pub fn sync(&self, group: GroupId, done: Done) {
+        self.submit(group, Op::Sync, done);
+    }
+
     /// Quarantines a group. Once `done` is called, the group is no longer listed or writable. Its data is kept.
     pub fn quarantine(&self, group: GroupId, done: Done) {
         self.submit(group, Op::Quarantine, done);

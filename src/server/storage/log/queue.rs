@@ -28,6 +28,8 @@ pub(crate) enum Op {
     /// Deletes the log, and records that the given replica may never run on this node again.
     Clear(Option<ReplicaId>),
     SetOwner(ReplicaId),
+    /// Writes nothing itself, but causes a group commit, which includes the pending committed log IDs.
+    Sync,
 }
 
 impl Op {
@@ -36,7 +38,7 @@ impl Op {
         match self {
             Op::Append(entries) => entries.iter().map(|(_, e)| e.len() + OVERHEAD).sum(),
             Op::Vote(b) | Op::Purge(_, b) => b.len() + OVERHEAD,
-            Op::Truncate(_) | Op::Quarantine | Op::Clear(_) | Op::SetOwner(_) => OVERHEAD,
+            Op::Truncate(_) | Op::Quarantine | Op::Clear(_) | Op::SetOwner(_) | Op::Sync => OVERHEAD,
         }
     }
 }
@@ -262,6 +264,7 @@ mod tests {
             Op::Quarantine => "quarantine",
             Op::Clear(_) => "clear",
             Op::SetOwner(_) => "own",
+            Op::Sync => "sync",
         };
         taken.requests.iter().map(|r| (r.group.get(), name(&r.op))).collect()
     }

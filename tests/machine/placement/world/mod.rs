@@ -79,12 +79,14 @@ impl World {
                 replace_after_us: REPLACE_AFTER_S * SECOND,
                 ..pb::ClusterSettings::default()
             }),
+            ..pb::InitCluster::default()
         }));
         world
     }
 
     pub fn apply(&mut self, op: Op) -> MetaOutcome {
         let command = pb::MetaCommand {
+            by: None,
             window_us: 0,
             time_us: self.now,
             request_id: String::new(),

@@ -1,0 +1,307 @@
+//! The access rules in the catalog: the access mode, users, roles and namespace quotas.
+//!
+//! The catalog only stores the rules and keeps them consistent. The `service` layer enforces them.
+
+mod roles;
+mod users;
+mod validate;
+mod view;
+
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::{MetaMachine, MetaOutcome, MetaRejection, audit};
+use crate::machine::LoadError;
+use crate::machine::port::{MetaKind, ShardSink};
+use crate::model::limits::NAMESPACE_QUOTAS_MAX;
+use crate::wire::access::{Grant, GrantSet, RevokeError};
+use crate::wire::internal::v1::{self as pb, meta_command::Op};
+use crate::wire::v1::{self, AccessMode};
+pub(super) use users::credential_id;
+use validate::bad_grant;
+pub(super) use view::certificate_name;
+pub use view::{AccessView, RoleView, UserView};
+use view::{can_administer, is_valid};
+
+type Outcome = Result<MetaOutcome, MetaRejection>;
+
+/// The cluster version that introduced access control. The catalog of an older node cannot apply its commands.
+pub const ACCESS_VERSION: u32 = 3;
+
+/// The administrator that a closed cluster is created with, and that receives a recovered key.
+pub const ADMIN_USER: &str = "admin";
+
+/// Validates a command as far as possible without the catalog's state. Returns whether the command requires
+/// [`ACCESS_VERSION`].
+pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
+    match op {
+        Op::CreateUser(user) => validate::new_user(user)?,
+        Op::UpdateUser(update) => validate::user_update(update)?,
+        Op::DeleteUser(name) => validate::user_name(name)?,
+        Op::CreateRole(role) => {
+            validate::custom_role_name(&role.name)?;
+            validate::grants(&role.grants)?;
+        }
+        Op::UpdateRole(update) => {
+            validate::custom_role_name(&update.name)?;
+            validate::grants(&update.add_grants)?;
+            validate::grants(&update.remove_grants)?;
+        }
+        Op::DeleteRole(name) => validate::custom_role_name(name)?,
+        Op::SetAccessMode(mode) => validate::mode(*mode).map(drop)?,
+        Op::SetNamespaceQuota(quota) => validate::quota_namespace(quota).map(drop)?,
+        Op::RecoverAdmin(key) => validate::admin_key(key)?,
+        Op::RecordAudit(record) => audit::check_events(&record.events)?,
+        Op::TrimAudit(_) | Op::EnsureAuditStream(_) => {}
+        Op::InitCluster(init) => {
+            if let Some(key) = &init.admin {
+                validate::admin_key(key)?;
+                if init.cluster_version < ACCESS_VERSION {
+                    return Err(MetaRejection::UpgradeNeeded {
+                        needed: ACCESS_VERSION,
+                        active: init.cluster_version.max(1),
+                    });
+                }
+            }
+            return Ok(false);
+        }
+        Op::RegisterNode(_)
+        | Op::CreateStream(_)
+        | Op::ActivateStream(_)
+        | Op::UpdateStream(_)
+        | Op::RemoveStream(_)
+        | Op::UndeleteStream(_)
+        | Op::ForgetStream(_)
+        | Op::JoinNode(_)
+        | Op::DrainNode(_)
+        | Op::UndrainNode(_)
+        | Op::RemoveNode(_)
+        | Op::SetClusterVersion(_)
+        | Op::UpdateSettings(_)
+        | Op::SetMetaVoters(_)
+        | Op::ReplaceMetaReplica(_)
+        | Op::GroupFormed(_)
+        | Op::PlanReplicaChange(_)
+        | Op::ReplicaCaughtUp(_)
+        | Op::ChangeCommitted(_)
+        | Op::AbortChange(_)
+        | Op::ReplicaGone(_)
+        | Op::PlanShardMove(_)
+        | Op::ShardSealed(_)
+        | Op::ShardAdopted(_)
+        | Op::ShardMoveDone(_)
+        | Op::AbortShardMove(_)
+        | Op::GiveUpShardMove(_)
+        | Op::ShardsUpdated(_)
+        | Op::SetRemote(_)
+        | Op::RemoveRemote(_)
+        | Op::PinRemote(_)
+        | Op::SetCopy(_)
+        | Op::SetAside(_)
+        | Op::Rescued(_) => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// Returns whether a command can only reduce what callers may do. No full table may block such a command.
+pub(super) fn only_revokes(op: &Op) -> bool {
+    if let Op::UpdateUser(update) = op {
+        let adds = !update.add_roles.is_empty() || !update.add_grants.is_empty() || !update.add_credentials.is_empty();
+        return !adds && update.quota.is_none() && update.disabled != Some(false);
+    }
+    matches!(op, Op::DeleteUser(_) | Op::DeleteRole(_) | Op::RemoveRemote(_))
+        || matches!(op, Op::UpdateRole(update) if update.add_grants.is_empty())
+        || matches!(op, Op::SetAccessMode(mode) if *mode == i32::from(AccessMode::Closed))
+}
+
+/// Returns the grants of `holder` after removing and then adding grants. `roles` are used only to explain an error.
+fn changed_grants<'a>(
+    holder: &str,
+    held: &[v1::Grant],
+    (removed, added): (&[v1::Grant], &[v1::Grant]),
+    mut roles: impl Iterator<Item = &'a RoleView>,
+) -> Result<Vec<v1::Grant>, MetaRejection> {
+    let mut grants = GrantSet::parse(held).map_err(bad_grant)?;
+    match grants.remove(&GrantSet::parse(removed).map_err(bad_grant)?) {
+        Ok(()) => {}
+        Err(RevokeError::NotGranted { requested }) => {
+            let includes = |grant: &Grant| {
+                requested.actions.iter().all(|action| grant.actions.contains(action))
+                    && grant.namespace.covers(&requested.namespace)
+                    && grant.stream.covers(&requested.stream)
+                    && requested.subjects.iter().all(|filter| grant.covers_subject(filter))
+            };
+            let why = match roles.find(|role| role.grants.iter().any(includes)) {
+                Some(role) => format!(
+                    "{holder} has {requested} through the role {:?}, not as its own grant",
+                    role.record.name
+                ),
+                None => format!("{holder} has no grant of {requested}"),
+            };
+            return Err(MetaRejection::NotGranted { why });
+        }
+        Err(error @ (RevokeError::InsideBroader { .. } | RevokeError::Overlaps { .. })) => {
+            return Err(bad_grant(error));
+        }
+    }
+    // A removal can split a grant in two, but must succeed even at the limit.
+    if !added.is_empty() {
+        grants.add(added).map_err(bad_grant)?;
+        grants.check_limits().map_err(bad_grant)?;
+    }
+    Ok(grants.to_proto())
+}
+
+impl AccessView {
+    pub(super) fn load_record(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
+        self.record = pb::AccessRecord::decode(bytes).map_err(|error| LoadError::new("the access mode", error))?;
+        Ok(())
+    }
+
+    pub(super) fn load_user(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
+        let user = v1::User::decode(bytes).map_err(|error| LoadError::new("a user", error))?;
+        self.insert_user(user).map_err(|error| LoadError::new("a user", error))
+    }
+
+    pub(super) fn load_role(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
+        let role = v1::Role::decode(bytes).map_err(|error| LoadError::new("a role", error))?;
+        self.insert_role(role).map_err(|error| LoadError::new("a role", error))
+    }
+
+    pub(super) fn load_quota(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
+        let quota = v1::NamespaceQuota::decode(bytes).map_err(|error| LoadError::new("a quota", error))?;
+        self.quotas.insert(quota.namespace.as_str().into(), Arc::new(quota));
+        Ok(())
+    }
+}
+
+impl MetaMachine {
+    /// Returns a snapshot of the access rules.
+    pub fn access(&self) -> &Arc<AccessView> {
+        &self.access
+    }
+
+    /// Increments the catalog's revision and stores it as the revision of the access rules. This is the last step of
+    /// every change to the rules.
+    fn commit_access(&mut self, sink: &mut dyn ShardSink) {
+        self.raise_revision(sink);
+        let revision = self.revision().get();
+        let record = &mut Arc::make_mut(&mut self.access).record;
+        record.revision = revision;
+        sink.put_meta(MetaKind::Access, b"", &record.encode_to_vec());
+    }
+
+    pub(super) fn access_outcome(&self, change: pb::AccessChange) -> MetaOutcome {
+        MetaOutcome::AccessChanged(Arc::new(pb::AccessChange {
+            revision: self.access.revision(),
+            ..change
+        }))
+    }
+
+    /// Closes a cluster in the log entry that initialises it, so that no node ever sees it open.
+    pub(super) fn close_new_cluster(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        key: &v1::Credential,
+    ) -> Outcome {
+        let admin = self.admin_with_key(time_us, key)?;
+        self.put_user(sink, admin)?;
+        self.set_access_mode(sink, time_us, None, AccessMode::Closed.into())
+    }
+
+    pub(super) fn set_access_mode(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        by: Option<&pb::Actor>,
+        mode: i32,
+    ) -> Outcome {
+        let (previous, mode) = (self.access.mode(), validate::mode(mode)?);
+        if mode != previous {
+            if mode == AccessMode::Closed {
+                self.check_may_close(time_us, by)?;
+            }
+            let record = &mut Arc::make_mut(&mut self.access).record;
+            record.set_mode(mode);
+            record.mode_since_us = time_us;
+            // The initial mode is open, so the first change is the one that leaves it.
+            record.audited = true;
+            self.commit_access(sink);
+        }
+        Ok(self.access_outcome(pb::AccessChange {
+            previous_mode: previous.into(),
+            ..pb::AccessChange::default()
+        }))
+    }
+
+    /// Checks that the caller could open the cluster again. The credential may have been revoked since the proposing
+    /// node authenticated it.
+    fn check_may_close(&self, time_us: u64, by: Option<&pb::Actor>) -> Result<(), MetaRejection> {
+        let reject = |why: &str| Err(MetaRejection::LastAdministrator { why: why.to_owned() });
+        if self.access.administrators(time_us).next().is_none() {
+            return reject(
+                "the cluster cannot be closed, because it has no enabled administrator with a valid credential; run \
+                 `mainstem user create NAME --role admin`",
+            );
+        }
+        let is_administrator = |by: &pb::Actor| {
+            self.access
+                .credential(&by.credential_id)
+                .is_some_and(|(user, credential)| {
+                    user.name() == by.user && can_administer(&user.record, time_us) && is_valid(credential, time_us)
+                })
+        };
+        if by.is_some_and(|by| !is_administrator(by)) {
+            return reject(
+                "only an administrator of this cluster can close it; repeat the request with an administrator's key \
+                 or certificate",
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_namespace_quota(&mut self, sink: &mut dyn ShardSink, requested: &v1::NamespaceQuota) -> Outcome {
+        let namespace = validate::quota_namespace(requested)?;
+        let quota = (requested.streams > 0 || requested.bytes > 0).then(|| v1::NamespaceQuota {
+            namespace: namespace.clone(),
+            ..requested.clone()
+        });
+        let current = self.access.quota(&namespace);
+        if current == quota.as_ref() {
+            return Ok(self.access_outcome(pb::AccessChange::default()));
+        }
+        if current.is_none() && self.access.quotas.len() >= NAMESPACE_QUOTAS_MAX {
+            return Err(MetaRejection::TooMany {
+                what: "namespace quotas",
+                max: NAMESPACE_QUOTAS_MAX as u64,
+            });
+        }
+        let quotas = &mut Arc::make_mut(&mut self.access).quotas;
+        match quota {
+            Some(quota) => {
+                sink.put_meta(MetaKind::NamespaceQuota, namespace.as_bytes(), &quota.encode_to_vec());
+                quotas.insert(namespace.into(), Arc::new(quota));
+            }
+            None => {
+                sink.drop_meta(MetaKind::NamespaceQuota, namespace.as_bytes());
+                quotas.remove(namespace.as_str());
+            }
+        }
+        self.commit_access(sink);
+        Ok(self.access_outcome(pb::AccessChange::default()))
+    }
+
+    /// Checks that a namespace's quota allows one more stream. Removed streams do not count.
+    pub(super) fn check_stream_quota(&self, namespace: &str) -> Result<(), MetaRejection> {
+        let max = self.access.quota(namespace).map_or(0, |quota| quota.streams);
+        if max > 0 && self.names.count(namespace) >= max as usize {
+            return Err(MetaRejection::StreamQuota {
+                namespace: namespace.to_owned(),
+                max,
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,307 @@
+//! Creates, updates and deletes users.
+
+use std::fmt::Write;
+use std::sync::Arc;
+
+use prost::Message;
+use sha2::{Digest, Sha256};
+
+use super::validate::{bad_grant, bad_user, too_many_credentials, too_many_roles};
+use super::view::{UserView, can_administer, certificate_name, has_admin_role, is_valid};
+use super::{ADMIN_USER, Outcome, changed_grants};
+use crate::machine::port::{MetaKind, ShardSink};
+use crate::machine::{MetaMachine, MetaRejection};
+use crate::model::access::ROLE_ADMIN;
+use crate::model::limits::{CREDENTIALS_MAX, USER_ROLES_MAX, USERS_MAX};
+use crate::wire::access::{GrantSet, redacted};
+use crate::wire::internal::v1 as pb;
+use crate::wire::v1::{self, AccessMode, credential::Kind};
+
+/// The number of recovery keys that the catalog remembers.
+const RECOVERY_KEYS_MAX: usize = 256;
+
+/// Returns the first 8 bytes of a key's hash.
+fn fingerprint(key: &v1::Credential) -> u64 {
+    match &key.kind {
+        Some(Kind::KeySha256(hash)) => hash.first_chunk().copied().map_or(0, u64::from_be_bytes),
+        Some(Kind::CertificateName(_)) | None => 0,
+    }
+}
+
+/// Returns the ID of a credential. The ID of a certificate is derived from its name, and cannot be the ID of a key.
+pub(in crate::machine::meta) fn credential_id(credential: &v1::Credential) -> String {
+    let Some(name) = certificate_name(credential) else {
+        return credential.id.clone();
+    };
+    let mut id = String::from("cert-");
+    for byte in &Sha256::digest(name.as_bytes())[..6] {
+        let _ = write!(id, "{byte:02x}");
+    }
+    id
+}
+
+/// Returns the quota to store. A quota without limits is stored as absent.
+fn stored_quota(quota: Option<v1::UserQuota>) -> Option<v1::UserQuota> {
+    quota.filter(|quota| *quota != v1::UserQuota::default())
+}
+
+/// Lists the fields in which two users differ.
+fn difference(current: &v1::User, requested: &v1::User) -> Option<String> {
+    let fields = [
+        ("roles", current.roles != requested.roles),
+        ("grants", current.grants != requested.grants),
+        ("credentials", current.credentials != requested.credentials),
+        ("quota", current.quota != requested.quota),
+        ("disabled", current.disabled != requested.disabled),
+    ];
+    let differing: Vec<&str> = fields.iter().filter(|field| field.1).map(|field| field.0).collect();
+    (!differing.is_empty()).then(|| differing.join(", "))
+}
+
+impl MetaMachine {
+    pub(in crate::machine::meta) fn create_user(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        requested: &v1::User,
+    ) -> Outcome {
+        let grants = GrantSet::parse(&requested.grants).map_err(bad_grant)?;
+        grants.check_limits().map_err(bad_grant)?;
+        let mut user = v1::User {
+            name: requested.name.clone(),
+            grants: grants.to_proto(),
+            quota: stored_quota(requested.quota),
+            disabled: requested.disabled,
+            created_us: time_us,
+            ..v1::User::default()
+        };
+        self.add_roles(&mut user, &requested.roles)?;
+        self.add_credentials(&mut user, &requested.credentials, time_us)?;
+        if let Some(current) = self.access.user(&user.name) {
+            return match difference(&current.record, &user) {
+                None => Ok(self.access_outcome(pb::AccessChange {
+                    existed: true,
+                    user: Some(redacted(&current.record)),
+                    ..pb::AccessChange::default()
+                })),
+                Some(difference) => Err(MetaRejection::UserDiffers {
+                    name: user.name,
+                    difference,
+                }),
+            };
+        }
+        if self.access.user_count() >= USERS_MAX {
+            return Err(MetaRejection::TooMany {
+                what: "users",
+                max: USERS_MAX as u64,
+            });
+        }
+        self.put_user(sink, user)
+    }
+
+    /// Applies the removals of an update, and then its additions.
+    pub(in crate::machine::meta) fn update_user(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        update: &v1::UpdateUserRequest,
+    ) -> Outcome {
+        let current = self.find_user(&update.name)?;
+        let mut user = current.record.clone();
+        let name = &update.name;
+        if let Some(role) = update.remove_roles.iter().find(|role| !user.roles.contains(role)) {
+            return Err(MetaRejection::NotGranted {
+                why: format!("user {name:?} does not have the role {role:?}"),
+            });
+        }
+        user.roles.retain(|role| !update.remove_roles.contains(role));
+        let is_missing = |id: &&String| current.credential(id).is_none();
+        if let Some(id) = update.remove_credentials.iter().find(is_missing) {
+            return Err(MetaRejection::CredentialNotFound {
+                user: name.clone(),
+                id: id.clone(),
+            });
+        }
+        user.credentials
+            .retain(|held| !update.remove_credentials.contains(&held.id));
+        let roles = user.roles.iter().filter_map(|role| self.access.role(role));
+        user.grants = changed_grants(
+            &format!("user {name:?}"),
+            &user.grants,
+            (&update.remove_grants, &update.add_grants),
+            roles.map(|role| &**role),
+        )?;
+        self.add_roles(&mut user, &update.add_roles)?;
+        self.add_credentials(&mut user, &update.add_credentials, time_us)?;
+        if update.quota.is_some() {
+            user.quota = stored_quota(update.quota);
+        }
+        user.disabled = update.disabled.unwrap_or(user.disabled);
+        if !can_administer(&user, time_us) {
+            self.check_other_administrator(&current, time_us)?;
+        }
+        self.put_user(sink, user)
+    }
+
+    pub(in crate::machine::meta) fn delete_user(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        name: &str,
+    ) -> Outcome {
+        let user = self.find_user(name)?;
+        self.check_other_administrator(&user, time_us)?;
+        sink.drop_meta(MetaKind::User, name.as_bytes());
+        Arc::make_mut(&mut self.access).remove_user(name);
+        self.commit_access(sink);
+        Ok(self.access_outcome(pb::AccessChange::default()))
+    }
+
+    /// Gives `key` to the administrator `admin`, unless it was used for an earlier recovery. A node that keeps
+    /// restarting with the same key file must not restore the key after it has been revoked.
+    pub(in crate::machine::meta) fn recover_admin(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        key: &v1::Credential,
+    ) -> Outcome {
+        let fingerprint = fingerprint(key);
+        if self.access.record.recovery_keys.contains(&fingerprint) {
+            return Ok(self.access_outcome(pb::AccessChange::default()));
+        }
+        let admin = self.admin_with_key(time_us, key)?;
+        self.put_user(sink, admin)?;
+        let used = &mut Arc::make_mut(&mut self.access).record.recovery_keys;
+        if used.len() >= RECOVERY_KEYS_MAX {
+            used.remove(0);
+        }
+        used.push(fingerprint);
+        self.commit_access(sink);
+        Ok(self.access_outcome(pb::AccessChange::default()))
+    }
+
+    /// Returns the user `admin` as an enabled administrator that has `key`. No limit may prevent this, because it is
+    /// the last way into a closed cluster.
+    pub(super) fn admin_with_key(&self, time_us: u64, key: &v1::Credential) -> Result<v1::User, MetaRejection> {
+        let mut user = match self.access.user(ADMIN_USER) {
+            Some(current) => current.record.clone(),
+            None => v1::User {
+                name: ADMIN_USER.to_owned(),
+                created_us: time_us,
+                ..v1::User::default()
+            },
+        };
+        if user.disabled || !has_admin_role(&user) {
+            // The user may have been disabled or demoted because its credentials had leaked.
+            user.credentials.clear();
+            user.roles = vec![ROLE_ADMIN.to_owned()];
+            user.disabled = false;
+        }
+        let is_new = user.credentials.iter().all(|held| held.id != key.id);
+        if is_new && user.credentials.len() >= CREDENTIALS_MAX {
+            let by_age = |held: &&v1::Credential| (is_valid(held, time_us), held.created_us);
+            let evicted = user.credentials.iter().min_by_key(by_age).map(|held| held.id.clone());
+            user.credentials.retain(|held| Some(&held.id) != evicted.as_ref());
+        }
+        self.add_credentials(&mut user, std::slice::from_ref(key), time_us)?;
+        Ok(user)
+    }
+
+    fn find_user(&self, name: &str) -> Result<Arc<UserView>, MetaRejection> {
+        let user = self.access.user(name).cloned();
+        user.ok_or_else(|| MetaRejection::UserNotFound { name: name.to_owned() })
+    }
+
+    fn add_roles(&self, user: &mut v1::User, roles: &[String]) -> Result<(), MetaRejection> {
+        if let Some(name) = roles.iter().find(|role| self.access.role(role).is_none()) {
+            return Err(MetaRejection::RoleNotFound { name: name.clone() });
+        }
+        user.roles.extend_from_slice(roles);
+        user.roles.sort_unstable();
+        user.roles.dedup();
+        if user.roles.len() > USER_ROLES_MAX {
+            return Err(too_many_roles());
+        }
+        Ok(())
+    }
+
+    /// Adds credentials to a user. Adding a credential that the user has replaces its expiry and description.
+    fn add_credentials(
+        &self,
+        user: &mut v1::User,
+        credentials: &[v1::Credential],
+        time_us: u64,
+    ) -> Result<(), MetaRejection> {
+        for requested in credentials {
+            let id = credential_id(requested);
+            let taken = |owner: &str| MetaRejection::CredentialTaken {
+                what: match certificate_name(requested) {
+                    Some(name) => format!("certificate name {name:?}"),
+                    None => format!("key ID {id}"),
+                },
+                user: owner.to_owned(),
+            };
+            let stored = self.access.credential(&id);
+            if let Some((owner, _)) = stored.filter(|(owner, _)| owner.name() != user.name) {
+                return Err(taken(owner.name()));
+            }
+            let stored = stored.map(|(_, held)| held).filter(|held| held.kind == requested.kind);
+            let credential = v1::Credential {
+                id: id.clone(),
+                created_us: stored.map_or(time_us, |held| held.created_us),
+                ..requested.clone()
+            };
+            if !is_valid(&credential, time_us) && stored != Some(&credential) {
+                return Err(bad_user(format!("the expiry time of credential {id} is in the past")));
+            }
+            match user.credentials.binary_search_by(|held| held.id.cmp(&id)) {
+                Ok(at) if user.credentials[at].kind != credential.kind => return Err(taken(&user.name)),
+                Ok(at) => user.credentials[at] = credential,
+                Err(at) => user.credentials.insert(at, credential),
+            }
+        }
+        if user.credentials.len() > CREDENTIALS_MAX {
+            return Err(too_many_credentials());
+        }
+        Ok(())
+    }
+
+    /// Checks that a closed cluster keeps an administrator if `leaving` stops being one.
+    fn check_other_administrator(&self, leaving: &UserView, time_us: u64) -> Result<(), MetaRejection> {
+        let is_needed = self.access.mode() == AccessMode::Closed
+            && can_administer(&leaving.record, time_us)
+            && self
+                .access
+                .administrators(time_us)
+                .all(|user| user.name() == leaving.name());
+        if is_needed {
+            return Err(MetaRejection::LastAdministrator {
+                why: format!(
+                    "user {:?} is the only enabled administrator with a valid credential, and a closed cluster needs \
+                     one; first run `mainstem user create NAME --role admin`, or give this user another key",
+                    leaving.name()
+                ),
+            });
+        }
+        Ok(())
+    }
+
+    /// Stores a user, unless it is unchanged.
+    pub(super) fn put_user(&mut self, sink: &mut dyn ShardSink, user: v1::User) -> Outcome {
+        let change = pb::AccessChange {
+            user: Some(redacted(&user)),
+            ..pb::AccessChange::default()
+        };
+        if self
+            .access
+            .user(&user.name)
+            .is_none_or(|current| current.record != user)
+        {
+            let (name, bytes) = (user.name.clone(), user.encode_to_vec());
+            Arc::make_mut(&mut self.access).insert_user(user).map_err(bad_grant)?;
+            sink.put_meta(MetaKind::User, name.as_bytes(), &bytes);
+            self.commit_access(sink);
+        }
+        Ok(self.access_outcome(change))
+    }
+}

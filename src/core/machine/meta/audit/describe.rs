@@ -1,0 +1,250 @@
+//! Builds the audit event for a catalog command.
+
+use std::fmt::Display;
+
+use crate::machine::MetaMachine;
+use crate::machine::meta::access::{ADMIN_USER, certificate_name, credential_id};
+use crate::machine::meta::spec_of;
+use crate::model::NodeId;
+use crate::wire::access::{Grant, mode_name};
+use crate::wire::internal::v1::{self as pb, meta_command::Op};
+use crate::wire::spec;
+use crate::wire::v1::{self, AccessMode};
+
+/// Builds an event. Empty details are omitted.
+pub(super) fn event<const N: usize>(
+    action: &str,
+    namespace: &str,
+    target: &str,
+    details: [(&str, String); N],
+) -> pb::AuditEvent {
+    let details = details.into_iter().filter(|(_, value)| !value.is_empty());
+    pb::AuditEvent {
+        action: action.to_owned(),
+        namespace: namespace.to_owned(),
+        target: target.to_owned(),
+        details: details.map(|(name, value)| (name.to_owned(), value)).collect(),
+        ..pb::AuditEvent::default()
+    }
+}
+
+fn list<T: Display>(items: impl IntoIterator<Item = T>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join("; ")
+}
+
+fn flag(is_set: bool) -> String {
+    list(is_set.then_some(true))
+}
+
+fn grants(grants: &[v1::Grant]) -> String {
+    list(grants.iter().filter_map(|grant| Grant::parse(grant).ok()))
+}
+
+/// Lists credentials by ID, without the hashes of keys.
+fn credentials(credentials: &[v1::Credential]) -> String {
+    list(credentials.iter().map(|credential| match certificate_name(credential) {
+        Some(name) => format!("{} ({name})", credential_id(credential)),
+        None => credential.id.clone(),
+    }))
+}
+
+fn user_quota(quota: Option<v1::UserQuota>) -> String {
+    list(quota.map(|quota| {
+        format!(
+            "sessions={} publish_bytes_per_second={} read_bytes_per_second={}",
+            quota.sessions, quota.publish_bytes_per_second, quota.read_bytes_per_second
+        )
+    }))
+}
+
+fn user_created(user: &v1::User) -> pb::AuditEvent {
+    let details = [
+        ("roles", list(&user.roles)),
+        ("grants", grants(&user.grants)),
+        ("credentials", credentials(&user.credentials)),
+        ("quota", user_quota(user.quota)),
+        ("disabled", flag(user.disabled)),
+    ];
+    event("user.create", "", &user.name, details)
+}
+
+fn user_updated(update: &v1::UpdateUserRequest) -> pb::AuditEvent {
+    let details = [
+        ("added_roles", list(&update.add_roles)),
+        ("removed_roles", list(&update.remove_roles)),
+        ("added_grants", grants(&update.add_grants)),
+        ("removed_grants", grants(&update.remove_grants)),
+        ("added_credentials", credentials(&update.add_credentials)),
+        ("removed_credentials", list(&update.remove_credentials)),
+        ("quota", user_quota(update.quota)),
+        ("disabled", list(update.disabled)),
+    ];
+    event("user.update", "", &update.name, details)
+}
+
+fn stream_created(create: &pb::CreateStream) -> Option<pb::AuditEvent> {
+    let spec = create.spec.as_ref()?;
+    let details = [
+        ("stream_id", create.stream_id.clone()),
+        ("subjects", list(&spec.subjects)),
+        ("shards", spec.shards.to_string()),
+        ("replicas", spec.replicas.to_string()),
+        ("sources", list(&spec.sources)),
+        ("mirror_of", list(create.copy.as_ref().map(|copy| &copy.cluster))),
+    ];
+    Some(event("stream.create", &spec.namespace, &spec.name, details))
+}
+
+fn link_set(set: &pb::SetRemote) -> Option<pb::AuditEvent> {
+    let remote = set.remote.as_ref()?;
+    let rights = remote
+        .rights()
+        .map(|right| lower_case(right.as_str_name(), "REMOTE_RIGHT_"));
+    let details = [
+        ("addresses", list(&remote.addresses)),
+        ("rights", list(rights)),
+        ("renew", flag(set.renew)),
+    ];
+    Some(event("link.set", "", &remote.name, details))
+}
+
+/// Converts the name of a protobuf enum value, such as `COPY_ROLE_MIRROR`, to `mirror`.
+fn lower_case(name: &str, prefix: &str) -> String {
+    name.trim_start_matches(prefix).to_ascii_lowercase()
+}
+
+impl MetaMachine {
+    fn node_name(&self, id: u64) -> String {
+        let node = self.node(NodeId::new(id));
+        node.map_or_else(|| format!("#{id}"), |node| node.name.clone())
+    }
+
+    fn stream_event<const N: usize>(
+        &self,
+        action: &str,
+        stream_id: &str,
+        details: [(&str, String); N],
+    ) -> Option<pb::AuditEvent> {
+        let stream = self.by_id(stream_id).ok()?;
+        let spec = spec_of(&stream);
+        Some(event(action, &spec.namespace, &spec.name, details))
+    }
+
+    /// Returns the event for a command that is about to be applied, or `None` if such commands are not audited.
+    pub(super) fn describe(&self, op: &Op) -> Option<pb::AuditEvent> {
+        Some(match op {
+            Op::CreateUser(user) => user_created(user),
+            Op::UpdateUser(update) => user_updated(update),
+            Op::DeleteUser(name) => event("user.delete", "", name, []),
+            Op::CreateRole(role) => event("role.create", "", &role.name, [("grants", grants(&role.grants))]),
+            Op::UpdateRole(update) => {
+                let details = [
+                    ("added_grants", grants(&update.add_grants)),
+                    ("removed_grants", grants(&update.remove_grants)),
+                ];
+                event("role.update", "", &update.name, details)
+            }
+            Op::DeleteRole(name) => event("role.delete", "", name, []),
+            Op::SetAccessMode(mode) => {
+                let details = [
+                    ("mode", mode_name(AccessMode::try_from(*mode).ok()?).to_owned()),
+                    ("previous_mode", mode_name(self.access.mode()).to_owned()),
+                ];
+                event("access.mode", "", "", details)
+            }
+            Op::SetNamespaceQuota(quota) => {
+                let details = [
+                    ("streams", quota.streams.to_string()),
+                    ("bytes", quota.bytes.to_string()),
+                ];
+                event("quota.set", &spec::namespace(&quota.namespace).ok()?, "", details)
+            }
+            Op::InitCluster(init) => {
+                let details = [
+                    ("user", ADMIN_USER.to_owned()),
+                    ("credentials", credentials(init.admin.as_slice())),
+                ];
+                event("cluster.create", "", &init.cluster_name, details)
+            }
+            Op::RecoverAdmin(key) => event("access.recover", "", ADMIN_USER, [("credentials", key.id.clone())]),
+            Op::CreateStream(create) => stream_created(create)?,
+            Op::UpdateStream(update) => {
+                let current = spec_of(self.stream_by_name(&update.namespace, &update.name)?);
+                let changes = list(spec::changes(current, update.spec.as_ref()?));
+                event("stream.update", &update.namespace, &update.name, [("changes", changes)])
+            }
+            Op::RemoveStream(remove) => {
+                let details = [
+                    (
+                        "stream_id",
+                        self.stream_by_name(&remove.namespace, &remove.name)?.stream_id.clone(),
+                    ),
+                    ("grace_us", remove.grace_us.to_string()),
+                ];
+                event("stream.delete", &remove.namespace, &remove.name, details)
+            }
+            Op::UndeleteStream(undelete) => event("stream.undelete", &undelete.namespace, &undelete.name, []),
+            Op::SetCopy(set) => {
+                let copy = set.copy.as_ref()?;
+                let details = [
+                    ("role", lower_case(copy.role().as_str_name(), "COPY_ROLE_")),
+                    ("cluster", copy.cluster.clone()),
+                    ("failover", flag(copy.hand_over != 0)),
+                    ("detached", flag(copy.detached)),
+                ];
+                self.stream_event("mirror.update", &set.stream_id, details)?
+            }
+            Op::SetAside(set) => {
+                self.stream_event("mirror.quarantine", &set.stream_id, [("name", set.aside_name.clone())])?
+            }
+            Op::DrainNode(drain) => {
+                let details = [("leaders_only", flag(drain.leaders_only))];
+                event("node.drain", "", &self.node_name(drain.node_id), details)
+            }
+            Op::UndrainNode(undrain) => event("node.undrain", "", &self.node_name(undrain.node_id), []),
+            Op::RemoveNode(remove) => {
+                let details = [("force", flag(remove.force)), ("accept_loss", flag(remove.accept_loss))];
+                event("node.remove", "", &self.node_name(remove.node_id), details)
+            }
+            Op::PlanReplicaChange(plan) => {
+                let details = [("group_id", plan.group_id.to_string()), ("change", plan.why.clone())];
+                event("replica.move", "", "", details)
+            }
+            Op::UpdateSettings(update) => {
+                let details = [
+                    ("meta_voters_max", list(update.meta_voters_max)),
+                    ("replace_after_us", list(update.replace_after_us)),
+                    ("moves_per_node_max", list(update.moves_per_node_max)),
+                ];
+                event("cluster.settings", "", "", details)
+            }
+            Op::SetClusterVersion(set) => event("cluster.upgrade", "", "", [("version", set.version.to_string())]),
+            Op::SetRemote(set) => link_set(set)?,
+            Op::RemoveRemote(remove) => event("link.delete", "", &remove.name, []),
+            Op::Rescued(rescued) => event("cluster.rescue", "", &self.node_name(rescued.node_id), []),
+            Op::RegisterNode(_)
+            | Op::JoinNode(_)
+            | Op::ActivateStream(_)
+            | Op::ForgetStream(_)
+            | Op::SetMetaVoters(_)
+            | Op::ReplaceMetaReplica(_)
+            | Op::GroupFormed(_)
+            | Op::ReplicaCaughtUp(_)
+            | Op::ChangeCommitted(_)
+            | Op::AbortChange(_)
+            | Op::ReplicaGone(_)
+            | Op::PlanShardMove(_)
+            | Op::ShardSealed(_)
+            | Op::ShardAdopted(_)
+            | Op::ShardMoveDone(_)
+            | Op::AbortShardMove(_)
+            | Op::GiveUpShardMove(_)
+            | Op::ShardsUpdated(_)
+            | Op::PinRemote(_)
+            | Op::RecordAudit(_)
+            | Op::TrimAudit(_)
+            | Op::EnsureAuditStream(_) => return None,
+        })
+    }
+}

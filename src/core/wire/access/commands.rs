@@ -1,0 +1,68 @@
+//! Builds the shell commands that allow a denied request.
+
+use std::borrow::Cow;
+
+use super::grant::Actions;
+use crate::model::access::{ANONYMOUS, split_user_name};
+use crate::wire::spec::DEFAULT_NAMESPACE;
+use crate::wire::v1::{self, Action};
+
+/// Quotes a word for a POSIX shell, unless it needs no quotes.
+fn quote(word: &str) -> Cow<'_, str> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./@".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        Cow::Borrowed(word)
+    } else {
+        Cow::Owned(format!("'{}'", word.replace('\'', r"'\''")))
+    }
+}
+
+/// Formats an option. A value that starts with `-` is attached with `=`, so that it is not parsed as another option.
+fn option(name: &str, value: &str) -> String {
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+    format!(" --{name}{separator}{}", quote(value))
+}
+
+fn create_command(user: &str) -> String {
+    let has_no_key = user == ANONYMOUS || split_user_name(user).0.is_some();
+    let flag = if has_no_key { " --no-key" } else { "" };
+    format!("mainstem user create {}{flag}", quote(user))
+}
+
+/// Returns the command line that adds `grant` to a user. If the user does not exist, the command creates it first.
+pub fn grant_command(user: &str, user_exists: bool, grant: &v1::Grant) -> String {
+    let mut commands = Vec::new();
+    if !user_exists {
+        commands.push(create_command(user));
+    }
+    let on_streams: Actions = grant.actions().filter(|action| *action != Action::Operate).collect();
+    if on_streams != Actions::default() {
+        let mut options = String::new();
+        for subject in grant.subjects.iter().filter(|subject| *subject != ">") {
+            // The command line splits the value at unescaped commas.
+            options += &option("subject", &subject.replace(',', r"\,"));
+        }
+        if !["", DEFAULT_NAMESPACE].contains(&grant.namespace.as_str()) {
+            options += &option("namespace", &grant.namespace);
+        }
+        let (user, stream) = (quote(user), quote(&grant.stream));
+        commands.push(if grant.stream.starts_with('-') {
+            format!("mainstem grant {user} {on_streams}{options} -- {stream}")
+        } else {
+            format!("mainstem grant {user} {on_streams} {stream}{options}")
+        });
+    }
+    if grant.actions().any(|action| action == Action::Operate) {
+        commands.push(format!("mainstem grant {} operate", quote(user)));
+    }
+    commands.join(" && ")
+}
+
+/// Returns the command line that gives a role to a user. If the user does not exist, the command creates it.
+pub fn role_command(user: &str, user_exists: bool, role: &str) -> String {
+    if user_exists {
+        format!("mainstem user edit {}{}", quote(user), option("add-role", role))
+    } else {
+        create_command(user) + &option("role", role)
+    }
+}
