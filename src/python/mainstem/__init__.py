@@ -4,12 +4,14 @@
 """
 
 from mainstem import aio
+from mainstem.access import Grant, Identity
 from mainstem.admin import ConsumerInfo, ServerInfo, ShardInfo, Source, StreamInfo, StreamLimits, SubjectInfo
 from mainstem.blocking import Bucket, Client, Consumer, Delivery, Lock, Publisher, Reader, Subscription, Watch
 from mainstem.bucket import Entry
 from mainstem.config import ConnectionState
 from mainstem.consumer import DeadLetter
 from mainstem.errors import (
+    AccessDenied,
     AlreadyExists,
     Closed,
     ConsumerNotFound,
@@ -19,18 +21,21 @@ from mainstem.errors import (
     MainstemError,
     MessageNotFound,
     NotFound,
+    PermissionDenied,
     ProducerFenced,
     Retry,
     StreamFull,
     StreamNotFound,
     TimedOut,
     Truncated,
+    Unauthenticated,
     Unavailable,
     Unsupported,
 )
 from mainstem.messages import Ack, HeaderList, Message, Start, StoredMessage
 
 __all__ = [
+    "AccessDenied",
     "Ack",
     "AlreadyExists",
     "Bucket",
@@ -44,7 +49,9 @@ __all__ = [
     "Delivery",
     "Entry",
     "ExpectationFailed",
+    "Grant",
     "HeaderList",
+    "Identity",
     "InvalidArgument",
     "Lock",
     "LockLost",
@@ -52,6 +59,7 @@ __all__ = [
     "Message",
     "MessageNotFound",
     "NotFound",
+    "PermissionDenied",
     "ProducerFenced",
     "Publisher",
     "Reader",
@@ -69,6 +77,7 @@ __all__ = [
     "Subscription",
     "TimedOut",
     "Truncated",
+    "Unauthenticated",
     "Unavailable",
     "Unsupported",
     "Watch",

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from mainstem import rpc
+from mainstem.access import Identity
 from mainstem.admin import ConsumerInfo, ServerInfo, StreamInfo, SubjectInfo, consumer_spec, stream_spec
 from mainstem.batch import Compression
 from mainstem.bucket import STREAM_PREFIX, Bucket, Watch, stream_of, stream_settings
@@ -40,9 +41,9 @@ from mainstem.publisher import Messages, Publisher, expectation, with_timeout
 from mainstem.reader import Reader, filters_of
 from mainstem.subscription import Subscription
 from mainstem.tasks import CLOSE_SECONDS, Live
+from mainstem.v1 import access_pb2, publish_pb2, read_pb2
 from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import consumer_pb2 as wire
-from mainstem.v1 import publish_pb2, read_pb2
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -111,6 +112,10 @@ class Client(Live):
             servers=tuple(node.client_address for node in info.nodes),
             limits=dict(info.limits),
         )
+
+    async def whoami(self) -> Identity:
+        """Returns the user that this client is authenticated as, with its roles and grants."""
+        return Identity.of(await self._connection.call(rpc.WHO_AM_I, access_pb2.WhoAmIRequest()))
 
     # ---- publishing
 

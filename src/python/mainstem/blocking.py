@@ -452,6 +452,7 @@ class Client(Live):
     __exit__ = blocking(aio.Client.__aexit__)
     close = closing(aio.Client.close)
     info = blocking(aio.Client.info)
+    whoami = blocking(aio.Client.whoami)
 
     def publish_many(self, stream: str, messages: Messages) -> list[Ack]:
         return _publish_many(functools.partial(self._aio.publish_many, stream), messages)

@@ -12,7 +12,7 @@ from grpc import ChannelConnectivity
 
 from mainstem import fork, rpc
 from mainstem.config import Config
-from mainstem.errors import closed
+from mainstem.errors import AccessDenied, closed, error_of_rpc
 from mainstem.tasks import Known, within
 
 if TYPE_CHECKING:
@@ -89,6 +89,9 @@ class Link:
         try:
             await within(call(info.request(), timeout=0.5), 5.0)
         except grpc.aio.AioRpcError as error:
+            # The call has no API key. A denial shows that the connection was established in the meantime.
+            if isinstance(error_of_rpc(error), AccessDenied):
+                return None
             return str(error.details()).removeprefix("failed to connect to all addresses; last error: ")
         except asyncio.TimeoutError:
             return "gRPC ignores its deadlines, as it does in a process that was forked while gRPC was in use"

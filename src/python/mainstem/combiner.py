@@ -27,6 +27,7 @@ _REJECTIONS = {
     StatusCode.INVALID_ARGUMENT,
     StatusCode.NOT_FOUND,
     StatusCode.OUT_OF_RANGE,
+    StatusCode.PERMISSION_DENIED,
     StatusCode.RESOURCE_EXHAUSTED,
     StatusCode.UNIMPLEMENTED,
 }

@@ -14,6 +14,7 @@ from typing import TypedDict
 
 import grpc
 
+from mainstem.access import ApiKey, is_loopback
 from mainstem.errors import invalid
 from mainstem.messages import Span, span_us
 
@@ -46,6 +47,12 @@ class ClientSettings(TypedDict, total=False):
     """The namespace of every stream that the client names. Default: `default`."""
     cluster: str
     """A linked cluster to which the servers forward every call. Default: their own cluster."""
+    key: str | None
+    """The API key. Without TLS, it is sent only to loopback addresses."""
+    key_file: str | Path | None
+    """A file that contains the API key. It is read once, when the client is created."""
+    insecure_key: bool
+    """Send the API key without TLS to any address. Use this only on a trusted network."""
     tls: bool
     """Use TLS. The other TLS settings imply it."""
     tls_ca: Pem
@@ -73,6 +80,8 @@ class Config:
     servers: tuple[str, ...]
     namespace: str
     cluster: str
+    key: ApiKey | None
+    insecure_key: bool
     credentials: grpc.ChannelCredentials | None
     server_name: str | None
     learn: bool
@@ -87,6 +96,9 @@ class Config:
         *,
         namespace: str = "",
         cluster: str = "",
+        key: str | None = None,
+        key_file: str | Path | None = None,
+        insecure_key: bool = False,
         tls: bool = False,
         tls_ca: Pem | None = None,
         tls_cert: Pem | None = None,
@@ -101,6 +113,9 @@ class Config:
         if unknown:
             raise TypeError(f"Client() got an unexpected keyword argument {next(iter(unknown))!r}")
         names = _addresses(servers)
+        if not isinstance(insecure_key, bool):
+            # A string from the environment, such as "false", would count as true.
+            raise invalid(f"insecure_key must be a bool, not {type(insecure_key).__name__}")
         if (tls_cert is None) != (tls_key is None):
             raise invalid("tls_cert and tls_key must be given together")
         if not (isinstance(cluster, str) and all("!" <= letter <= "~" for letter in cluster)):
@@ -109,10 +124,12 @@ class Config:
         if tls or tls_ca is not None or tls_cert is not None or tls_server_name is not None:
             roots = _system_roots() if tls_ca is None else _pem(tls_ca)
             credentials = grpc.ssl_channel_credentials(roots, _pem(tls_key), _pem(tls_cert))
-        return cls(
+        config = cls(
             servers=names,
             namespace=namespace,
             cluster=cluster,
+            key=_api_key(key, key_file),
+            insecure_key=insecure_key,
             credentials=credentials,
             server_name=tls_server_name,
             # A linked cluster lists its own nodes, which this client must not call.
@@ -121,6 +138,26 @@ class Config:
             retry_for=span_us(retry_for, "retry_for") / 1e6,
             on_state_change=on_state_change,
         )
+        for name in names:
+            if config.exposes_key(name):
+                raise invalid(
+                    f"the API key would be sent to {name} without TLS: set tls=True or tls_ca, or set "
+                    "insecure_key=True on a trusted network",
+                    "INSECURE_KEY",
+                )
+        return config
+
+    def exposes_key(self, address: str) -> bool:
+        """Whether a call to this address would send the API key unencrypted over a network, without permission."""
+        return self.key is not None and self.credentials is None and not self.insecure_key and not is_loopback(address)
+
+
+def _api_key(key: str | None, key_file: str | Path | None) -> ApiKey | None:
+    if key_file is None:
+        return None if key is None else ApiKey.parse(key)
+    if key is not None:
+        raise invalid("key and key_file cannot be given together")
+    return ApiKey.read(key_file)
 
 
 def _addresses(servers: str | Iterable[str]) -> tuple[str, ...]:

@@ -20,7 +20,7 @@ from grpc import ChannelConnectivity, StatusCode
 from mainstem import rpc
 from mainstem.channels import AVOID_SECONDS, Address, Link
 from mainstem.config import ClientSettings, Config, ConnectionState
-from mainstem.errors import MainstemError, Retry, Unavailable, closed, error_of, error_of_rpc, lost
+from mainstem.errors import AccessDenied, MainstemError, Retry, Unavailable, closed, error_of, error_of_rpc, lost
 from mainstem.fork import check_process
 from mainstem.rpc import A, Q
 from mainstem.session import Session, away
@@ -75,6 +75,7 @@ class Connection(Live):
         self._cluster_id = ""
         self._discovered_at = -_DISCOVERY_INTERVAL
         self._has_version_2 = False
+        self._has_skipped_address = False
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self.lasting: Known[Lasting] = Known()
@@ -207,11 +208,23 @@ class Connection(Live):
                 return address
         if not self.config.learn or ":" not in name or len(self._addresses) >= _ADDRESSES_MAX:
             return None
+        if self.config.exposes_key(name):
+            if not self._has_skipped_address:
+                self._has_skipped_address = True
+                _log.warning(
+                    "the client will not fail over to %s or other non-loopback nodes, because it would send the API "
+                    "key without TLS: use TLS, or set insecure_key=True or learn=False",
+                    name,
+                )
+            return None
         self._addresses.append(Address(name, given=False))
         return self._addresses[-1]
 
     def move_on(self, address: Address, error: MainstemError) -> None:
         """Records a failure. The next attempt goes to the node that the error names, or else to another address."""
+        if isinstance(error, AccessDenied):
+            # The node works, and every other node would respond in the same way.
+            return
         if error.reason in _CONNECTION_FAILURES:
             address.failed_at = time.monotonic()
             self._discovered_at = min(self._discovered_at, time.monotonic() - _DISCOVERY_INTERVAL + 1)
@@ -246,7 +259,7 @@ class Connection(Live):
             self.take_nodes(info.nodes)
 
     async def _probe(self, address: Address) -> admin.GetServerInfoResponse | None:
-        """Returns the server's info, or None if it does not respond."""
+        """Returns the server's info, or None if the call fails."""
         try:
             return await self._own_info(address)
         except MainstemError:
@@ -273,14 +286,19 @@ class Connection(Live):
         info = await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _PROBE_TIMEOUT)
         if "cluster-version-2" not in info.features:
             message = (
-                f"node {info.node_name!r} is too old for {what}, so the request was not sent: upgrade every node first"
+                f"node {info.node_name!r} is too old for {what}, so the request was not sent: upgrade every node "
+                "first, and check the result with `mainstem cluster upgrade`"
             )
             raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
         self._has_version_2 = info.cluster_version >= 2
 
     async def answers(self, address: Address) -> bool:
-        """Returns whether the server responds to a probe."""
-        return await self._probe(address) is not None
+        """Returns whether the server responds to a probe. A denial is a response."""
+        try:
+            await self._own_info(address)
+        except MainstemError as error:
+            return isinstance(error, AccessDenied)
+        return True
 
     # ---- calls
 
@@ -306,9 +324,12 @@ class Connection(Live):
 
     def _metadata(self, address: Address, *, here: bool = False) -> tuple[tuple[str, str], ...]:
         """Returns the request headers. A discovered address gets the cluster ID, so that other clusters reject it."""
+        headers = [self.config.key.header] if self.config.key else []
         if self.config.cluster and not here:
-            return (("mainstem-cluster", self.config.cluster),)
-        return (("mainstem-cluster-id", self._cluster_id),) if self._cluster_id and not address.given else ()
+            headers.append(("mainstem-cluster", self.config.cluster))
+        elif self._cluster_id and not address.given:
+            headers.append(("mainstem-cluster-id", self._cluster_id))
+        return tuple(headers)
 
     async def _unary(
         self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float, *, here: bool = False

@@ -127,6 +127,18 @@ class Truncated(MainstemError):
     last: int
 
 
+class AccessDenied(MainstemError):
+    """The server rejected the client's credential or request. The client never retries it."""
+
+
+class Unauthenticated(AccessDenied):
+    """The API key is unknown, revoked or expired, or the cluster requires a credential and the client has none."""
+
+
+class PermissionDenied(AccessDenied):
+    """The user has no grant that allows the request."""
+
+
 class Unavailable(MainstemError):
     """No server is reachable, or none can serve the request at the moment."""
 
@@ -160,6 +172,8 @@ _BY_CODE: dict[StatusCode, type[MainstemError]] = {
     StatusCode.INVALID_ARGUMENT: InvalidArgument,
     StatusCode.NOT_FOUND: NotFound,
     StatusCode.ALREADY_EXISTS: AlreadyExists,
+    StatusCode.UNAUTHENTICATED: Unauthenticated,
+    StatusCode.PERMISSION_DENIED: PermissionDenied,
     StatusCode.UNAVAILABLE: Unavailable,
     StatusCode.DEADLINE_EXCEEDED: TimedOut,
     StatusCode.UNIMPLEMENTED: Unsupported,

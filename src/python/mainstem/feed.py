@@ -14,7 +14,7 @@ from mainstem import rpc
 from mainstem.admin import ACK_WAIT_US
 from mainstem.buffer import Buffer, D, Delivered
 from mainstem.connection import Connection, may_repeat
-from mainstem.errors import ConsumerNotFound, MainstemError, NotFound, closed, lost
+from mainstem.errors import AccessDenied, ConsumerNotFound, MainstemError, NotFound, closed, lost
 from mainstem.keys import Key, KeyGate
 from mainstem.outbox import Outbox, Verdict
 from mainstem.reader import messages_of
@@ -100,7 +100,8 @@ class Feed(Generic[D]):
                 if await self._serve(await self._connect()):
                     return closed("consumer")
         except MainstemError as error:
-            if isinstance(error, NotFound):
+            if isinstance(error, (NotFound, AccessDenied)):
+                # The prefetched messages can no longer be acknowledged.
                 self.buffer.clear()
             if not self._waiting and not self.is_closed:
                 _log.warning("%s has lost its session: %s", self._label, error)

@@ -11,7 +11,7 @@ import uuid
 from typing import TYPE_CHECKING
 
 from mainstem.connection import Connection
-from mainstem.errors import ExpectationFailed, LockLost, MainstemError
+from mainstem.errors import AccessDenied, ExpectationFailed, LockLost, MainstemError
 from mainstem.messages import Span, seconds_of, span_us
 from mainstem.tasks import Live, keep, wait_for_event, within
 
@@ -49,6 +49,7 @@ class Lock(Live):
         self._revision = 0
         self._valid_until = 0.0
         self._renewing: asyncio.Task[None] | None = None
+        self._denial: MainstemError | None = None
         self._releasing = asyncio.Event()
         connection.lasting.add(self)
 
@@ -104,7 +105,7 @@ class Lock(Live):
             self._renewing.cancel()
         self._record, self._revision, self.token = record, revision, revision
         self._valid_until = since + self._lease * _VALID
-        self._releasing = asyncio.Event()
+        self._releasing, self._denial = asyncio.Event(), None
         self._renewing = keep(asyncio.create_task(self._renew(since)))
 
     async def _renew(self, since: float) -> None:
@@ -118,6 +119,9 @@ class Lock(Live):
             try:
                 if not self.is_held or not await within(self._write(self._record), self._valid_until - begun):
                     break
+            except AccessDenied as denial:
+                self._denial = denial.copy(message=f"the lock {self.name!r} was lost: {denial.message}")
+                break
             except (MainstemError, asyncio.TimeoutError):
                 due = time.monotonic() + self._lease / _POLLS_PER_LEASE
                 continue
@@ -153,7 +157,10 @@ class Lock(Live):
         return not self.is_held
 
     async def release(self) -> None:
-        """Releases the lock, so that another client can acquire it immediately. Raises `LockLost` if it was lost."""
+        """Releases the lock, so that another client can acquire it immediately.
+
+        Raises `LockLost` if the lock was lost, or `AccessDenied` if it was lost because a renewal was denied.
+        """
         renewing, self._renewing = self._renewing, None
         if renewing is None:
             return
@@ -161,6 +168,8 @@ class Lock(Live):
         self._releasing.set()
         await asyncio.wait({renewing})
         self._valid_until = 0.0
+        if self._denial:
+            raise self._denial.copy()
         if not was_held or not await self._write(None):
             raise LockLost(f"the lock {self.name!r} was lost before it was released", reason="LOCK_LOST")
 

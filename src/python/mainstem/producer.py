@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from mainstem import rpc
 from mainstem.batch import HEADER_BYTES, RECORDS_MAX, Compression, ShardMap, check_compression, encode_batch
 from mainstem.connection import Connection, may_repeat
-from mainstem.errors import Closed, MainstemError, Retry, closed, error_of, invalid, lost
+from mainstem.errors import AccessDenied, Closed, MainstemError, Retry, closed, error_of, invalid, lost
 from mainstem.lanes import Batch, Lane, forgotten, resume
 from mainstem.messages import Ack
 from mainstem.session import Session, away
@@ -39,7 +39,14 @@ _NO_LEADER_TIMEOUT = 3.0
 _NO_LEADER_REASONS = {"NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"}
 _ID_CAP_WARNING_INTERVAL = 60.0
 # Errors that describe the current state, and so do not reveal whether an earlier attempt was stored.
-_CURRENT_STATE_ERRORS = {"PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"}
+_CURRENT_STATE_ERRORS = {
+    "DAMAGED",
+    "PERMISSION_DENIED",
+    "PRODUCER_FENCED",
+    "QUOTA_EXCEEDED",
+    "STREAM_NOT_FOUND",
+    "STREAM_REMOVED",
+}
 # Errors that individual messages in a batch can cause.
 _PER_MESSAGE_ERRORS = {
     "BAD_MESSAGE",
@@ -47,6 +54,7 @@ _PER_MESSAGE_ERRORS = {
     "COUNTER_FULL",
     "HEADER_NOT_ALLOWED",
     "MESSAGE_TOO_LARGE",
+    "PERMISSION_DENIED",
     "ROLLUP_TOO_LARGE",
     "SUBJECT_FULL",
     "SUBJECT_NOT_IN_STREAM",
@@ -519,7 +527,8 @@ class Producer(Live):
             return
         if isinstance(error, Closed) and not self._is_idle:
             _log.warning("a publisher of %s was not closed: its last messages may not be stored", self.stream)
-        self._end = closed("publisher")
+        # Later calls also raise a denial, because the publisher may have had no message to fail with it.
+        self._end = error.copy() if isinstance(error, AccessDenied) else closed("publisher")
         self._end.message = f"the publisher has stopped; open a new one: {error.message}"
         self._leaving = self._leaving or error
         for lane in self._lanes:

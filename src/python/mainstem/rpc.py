@@ -7,6 +7,7 @@ from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
 
+from mainstem.v1 import access_pb2 as access
 from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import consumer_pb2 as consumer
 from mainstem.v1 import publish_pb2 as publish
@@ -38,6 +39,7 @@ _V1 = "/mainstem.v1."
 _STREAMS, _CONSUMERS = _V1 + "StreamService/", _V1 + "ConsumerService/"
 
 SERVER_INFO = Unary(_V1 + "ServerService/GetServerInfo", admin.GetServerInfoRequest, admin.GetServerInfoResponse)
+WHO_AM_I = Unary(_V1 + "AccessService/WhoAmI", access.WhoAmIRequest, access.WhoAmIResponse)
 
 CREATE_STREAM = Unary(_STREAMS + "CreateStream", admin.CreateStreamRequest, admin.CreateStreamResponse)
 GET_STREAM = Unary(_STREAMS + "GetStream", admin.GetStreamRequest, admin.GetStreamResponse)

@@ -13,7 +13,7 @@ from grpc import StatusCode
 
 from mainstem import rpc
 from mainstem.channels import Address, Link
-from mainstem.errors import Closed, MainstemError, Retry, Unavailable, closed, error_of_rpc, lost
+from mainstem.errors import AccessDenied, Closed, MainstemError, Retry, Unavailable, closed, error_of_rpc, lost
 from mainstem.rpc import A, Q
 from mainstem.tasks import within
 
@@ -134,6 +134,8 @@ class Session(Generic[Q, A]):
             return error
         if self.name and error.reason == "GO_AWAY":
             _log.info("%s leaves %s: %s", self.name, self.address.name, error)
+        elif self.name and isinstance(error, AccessDenied):
+            _log.warning("%s was ended by %s: %s", self.name, self.address.name, error)
         elif self.name:
             _log.warning("%s has lost its connection to %s: %s", self.name, self.address.name, error)
         self._connection.move_on(self.address, error)

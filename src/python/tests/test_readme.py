@@ -43,8 +43,9 @@ def test_the_program_in_the_readme(own_server: Server) -> None:
 
 def test_the_programs_in_the_guide(own_server: Server) -> None:
     guide = PACKAGE.parents[1] / "docs/develop/python.md"
-    first, service, asyncio_, publisher, reader, bucket, stream = run_twice(guide, own_server)
+    first, service, asyncio_, identity, publisher, reader, bucket, stream = run_twice(guide, own_server)
     assert [len(lines) for lines in first] == [3, 1_001], "the second run handles only the newer messages"
     assert bucket[0] == bucket[1] == ["shop.currency b'CHF'", "holding the lock"]
     assert service == ([], [])
+    assert identity[0] == ["anonymous open"]
     assert [len(lines) for lines in (*asyncio_, *publisher, *reader, *stream)] == [1, 1, 0, 0, 100, 100, 1, 1]
