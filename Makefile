@@ -1,4 +1,4 @@
-# The demos, tests and checks share the dev profile. `make install`, the benchmark and the torture runs use --release.
+# The demos, tests and checks share the dev profile. `make install`, `make dist`, the benchmark and the torture runs use --release.
 # Build output is kept outside the tree.
 
 SHELL := /bin/bash
@@ -7,6 +7,12 @@ SHELL := /bin/bash
 
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/mainstem/target
 export PATH := $(PATH):$(HOME)/.cargo/bin
+
+# The commit that `mainstem --version` names. It is empty outside a clone, unless the caller sets it.
+ifeq ($(origin MAINSTEM_COMMIT),undefined)
+MAINSTEM_COMMIT := $(if $(wildcard .git),$(shell git describe --always --dirty --abbrev=9 --exclude='*' 2>/dev/null))
+endif
+export MAINSTEM_COMMIT
 
 ifneq (,$(shell command -v ccache 2>/dev/null))
 # Keep a compiler that the caller has chosen. `make` defines CC and CXX by default, so `?=` would not work.
@@ -44,16 +50,18 @@ endif
 MAINSTEM := $(CARGO_TARGET_DIR)/release/mainstem
 MAINSTEM_DEV := $(CARGO_TARGET_DIR)/debug/mainstem
 PREFIX ?= $(HOME)/.local
+DIST ?= $(CARGO_TARGET_DIR)/dist
 ROUNDS ?= 100
 SCHEDULES ?= 200
 SEEDS ?= 500
 FIGURE ?=
 OPTIONS ?=
 
-.PHONY: help deps env build build-dev install demo demo-regions test test-computing test-waiting test-python test-upgrade check tidy fix bench torture clean-data
+.PHONY: help deps env build build-dev install dist demo demo-regions check tidy fix bench torture clean-data
+.PHONY: test test-all test-computing test-waiting test-python test-console test-monitoring test-dist test-upgrade
 
 help: ## List the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
 deps: ## Check the build dependencies, and install missing ones when run as root on Debian
 	@deploy/deps.sh
@@ -79,6 +87,9 @@ install: build ## Install the optimised binary in ~/.local/bin, or under another
 	@echo "installed $(PREFIX)/bin/mainstem"
 	@[[ ":$$PATH:" == *":$(PREFIX)/bin:"* ]] || echo "add it to your PATH: export PATH=\"$(PREFIX)/bin:\$$PATH\""
 
+dist: $(if $(PROGRAM),,build) ## Build a tarball, a .deb and the Python wheel in DIST=dir; PROGRAM=file packages another binary
+	@deploy/dist.sh "$(or $(PROGRAM),$(MAINSTEM))" "$(DIST)"
+
 DEV_NOTICE := @[[ -n "$(PROGRAM)" ]] || echo '  This demo used the unoptimised test build. `make install` puts a much faster one into $(PREFIX)/bin.'
 
 demo: $(if $(PROGRAM),,build-dev) ## Publish a file to three nodes and kill the leader; PROGRAM=file uses another binary
@@ -95,7 +106,11 @@ TEST_PROGRAMS := $(patsubst tests/%/main.rs,%,$(wildcard tests/*/main.rs)) $(bas
 # output when they finish.
 COMPUTING := machine simulation
 
-test: deps ## Run all tests
+test-all: ## Run `make test`, and the tests that need further tools: the console, monitoring and packages
+	$(MAKE) test
+	$(MAKE) --keep-going test-console test-monitoring test-dist
+
+test: deps ## Run the tests of the server, the clients and the manual
 	$(CARGO_TEST) --no-run
 	$(MAKE) --jobs=2 --keep-going test-computing test-waiting
 
@@ -112,8 +127,25 @@ test-waiting:
 	$(CARGO_TEST) --lib --bins $(addprefix --test ,$(filter-out $(COMPUTING),$(TEST_PROGRAMS)))
 	$(CARGO_TEST) --doc
 
+# The Python tests use the development binary, or PROGRAM=file.
+TESTED := MAINSTEM_PROGRAM="$(abspath $(or $(PROGRAM),$(MAINSTEM_DEV)))"
+PYTEST := $(TESTED) src/python/venv.sh pytest -p no:cacheprovider
+
 test-python: ## Test the Python client and the manual against the binary from `make test`
-	MAINSTEM_PROGRAM="$(MAINSTEM_DEV)" MAINSTEM_SCENARIO_WORKER="$(CARGO_TARGET_DIR)/debug/examples/scenario-worker" src/python/check.sh
+	@deploy/deps.sh python
+	$(TESTED) MAINSTEM_SCENARIO_WORKER="$(CARGO_TARGET_DIR)/debug/examples/scenario-worker" src/python/check.sh
+
+test-console: $(if $(PROGRAM),,build-dev) ## Test the web console in Chromium
+	@deploy/deps.sh python console
+	$(PYTEST) tests/console
+
+test-monitoring: $(if $(PROGRAM),,build-dev) ## Test the alert rules and the dashboard with Prometheus
+	@deploy/deps.sh python monitoring
+	$(PYTEST) tests/monitoring
+
+test-dist: $(if $(PROGRAM),,build-dev) ## Build the packages, install them in temporary directories, and run the demo with them
+	@deploy/deps.sh python deb dist-test
+	$(PYTEST) tests/dist
 
 # Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
 RELEASED ?= 3a0114e 3f70641

@@ -1,7 +1,7 @@
 # Compiles the server and builds an image that runs it as an unprivileged user (uid 10001). To package an existing binary, see
 # Dockerfile.prebuilt.
 #
-#   docker build -f deploy/Dockerfile -t mainstem .
+#   docker build -f deploy/Dockerfile --build-arg COMMIT=$(git rev-parse --short=9 HEAD) -t mainstem .
 #
 # Start containers with --stop-timeout 90. A stopping node drains its clients for up to 20 s (MAINSTEM_DRAIN_TIMEOUT) and then closes
 # its store, but Docker kills it after 10 s by default. A kill loses no acknowledged message, but clients see an error and the next
@@ -22,7 +22,8 @@
 #   docker run -d --stop-timeout 90 -p 7411:7411 -e MAINSTEM_LISTEN=0.0.0.0:7411 -v "$PWD/tls:/tls:ro" \
 #     -e MAINSTEM_TLS_CERT=/tls/cert.pem -e MAINSTEM_TLS_KEY=/tls/key.pem mainstem
 #
-# deploy/compose/cluster.yml runs three nodes as a cluster.
+# These nodes accept clients without a key, unless MAINSTEM_ADMIN_KEY_FILE is set at the first start. deploy/compose/cluster.yml sets
+# it, and runs three nodes as a cluster.
 
 ARG BASE=debian:bookworm-slim
 ARG RUST=rust:1.90-bookworm
@@ -30,7 +31,9 @@ ARG RUST=rust:1.90-bookworm
 FROM ${RUST} AS build
 WORKDIR /src
 COPY . .
-RUN make install CARGO_TARGET_DIR=/src/target PREFIX=/out
+# The commit that `mainstem --version` names. The build context has no .git.
+ARG COMMIT=
+RUN make install MAINSTEM_COMMIT="$COMMIT" CARGO_TARGET_DIR=/src/target PREFIX=/out
 
 FROM ${BASE}
 RUN groupadd --gid 10001 mainstem \

@@ -1,4 +1,4 @@
-# Output helpers shared by the demo scripts. Source this file; it expects `mainstem` (the binary) and `dir` (the
+# Helpers shared by the demo scripts. Source this file; it expects `mainstem` (the binary) and `dir` (the
 # temporary directory) to be set.
 # shellcheck shell=bash disable=SC2154
 
@@ -33,6 +33,22 @@ run() {
         printf '%s\n' "$off"
     } >&3
     "$mainstem" "$@"
+}
+
+# Prints the binary of the package that contains this script, or else the command `mainstem`.
+default_binary() {
+    local packaged
+    packaged=$(realpath -m -- "$(dirname "${BASH_SOURCE[0]}")/../../bin/mainstem")
+    if [[ -x "$packaged" && "${BASH_SOURCE[0]}" -ef "${packaged%/bin/*}/share/mainstem/demo-lib.sh" ]]; then
+        echo "$packaged"
+    else
+        echo mainstem
+    fi
+}
+# Hides the user's contexts, API key and server settings, which belong to other clusters.
+isolate() {
+    unset "${!MAINSTEM_@}"
+    export XDG_CONFIG_HOME=$dir/config
 }
 
 now_us() { echo "${EPOCHREALTIME/[.,]/}"; }

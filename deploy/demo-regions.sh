@@ -3,16 +3,17 @@
 # read in us, mirrored, promoted when eu is killed, and failed back. Finally, every acknowledged message is accounted
 # for.
 #
-#   deploy/demo-regions.sh [path of the mainstem binary]        KEEP=1 keeps the temporary directory
+#   demo-regions.sh [path of the mainstem binary]        KEEP=1 keeps the temporary directory
 set -euo pipefail
 
-mainstem=${1:-mainstem}
 # shellcheck source-path=SCRIPTDIR
 source "$(dirname "$0")/demo-lib.sh"
+mainstem=${1:-$(default_binary)}
 
 seen=()
 declare -A pid client peer gateway
 dir=$(mktemp -d "${TMPDIR:-/tmp}/mainstem-demo.XXXXXX")
+isolate
 end() {
     local name
     for name in "${!pid[@]}"; do kill "${pid[$name]}" 2>/dev/null || true; done

@@ -3,18 +3,21 @@
 # back, and compares every byte. Then repeats the publish and kills the leader halfway through, to show that every
 # acknowledged message is stored once and in order.
 #
-#   deploy/demo.sh [path of the mainstem binary]        KEEP=1 keeps the temporary directory
+#   demo.sh [path of the mainstem binary]
+#
+# INPUT=file publishes the lines of that file. KEEP=1 keeps the temporary directory.
 set -euo pipefail
 
-mainstem=${1:-mainstem}
 lines_min=100000
 
 # shellcheck source-path=SCRIPTDIR
 source "$(dirname "$0")/demo-lib.sh"
+mainstem=${1:-$(default_binary)}
 
 seen=()
 declare -A pid client peer
 dir=$(mktemp -d "${TMPDIR:-/tmp}/mainstem-demo.XXXXXX")
+isolate
 end() {
     local name
     for name in "${!pid[@]}"; do kill "${pid[$name]}" 2>/dev/null || true; done
@@ -68,7 +71,12 @@ well() {
 
 # Finds a large text that exists on any Debian machine. Its records are lines, or paragraphs separated by blank lines.
 find_input() {
-    local enough
+    if [[ -n "${INPUT:-}" ]]; then
+        source_name=$INPUT records=newline
+        # Skips empty lines, and terminates the last line.
+        grep -a . -- "$INPUT" >"$dir/input" || fail "$INPUT has no lines to publish"
+        return
+    fi
     enough() { [[ -s "$dir/input" && $(wc -l <"$dir/input") -ge $lines_min ]]; }
     source_name='the package catalogue (apt-cache dumpavail)' records=blank-line
     apt-cache dumpavail 2>/dev/null >"$dir/input" || true

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds and installs the wheel, runs the linters, and tests it against a server. Arguments are passed to pytest.
-# Without arguments, it also tests the commands and programs in the manual.
+# Lints all Python code in the repository, and tests the client's wheel against a server. Arguments are passed to pytest.
+# Without arguments, it also tests the commands and programs in the manual. With --lint, it runs no tests.
 #
 # MAINSTEM_PROGRAM is the server binary. The default is the output of `make build`, or else `mainstem` on the PATH.
 set -euo pipefail
@@ -13,23 +13,15 @@ fi
 
 ./generate.sh --check
 
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/mainstem/python
-bin=$cache/check/bin
-pip() { "$bin/pip" --quiet --disable-pip-version-check "$@"; }
-[[ -x $bin/pip ]] || "${PYTHON:-python3}" -m venv "$cache/check"
+root=../..
+./venv.sh ruff check --config pyproject.toml . "$root"/{bench,deploy,docs,tests}
+./venv.sh ruff format --config pyproject.toml --check . "$root"/{bench,deploy,docs,tests}
+./venv.sh mypy
+# One run for each directory, because several of them have a module named `conftest`.
+find "$root"/{deploy,tests} -name '*.py' -printf '%h\n' | sort -u | xargs -n 1 ./venv.sh mypy
+[[ ${1:-} != --lint ]] || exit 0
 
-rm -rf build "$cache/wheel"
-pip wheel --no-deps --wheel-dir "$cache/wheel" .
-rm -rf build ./*.egg-info
-wheel=$(echo "$cache"/wheel/*.whl)
-pip install "$wheel[dev]"
-pip install --force-reinstall --no-deps "$wheel"
-
-manual=../../tests/manual
-"$bin/ruff" check . "$manual"
-"$bin/ruff" format --check . "$manual"
-"$bin/mypy"
-"$bin/pytest" "$@"
+./venv.sh pytest "$@"
 if (($# == 0)); then
-  "$bin/pytest" "$manual"
+  ./venv.sh pytest "$root/tests/manual"
 fi
