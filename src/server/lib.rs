@@ -19,6 +19,9 @@
 //!
 //! The command line, [`cli`], depends only on the Rust client, [`client`].
 
+// Computing the layout of deeply nested futures exceeds the default limit.
+#![recursion_limit = "256"]
+
 pub mod broker;
 pub mod control;
 pub mod frontend;

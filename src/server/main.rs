@@ -5,14 +5,14 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use mainstem::cli;
-use mainstem::node::{self, DevArgs, RescueArgs, ServerArgs};
+use mainstem::node::{self, DevArgs, RescueArgs, ServerArgs, build_info};
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// A Raft-replicated stream store
 #[derive(Debug, Parser)]
-#[command(name = "mainstem", version, max_term_width = 110, arg_required_else_help = true)]
+#[command(name = "mainstem", version = build_info::version(), max_term_width = 110, arg_required_else_help = true)]
 struct Mainstem {
     #[command(flatten)]
     globals: cli::Globals,
@@ -33,6 +33,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    // The Makefile sets this variable, because a source archive has no Git history.
+    build_info::set_commit(option_env!("MAINSTEM_COMMIT").unwrap_or_default());
     let tree = cli::with_shorthands(Mainstem::command());
     let matches = match tree.clone().try_get_matches() {
         Ok(matches) => matches,

@@ -67,6 +67,7 @@ impl Dev {
         };
         // Parse the banner. It has one line per node ("n1 clients ADDRESS status URL process PID ...") and ends with
         // "Ctrl-C".
+        let mut has_console = false;
         loop {
             let line = dev.line();
             let words: Vec<_> = line.split_whitespace().collect();
@@ -81,6 +82,7 @@ impl Dev {
                 }
                 _ => {}
             }
+            has_console |= matches!(words[..], [.., "console", url] if url.starts_with("http://127.0.0.1:"));
             let typed = line.split(" # ").next().unwrap_or_default().trim();
             if let Some(command) = typed.strip_prefix("mainstem ") {
                 dev.tour.push(command.to_owned());
@@ -89,6 +91,7 @@ impl Dev {
                 dev.exports += &format!("{typed}\n");
             }
             if line.starts_with("Ctrl-C") {
+                assert!(has_console, "the banner names no console");
                 return dev;
             }
         }

@@ -1,6 +1,7 @@
 //! Starts the control plane on a standalone node, on the founder of a cluster, or on a cluster member.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::catalog::Catalog;
 use super::executor::{self, Executor, GroupTasks, PingHandler};
 use super::local::LocalNode;
+use super::membership::read_admin_key;
 use super::view::View;
 use super::{AdminError, Control, StreamAdmin, clocks, eviction, peer_service, reconcile, version};
 use crate::base::alarms::Alarms;
@@ -17,11 +19,11 @@ use crate::base::clock::Clock;
 use crate::base::tasks::Tasks;
 use crate::machine::meta::FIRST_META_REPLICA;
 use crate::machine::placement::voters_of;
-use crate::machine::{CLUSTER_VERSION, MetaOutcome};
+use crate::machine::{CLUSTER_VERSION, FEATURE_LEVEL, MetaOutcome, MetaRejection};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, micros};
 use crate::raft::transport::Peers;
 use crate::raft::{Group, Groups, ProposeError, StartMode};
-use crate::wire::internal as pb;
+use crate::wire::{internal as pb, v1};
 
 /// Timeout for a Raft group to become ready at startup.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,7 +63,7 @@ pub struct NodeIdentity {
 }
 
 impl NodeIdentity {
-    /// Builds the command that registers this node.
+    /// Describes this node, with the highest cluster version that its binary supports.
     pub fn join_node(&self) -> pb::JoinNode {
         pb::JoinNode {
             node_id: self.node.get(),
@@ -79,8 +81,17 @@ impl NodeIdentity {
         }
     }
 
+    /// Builds the command that registers this node while `active` is the cluster version. The `version` module explains
+    /// why the record advertises no higher version.
+    pub(super) fn registration(&self, active: u32) -> pb::JoinNode {
+        pb::JoinNode {
+            cluster_version_max: active.min(CLUSTER_VERSION),
+            ..self.join_node()
+        }
+    }
+
     /// Returns true if the catalog's record of this node is up to date.
-    fn is_registered(&self, known: &pb::NodeRecord) -> bool {
+    fn is_registered(&self, known: &pb::NodeRecord, active: u32) -> bool {
         known.incarnation == self.incarnation
             && known.store_id == format!("{:032x}", self.store_id)
             && known.peer_address == self.peer_address
@@ -88,7 +99,7 @@ impl NodeIdentity {
             && known.gateway_address == self.gateway_address
             && known.zone == self.zone
             && known.tags == self.tags
-            && known.cluster_version_max == CLUSTER_VERSION
+            && known.cluster_version_max == active.min(CLUSTER_VERSION)
             && known.name == self.name
     }
 }
@@ -127,6 +138,7 @@ impl Control {
         Arc::new(Self {
             streams: StreamAdmin::new(local.clone(), catalog.clone()),
             pings: PingHandler::new(local.clone(), catalog.clone(), group_tasks.clone()),
+            access: super::access::AccessAdmin::new(local.clone(), catalog.clone()),
             local,
             catalog,
             group_tasks,
@@ -139,22 +151,32 @@ impl Control {
     /// applied their logs. A cluster member returns when it has loaded the catalog. Data groups do not wait for the
     /// catalog's quorum.
     pub async fn start(self: &Arc<Self>, meta_start: Option<MetaStart>, tasks: &Tasks) -> Result<(), AdminError> {
+        self.start_with_admin_key(meta_start, None, tasks).await
+    }
+
+    /// Like [`start`](Self::start), but a cluster that this node founds is closed from its first log entry, and the key
+    /// in `key_file` belongs to its administrator. The file is read only in that case.
+    pub async fn start_with_admin_key(
+        self: &Arc<Self>,
+        meta_start: Option<MetaStart>,
+        key_file: Option<&Path>,
+        tasks: &Tasks,
+    ) -> Result<(), AdminError> {
         match meta_start {
-            None => self.start_standalone().await?,
-            Some(start) => self.start_with_peers(start, tasks).await?,
+            None => self.start_standalone(key_file).await?,
+            Some(start) => self.start_with_peers(start, key_file, tasks).await?,
         }
         tasks.spawn_vital("reconciler", reconcile::run(self.clone(), tasks.token()));
         Ok(())
     }
 
-    async fn start_standalone(&self) -> Result<(), AdminError> {
+    async fn start_standalone(&self, key_file: Option<&Path>) -> Result<(), AdminError> {
         // The founder's catalog replica is always replica 1.
         let meta = self.local.groups.start(GroupId::META, ReplicaId::new(1)).await?;
         meta.wait_ready(START_TIMEOUT).await?;
-        self.found_cluster(uuid::Uuid::now_v7().simple().to_string(), None)
+        self.found_cluster(uuid::Uuid::now_v7().simple().to_string(), None, key_file)
             .await?;
         self.register_as_leader().await?;
-        version::raise(self).await;
         self.start_groups(true).await?;
         for group in self.local.groups.all() {
             group.wait_ready(START_TIMEOUT).await?;
@@ -162,7 +184,12 @@ impl Control {
         Ok(())
     }
 
-    async fn start_with_peers(self: &Arc<Self>, start: MetaStart, tasks: &Tasks) -> Result<(), AdminError> {
+    async fn start_with_peers(
+        self: &Arc<Self>,
+        start: MetaStart,
+        key_file: Option<&Path>,
+        tasks: &Tasks,
+    ) -> Result<(), AdminError> {
         peer_service::serve(self, &start.peers);
         tasks.spawn_vital(
             "clocks",
@@ -191,10 +218,8 @@ impl Control {
                 replace_after_us: micros(self.local.facts.replace_after),
                 ..pb::ClusterSettings::default()
             };
-            self.found_cluster(start.cluster_id, Some(settings)).await?;
+            self.found_cluster(start.cluster_id, Some(settings), key_file).await?;
             self.register_as_leader().await?;
-            // A new cluster starts at the highest version that its founder supports.
-            version::raise(self).await;
         } else if let Err(error) = started {
             if self.local.groups.damage_found() > damage {
                 return Err(error.into());
@@ -228,7 +253,7 @@ impl Control {
         {
             tracing::warn!("some Raft groups on this node have no leader yet");
         }
-        tasks.spawn_vital("cluster version", version::run(self.clone(), tasks.token()));
+        self.catch_up_at_start().await;
         let executor = Executor::new(self.local.clone(), self.catalog.clone());
         tasks.spawn_vital("executor", executor.run(tasks.token()));
         tasks.spawn_vital("group tasks", self.group_tasks.clone().run(tasks.token()));
@@ -237,27 +262,39 @@ impl Control {
         Ok(())
     }
 
-    async fn found_cluster(&self, cluster_id: String, settings: Option<pb::ClusterSettings>) -> Result<(), AdminError> {
+    /// Creates the cluster at the highest version that this node supports, unless it exists. This takes one log entry,
+    /// so a crash cannot leave a cluster that has an older version or lacks its administrator.
+    async fn found_cluster(
+        &self,
+        cluster_id: String,
+        settings: Option<pb::ClusterSettings>,
+        key_file: Option<&Path>,
+    ) -> Result<(), AdminError> {
         if self.local.view.cluster().is_some() {
             return Ok(());
         }
-        self.catalog
-            .propose_meta(
-                String::new(),
-                pb::meta_command::Op::InitCluster(pb::InitCluster {
-                    cluster_id,
-                    cluster_name: self.local.facts.cluster_name.clone(),
-                    pool_groups: self.local.facts.pool_groups,
-                    settings,
-                }),
-            )
-            .await?;
-        Ok(())
+        let admin_key = key_file.map(read_admin_key).transpose();
+        let admin_key = admin_key.map_err(|error| AdminError::Invalid(error.to_string()))?;
+        let init = pb::InitCluster {
+            cluster_id,
+            cluster_name: self.local.facts.cluster_name.clone(),
+            pool_groups: self.local.facts.pool_groups,
+            settings,
+            cluster_version: CLUSTER_VERSION,
+            admin: admin_key.as_ref().map(v1::Credential::from),
+        };
+        // At this level, an earlier release refuses to apply the entry instead of ignoring the fields that it lacks.
+        self.local.view.learn_level(FEATURE_LEVEL);
+        self.propose_at_start(pb::meta_command::Op::InitCluster(init)).await
     }
 
     /// Registers this node in the catalog. This node must be the catalog leader.
     async fn register_as_leader(&self) -> Result<(), AdminError> {
-        let op = pb::meta_command::Op::JoinNode(self.local.facts.join_node());
+        let node = self.local.facts.registration(version::active(&self.local.view));
+        self.propose_at_start(pb::meta_command::Op::JoinNode(node)).await
+    }
+
+    async fn propose_at_start(&self, op: pb::meta_command::Op) -> Result<(), AdminError> {
         if let MetaOutcome::Rejected(refusal) = self.catalog.propose_meta(String::new(), op).await? {
             return Err(AdminError::Refused(refusal));
         }
@@ -371,19 +408,25 @@ fn has_lost_leader_contact(replica: &Group) -> bool {
 
 /// Registers this node's current addresses and incarnation (start count) in the catalog, retrying until it succeeds.
 async fn register(control: Arc<Control>, token: CancellationToken) {
-    let mut last = String::new();
+    let (mut last, mut active) = (String::new(), 1);
     loop {
+        active = version::active(&control.local.view).max(active);
         let known = control.local.view.node(control.local.facts.node);
-        if known.is_some_and(|known| control.local.facts.is_registered(&known)) {
+        if known.is_some_and(|known| control.local.facts.is_registered(&known, active)) {
             return;
         }
-        let op = pb::meta_command::Op::JoinNode(control.local.facts.join_node());
+        let op = pb::meta_command::Op::JoinNode(control.local.facts.registration(active));
         let outcome = token
             .run_until_cancelled(control.catalog.propose_meta(String::new(), op))
             .await;
         let pause = match outcome {
             None => return,
             Some(Ok(MetaOutcome::NodeRegistered { .. })) => return,
+            // This node's copy of the catalog was behind.
+            Some(Ok(MetaOutcome::Rejected(MetaRejection::NodeTooOld { now, .. }))) if now <= CLUSTER_VERSION => {
+                active = now;
+                Duration::ZERO
+            }
             Some(Ok(MetaOutcome::Rejected(refusal))) => {
                 tracing::error!(%refusal, "the cluster rejected this node's registration");
                 REJECTED_RETRY_DELAY

@@ -7,21 +7,27 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hmac::{Hmac, Mac as _};
 use parking_lot::Mutex;
+use sha2::Sha256;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 
 use super::accept::Incoming;
-use super::config::Config;
 use super::config::rules::is_loopback;
+use super::config::{Config, Discovery};
+use super::discovery::{Announcer, DiscoveryError};
 use super::tls::{Acceptor, Callers, Certificates};
 use crate::base::net::BoundedListener;
 use crate::base::{Backoff, Tasks};
-use crate::control::membership::{JoinError, JoinIdentity, JoinServer, Joined, Joining, NoPeer, UnjoinedNode};
+use crate::control::membership::{
+    AdminKeyError, Announcements, Founder, JoinError, JoinIdentity, JoinServer, Joined, Joining, NoPeer, UnjoinedNode,
+    read_admin_key,
+};
 use crate::control::{HintsKeeper, NodeIdentity};
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::transport::{Dial, PeerConfig, PeerConfigError, PeerIdentity, PeerMap, PeerServer, Peers};
-use crate::storage::{ClusterHints, FIRST_NODE, HintsError, PeerHint, Rebuild, Store};
+use crate::storage::{ClusterHints, FIRST_NODE, FoundingVote, HintsError, PeerHint, Rebuild, Store};
 use crate::wire::internal::JoinNode;
 
 /// Maximum number of peer connections. Each peer uses two connections, and more while it reconnects.
@@ -29,9 +35,14 @@ pub const PEER_CONNECTIONS_MAX: usize = 4_096;
 /// Maximum time to finish responding to other nodes' join requests, once this node has joined or bootstrapped a
 /// cluster.
 const JOIN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Minimum and maximum backoff between searches for unreachable peers at the `--join` addresses.
+/// Minimum and maximum backoff between searches for unreachable peers at new addresses.
 const SEARCH_DELAY_MIN: Duration = Duration::from_secs(2);
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Minimum length of the cluster token.
+const TOKEN_BYTES_MIN: usize = 8;
+/// Minimum length of the token with discovery. A node proves its token to anyone who connects and knows the cluster
+/// name, which allows offline guessing, and an announcement reveals both the address and the name.
+const DISCOVERY_TOKEN_BYTES_MIN: usize = 32;
 
 /// A bound peer listener, shared until the task that serves it takes ownership.
 pub type PeerListener = Arc<Mutex<Option<BoundedListener>>>;
@@ -41,9 +52,9 @@ pub type PeerListener = Arc<Mutex<Option<BoundedListener>>>;
 pub enum MembershipError {
     #[error("cluster.token_file: {} cannot be read: {error}", path.display())]
     TokenUnreadable { path: PathBuf, error: io::Error },
-    #[error("cluster.token_file: {} has {bytes} bytes, but at least 8 are required; generate a token with \
+    #[error("cluster.token_file: {} has {bytes} bytes, but at least {min} are required; generate a token with \
          `openssl rand -hex 32`", path.display())]
-    TokenTooShort { path: PathBuf, bytes: usize },
+    TokenTooShort { path: PathBuf, bytes: usize, min: usize },
     #[error(
         "this data directory belongs to a cluster member: start the node with --peer-listen ADDR, so that \
          the other nodes can reach it"
@@ -70,6 +81,12 @@ pub enum MembershipError {
     FinishRebuild(io::Error),
     #[error("cannot store the cluster membership: {0}")]
     Store(io::Error),
+    #[error("cannot load this node's vote for the founder of the cluster: {0}; empty the data directory")]
+    LoadVote(io::Error),
+    #[error(transparent)]
+    AdminKey(#[from] AdminKeyError),
+    #[error(transparent)]
+    Discovery(#[from] DiscoveryError),
     #[error(transparent)]
     Hints(#[from] HintsError),
     #[error(transparent)]
@@ -91,6 +108,8 @@ pub struct ClusterNode {
     tls: Option<Acceptor>,
     /// The addresses and credentials used to search for peers that have moved.
     search: Option<Joining>,
+    /// The addresses found on the local network, if discovery is on.
+    announcements: Option<Arc<Announcements>>,
 }
 
 /// Reads the cluster token from its file, and trims surrounding whitespace.
@@ -103,10 +122,15 @@ fn token(config: &Config) -> Result<Vec<u8>, MembershipError> {
         error,
     })?;
     let token = bytes.trim_ascii();
-    if token.len() < 8 {
+    let min = match config.cluster.discovery {
+        Discovery::Off => TOKEN_BYTES_MIN,
+        Discovery::Mdns => DISCOVERY_TOKEN_BYTES_MIN,
+    };
+    if token.len() < min {
         return Err(MembershipError::TokenTooShort {
             path: path.clone(),
             bytes: token.len(),
+            min,
         });
     }
     Ok(token.to_vec())
@@ -135,6 +159,7 @@ impl ClusterNode {
         listener: &PeerListener,
         facts: &mut NodeIdentity,
         stop: &CancellationToken,
+        tasks: &Tasks,
     ) -> Result<Self, MembershipError> {
         let token = token(config)?;
         let (tls, dial) = (
@@ -165,53 +190,59 @@ impl ClusterNode {
                 node: facts.join_node(),
             },
         };
-        let alone = config.cluster.bootstrap && config.cluster.join.is_none();
-        let hints = match (known_hints(store)?, &rebuild) {
-            (Some(hints), _) => hints,
-            // The cluster admitted this node, but the node lost its copy of the join response before it took part in
-            // any Raft group. Join again to receive the same response.
-            (None, _) if identity.cluster_id.is_some() => {
-                let addresses = join_addresses(config, rebuild.as_ref());
-                if addresses.is_empty() {
-                    return Err(MembershipError::HintsMissing);
-                }
-                let joined = joining(addresses, identity.cluster_id.clone()).run(stop).await;
-                record_join(store, joined?).await?
-            }
-            (None, None) if alone => bootstrap(store).await?,
-            (None, _) => {
-                let addresses = join_addresses(config, rebuild.as_ref());
-                if addresses.is_empty() {
-                    return Err(MembershipError::NoCluster);
-                }
-                let joining = joining(addresses, rebuild.as_ref().map(|rebuild| rebuild.cluster_id.clone()));
-                let joined = match &rebuild {
-                    // A node that is being rebuilt already belongs to a cluster and must not claim otherwise, so it
-                    // serves no join requests until it has rejoined.
-                    Some(_) => joining.run(stop).await.map(Some),
-                    None => {
-                        let seeker = UnjoinedNode::new(&facts.peer_address);
-                        let join_server = JoinServer::unjoined(&seeker, config.cluster.name.clone(), token.clone());
-                        let join = async {
-                            if config.cluster.bootstrap {
-                                joining.run_or_found(&seeker, stop).await
-                            } else {
-                                joining.run(stop).await.map(Some)
-                            }
-                        };
-                        serve_joins_during(listener, tls.clone(), &join_server, join).await?
+        let addresses = join_addresses(config, rebuild.as_ref());
+        let known = known_hints(store)?;
+        let announcer = Announcer::start(config, &facts.peer_address, known.is_some(), addresses.clone(), tasks)?;
+        let announcements = announcer.as_ref().map(|announcer| announcer.announcements.clone());
+        // A node may have an earlier cluster but no hints: either it is being rebuilt, or it lost its copy of the join
+        // response before it took part in any Raft group. Joining again returns the same response.
+        let rebuilt_for = rebuild.as_ref().map(|rebuild| rebuild.cluster_id.clone());
+        let earlier_cluster = identity.cluster_id.clone().or(rebuilt_for);
+        let was_member = known.is_some();
+        let hints = if let Some(hints) = known {
+            hints
+        } else if earlier_cluster.is_none() && config.cluster.bootstrap && config.cluster.join.is_none() {
+            bootstrap(config, store).await?
+        } else if addresses.is_empty() && announcer.is_none() {
+            return Err(match identity.cluster_id {
+                Some(_) => MembershipError::HintsMissing,
+                None => MembershipError::NoCluster,
+            });
+        } else {
+            let joining = joining(addresses, earlier_cluster.clone());
+            let announcements = announcements.as_deref();
+            let joined = if earlier_cluster.is_some() {
+                // This node must not claim that it has no cluster, so it serves no join requests until it has rejoined.
+                join(&joining, announcements, None, stop).await
+            } else {
+                let seeker = UnjoinedNode::new(&facts.peer_address, config.cluster.admin_key_file.is_some());
+                let join_server = JoinServer::unjoined(&seeker, config.cluster.name.clone(), token.clone());
+                let vote = FoundingVote::load(&dir).map_err(MembershipError::LoadVote)?;
+                let founder = config.cluster.bootstrap_expect.map(|expected_nodes| Founder {
+                    node: &seeker,
+                    expected_nodes,
+                    dir: dir.clone(),
+                    vote,
+                });
+                let search = async {
+                    if config.cluster.bootstrap {
+                        joining.run_or_found(&seeker, stop).await
+                    } else {
+                        join(&joining, announcements, founder, stop).await
                     }
                 };
-                match joined? {
-                    Some(joined) => record_join(store, joined).await?,
-                    None => bootstrap(store).await?,
-                }
+                serve_joins_during(listener, tls.clone(), &join_server, search).await?
+            };
+            match joined? {
+                Some(joined) => record_join(store, joined).await?,
+                None => bootstrap(config, store).await?,
             }
         };
-        let search = config.cluster.join.as_ref().map(|join| {
-            let cluster_id = store.identity().cluster_id;
-            joining(join.0.clone(), cluster_id)
-        });
+        if let Some(announcer) = announcer.filter(|_| !was_member) {
+            announcer.announce(true)?;
+        }
+        let searches = config.cluster.join.is_some() || announcements.is_some();
+        let search = searches.then(|| joining(join_addresses(config, None), store.identity().cluster_id));
         if rebuild.is_some() {
             Rebuild::finish(&dir).map_err(MembershipError::FinishRebuild)?;
         }
@@ -247,6 +278,7 @@ impl ClusterNode {
             token,
             tls,
             search,
+            announcements,
         })
     }
 
@@ -266,9 +298,24 @@ impl ClusterNode {
             }
         });
         if let Some(joining) = self.search.clone() {
-            let peers = self.peers.clone();
-            tasks.spawn_vital("search for peers", search_for_peers(joining, peers, tasks.token()));
+            let search = search_for_peers(joining, self.announcements.clone(), self.peers.clone());
+            let search = tasks.token().run_until_cancelled_owned(search);
+            tasks.spawn_vital("search for peers", async move {
+                search.await;
+            });
         }
+    }
+
+    /// Derives the secret that authenticates console sessions on every node. Returns `None` if there is no token.
+    pub fn session_secret(&self) -> Option<[u8; 32]> {
+        if self.token.is_empty() {
+            return None;
+        }
+        let mac = Hmac::<Sha256>::new_from_slice(&self.token).ok()?;
+        let mac = mac
+            .chain_update(b"mainstem console session ")
+            .chain_update(&self.cluster_id);
+        Some(mac.finalize().into_bytes().into())
     }
 
     /// Creates this node's join service.
@@ -313,28 +360,44 @@ async fn serve_joins_during<T>(
     Ok(done)
 }
 
-/// Searches the `--join` addresses for unreachable peers. This is needed when all node addresses change together,
-/// because no node can then reach the others to announce its new address.
-async fn search_for_peers(joining: Joining, peers: Peers, token: CancellationToken) {
+/// Joins a cluster through the announced addresses if discovery is on, and otherwise through the configured ones.
+/// Returns `None` if this node was elected to found the cluster.
+async fn join(
+    joining: &Joining,
+    announcements: Option<&Announcements>,
+    founder: Option<Founder<'_>>,
+    stop: &CancellationToken,
+) -> Result<Option<Joined>, JoinError> {
+    match announcements {
+        Some(announcements) => joining.run_discovered(announcements, founder, stop).await,
+        None => joining.run(stop).await.map(Some),
+    }
+}
+
+/// Searches the `--join` addresses and the local network for unreachable peers. This is needed when all node addresses
+/// change together, because no node can then reach the others to register its new address.
+async fn search_for_peers(joining: Joining, announcements: Option<Arc<Announcements>>, peers: Peers) {
     let lost = || peers.links().into_iter().filter(|link| !link.up).map(|link| link.node);
+    let update = |node: NodeId, address: &str| {
+        if lost().any(|lost| lost == node) && peers.map().address(node).as_deref() != Some(address) {
+            tracing::warn!(%node, address, "found a peer at a new address");
+            peers.map().set_moved(node, address);
+        }
+    };
     let mut backoff = Backoff::new(SEARCH_DELAY_MIN, SEARCH_DELAY_MAX);
-    while token
-        .run_until_cancelled(tokio::time::sleep(backoff.next_delay()))
-        .await
-        .is_some()
-    {
+    loop {
+        tokio::time::sleep(backoff.next_delay()).await;
         if lost().next().is_none() {
             backoff.reset();
-            continue;
-        }
-        for address in &joining.addresses {
-            let Some(found) = token.run_until_cancelled(joining.identify(address)).await else {
-                return;
-            };
-            let moved = found.filter(|node| lost().any(|lost| lost == *node));
-            if let Some(node) = moved.filter(|node| peers.map().address(*node).as_ref() != Some(address)) {
-                tracing::warn!(%node, address, "found a peer at a new address listed in --join");
-                peers.map().set_moved(node, address);
+        } else if let Some(announcements) = &announcements {
+            for (node, address) in joining.locate_members(announcements).await {
+                update(node, &address);
+            }
+        } else {
+            for address in &joining.addresses {
+                if let Some(node) = joining.identify(address).await {
+                    update(node, address);
+                }
             }
         }
     }
@@ -418,7 +481,11 @@ fn founder() -> ClusterHints {
 }
 
 /// Bootstraps a new cluster.
-async fn bootstrap(store: &Arc<Store>) -> Result<ClusterHints, MembershipError> {
+async fn bootstrap(config: &Config, store: &Arc<Store>) -> Result<ClusterHints, MembershipError> {
+    // Fail before the decision is stored, so that another node can still found the cluster.
+    if let Some(path) = &config.cluster.admin_key_file {
+        read_admin_key(path)?;
+    }
     let cluster_id = uuid::Uuid::now_v7().simple().to_string();
     tracing::info!(cluster_id, "bootstrapping a new cluster");
     record(store, founder(), cluster_id, store.identity().node_id).await?;

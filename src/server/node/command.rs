@@ -7,14 +7,16 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::config::{Config, DevArgs, Effective, ServerArgs, table};
-use super::console::{print_error, print_line};
 use super::ports::Ports;
 use super::run::{Exit, run};
 use super::signals::{self, StopSignals};
 use super::temp_dir;
 use super::temp_dir::TemporaryDir;
-use super::{dev_cluster, logging, start};
+use super::terminal::{print_error, print_line};
+use super::{build_info, dev_cluster, logging, start};
 use crate::base::Tasks;
+use crate::control::membership::{AdminKeyError, read_admin_key};
+use crate::storage::IDENTITY_FILE;
 
 /// Runs `mainstem server` until it is asked to stop.
 pub fn server(args: &ServerArgs) -> ExitCode {
@@ -53,6 +55,7 @@ pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
         preset("node", "data_dir", &data_dir),
         preset("log", "level", "warn"),
         preset("node", "drain_timeout", "3s"),
+        preset("cluster", "upgrade_delay", "0s"),
     ]
     .into_iter()
     .flatten()
@@ -112,8 +115,10 @@ fn welcome(config: &Config, ports: &Ports, ephemeral: bool, named: bool) -> Stri
         other => format!(" --server {other}"),
     };
     let kept = if ephemeral { " (removed on exit)" } else { "" };
+    let console = ports.console_url(config);
     format!(
         "Mainstem {version} is ready.\n\n\
+         {console}\
          \x20 clients   {client}\n\
          \x20 monitor   http://{monitor}/v1/status\n\
          \x20 metrics   http://{metrics}/metrics\n\
@@ -123,7 +128,8 @@ fn welcome(config: &Config, ports: &Ports, ephemeral: bool, named: bool) -> Stri
          \x20 mainstem pub hello 'first message'{server}\n\
          \x20 mainstem sub hello --from beginning --follow{server}\n\n\
          Ctrl-C stops the node. Acknowledged messages are on disk.",
-        version = env!("CARGO_PKG_VERSION"),
+        version = build_info::version(),
+        console = console.map_or_else(String::new, |url| format!("  console   {url}\n")),
         client = ports.client,
         monitor = ports.monitor,
         metrics = ports.prometheus.unwrap_or(ports.monitor),
@@ -158,6 +164,10 @@ fn run_node(
         return usage(&error);
     }
     let config = effective.config;
+    if let Err(error) = check_key_files(&config) {
+        print_error(error);
+        return Exit::Usage;
+    }
     if let Some(why) = dev
         .as_ref()
         .and_then(|_| dev_cluster::single_node_conflict(&config.node.data_dir))
@@ -194,6 +204,24 @@ fn run_node(
     // Do not let aborted connections or threads that are blocked on a failed disk delay the exit.
     runtime.shutdown_timeout(Duration::from_secs(1));
     exit
+}
+
+/// Checks the admin key files before anything is written. The key of a new cluster may be missing on a node that has
+/// data or that may join an existing cluster, because the operator can delete that key once the cluster exists.
+fn check_key_files(config: &Config) -> Result<(), AdminKeyError> {
+    let cluster = &config.cluster;
+    if let Some(path) = &cluster.recover_admin {
+        read_admin_key(path)?;
+    }
+    let is_new = !config.node.data_dir.join(IDENTITY_FILE).exists();
+    let founds = config.listen.peer.is_none() || (cluster.bootstrap && cluster.join.is_none());
+    if let Some(path) = &cluster.admin_key_file
+        && is_new
+        && (founds || path.exists())
+    {
+        read_admin_key(path)?;
+    }
+    Ok(())
 }
 
 fn usage(error: &dyn std::fmt::Display) -> Exit {

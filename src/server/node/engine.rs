@@ -16,6 +16,7 @@ use super::tls::Certificates;
 use crate::base::tasks::Unfinished;
 use crate::base::{Alarms, ByteBudget, Clock, Tasks};
 use crate::frontend::http::StatusSource;
+use crate::service::Service;
 use crate::storage::StorageError;
 
 /// The resources that a node passes to its engine.
@@ -78,6 +79,11 @@ pub enum CloseError {
 pub trait Engine: Send + Sync + 'static {
     /// Returns the gRPC services.
     fn routes(&self) -> Routes;
+
+    /// Returns the service behind the web console, if the engine has one.
+    fn service(&self) -> Option<Arc<Service>> {
+        None
+    }
 
     /// Returns the provider of the data that the HTTP status and metrics endpoints report.
     fn status(&self) -> Arc<dyn StatusSource>;

@@ -2,11 +2,13 @@
 //! components from storage up to the API are behind the [`Engine`] trait.
 
 mod accept;
+mod access;
+pub mod build_info;
 pub mod cluster;
 pub mod command;
 pub mod config;
-mod console;
 mod dev_cluster;
+mod discovery;
 pub mod engine;
 pub mod gateway;
 mod health;
@@ -20,6 +22,7 @@ pub mod run;
 mod signals;
 pub mod start;
 mod temp_dir;
+mod terminal;
 pub mod tls;
 
 pub use command::{dev, server};

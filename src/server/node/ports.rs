@@ -1,10 +1,21 @@
 //! The ports file, which tells scripts the addresses that a node has bound.
 
 use std::io::Write;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+
+use super::config::Config;
+
+/// Returns the URL at which a browser on this machine reaches the web console of a client listener.
+pub(super) fn console_url(mut client: SocketAddr, has_tls: bool) -> String {
+    if client.ip().is_unspecified() {
+        client.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    let scheme = if has_tls { "https" } else { "http" };
+    format!("{scheme}://{client}/")
+}
 
 /// The bound addresses of a node, and its process id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +32,12 @@ pub struct Ports {
 }
 
 impl Ports {
+    /// Returns the URL of the web console, or `None` if the console is disabled.
+    pub(super) fn console_url(&self, config: &Config) -> Option<String> {
+        let url = || console_url(self.client, config.tls.cert.is_some());
+        config.console.enabled.then(url)
+    }
+
     /// Returns whether the node that wrote these ports is still running. `ours` are the ports that this process has
     /// bound.
     fn is_in_use(self, ours: Ports) -> bool {

@@ -9,8 +9,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::Args;
 use prost::Message as _;
 
-use super::console::{print_error, print_line};
 use super::run::Exit;
+use super::terminal::{print_error, print_line};
 use crate::machine::port::MetaKind;
 use crate::model::node_name::{self, Known};
 use crate::model::{GroupId, NodeId, ReplicaId, micros};
@@ -237,6 +237,7 @@ fn rescue_command(
         window_us: 0,
         time_us: micros(now).max(last_ran),
         request_id: String::new(),
+        by: None,
         op: Some(pb::meta_command::Op::Rescued(pb::Rescued {
             node_id: store.identity().node_id.get(),
             replica_id: replica.get(),

@@ -13,14 +13,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster::{PEER_CONNECTIONS_MAX, PeerListener};
 use super::config::{Addresses, Config};
-use super::console::print_error;
+use super::discovery::{self, DiscoveryError};
 use super::engine::{CloseError, Context, Engine, StartError};
 use super::gateway::{self, GatewayListener};
 use super::health::Health;
 use super::listener::{BindError, ClientListener, ServeError};
 use super::ports::{Ports, PortsFile, PortsFileError};
-use super::rebuild;
+use super::terminal::print_error;
 use super::tls::{self, Certificates, TlsError};
+use super::{build_info, rebuild};
 use crate::base::net::BoundedListener;
 use crate::base::{AlarmKind, Alarms, ByteBudget, Clock, Tasks, clock};
 use crate::frontend::http::{self, Monitor, Phase, Recorder, recorder};
@@ -83,6 +84,8 @@ enum PrepareError {
     LocalAddress(std::io::Error),
     #[error(transparent)]
     PortsFile(#[from] PortsFileError),
+    #[error(transparent)]
+    Discovery(#[from] DiscoveryError),
 }
 
 /// The reason why the node stopped serving.
@@ -112,9 +115,9 @@ struct Node {
 
 impl Node {
     /// Binds all listeners before the store is opened, and starts the monitor so that startup can be observed.
-    async fn prepare(config: Config) -> Result<(Self, ClientListener), PrepareError> {
+    async fn prepare(mut config: Config) -> Result<(Self, ClientListener), PrepareError> {
         tracing::info!(
-            version = env!("CARGO_PKG_VERSION"),
+            version = build_info::version(),
             name = config.node.name,
             data = %config.node.data_dir.display(),
             "starting"
@@ -167,6 +170,7 @@ impl Node {
             prometheus: prometheus.as_ref().map(|(address, _)| *address),
             pid: std::process::id(),
         };
+        discovery::advertise_local_address(&mut config, &ports)?;
         if let Some(path) = &config.listen.ports_file {
             PortsFile::clear(path, ports)?;
         }
@@ -263,7 +267,12 @@ impl Node {
         // `served` resolves when the last request has finished, or with an error if the listener task panicked.
         let (served_tx, mut served) = oneshot::channel();
         let (leave, cut) = (CancellationToken::new(), CancellationToken::new());
-        let serving = client.serve(engine.routes(), leave.clone().cancelled_owned());
+        let serving = client.serve(
+            engine.routes(),
+            engine.service(),
+            self.monitor.clone(),
+            leave.clone().cancelled_owned(),
+        );
         let timeout_over = cut.clone();
         self.tasks.spawn("listener", async move {
             tokio::select! {
@@ -293,7 +302,8 @@ impl Node {
                     .ports
                     .peer
                     .map_or_else(|| "none".to_owned(), |address| address.to_string());
-                tracing::info!(client = %self.ports.client, peer, monitor = %self.ports.monitor, "ready");
+                let console = self.ports.console_url(&self.config);
+                tracing::info!(client = %self.ports.client, peer, monitor = %self.ports.monitor, console, "ready");
                 ready(&self.ports);
                 let mut alarms = self.alarms.watch();
                 tokio::select! {

@@ -12,11 +12,13 @@ use super::cluster::{self, ClusterNode, MembershipError};
 use super::config::{Addresses, Config};
 use super::engine::{CloseError, Context, Engine, StartError};
 use super::gateway::{self, ClusterDial, GatewayTlsError, with_other_clusters};
-use super::rebuild;
+use super::{access, build_info, rebuild};
 use crate::base::clock::Corrections;
 use crate::base::{AlarmKind, Alarms, Clock, Tasks};
 use crate::broker::Broker;
+use crate::control::membership::{AdminKeyError, read_admin_key};
 use crate::control::operations::Operations;
+use crate::control::upgrade::{UpgradeOptions, Upgrades};
 use crate::control::view::View;
 use crate::control::{AdminError, Control, MetaStart, NodeIdentity};
 use crate::frontend::grpc;
@@ -25,7 +27,7 @@ use crate::frontend::http::{CopyReport, LinkReport, StatusSource};
 use crate::gateway::{Dial, Gateway};
 use crate::raft::transport::{PeerServer, Peers};
 use crate::raft::{Groups, GroupsOptions, LogRetention, RaftTimings, watch_disk_stall};
-use crate::service::{NodeInfo, Service, ServiceLimits};
+use crate::service::{NodeInfo, Service, ServiceLimits, StreamMetricsHandler};
 use crate::storage::{ClockFile, ClusterHints, Identity, OpenError, Store, StoreOptions, load_past, store_past};
 
 /// Size of the cache of recent batches, which serves readers at the end of a shard without disk reads.
@@ -93,6 +95,8 @@ enum LayerError {
     Membership(#[from] MembershipError),
     #[error(transparent)]
     Control(#[from] AdminError),
+    #[error(transparent)]
+    AdminKey(#[from] AdminKeyError),
     #[error("cannot write the clock file: {0}")]
     ClockFile(std::io::Error),
     #[error("cannot store the cluster id: {0}")]
@@ -118,6 +122,7 @@ struct RunningEngine {
     store: Arc<Store>,
     groups: Arc<Groups>,
     control: Arc<Control>,
+    operations: Arc<Operations>,
     /// The transport to other nodes, or `None` for a standalone node.
     peers: Option<Peers>,
     view: Arc<View>,
@@ -198,12 +203,19 @@ impl RunningEngine {
         let config = &context.config;
         // Load the certificates first, so that an invalid file fails without waiting for the cluster.
         let certificates = gateway::certificates(&config.gateway)?;
+        let recovered_key = config
+            .cluster
+            .recover_admin
+            .as_deref()
+            .map(read_admin_key)
+            .transpose()?;
+        let work = context.tasks.child("work");
         let view = Arc::new(View::default());
         let mut facts = facts(context, &store.identity());
         let cluster = match &context.peer_listener {
             Some((listener, _)) => {
                 let certificates = context.certificates.as_ref();
-                Some(ClusterNode::find(config, certificates, &store, listener, &mut facts, &context.stop).await?)
+                Some(ClusterNode::find(config, certificates, &store, listener, &mut facts, &context.stop, &work).await?)
             }
             None => {
                 cluster::check_standalone(&store)?;
@@ -226,7 +238,6 @@ impl RunningEngine {
             }
             None => Groups::new(&store, RECENT_BYTES, view.clone()),
         };
-        let work = context.tasks.child("work");
         let sessions = context.tasks.child("sessions");
         work.spawn_vital(
             "store watch",
@@ -263,6 +274,12 @@ impl RunningEngine {
             facts,
             meta_start.as_ref().map(|start| start.peers.clone()),
         );
+        let upgrade_options = UpgradeOptions {
+            dir: config.node.data_dir.clone(),
+            binary_version: build_info::version().to_owned(),
+            delay: config.cluster.upgrade_delay,
+        };
+        let upgrades = Upgrades::new(control.clone(), upgrade_options);
         if let (Some(cluster), Some((listener, _))) = (&cluster, &context.peer_listener) {
             let listener = listener.lock().take().ok_or(MembershipError::ListenerInUse)?;
             let server = PeerServer::new(&cluster.peers, &groups);
@@ -271,7 +288,17 @@ impl RunningEngine {
             let map = cluster.peers.map().clone();
             work.spawn_vital("hints", follow.run(view.clone(), map, work.token()));
         }
-        control.start(meta_start, &work).await?;
+        let admin_key_file = config.cluster.admin_key_file.as_deref();
+        control.start_with_admin_key(meta_start, admin_key_file, &work).await?;
+        if cluster.is_none() {
+            // Without an upgrade delay, a standalone node serves its first request at the new version.
+            upgrades.check().await;
+        }
+        work.spawn_vital("upgrades", upgrades.clone().run(work.token()));
+        if let Some(key) = recovered_key {
+            access::recover_admin(key, control.clone(), &work).await;
+        }
+        access::warn_if_open(config.clone(), control.clone(), &work);
         let catalog = control.clone();
         broker.start_expiry(move || {
             let catalog = catalog.clone();
@@ -306,12 +333,20 @@ impl RunningEngine {
                 node_id: identity.node_id.get(),
                 incarnation: identity.incarnation,
                 started_us: context.started_us,
+                session_secret: cluster
+                    .as_ref()
+                    .and_then(ClusterNode::session_secret)
+                    .unwrap_or_else(rand::random),
             },
+            upgrades,
         );
         work.spawn(
             "unused consumers",
             service.consumer_reconciler.clone().run(work.token()),
         );
+        work.spawn("audit", service.audit.clone().run(work.token()));
+        work.spawn("namespace quotas", service.namespace_quota.clone().run(work.token()));
+        work.spawn("stream metrics", service.stream_metrics.clone().run(work.token()));
         let gateway = Gateway::new(
             (control.clone(), broker),
             context.clock.clone(),
@@ -360,6 +395,7 @@ impl RunningEngine {
             store,
             groups,
             control,
+            operations,
             peers: cluster.map(|cluster| cluster.peers),
             view,
             service,
@@ -538,6 +574,18 @@ impl StatusSource for RunningEngine {
         gateway::copy_reports(&self.gateway, &self.view, self.context.clock.now_us())
     }
 
+    fn stream_metrics(&self) -> Option<Arc<StreamMetricsHandler>> {
+        Some(self.service.stream_metrics.clone())
+    }
+
+    fn operations(&self) -> Option<Arc<Operations>> {
+        Some(self.operations.clone())
+    }
+
+    fn is_exposed(&self) -> bool {
+        access::is_exposed(&self.context.config, &self.control)
+    }
+
     fn unready(&self) -> Option<String> {
         let knows_nothing = self.peers.is_some() && self.view.cluster().is_none();
         knows_nothing.then(|| "starting: this node has not received its cluster's catalog yet".into())
@@ -546,7 +594,15 @@ impl StatusSource for RunningEngine {
 
 impl Engine for RunningEngine {
     fn routes(&self) -> Routes {
-        with_other_clusters(grpc::routes(self.service.clone()), self.gateway.clone())
+        with_other_clusters(
+            grpc::routes(self.service.clone()),
+            self.gateway.clone(),
+            self.service.clone(),
+        )
+    }
+
+    fn service(&self) -> Option<Arc<Service>> {
+        Some(self.service.clone())
     }
 
     fn status(&self) -> Arc<dyn StatusSource> {

@@ -53,7 +53,7 @@ pub fn remove(path: &Path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
             Err(_) if tried < REMOVE_TRIES => std::thread::sleep(REMOVE_RETRY_DELAY),
             Err(error) => {
-                super::console::print_error(format_args!("cannot remove {}: {error}", path.display()));
+                super::terminal::print_error(format_args!("cannot remove {}: {error}", path.display()));
                 return;
             }
         }

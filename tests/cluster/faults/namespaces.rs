@@ -8,9 +8,16 @@ use std::time::Duration;
 use super::random::{name_of, streams};
 use super::verify;
 use crate::harness::cluster::Place;
-use crate::harness::{Cluster, Crowd, History, Node, Options, seed};
+use crate::harness::{Cluster, Crowd, History, Node, Options, seed, setting};
 
-fn ip(line: &str) -> Result<(), String> {
+/// Reports that a test cannot create network namespaces. Fails the test if `MAINSTEM_REQUIRE_TOOLS` is 1.
+pub(super) fn skip(test: &str, why: &str) {
+    let is_required = setting("MAINSTEM_REQUIRE_TOOLS", 0) == 1;
+    assert!(!is_required, "cannot create network namespaces: {why}");
+    eprintln!("SKIPPED {test}: cannot create network namespaces: {why}");
+}
+
+pub(super) fn ip(line: &str) -> Result<(), String> {
     let out = Command::new("ip")
         .args(line.split(' '))
         .output()
@@ -126,10 +133,7 @@ async fn cut_networks_lose_nothing() {
     let seed = seed("cut_networks_lose_nothing");
     let networks = match Networks::new(3) {
         Ok(networks) => networks,
-        Err(why) => {
-            eprintln!("SKIPPED cut_networks_lose_nothing: cannot create network namespaces: {why}");
-            return;
-        }
+        Err(why) => return skip("cut_networks_lose_nothing", &why),
     };
     let token = Node::new("token", Options::plain());
     let file = token.place().join("token");

@@ -1,5 +1,5 @@
-//! Rolling upgrade from a released version under load, including the rollback of one node. `make test-upgrade` builds
-//! the released binary and runs these tests.
+//! Rolling upgrade from a released version under load, including a hold and rollbacks. `make test-upgrade` builds the
+//! released binary and runs these tests.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -69,6 +69,36 @@ async fn administer(cluster: &Cluster, name: &str) {
     }
 }
 
+/// Makes node `i` the catalog leader.
+async fn lead_catalog(cluster: &Cluster, i: usize) {
+    let node = &cluster[i];
+    let client = Client::new(ClientConfig::new([node.client_addr()])).unwrap();
+    let name = format!("node-{}", i + 1);
+    until("the node leads the catalog", async || {
+        node.cli_output(&format!("shard leader step-down --group 1 --to {name}"));
+        client.node(&name).await.is_ok_and(|node| node.meta_role == "leader")
+    })
+    .await;
+}
+
+/// Checks that a command of the next version is refused while node `old`, which runs the released binary, leads the
+/// catalog, and that the catalog keeps working.
+async fn administer_under_old_leader(cluster: &Cluster, old: usize, name: &str) {
+    lead_catalog(cluster, old).await;
+    let upgraded = &cluster[(old + 1) % 3];
+    let refused = upgraded.cli_output("user create anna");
+    assert!(
+        refused.contains("mainstem cluster upgrade") && !refused.contains("mst_"),
+        "{refused}"
+    );
+    let refused = upgraded.cli_output("cluster upgrade --finish");
+    assert!(
+        refused.contains(&format!("node-{} runs an older binary", old + 1)),
+        "{refused}"
+    );
+    administer(cluster, name).await;
+}
+
 fn create_consumer_and_bucket(cluster: &Cluster) {
     let server = cluster[0].client_addr();
     ok(&server, "stream create jobs --replicas 3 --retention interest");
@@ -125,8 +155,12 @@ async fn cluster_is_upgraded_node_by_node() {
         create_consumer_and_bucket(&cluster);
     }
 
-    for (i, program) in [(0, None), (1, None), (1, Some(released)), (1, None)] {
+    for (i, program) in [(0, None), (1, None), (1, Some(released.clone())), (1, None)] {
         restart_with(&mut cluster, i, program).await;
+        if i == 0 {
+            // Only this node can store the hold. The others receive it when they are upgraded.
+            ok(&cluster[0].client_addr(), "cluster upgrade --hold");
+        }
         more().await;
         if has_consumers {
             use_consumer_and_bucket(&cluster);
@@ -138,7 +172,7 @@ async fn cluster_is_upgraded_node_by_node() {
         released_version,
         "one node does not support the next version"
     );
-    administer(&cluster, "mixed").await;
+    administer_under_old_leader(&cluster, 2, "mixed").await;
     // A server or an entry of level 1 would treat the deletion of one message as a purge of everything.
     if released_version == 1 {
         for server in cluster.addresses() {
@@ -150,7 +184,20 @@ async fn cluster_is_upgraded_node_by_node() {
         }
     }
 
+    // Every node runs the new binary, and the node that was upgraded first can still return and lead.
     restart_with(&mut cluster, 2, None).await;
+    let held = format!("Cluster version {released_version} is active and held.");
+    assert!(ok(&cluster[2].client_addr(), "cluster upgrade").contains(&held));
+    more().await;
+    administer(&cluster, "held").await;
+    restart_with(&mut cluster, 0, Some(released)).await;
+    administer_under_old_leader(&cluster, 0, "returned").await;
+    more().await;
+    assert!(ok(&cluster[1].client_addr(), "cluster upgrade").contains(&held));
+
+    restart_with(&mut cluster, 0, None).await;
+    ok(&cluster[1].client_addr(), "cluster upgrade --finish");
+    ok(&cluster[2].client_addr(), "user create anna");
     let version = async |i: usize| cluster[i].api().await.info().await.unwrap().cluster_version;
     until("the new version is active", async || {
         version(0).await == CLUSTER_VERSION
@@ -167,6 +214,48 @@ async fn cluster_is_upgraded_node_by_node() {
     let tally = verify::at_every_node(&cluster, &history, &names).await;
     let tally = tally.unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong:#?}\n{counts}"));
     println!("{tally:?}\n{counts}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a released binary: make test-upgrade"]
+async fn standalone_node_returns_to_the_released_binary() {
+    let options = Options {
+        program: Some(released()),
+        ..Options::plain()
+    };
+    let mut node = Node::start(options).await;
+    ok(&node.client_addr(), "stream create orders");
+    for (round, program) in [None, Some(released()), None].into_iter().enumerate() {
+        ok(&node.client_addr(), &format!("pub orders {round} --msg-id {round} -q"));
+        node.kill9().await;
+        node.options.program = program;
+        node.restart().await;
+        if round == 0 {
+            ok(&node.client_addr(), "cluster upgrade --hold");
+            ok(&node.client_addr(), "stream create later");
+        }
+    }
+    assert!(
+        ok(&node.client_addr(), "sub orders --raw -q")
+            .lines()
+            .eq(["0", "1", "2"])
+    );
+    assert!(ok(&node.client_addr(), "cluster upgrade").contains("and held"));
+
+    // After the upgrade is finished, the released binary does not start.
+    ok(&node.client_addr(), "cluster upgrade --finish");
+    node.term();
+    node.wait_exit().await;
+    node.options.program = Some(released());
+    node.launch();
+    assert!(node.try_ready().await.is_err(), "{}", node.log());
+    node.options.program = None;
+    node.restart().await;
+    assert!(
+        ok(&node.client_addr(), "sub orders --raw -q")
+            .lines()
+            .eq(["0", "1", "2"])
+    );
 }
 
 /// Runs the released CLI against a region. Returns stdout on success and stderr on failure.
@@ -209,6 +298,7 @@ async fn regions_upgrade_in_either_order_with_released_clients() {
             assert!(node.wait_exit().await.success());
             node.options = Options::plain()
                 .flag("--cluster-name", names[at])
+                .flag("--upgrade-delay", "0s")
                 .flag("--gateway-listen", gateway)
                 .flag(
                     "--gateway-remotes",

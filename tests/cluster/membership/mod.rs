@@ -1,5 +1,6 @@
 //! Changes to the set of nodes: joining, maintenance, removal, and the operator commands and TLS keys that they need.
 
+pub(super) mod admin_key;
 pub(super) mod joining;
 pub(super) mod maintenance;
 pub(super) mod operations;

@@ -2,3 +2,4 @@
 
 pub(super) mod consumers;
 pub(super) mod data;
+pub(super) mod upgrade;

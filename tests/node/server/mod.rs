@@ -1,5 +1,6 @@
 //! Tests of the server process: configuration, lifecycle, metrics and fault handling.
 
+pub(super) mod admin_key;
 pub(super) mod config_file;
 pub(super) mod corruption;
 pub(super) mod faults;

@@ -2,7 +2,8 @@
 //!
 //! A node with both `--bootstrap` and `--join` founds a cluster only if:
 //!
-//! - one of the join addresses is its own, and
+//! - one of the join addresses is its own,
+//! - it has an admin key, or no node at a join address has one, and
 //! - it has announced its intent to found a cluster, and afterwards the node at every join address has responded that
 //!   it is not in a cluster.
 //!
@@ -11,9 +12,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::client::{JoinAddress, JoinError, Joined, Joining, ProbeResult, Round, Rounds};
+use super::election::Elector;
 use crate::wire::internal as pb;
 
 /// The status that a node presents to others before it has joined a cluster.
@@ -25,16 +28,31 @@ pub struct UnjoinedNode {
     /// This node's advertised peer address.
     address: String,
     founds: AtomicBool,
+    /// Whether this node would found a closed cluster.
+    closed: bool,
+    /// Set while this node takes part in electing a founder among discovered nodes.
+    elector: Mutex<Option<Elector>>,
 }
 
 impl UnjoinedNode {
-    /// `address` is this node's advertised peer address, as `HOST:PORT`.
-    pub fn new(address: &str) -> Arc<Self> {
+    /// `address` is this node's advertised peer address, as `HOST:PORT`. `closed` is true if this node is configured
+    /// with an admin key.
+    pub fn new(address: &str, closed: bool) -> Arc<Self> {
         Arc::new(Self {
             number: rand::random_range(1..=u64::MAX),
             address: address.to_owned(),
             founds: AtomicBool::new(false),
+            closed,
+            elector: Mutex::default(),
         })
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed
+    }
+
+    pub(super) fn set_elector(&self, elector: Option<Elector>) {
+        *self.elector.lock() = elector;
     }
 
     /// Returns true if this node is announcing its intent to found a cluster.
@@ -48,6 +66,8 @@ impl UnjoinedNode {
             number: self.number,
             founds: self.founds(),
             address: self.address.clone(),
+            closed: self.closed,
+            ..self.elector.lock().map(|elector| elector.status()).unwrap_or_default()
         }
     }
 }
@@ -67,6 +87,14 @@ enum Verdict {
 fn is_listed(number: u64, answers: &[ProbeResult]) -> bool {
     let is_own = |answer: &ProbeResult| matches!(answer, ProbeResult::Unjoined(other) if other.number == number);
     answers.iter().any(is_own)
+}
+
+/// Returns the address of a node that would found a closed cluster, if this node would found an open one.
+fn stricter_node<'a>(seeker: &UnjoinedNode, answers: &'a [ProbeResult]) -> Option<&'a str> {
+    answers.iter().find_map(|answer| match answer {
+        ProbeResult::Unjoined(other) if other.closed && !seeker.closed => Some(other.address.as_str()),
+        ProbeResult::Unjoined(_) | ProbeResult::NoResponse | ProbeResult::Member => None,
+    })
 }
 
 /// Decides whether to found a cluster, given the responses from all join addresses. `announced` is true if this node
@@ -108,7 +136,11 @@ impl Joining {
                 Round::NotJoined(by_address) => by_address,
             };
             let answers: Vec<ProbeResult> = by_address.iter().map(|(_, answer)| answer.clone()).collect();
-            let verdict = decide(seeker.number, announced, &answers);
+            let stricter = stricter_node(seeker, &answers);
+            let verdict = match stricter {
+                Some(_) => Verdict::Wait,
+                None => decide(seeker.number, announced, &answers),
+            };
             match verdict {
                 // Do not withdraw the intent to found the cluster. Other nodes must see it until this node responds as
                 // a member.
@@ -116,7 +148,13 @@ impl Joining {
                 Verdict::Announce => seeker.founds.store(true, Ordering::SeqCst),
                 Verdict::Wait => {
                     seeker.founds.store(false, Ordering::SeqCst);
-                    let text = wait_reason(is_listed(seeker.number, &answers), &by_address);
+                    let text = match stricter {
+                        Some(address) => format!(
+                            "{address} has cluster.admin_key_file, so only a node with that setting and --bootstrap \
+                             can found the cluster"
+                        ),
+                        None => wait_reason(is_listed(seeker.number, &answers), &by_address),
+                    };
                     if !text.is_empty() && text != logged {
                         tracing::warn!("no cluster has been founded yet: {text}");
                     }
@@ -171,10 +209,9 @@ mod tests {
 
     fn outside(number: u64, founds: bool) -> ProbeResult {
         ProbeResult::Unjoined(pb::JoinStanding {
-            node_id: 0,
             number,
             founds,
-            address: String::new(),
+            ..pb::JoinStanding::default()
         })
     }
 

@@ -66,6 +66,8 @@ pub enum JoinError {
     Refused { address: String, text: String },
     #[error("stopped before joining the cluster; the last attempt failed: {last}")]
     Stopped { last: String },
+    #[error("cannot store this node's vote for the founder of the cluster: {error}")]
+    StoreVote { error: String },
 }
 
 /// Configuration for joining a cluster.
@@ -124,7 +126,7 @@ pub(super) enum ProbeResult {
 }
 
 /// A failed join attempt at one address.
-enum AttemptError {
+pub(super) enum AttemptError {
     /// The rejection is permanent.
     Rejected(String),
     /// A later attempt may succeed.
@@ -136,10 +138,10 @@ fn transient(what: impl Into<String>) -> AttemptError {
 }
 
 /// A connection to a peer that has proved that it holds the cluster token.
-struct Handshake {
+pub(super) struct Handshake {
     hello: pb::JoinHello,
-    challenge: pb::JoinChallenge,
-    standing: pb::JoinStanding,
+    pub challenge: pb::JoinChallenge,
+    pub standing: pb::JoinStanding,
     frames: mpsc::Sender<pb::JoinFrame>,
     inbound: tonic::Streaming<pb::JoinFrame>,
 }
@@ -321,7 +323,7 @@ impl Joining {
     }
 
     /// Connects, sends the first message of the join protocol, and verifies that the peer holds the cluster token.
-    async fn handshake(&self, place: &JoinAddress) -> Result<Handshake, AttemptError> {
+    pub(super) async fn handshake(&self, place: &JoinAddress) -> Result<Handshake, AttemptError> {
         let channel = self.connect(place).await?;
         let (frames, outbound) = mpsc::channel(4);
         let hello = pb::JoinHello {
@@ -402,7 +404,7 @@ impl Joining {
     }
 
     /// Asks a member to admit this node.
-    async fn request(&self, greeted: Handshake) -> Result<Joined, AttemptError> {
+    pub(super) async fn request(&self, greeted: Handshake) -> Result<Joined, AttemptError> {
         let Handshake {
             hello,
             challenge,

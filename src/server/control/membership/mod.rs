@@ -6,14 +6,19 @@
 //! Nodes that are not in a cluster yet also respond to join requests. That lets them detect that no cluster exists and
 //! choose one node to found it.
 
+mod admin_key;
 mod bootstrap;
 mod client;
+mod discovered;
+mod election;
 mod proof;
 mod registrar;
 mod server;
 
+pub use admin_key::{AdminKeyError, read_admin_key};
 pub use bootstrap::UnjoinedNode;
 pub use client::{JoinError, JoinIdentity, Joined, Joining};
+pub use discovered::{Announcement, Announcements, Founder};
 pub use server::{JoinServer, NoPeer};
 
 /// Version of the join protocol.

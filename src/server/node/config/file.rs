@@ -91,6 +91,7 @@ fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
             | Kind::Path
             | Kind::Address
             | Kind::Hosts
+            | Kind::HostNames
             | Kind::Pairs
             | Kind::Remotes
             | Kind::Size
@@ -103,7 +104,7 @@ fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
         }
         (Kind::Ratio, DeValue::Float(number)) => Some(number.as_str().to_owned()),
         (Kind::Switch, DeValue::Boolean(value)) => Some(value.to_string()),
-        (Kind::Hosts | Kind::Pairs, DeValue::Array(items)) => {
+        (Kind::Hosts | Kind::HostNames | Kind::Pairs, DeValue::Array(items)) => {
             join(items.iter().map(|item| string(item.get_ref())), ',')
         }
         (Kind::Remotes, DeValue::Array(items)) => join(items.iter().map(|item| string(item.get_ref())), ';'),
@@ -122,6 +123,7 @@ fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
             | Kind::Path
             | Kind::Address
             | Kind::Hosts
+            | Kind::HostNames
             | Kind::Pairs
             | Kind::Remotes
             | Kind::Size

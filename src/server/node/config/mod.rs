@@ -17,12 +17,15 @@ use std::time::Duration;
 pub use args::{DevArgs, ServerArgs};
 pub use remotes::Remotes;
 use table::{SECTIONS, SETTINGS, Setting};
-pub use value::{Addresses, ByteSize, ClientAuth, LogFilter, LogFormat, Tags};
+pub use value::{Addresses, ByteSize, ClientAuth, Discovery, HostNames, LogFilter, LogFormat, Tags};
 
 use crate::raft::RaftTimings;
 
-/// The default peer address and data directory of a node that bootstraps or joins a cluster.
+/// The default peer address of a node that bootstraps or joins a cluster.
 const PEER_DEFAULT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 7412);
+/// The default peer address of a node that discovers its peers on the local network.
+const DISCOVERY_PEER_DEFAULT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 7412);
+/// The default data directory of a cluster node.
 const DATA_DIR_DEFAULT: &str = "mainstem-data";
 
 /// The configuration of a node. Each field is documented in [`table::SETTINGS`].
@@ -32,6 +35,7 @@ pub struct Config {
     pub cluster: ClusterSection,
     pub listen: ListenSection,
     pub tls: TlsSection,
+    pub console: ConsoleSection,
     pub gateway: GatewaySection,
     pub limits: LimitsSection,
     pub storage: StorageSection,
@@ -55,8 +59,13 @@ pub struct ClusterSection {
     pub name: String,
     pub bootstrap: bool,
     pub join: Option<Addresses>,
+    pub discovery: Discovery,
+    pub bootstrap_expect: Option<u32>,
     pub token_file: Option<PathBuf>,
+    pub admin_key_file: Option<PathBuf>,
+    pub recover_admin: Option<PathBuf>,
     pub replace_after: Duration,
+    pub upgrade_delay: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -70,6 +79,13 @@ pub struct ListenSection {
     pub prometheus: Option<SocketAddr>,
     pub ports_file: Option<PathBuf>,
     pub insecure: bool,
+    pub insecure_monitoring: bool,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct ConsoleSection {
+    pub enabled: bool,
+    pub hosts: Option<HostNames>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -158,8 +174,13 @@ impl Default for Config {
                 name: "mainstem".into(),
                 bootstrap: false,
                 join: None,
+                discovery: Discovery::Off,
+                bootstrap_expect: None,
                 token_file: None,
+                admin_key_file: None,
+                recover_admin: None,
                 replace_after: Duration::from_secs(300),
+                upgrade_delay: Duration::from_secs(72 * 3_600),
             },
             listen: ListenSection {
                 client: SocketAddr::from(([127, 0, 0, 1], 7411)),
@@ -170,6 +191,11 @@ impl Default for Config {
                 prometheus: None,
                 ports_file: None,
                 insecure: false,
+                insecure_monitoring: false,
+            },
+            console: ConsoleSection {
+                enabled: true,
+                hosts: None,
             },
             tls: TlsSection {
                 cert: None,
@@ -325,12 +351,17 @@ impl Effective {
     /// Applies the defaults for the peer address and data directory of a node that bootstraps or joins a cluster.
     fn apply_cluster_defaults(&mut self) {
         let cluster = &self.config.cluster;
-        if !cluster.bootstrap && cluster.join.is_none() {
+        let discovers = cluster.discovery != Discovery::Off;
+        if !cluster.bootstrap && cluster.join.is_none() && !discovers {
             return;
         }
         // Respect an explicit `none`.
         if self.config.listen.peer.is_none() && !self.origins.contains_key("listen.peer") {
-            self.config.listen.peer = Some(PEER_DEFAULT);
+            self.config.listen.peer = Some(if discovers {
+                DISCOVERY_PEER_DEFAULT
+            } else {
+                PEER_DEFAULT
+            });
         }
         if self.config.node.data_dir.as_os_str().is_empty() {
             let dir = PathBuf::from(DATA_DIR_DEFAULT);
@@ -426,6 +457,10 @@ impl Effective {
                 "MAINSTEM_SERVER",
                 "MAINSTEM_CONTEXT",
                 "MAINSTEM_NAMESPACE",
+                "MAINSTEM_KEY",
+                "MAINSTEM_KEY_FILE",
+                "MAINSTEM_INSECURE_KEY",
+                "MAINSTEM_COMMIT",
             ];
             let known = others.contains(&name.as_str()) || SETTINGS.iter().any(|setting| setting.env == name);
             if known {

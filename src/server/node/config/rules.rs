@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::Config;
+use super::{Config, Discovery};
 
 /// Validates the combination of settings. Returns a message for each error, including its remedy.
 pub fn check(config: &Config) -> Vec<String> {
@@ -16,6 +16,7 @@ pub fn check(config: &Config) -> Vec<String> {
     listeners(config, &mut errors);
     names(config, &mut errors);
     cluster(config, &mut errors);
+    discovery(config, &mut errors);
     gateway(config, &mut errors);
     windows(config, &mut errors);
     storage(config, &mut errors);
@@ -60,10 +61,10 @@ fn listeners(config: &Config, errors: &mut Vec<String>) {
         let Some(address) = address.filter(|address| !is_loopback(*address)) else {
             continue;
         };
-        if !listen.insecure {
+        if !listen.insecure && !listen.insecure_monitoring {
             errors.push(format!(
                 "{key} is {address}, which other machines can reach, but it serves plain HTTP and does not support \
-                 TLS: listen on 127.0.0.1, or pass --insecure"
+                 TLS: listen on 127.0.0.1, or pass --insecure-monitoring"
             ));
         }
     }
@@ -101,10 +102,12 @@ fn cluster(config: &Config, errors: &mut Vec<String>) {
         }
     }
     timings(config, errors);
+    let discovers = cluster.discovery != Discovery::Off;
     let Some(peer) = listen.peer else {
         for (key, set) in [
             ("cluster.bootstrap", cluster.bootstrap),
             ("cluster.join", cluster.join.is_some()),
+            ("cluster.discovery", discovers),
             ("listen.advertise_peer", listen.advertise_peer.is_some()),
         ] {
             if set {
@@ -140,13 +143,17 @@ fn cluster(config: &Config, errors: &mut Vec<String>) {
         let far_away = others()
             .chain(listen.advertise_peer.iter().flat_map(|advertised| &advertised.0))
             .find(far);
-        if !is_loopback(peer) || far_away.is_some() {
+        if !is_loopback(peer) || far_away.is_some() || discovers {
             errors.push(
                 "cluster.token_file is not set: nodes authenticate each other with a shared token unless they all \
                  listen on 127.0.0.1; write the same secret to a file on every node, and pass it with --token-file"
                     .into(),
             );
         }
+    }
+    if discovers {
+        // The node advertises its address on the local network in place of a wildcard address.
+        return;
     }
     if peer.ip().is_unspecified() && listen.advertise_peer.is_none() {
         errors.push(format!(
@@ -159,6 +166,34 @@ fn cluster(config: &Config, errors: &mut Vec<String>) {
             "listen.client is the wildcard address {}: in a cluster, set the address that clients connect to with \
              --advertise-client HOST:PORT",
             listen.client
+        ));
+    }
+}
+
+/// Checks the settings for finding peers on the local network.
+fn discovery(config: &Config, errors: &mut Vec<String>) {
+    let cluster = &config.cluster;
+    if cluster.discovery == Discovery::Off {
+        if cluster.bootstrap_expect.is_some() {
+            errors.push(
+                "cluster.bootstrap_expect is set but cluster.discovery is off: pass --discovery mdns, or use \
+                 --bootstrap with --join"
+                    .into(),
+            );
+        }
+        return;
+    }
+    if cluster.bootstrap {
+        errors.push(
+            "cluster.bootstrap cannot be combined with cluster.discovery, because a node with an empty disk would \
+             create a second cluster: replace it with --bootstrap-expect N, the number of initial nodes"
+                .into(),
+        );
+    }
+    if let Some(peer) = config.listen.peer.filter(|peer| is_loopback(*peer)) {
+        errors.push(format!(
+            "cluster.discovery is on, but listen.peer is {peer}, which only this machine can reach: omit \
+             --peer-listen, or set an address on the local network"
         ));
     }
 }

@@ -89,6 +89,7 @@ pub const SECTIONS: &[(&str, &str)] = &[
         "Listen addresses. A non-loopback address requires TLS or `insecure`.",
     ),
     ("tls", "TLS for clients and between nodes. All files are PEM."),
+    ("console", "The web console, which is served on the client port."),
     (
         "gateway",
         "Links to other clusters. Use `mainstem gateway` to manage them at run time.",
@@ -129,7 +130,7 @@ macro_rules! settings {
     };
 }
 
-use super::value::{Addresses, ByteSize, ClientAuth, LogFilter, LogFormat, Tags};
+use super::value::{Addresses, ByteSize, ClientAuth, Discovery, HostNames, LogFilter, LogFormat, Tags};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -138,8 +139,8 @@ settings! {
     node.name: String, "name", "MAINSTEM_NAME", None,
         "Node name, shown in reports and logs.";
     node.data_dir: PathBuf, "data-dir", "MAINSTEM_DATA_DIR", None,
-        "Data directory, created if it is missing. Only one process may use it at a time. With --bootstrap or \
-         --join, it defaults to mainstem-data in the working directory.";
+        "Data directory, created if it is missing. Only one process may use it at a time. With --bootstrap, \
+         --join or --discovery, it defaults to mainstem-data in the working directory.";
     node.drain_timeout: Duration, "drain-timeout", "MAINSTEM_DRAIN_TIMEOUT", Some(("0s", "1h")),
         "Maximum time that a stopping node waits for clients to disconnect and for in-flight publishes to be \
          acknowledged.";
@@ -159,17 +160,34 @@ settings! {
     cluster.join: Option<Addresses>, "join", "MAINSTEM_JOIN", None,
         "Join a cluster through any of these peer addresses; the list may include this node. If the data directory \
          already belongs to a cluster, the addresses are used only to find nodes whose address has changed.";
+    cluster.discovery: Discovery, "discovery", "MAINSTEM_DISCOVERY", None,
+        "With `mdns`, the node announces itself on the local network and finds the nodes that have the same cluster \
+         name and token, so --join is not needed. Requires a token of at least 32 bytes.";
+    cluster.bootstrap_expect: Option<u32>, "bootstrap-expect", "MAINSTEM_BOOTSTRAP_EXPECT", Some(("2", "64")),
+        "With --discovery: create a cluster once this many nodes with the same value have found each other and no \
+         cluster exists. Set it to the number of initial nodes. A node without it only joins. Has no effect if the \
+         data directory already belongs to a cluster.";
     cluster.token_file: Option<PathBuf>, "token-file", "MAINSTEM_TOKEN_FILE", None,
         "File with the cluster's shared secret, which must be the same on every node. Any node that has the secret \
          can join. The secret itself is never sent. Required unless all nodes listen on loopback.";
+    cluster.admin_key_file: Option<PathBuf>, "admin-key-file", "MAINSTEM_ADMIN_KEY_FILE", None,
+        "File with an API key from `mainstem key generate`. A new cluster or standalone node starts closed, and the \
+         key belongs to the user `admin`. The file is read only when the cluster is created, and can be deleted \
+         afterwards. Does not close an existing cluster.";
+    cluster.recover_admin: Option<PathBuf>, "recover-admin", "MAINSTEM_RECOVER_ADMIN", None,
+        "File with a new API key to give to the user `admin` at this start, if all administrators' keys are lost. \
+         The change is audited. Each key is added only once, so a restart does not restore it after it is revoked.";
     cluster.replace_after: Duration, "replace-after", "MAINSTEM_REPLACE_AFTER", Some(("1s", "30days")),
         "With --bootstrap: how long a node may be unreachable before its replicas are rebuilt on others. Read once, when the cluster is created; change it later with `mainstem cluster set replace-after=DURATION`.";
+    cluster.upgrade_delay: Duration, "upgrade-delay", "MAINSTEM_UPGRADE_DELAY", Some(("0s", "1year")),
+        "How long this node must have been running before the cluster activates a new cluster version automatically. \
+         Until then, the nodes can return to their previous binary. See `mainstem cluster upgrade`.";
 
     listen.client: SocketAddr, "listen", "MAINSTEM_LISTEN", None,
         "gRPC address for clients.";
     listen.peer: Option<SocketAddr>, "peer-listen", "MAINSTEM_PEER_LISTEN", None,
-        "Address for the other nodes of the cluster. If not set, it is 127.0.0.1:7412 with --bootstrap or --join; \
-         otherwise the node runs standalone.";
+        "Address for the other nodes of the cluster. If not set, it is 127.0.0.1:7412 with --bootstrap or --join, \
+         and 0.0.0.0:7412 with --discovery; otherwise the node runs standalone.";
     listen.advertise_client: Option<Addresses>, "advertise-client", "MAINSTEM_ADVERTISE_CLIENT", None,
         "Address that clients use to reach this node. If not set, the listen address is used.";
     listen.advertise_peer: Option<Addresses>, "advertise-peer", "MAINSTEM_ADVERTISE_PEER", None,
@@ -183,6 +201,9 @@ settings! {
          removed when it stops.";
     listen.insecure: bool, "insecure", "MAINSTEM_INSECURE", None,
         "Allow listening on non-loopback addresses without TLS.";
+    listen.insecure_monitoring: bool, "insecure-monitoring", "MAINSTEM_INSECURE_MONITORING", None,
+        "Allow only the monitor and Prometheus listeners on non-loopback addresses. They serve health, status and \
+         metrics, including stream and consumer names, over plain HTTP and without authentication.";
 
     tls.cert: Option<PathBuf>, "tls-cert", "MAINSTEM_TLS_CERT", None,
         "Certificate chain of the server. Enables TLS.";
@@ -194,6 +215,12 @@ settings! {
         "Whether clients must present a certificate. Applies only if tls.client_ca is set.";
     tls.peer_ca: Option<PathBuf>, "tls-peer-ca", "MAINSTEM_TLS_PEER_CA", None,
         "CA that signs node certificates. Enables mutual TLS between nodes, using tls.cert.";
+
+    console.enabled: bool, "console", "MAINSTEM_CONSOLE", None,
+        "Serve the web console on the client port.";
+    console.hosts: Option<HostNames>, "console-hosts", "MAINSTEM_CONSOLE_HOSTS", None,
+        "Additional host names that browsers may use to reach the console, such as the name of a load balancer. \
+         Loopback and advertised addresses are always accepted.";
 
     gateway.listen: Option<SocketAddr>, "gateway-listen", "MAINSTEM_GATEWAY_LISTEN", None,
         "Address for nodes of other clusters. If not set, this node makes only outgoing gateway connections.";

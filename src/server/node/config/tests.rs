@@ -141,6 +141,10 @@ fn printed_configuration_round_trips() {
             "--storage-garbage-ratio-max=1",
             "--log-level=info,mainstem::raft=debug",
             "--log-format=json",
+            "--console=false",
+            "--console-hosts=a.example,::1",
+            "--discovery=mdns",
+            "--bootstrap-expect=3",
         ],
     ];
     for list in given {
@@ -249,6 +253,7 @@ fn non_loopback_listeners_require_tls_or_insecure() {
         &["--listen=0.0.0.0:7411", "--insecure"],
         &["--listen=0.0.0.0:7411", "--tls-cert=c", "--tls-key=k"],
         &["--monitor-listen=0.0.0.0:7413", "--insecure"],
+        &["--monitor-listen=0.0.0.0:7413", "--insecure-monitoring"],
     ] {
         assert_eq!(check(fine), "", "{fine:?}");
     }
@@ -259,7 +264,7 @@ fn non_loopback_listeners_require_tls_or_insecure() {
         "[::ffff:10.0.0.1]:0",
         "[2001:db8::1]:7411",
     ] {
-        let error = check(&["--listen", refused]);
+        let error = check(&["--listen", refused, "--insecure-monitoring"]);
         assert!(
             error.starts_with("listen.client is ") && error.contains("which other machines can reach"),
             "{error}"
@@ -359,4 +364,20 @@ fn bootstrap_and_join_work_with_minimal_flags() {
 #[test]
 fn bootstrap_can_be_combined_with_join() {
     assert_eq!(check(&["--bootstrap", "--join", "localhost:7422,localhost:7432"]), "");
+}
+
+#[test]
+fn discovery_needs_a_token_but_no_addresses() {
+    let with = |more: &[&str]| check(&[&["--discovery=mdns", "--insecure"], more].concat());
+    assert_eq!(
+        with(&["--token-file=t", "--bootstrap-expect=3", "--listen=0.0.0.0:7411"]),
+        ""
+    );
+    assert!(with(&[]).contains("cluster.token_file is not set"));
+    assert!(with(&["--token-file=t", "--bootstrap"]).contains("--bootstrap-expect N"));
+    assert!(with(&["--token-file=t", "--peer-listen=127.0.0.1:7412"]).contains("only this machine"));
+    assert!(check(&["--discovery=mdns", "--token-file=t"]).contains("TLS between nodes is not configured"));
+    assert!(check(&["--bootstrap-expect=3"]).contains("cluster.discovery is off"));
+    // With 1, any node with an empty disk could create a second cluster.
+    assert!(load(&["--bootstrap-expect=1"], &[]).is_err());
 }

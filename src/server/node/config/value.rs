@@ -2,7 +2,7 @@
 //! same value.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ pub enum Kind {
     Path,
     Address,
     Hosts,
+    HostNames,
     Pairs,
     Remotes,
     Size,
@@ -38,6 +39,7 @@ impl Kind {
             Kind::Path => "PATH",
             Kind::Address => "ADDR",
             Kind::Hosts => "HOST:PORT",
+            Kind::HostNames => "HOSTS",
             Kind::Pairs => "KEY=VALUE",
             Kind::Remotes => "LINKS",
             Kind::Size => "SIZE",
@@ -58,6 +60,7 @@ impl Kind {
                 "an address with a port, such as 127.0.0.1:7411 or [::1]:7411 (port 0 selects a free port)".into()
             }
             Kind::Hosts => "HOST:PORT, such as node-1.example:7412; a list is comma-separated".into(),
+            Kind::HostNames => "comma-separated host names or IP addresses, without a scheme or port".into(),
             Kind::Pairs => "comma-separated KEY=VALUE pairs with unique keys; letters, digits, '_', '-' and '.'".into(),
             Kind::Remotes => "a cluster's name, addresses and rights, such as \"us us1:7414 allow=read,mirror\"; \
                 separate clusters with semicolons, and list each once. Rights: read, publish, admin, mirror, \
@@ -79,6 +82,7 @@ impl Kind {
             | Kind::Path
             | Kind::Address
             | Kind::Hosts
+            | Kind::HostNames
             | Kind::Pairs
             | Kind::Remotes
             | Kind::Size
@@ -271,6 +275,31 @@ impl SettingValue for Addresses {
     }
 }
 
+/// A non-empty list of host names and IP addresses. Names are in lower case, and IPv6 addresses have no brackets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostNames(pub Vec<String>);
+
+impl SettingValue for HostNames {
+    const KIND: Kind = Kind::HostNames;
+
+    fn parse(text: &str) -> Option<Self> {
+        let host = |text: &str| {
+            let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+            if let Ok(ip) = bare.unwrap_or(text).parse::<IpAddr>() {
+                return Some(ip.to_string());
+            }
+            let is_name = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+            is_name.then(|| text.to_ascii_lowercase())
+        };
+        let all: Option<Vec<String>> = text.split(',').map(|one| host(one.trim())).collect();
+        all.map(HostNames)
+    }
+
+    fn show(&self) -> Option<String> {
+        Some(self.0.join(","))
+    }
+}
+
 /// A node's key-value tags, which stream placement can select.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tags(pub BTreeMap<String, String>);
@@ -408,6 +437,16 @@ choice! {
     }
 }
 
+choice! {
+    /// How a node finds its peers without configured addresses.
+    Discovery {
+        /// The node uses only configured and stored addresses.
+        Off = "off",
+        /// The node announces itself and searches for peers with multicast DNS.
+        Mdns = "mdns"
+    }
+}
+
 /// A log filter: a level, or directives such as `info,mainstem::raft=debug`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFilter(pub String);
@@ -525,6 +564,15 @@ mod tests {
         assert_eq!(several.show().as_deref(), Some("a:1,[::1]:2,b.example:3"));
         for bad in ["", "a", "a:", "a:0", "::1:2", "http://a:1", "a:1,", "a b:1"] {
             assert_eq!(Addresses::parse(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn host_names() {
+        let several = HostNames::parse("Console.Example, [::1],10.0.0.1").expect("three");
+        assert_eq!(several.show().as_deref(), Some("console.example,::1,10.0.0.1"));
+        for bad in ["", "a,", "a:7411", "https://a", "*.example", "[a]"] {
+            assert_eq!(HostNames::parse(bad), None, "{bad}");
         }
     }
 

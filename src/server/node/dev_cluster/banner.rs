@@ -4,12 +4,24 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use super::Member;
+use crate::node::build_info;
+use crate::node::config::{Effective, ServerArgs};
+use crate::node::ports::console_url;
+
+/// Returns the URL of a node's web console, or `None` if the console is disabled.
+pub(super) fn console(args: &ServerArgs, member: &Member) -> Option<String> {
+    let config = Effective::load(args, &|name| std::env::var(name).ok(), &[])
+        .ok()?
+        .config;
+    let url = console_url(member.ports.as_ref()?.client, config.tls.cert.is_some());
+    config.console.enabled.then_some(url)
+}
 
 /// Returns the banner that is printed when the cluster is ready.
-pub(super) fn banner(members: &[Member], dir: &Path, kept: bool) -> String {
+pub(super) fn banner(args: &ServerArgs, members: &[Member], dir: &Path, kept: bool) -> String {
     let mut text = format!(
         "Mainstem {}: a cluster of {} nodes is ready.\n\n",
-        env!("CARGO_PKG_VERSION"),
+        build_info::version(),
         members.len()
     );
     let mut servers = Vec::new();
@@ -29,6 +41,9 @@ pub(super) fn banner(members: &[Member], dir: &Path, kept: bool) -> String {
             servers.push(ports.client.to_string());
             victim = ports.pid;
         }
+    }
+    if let Some(url) = members.first().and_then(|first| console(args, first)) {
+        let _ = write!(text, "\n  console   {url}");
     }
     let kept = if kept { "" } else { " (removed on exit)" };
     let servers = servers.join(",");

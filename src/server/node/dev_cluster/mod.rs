@@ -20,9 +20,9 @@ use self::banner::banner;
 use self::error::{DevClusterError, NotReady};
 use self::regions::Region;
 use super::config::{DevArgs, ServerArgs};
-use super::console::{print_error, print_line};
 use super::run::Exit;
 use super::signals::{self, StopSignals};
+use super::terminal::{print_error, print_line};
 use crate::storage::IDENTITY_FILE;
 use crate::wire::v1;
 use v1::cluster_service_client::ClusterServiceClient;
@@ -300,8 +300,10 @@ impl Member {
                 gateway,
             ]);
         }
-        if flag_value(&args.server, "drain-timeout").is_none() {
-            flags.extend(["--drain-timeout".to_owned(), "3s".to_owned()]);
+        for (flag, default) in [("drain-timeout", "3s"), ("upgrade-delay", "0s")] {
+            if flag_value(&args.server, flag).is_none() {
+                flags.extend([format!("--{flag}"), default.to_owned()]);
+            }
         }
         if let Some(config) = &args.server.config {
             flags.extend(["--config".to_owned(), config.display().to_string()]);
@@ -454,6 +456,8 @@ async fn wait_until_healthy(members: &[Member], started_at: Instant) -> Result<(
                     None => return Ok(()),
                 }
             }
+            // The supervisor has no key, so a closed cluster gives it no report.
+            Err(NotReady::Request(status)) if status.code() == tonic::Code::Unauthenticated => return Ok(()),
             Err(error) => error,
         };
         if started_at.elapsed() > START_TIMEOUT {
@@ -480,8 +484,8 @@ async fn fetch_report(address: SocketAddr) -> Result<v1::GetReportResponse, NotR
 /// Supervises the nodes until a signal arrives or all have exited.
 async fn supervise(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: bool, mut ends: StopSignals) -> Exit {
     print_line(match args.regions.as_slice() {
-        [] => banner(&members, dir, kept),
-        regions => regions::banner(regions, &members, dir, kept),
+        [] => banner(&args.server, &members, dir, kept),
+        regions => regions::banner(&args.server, regions, &members, dir, kept),
     });
     loop {
         if members.iter().all(|member| member.child.is_none()) {

@@ -4,11 +4,12 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::banner::append_examples;
+use super::banner::{append_examples, console};
 use super::error::{DevClusterError, NotReady};
 use super::{Member, POLL_INTERVAL, START_TIMEOUT, Started};
-use crate::node::config::DevArgs;
-use crate::node::console::print_error;
+use crate::node::build_info;
+use crate::node::config::{DevArgs, ServerArgs};
+use crate::node::terminal::print_error;
 use crate::wire::v1;
 use v1::gateway_service_client::GatewayServiceClient;
 
@@ -177,15 +178,21 @@ async fn is_linked(address: &str) -> Result<(), NotReady> {
 }
 
 /// Returns the banner that is printed when the clusters are ready.
-pub(super) fn banner(regions: &[String], members: &[Member], dir: &Path, kept: bool) -> String {
+pub(super) fn banner(args: &ServerArgs, regions: &[String], members: &[Member], dir: &Path, kept: bool) -> String {
     let mut text = format!(
         "Mainstem {}: {} linked clusters are ready.\n\n",
-        env!("CARGO_PKG_VERSION"),
+        build_info::version(),
         regions.len()
     );
     for region in regions {
+        let console = nodes(region, members).next().and_then(|first| console(args, first));
+        let console = console.map_or_else(String::new, |url| format!("   console {url}"));
         // Writing to a string cannot fail.
-        let _ = writeln!(text, "  {region:8} clients {}", clients(region, members).join(","));
+        let _ = writeln!(
+            text,
+            "  {region:8} clients {}{console}",
+            clients(region, members).join(",")
+        );
     }
     let kept = if kept { "" } else { " (removed on exit)" };
     let _ = write!(

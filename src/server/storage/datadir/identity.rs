@@ -176,3 +176,17 @@ pub fn read_text(dir: &Path, name: &str) -> Result<Option<Result<String, TextFau
         }),
     }
 }
+
+/// Reads a small text file that ends with a CRC line, and parses its body. Returns `None` if the file does not exist.
+pub fn read_sealed<T>(dir: &Path, name: &str, parse: impl FnOnce(&str) -> Option<T>) -> std::io::Result<Option<T>> {
+    let Some(text) = read_text(dir, name).map_err(|error| std::io::Error::other(error.to_string()))? else {
+        return Ok(None);
+    };
+    match text.ok().and_then(|text| parse(unseal(&text).ok()?)) {
+        Some(value) => Ok(Some(value)),
+        None => Err(std::io::Error::new(
+            std::io::ErrorKind::InvalidData,
+            format!("{} is damaged", dir.join(name).display()),
+        )),
+    }
+}

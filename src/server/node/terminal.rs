@@ -1,5 +1,5 @@
-//! Console output for the user who started a node. Write errors are ignored, so that a closed pipe or terminal does not
-//! stop the node.
+//! Terminal output for the user who started a node. Write errors are ignored, so that a closed pipe or terminal does
+//! not stop the node.
 
 use std::fmt::Display;
 use std::io::Write as _;
