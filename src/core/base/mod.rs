@@ -22,6 +22,6 @@ pub use error_chain::error_chain;
 pub use mailbox::mailbox;
 pub use mainstem_client::backoff::Backoff;
 pub use mainstem_client::retry::{self, RetryClass};
-pub use principal::Principal;
+pub use principal::{ForwardedCaller, ForwardedMode, PeerAddress, Principal};
 pub use reason::Reason;
 pub use tasks::Tasks;

@@ -1,8 +1,9 @@
 //! The authenticated identity of a caller.
 
 use std::fmt;
+use std::net::IpAddr;
 
-/// The identity of a request's caller. Every request has one, even if authentication is not required.
+/// The identity that the transport has established for a request. `service::access` maps it to a user.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Principal {
     /// The caller did not authenticate.
@@ -16,15 +17,36 @@ pub enum Principal {
         names: Vec<String>,
     },
     /// A linked cluster that forwarded the request through the gateway.
-    Cluster { name: String },
+    Cluster { name: String, caller: ForwardedCaller },
 }
+
+/// The origin of a request from a linked cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum ForwardedCaller {
+    /// The cluster itself, for example one of its mirrors. Only the link's rights apply.
+    Link,
+    /// A client of that cluster. `name` is its user name there, without the cluster's name.
+    User { name: String, mode: ForwardedMode },
+}
+
+/// The access mode of the cluster that forwarded a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum ForwardedMode {
+    Open,
+    Watched,
+    Closed,
+}
+
+/// The IP address of the connection that carried a request. The listener stores it in the request's extensions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PeerAddress(pub IpAddr);
 
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Principal::Anonymous => f.write_str("anonymous"),
             Principal::Certificate { subject, .. } => write!(f, "certificate:{subject}"),
-            Principal::Cluster { name } => write!(f, "cluster:{name}"),
+            Principal::Cluster { name, .. } => write!(f, "cluster:{name}"),
         }
     }
 }

@@ -94,6 +94,9 @@ pub enum PublishError {
         stream: String,
         setting: &'static str,
     },
+    /// The publisher's grants do not cover a message.
+    #[error("{message}")]
+    Denied { reason: Box<Reason>, message: String },
     #[error("a message of {size} bytes exceeds the limit of {max} bytes")]
     MessageTooLarge { size: u64, max: u64 },
     #[error(
@@ -174,6 +177,7 @@ impl PublishError {
             PublishError::BadMessage(_) => reason::BAD_MESSAGE,
             PublishError::SubjectNotInStream { .. } => reason::SUBJECT_NOT_IN_STREAM,
             PublishError::NotAllowed { .. } => reason::HEADER_NOT_ALLOWED,
+            PublishError::Denied { reason, .. } => **reason,
             PublishError::MessageTooLarge { .. } => reason::MESSAGE_TOO_LARGE,
             PublishError::WrongShard { .. } => reason::WRONG_SHARD,
             PublishError::MapChanged { .. } => reason::MAP_CHANGED,

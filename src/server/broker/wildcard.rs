@@ -17,7 +17,7 @@ const EXPECTED_FILTERS_MAX: usize = 16;
 /// The reason that a wildcard filter does not map to a single shard.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WildcardError {
-    #[error("the wildcard in {filter:?} needs cluster version 3; `mainstem cluster info` lists the nodes to upgrade")]
+    #[error("the wildcard in {filter:?} needs cluster version 3; see `mainstem cluster upgrade`")]
     ClusterTooOld { filter: String },
     #[error("stream {stream:?} is partitioned by key, so {filter:?} has no single last message")]
     PartitionedByKey { stream: String, filter: String },

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::{Stream, stream};
 use parking_lot::Mutex;
-use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-use super::tls::{Acceptor, HandshakeError};
+use super::tls::{self, Acceptor, HandshakeError};
+use crate::base::Principal;
 use crate::base::net::{BoundedListener, Connection};
 
 /// Clients that do not finish the handshake within this time are disconnected.
@@ -225,11 +225,20 @@ pub enum Accepted {
 /// Connection information that is attached to each request.
 #[derive(Debug, Clone)]
 pub struct Caller {
-    /// The client's verified certificate chain, leaf first.
-    pub certificates: Option<Arc<[CertificateDer<'static>]>>,
     /// Set to the listener's connection limit if this connection exceeds it. Every request on such a connection is
     /// rejected.
     pub exceeded_limit: Option<u32>,
+    pub peer: Option<SocketAddr>,
+    pub local: Option<SocketAddr>,
+    /// The identity in the client's certificate. It is parsed once per connection.
+    principal: Option<Arc<Principal>>,
+}
+
+impl Caller {
+    /// Returns the caller's identity, or `None` if its certificate has no name.
+    pub(super) fn principal(&self) -> Option<Principal> {
+        self.principal.as_deref().cloned()
+    }
 }
 
 impl Connected for Accepted {
@@ -240,11 +249,17 @@ impl Connected for Accepted {
             Accepted::Plain(connection, _) => (connection, None),
             Accepted::Tls(stream) => {
                 let (connection, session) = stream.get_ref();
-                (connection, session.peer_certificates().map(Arc::from))
+                (connection, session.peer_certificates())
             }
         };
+        let principal = match certificates {
+            None | Some([]) => Some(Principal::Anonymous),
+            Some([own, ..]) => tls::principal(own),
+        };
         Caller {
-            certificates,
+            principal: principal.map(Arc::new),
+            peer: connection.peer_addr(),
+            local: connection.local_addr(),
             exceeded_limit: connection
                 .exceeded_limit()
                 .map(|max| u32::try_from(max).unwrap_or(u32::MAX)),

@@ -16,15 +16,14 @@ use tower::{Layer, Service};
 use tracing::Instrument;
 
 use super::accept::Caller;
-use super::tls;
-use crate::base::Principal;
 use crate::base::budget::ResponsePermit;
 use crate::base::metric_names as names;
+use crate::base::{PeerAddress, Principal};
 use crate::frontend::grpc::{grpc_code, timeout_of, transport_errors};
 use crate::service::ServiceError;
 use crate::wire::code_name;
 
-/// Tower middleware that authenticates, times and counts gRPC requests. Each listener has its own instance.
+/// Tower middleware that identifies, times and counts gRPC requests. Each listener has its own instance.
 #[derive(Clone)]
 pub struct RequestLayer {
     methods: Arc<Methods>,
@@ -168,7 +167,9 @@ where
         // Start this timer before tonic's own, which would report CANCELLED instead of DEADLINE_EXCEEDED.
         let deadline = timeout_of(request.headers()).map(tokio::time::sleep);
         let caller = request.extensions().get::<Caller>();
-        let refusal = match (caller.and_then(|caller| caller.exceeded_limit), principal_of(&request)) {
+        let peer = caller.and_then(|caller| caller.peer);
+        let principal = caller.map_or(Some(Principal::Anonymous), Caller::principal);
+        let refusal = match (caller.and_then(|caller| caller.exceeded_limit), principal) {
             (Some(max), _) => Err(ServiceError::too_many_connections(max)),
             (None, None) => Err(ServiceError::nameless()),
             (None, Some(principal)) => Ok(principal),
@@ -187,6 +188,9 @@ where
         };
         let span = span_of(&method.label, &principal, &request);
         request.extensions_mut().insert(principal);
+        if let Some(peer) = peer {
+            request.extensions_mut().insert(PeerAddress(peer.ip().to_canonical()));
+        }
         // Call the service that `poll_ready` was called on, and keep the clone.
         let spare = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, spare);
@@ -213,14 +217,6 @@ where
             }))
         };
         Box::pin(respond.instrument(span))
-    }
-}
-
-fn principal_of(request: &Request<Body>) -> Option<Principal> {
-    let caller = request.extensions().get::<Caller>();
-    match caller.and_then(|caller| caller.certificates.as_deref()) {
-        None | Some([]) => Some(Principal::Anonymous),
-        Some([own, ..]) => tls::principal(own),
     }
 }
 

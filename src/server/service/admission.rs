@@ -1,14 +1,18 @@
-//! Admission control: shutdown, cluster membership, the session limit and read memory.
+//! Admission control: permissions, shutdown, cluster membership, the session limit and read memory.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::Stream;
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
 
-use super::{RequestContext, ServiceError, ServiceLimits};
+use super::access::UserSession;
+use super::{Permission, RequestContext, ServiceError, ServiceLimits};
 use crate::base::alarms::Alarms;
 use crate::base::budget::{ByteBudget, BytePermit};
 use crate::base::clock::Clock;
@@ -18,6 +22,8 @@ use crate::base::tasks::Tasks;
 use crate::broker::error::ReadError;
 
 /// Decides whether the node accepts a request, and holds the resources that requests and sessions share.
+///
+/// Every method that admits a request takes the permission that the request needs, so a handler cannot omit the check.
 pub(super) struct Admission {
     clock: Clock,
     pub alarms: Alarms,
@@ -50,19 +56,28 @@ impl Admission {
         }
     }
 
-    /// Rejects new requests if the node is shutting down or was removed from its cluster.
-    pub fn ensure_accepting(&self, context: &RequestContext) -> Result<(), ServiceError> {
+    /// Returns the node's time, in microseconds since the Unix epoch.
+    pub fn now_us(&self) -> u64 {
+        self.clock.now_us()
+    }
+
+    /// Like [`ensure_member`](Self::ensure_member), but also rejects the request if the node is shutting down.
+    pub fn ensure_accepting(&self, context: &RequestContext, permission: Permission<'_>) -> Result<(), ServiceError> {
         if *self.draining.borrow() {
             return Err(ServiceError::stopping());
         }
-        self.ensure_member(context)
+        self.ensure_member(context, permission)
     }
 
     /// Like [`ensure_accepting`](Self::ensure_accepting), but also rejects writes right after this process was paused.
     /// The client may have retried the request on another node during the pause. If that retry has left the
     /// deduplication window, the write would be applied twice.
-    pub fn ensure_accepting_changes(&self, context: &RequestContext) -> Result<(), ServiceError> {
-        self.ensure_accepting(context)?;
+    pub fn ensure_accepting_changes(
+        &self,
+        context: &RequestContext,
+        permission: Permission<'_>,
+    ) -> Result<(), ServiceError> {
+        self.ensure_accepting(context, permission)?;
         if self.clock.has_just_resumed() {
             let message = "the node has just resumed from a pause; nothing was done, try again";
             return Err(ServiceError::new(reason::STOPPING, message));
@@ -70,26 +85,75 @@ impl Admission {
         Ok(())
     }
 
-    /// Fails if the node was removed from its cluster, because its data is stale.
-    pub fn ensure_member(&self, _context: &RequestContext) -> Result<(), ServiceError> {
-        let removed = self.alarms.removed();
-        removed.map_or(Ok(()), |alarm| Err(ServiceError::removed(alarm.reason)))
+    /// Fails if the caller does not have `permission`, or if the node was removed from its cluster and its data is
+    /// therefore stale.
+    pub fn ensure_member(&self, context: &RequestContext, permission: Permission<'_>) -> Result<(), ServiceError> {
+        match self.alarms.removed() {
+            Some(alarm) => Err(ServiceError::removed(alarm.reason)),
+            None => context.require(permission),
+        }
     }
 
-    /// Admits a new session, unless the node has reached its session limit.
+    /// Admits a new session, unless the node or the user has reached its session limit. The session's first frame names
+    /// its stream, so the session itself must [hold](RequestContext::hold) the permission for that stream.
     pub fn open_session(&self, context: &RequestContext, kind: SessionKind) -> Result<SessionPermit, ServiceError> {
-        self.ensure_accepting(context)?;
+        self.ensure_accepting(context, Permission::Connect)?;
+        let user = context.open_session()?;
         let open = metrics::gauge!(API_OPEN_SESSIONS, "kind" => kind.label());
         open.increment(1.0);
         let before = self.sessions.fetch_add(1, Ordering::AcqRel);
         let permit = SessionPermit {
             sessions: self.sessions.clone(),
             open,
+            _user: user,
         };
         if before >= self.sessions_max {
             return Err(ReadError::Overloaded { max: self.sessions_max }.into());
         }
         Ok(permit)
+    }
+
+    /// Admits a session whose frames hold no read memory, and runs it with a queue of `capacity` frames.
+    ///
+    /// If the caller's access is revoked, the session is cancelled after `grace` and releases its slot, even if the
+    /// client does not read.
+    pub fn spawn_session<T: Send + 'static, F: Future<Output = ()> + Send + 'static>(
+        &self,
+        context: RequestContext,
+        kind: SessionKind,
+        (capacity, grace): (usize, Duration),
+        run: impl FnOnce(RequestContext, mpsc::Sender<Result<T, ServiceError>>) -> F,
+    ) -> Result<SessionStream<ReceiverStream<Result<T, ServiceError>>>, ServiceError> {
+        let permit = Arc::new(Mutex::new(Some(self.open_session(&context, kind)?)));
+        let slot = Arc::downgrade(&permit);
+        let (output, responses) = mpsc::channel(capacity + 1);
+        let last_frame = output.clone().try_reserve_owned();
+        let session = run(context.clone(), output);
+        self.tasks.spawn(kind.task_name(), async move {
+            let revoked = async {
+                let error = context.revoked().await;
+                if !grace.is_zero() {
+                    tokio::time::sleep(grace).await;
+                }
+                error
+            };
+            tokio::select! {
+                biased;
+                error = revoked => {
+                    if let Ok(last_frame) = last_frame {
+                        last_frame.send(Err(error));
+                    }
+                    if let Some(permit) = slot.upgrade() {
+                        permit.lock().take();
+                    }
+                }
+                () = session => {}
+            }
+        });
+        Ok(SessionStream {
+            responses: ReceiverStream::new(responses),
+            _permit: permit,
+        })
     }
 
     /// Reserves read memory for a response, or rejects the request.
@@ -142,12 +206,22 @@ impl SessionKind {
             SessionKind::Watch => "watch",
         }
     }
+
+    pub fn task_name(self) -> &'static str {
+        match self {
+            SessionKind::Publish => "publish session",
+            SessionKind::Read => "read session",
+            SessionKind::Consume => "consume session",
+            SessionKind::Watch => "watch",
+        }
+    }
 }
 
 /// One of the node's limited session slots. Dropping it releases the slot.
 pub struct SessionPermit {
     sessions: Arc<AtomicUsize>,
     open: metrics::Gauge,
+    _user: Option<UserSession>,
 }
 
 impl SessionPermit {
@@ -156,6 +230,7 @@ impl SessionPermit {
         Self {
             sessions: Arc::new(AtomicUsize::new(1)),
             open: metrics::Gauge::noop(),
+            _user: None,
         }
     }
 }
@@ -168,10 +243,10 @@ impl Drop for SessionPermit {
 }
 
 /// The response stream of a session, together with its slot in the node's session limit. A session counts as open until
-/// its client has received all frames.
+/// its client has received all frames, or its access is revoked.
 pub struct SessionStream<S> {
-    pub(super) responses: S,
-    pub(super) _permit: SessionPermit,
+    responses: S,
+    _permit: Arc<Mutex<Option<SessionPermit>>>,
 }
 
 impl<S: Stream + Unpin> Stream for SessionStream<S> {

@@ -6,6 +6,7 @@ use crate::base::reason::{self, Reason};
 use crate::broker::error::{PublishError, ReadError, StreamError};
 use crate::control::AdminError;
 use crate::control::operations::OperationError;
+use crate::model::access::SYSTEM_NAMESPACE;
 use crate::wire::v1;
 
 /// An error from a [`Service`](super::Service) operation.
@@ -71,6 +72,12 @@ impl ServiceError {
     pub fn nameless() -> Self {
         let message = "the client certificate has neither a common name nor an alternative name";
         Self::new(reason::NAMELESS_CERTIFICATE, message)
+    }
+
+    /// The request would change the messages of a stream in the system namespace.
+    pub(super) fn protected() -> Self {
+        let message = format!("only the cluster itself can add or delete messages in namespace {SYSTEM_NAMESPACE:?}");
+        Self::new(reason::STREAM_PROTECTED, message)
     }
 
     /// The request's deadline has passed.

@@ -1,20 +1,25 @@
 //! The client-facing operations of a node, independent of any protocol.
 //!
-//! A frontend builds a [`RequestContext`] for each request, calls one of the handlers in [`Service`], and translates the
-//! result. The handlers share three components: `Admission` decides whether the node accepts a request,
-//! `StreamResolver` looks up its stream, and `Topology` provides the leader hints for the response.
+//! A frontend gets a [`RequestContext`] for each request from [`Service::authenticate`], calls one of the handlers in
+//! [`Service`], and translates the result. The handlers share three components: `Admission` decides whether the node
+//! accepts a request and the caller has the [`Permission`] for it, `StreamResolver` looks up its stream, and `Topology`
+//! provides the leader hints for the response.
 
+mod access;
 mod admin;
 mod admission;
+mod audit;
 mod consume;
-mod context;
 mod error;
 mod input;
+mod namespace_quota;
 mod outgoing;
+mod overview;
 mod publish;
 mod read;
 mod resolver;
 mod server_info;
+mod stream_metrics;
 mod topology;
 mod truncate;
 
@@ -23,6 +28,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use self::access::Gate;
 use self::admission::{Admission, SessionKind, unless_drained};
 use self::consume::directory::ConsumerDirectory;
 use self::resolver::StreamResolver;
@@ -32,19 +38,28 @@ use crate::base::budget::ByteBudget;
 use crate::base::tasks::Tasks;
 use crate::broker::Broker;
 use crate::control::operations::Operations;
+use crate::control::upgrade::Upgrades;
 
+pub use self::access::{
+    AuthenticationFailure, Credentials, DenialCounts, Denials, Permission, RequestContext, SESSION_LIFETIME, Subjects,
+};
+pub use self::admin::access::AccessHandler;
 pub use self::admin::cluster::ClusterHandler;
 pub use self::admin::mirrors::MirrorHandler;
 pub use self::admin::remotes::LinkHandler;
 pub use self::admin::streams::StreamHandler;
+pub use self::admin::upgrade::UpgradeHandler;
 pub use self::admission::{SessionPermit, SessionStream, drained};
+pub use self::audit::AuditLog;
 pub use self::consume::{ConsumerHandler, ConsumerReconciler, DeadLetterHandler, DeliveryHandler};
-pub use self::context::RequestContext;
 pub use self::error::ServiceError;
 pub use self::input::Input;
+pub use self::namespace_quota::NamespaceQuotas;
 pub use self::outgoing::Frames;
+pub use self::overview::*;
 pub use self::publish::PublishHandler;
 pub use self::read::ReadHandler;
+pub use self::stream_metrics::{ConsumerSample, StreamMetricsHandler, StreamSample, StreamsSample};
 pub use self::topology::NodeInfo;
 pub use self::truncate::{VALUE_BYTES, truncate_message};
 
@@ -69,8 +84,15 @@ pub struct Service {
     pub cluster: Arc<ClusterHandler>,
     pub links: Arc<LinkHandler>,
     pub mirrors: Arc<MirrorHandler>,
-    /// The node must run this reconciler as a background task.
+    pub access: Arc<AccessHandler>,
+    pub upgrades: Arc<UpgradeHandler>,
+    pub overview: Arc<OverviewHandler>,
+    pub stream_metrics: Arc<StreamMetricsHandler>,
+    /// The node must run this and the next two components as background tasks.
     pub consumer_reconciler: Arc<ConsumerReconciler>,
+    pub audit: Arc<AuditLog>,
+    pub namespace_quota: Arc<NamespaceQuotas>,
+    gate: Arc<Gate>,
     broker: Arc<Broker>,
     admission: Arc<Admission>,
     topology: Arc<Topology>,
@@ -78,6 +100,10 @@ pub struct Service {
 
 impl Service {
     /// Creates the handlers. Sessions run in `tasks`, and ask their clients to disconnect when `draining` becomes `true`.
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the node calls it once, with every lower layer"
+    )]
     pub fn new(
         broker: Arc<Broker>,
         operations: Arc<Operations>,
@@ -86,9 +112,19 @@ impl Service {
         draining: watch::Receiver<bool>,
         limits: ServiceLimits,
         node_info: NodeInfo,
+        upgrades: Arc<Upgrades>,
     ) -> Arc<Self> {
         let control = operations.control().clone();
         let admission = Arc::new(Admission::new(broker.clock().clone(), alarms, tasks, draining, limits));
+        let gate = Gate::new(control.clone(), broker.clock().clone(), node_info.session_secret);
+        let denials = gate.denials.clone();
+        let audit = AuditLog::new(
+            broker.clone(),
+            control.clone(),
+            denials.clone(),
+            node_info.node_name.clone(),
+        );
+        let namespace_quota = NamespaceQuotas::new(operations.clone());
         let topology = Arc::new(Topology {
             broker: broker.clone(),
             node_info,
@@ -108,6 +144,7 @@ impl Service {
             operations: operations.clone(),
             admission: admission.clone(),
             resolver: resolver.clone(),
+            audit: audit.clone(),
         });
         Arc::new(Self {
             publish: Arc::new(PublishHandler {
@@ -117,6 +154,7 @@ impl Service {
                 resolver: resolver.clone(),
                 topology: topology.clone(),
                 claims: Arc::default(),
+                namespace_quota: namespace_quota.clone(),
             }),
             read: Arc::new(ReadHandler {
                 broker: broker.clone(),
@@ -137,16 +175,19 @@ impl Service {
                 admission: admission.clone(),
                 resolver: resolver.clone(),
                 directory: directory.clone(),
+                audit: audit.clone(),
             }),
             dead_letters: Arc::new(DeadLetterHandler {
                 broker: broker.clone(),
                 admission: admission.clone(),
                 directory: directory.clone(),
+                audit: audit.clone(),
             }),
             cluster: Arc::new(ClusterHandler {
                 broker: broker.clone(),
                 operations: operations.clone(),
                 admission: admission.clone(),
+                audit: audit.clone(),
             }),
             links: Arc::new(LinkHandler {
                 operations: operations.clone(),
@@ -166,6 +207,16 @@ impl Service {
                 broker: broker.clone(),
                 directory: directory.clone(),
             }),
+            access: AccessHandler::new(control.clone(), admission.clone(), namespace_quota.clone(), &denials),
+            upgrades: Arc::new(UpgradeHandler {
+                upgrades,
+                admission: admission.clone(),
+            }),
+            overview: OverviewHandler::new(operations.clone(), admission.clone()),
+            stream_metrics: Arc::new(StreamMetricsHandler::new(broker.clone())),
+            audit,
+            namespace_quota,
+            gate,
             streams,
             broker,
             admission,

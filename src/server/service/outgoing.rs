@@ -90,6 +90,8 @@ struct State<T> {
     /// The client has disconnected.
     is_disconnected: bool,
     waker: Option<Waker>,
+    /// Counts the session towards the node's session limit until the response body is dropped.
+    permit: Option<SessionPermit>,
 }
 
 struct Shared<T> {
@@ -109,7 +111,6 @@ pub(super) struct Sender<T> {
 /// limit, because that limit is the only bound on the memory of frames inside the transport.
 pub struct Frames<T> {
     shared: Arc<Shared<T>>,
-    _permit: SessionPermit,
 }
 
 /// The client has disconnected.
@@ -125,6 +126,7 @@ pub(super) fn outgoing<T>(memory: ByteBudget, permit: SessionPermit) -> (Sender<
             ended: false,
             is_disconnected: false,
             waker: None,
+            permit: Some(permit),
         }),
         taken: Notify::new(),
         disconnected: Notify::new(),
@@ -134,13 +136,7 @@ pub(super) fn outgoing<T>(memory: ByteBudget, permit: SessionPermit) -> (Sender<
         memory,
         session_bytes: Arc::new(Semaphore::new(SESSION_BYTES as usize)),
     };
-    (
-        sender,
-        Frames {
-            shared,
-            _permit: permit,
-        },
-    )
+    (sender, Frames { shared })
 }
 
 impl<T> Sender<T> {
@@ -256,6 +252,15 @@ impl<T> Sender<T> {
         drop(left);
     }
 
+    /// Ends a session whose access was revoked. Replaces the queued frames with `frame`, and releases the session's
+    /// slot, so that a client that does not read keeps no resources.
+    pub(super) fn revoke(&self, frame: T) {
+        self.clear();
+        self.send_last(frame);
+        let permit = self.shared.state.lock().permit.take();
+        drop(permit);
+    }
+
     /// Waits until the client disconnects.
     pub(super) async fn closed(&self) {
         until(&self.shared.disconnected, || {
@@ -324,7 +329,11 @@ impl<T> Drop for Frames<T> {
         let left = {
             let mut state = self.shared.state.lock();
             state.is_disconnected = true;
-            (std::mem::take(&mut state.queue), state.sending.take())
+            (
+                std::mem::take(&mut state.queue),
+                state.sending.take(),
+                state.permit.take(),
+            )
         };
         drop(left);
         self.shared.taken.notify_waiters();

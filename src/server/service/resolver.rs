@@ -126,8 +126,7 @@ impl StreamResolver {
         if self.broker.view().feature_level() >= 2 {
             return Ok(());
         }
-        let message =
-            format!("{what} needs every node to run this version; `mainstem cluster info` lists the nodes to upgrade");
+        let message = format!("{what} needs cluster version 2; see `mainstem cluster upgrade`");
         Err(ServiceError::new(reason::NOT_READY, message))
     }
 

@@ -1,14 +1,15 @@
 //! Information about the server and the features that it supports.
 
 use crate::model::limits::LIMITS;
-use crate::service::{RequestContext, Service};
+use crate::service::{Permission, RequestContext, Service, ServiceError};
 use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, v1};
 
 impl Service {
-    pub fn server_info(&self, _context: &RequestContext) -> v1::GetServerInfoResponse {
+    pub fn server_info(&self, context: &RequestContext) -> Result<v1::GetServerInfoResponse, ServiceError> {
+        context.require(Permission::Connect)?;
         let cluster = self.broker.view().cluster().unwrap_or_default();
         let node = &self.topology.node_info;
-        v1::GetServerInfoResponse {
+        Ok(v1::GetServerInfoResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: cluster.cluster_name,
             cluster_id: cluster.cluster_id,
@@ -22,7 +23,7 @@ impl Service {
             alarms: self.admission.alarms.names().into_iter().map(str::to_owned).collect(),
             nodes: self.topology.nodes(),
             cluster_version: cluster.cluster_version.max(1),
-        }
+        })
     }
 }
 
@@ -40,6 +41,7 @@ const FEATURES: &[&str] = &[
     "local-reads",
     "leader-hints",
     "consumers",
+    "access-control",
     LINKED_CLUSTERS,
     VERSION_2,
     VERSION_3,

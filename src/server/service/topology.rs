@@ -7,13 +7,15 @@ use crate::control::view::ShardPlace;
 use crate::model::{NodeId, micros};
 use crate::wire::{internal as pb, v1};
 
-/// Static information returned by `GetServerInfo`.
-#[derive(Debug, Clone)]
+/// Static information about the node.
+#[derive(Clone)]
 pub struct NodeInfo {
     pub node_name: String,
     pub node_id: u64,
     pub incarnation: u64,
     pub started_us: u64,
+    /// The key that signs console sessions. All nodes of a cluster must have the same one.
+    pub session_secret: [u8; 32],
 }
 
 /// Builds the node lists and leader hints in responses.

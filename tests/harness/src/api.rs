@@ -3,16 +3,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mainstem_client::ApiKey;
 use mainstem_client::wire::v1;
+use mainstem_client::wire::v1::access_service_client::AccessServiceClient;
 use mainstem_client::wire::v1::cluster_service_client::ClusterServiceClient;
+use mainstem_client::wire::v1::consumer_service_client::ConsumerServiceClient;
 use mainstem_client::wire::v1::gateway_service_client::GatewayServiceClient;
 use mainstem_client::wire::v1::publish_service_client::PublishServiceClient;
 use mainstem_client::wire::v1::read_service_client::ReadServiceClient;
 use mainstem_client::wire::v1::server_service_client::ServerServiceClient;
 use mainstem_client::wire::v1::stream_service_client::StreamServiceClient;
 use tokio::sync::mpsc;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 use tonic_types::StatusExt;
 
 use super::batch::{self, Record};
@@ -75,9 +81,32 @@ pub struct Read {
     pub record: Record,
 }
 
+/// Adds an `authorization` header to each request.
+#[derive(Clone)]
+pub struct Authorization(Option<AsciiMetadataValue>);
+
+impl Interceptor for Authorization {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(value) = &self.0 {
+            request.metadata_mut().insert("authorization", value.clone());
+        }
+        Ok(request)
+    }
+}
+
+pub type Transport = InterceptedService<Channel, Authorization>;
+
 #[derive(Clone)]
 pub struct Api {
     channel: Channel,
+    authorization: Authorization,
+}
+
+impl From<Channel> for Api {
+    fn from(channel: Channel) -> Self {
+        let authorization = Authorization(None);
+        Self { channel, authorization }
+    }
 }
 
 impl Api {
@@ -86,37 +115,62 @@ impl Api {
             .connect_timeout(Duration::from_secs(5))
             .connect()
             .await?;
-        Ok(Self { channel })
+        Ok(channel.into())
     }
 
-    pub fn streams(&self) -> StreamServiceClient<Channel> {
-        StreamServiceClient::new(self.channel.clone())
+    /// Returns a client on the same connection that sends an API key.
+    pub fn with_key(&self, key: &ApiKey) -> Self {
+        self.with_authorization(Some(&format!("Bearer {}", key.expose())))
+    }
+
+    /// Returns a client on the same connection that sends this `authorization` header, or none.
+    pub fn with_authorization(&self, value: Option<&str>) -> Self {
+        Self {
+            channel: self.channel.clone(),
+            authorization: Authorization(value.map(|value| value.parse().expect("a valid header value"))),
+        }
+    }
+
+    pub fn transport(&self) -> Transport {
+        InterceptedService::new(self.channel.clone(), self.authorization.clone())
+    }
+
+    pub fn access(&self) -> AccessServiceClient<Transport> {
+        AccessServiceClient::new(self.transport())
+    }
+
+    pub fn consumers(&self) -> ConsumerServiceClient<Transport> {
+        ConsumerServiceClient::new(self.transport()).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    pub fn streams(&self) -> StreamServiceClient<Transport> {
+        StreamServiceClient::new(self.transport())
             .max_decoding_message_size(MESSAGE_MAX)
             .max_encoding_message_size(MESSAGE_MAX)
     }
 
-    pub fn publisher(&self) -> PublishServiceClient<Channel> {
-        PublishServiceClient::new(self.channel.clone())
+    pub fn publisher(&self) -> PublishServiceClient<Transport> {
+        PublishServiceClient::new(self.transport())
             .max_decoding_message_size(MESSAGE_MAX)
             .max_encoding_message_size(MESSAGE_MAX)
     }
 
-    pub fn reader(&self) -> ReadServiceClient<Channel> {
-        ReadServiceClient::new(self.channel.clone())
+    pub fn reader(&self) -> ReadServiceClient<Transport> {
+        ReadServiceClient::new(self.transport())
             .max_decoding_message_size(MESSAGE_MAX)
             .max_encoding_message_size(MESSAGE_MAX)
     }
 
-    pub fn server(&self) -> ServerServiceClient<Channel> {
-        ServerServiceClient::new(self.channel.clone())
+    pub fn server(&self) -> ServerServiceClient<Transport> {
+        ServerServiceClient::new(self.transport())
     }
 
-    pub fn cluster(&self) -> ClusterServiceClient<Channel> {
-        ClusterServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_MAX)
+    pub fn cluster(&self) -> ClusterServiceClient<Transport> {
+        ClusterServiceClient::new(self.transport()).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    pub fn gateway(&self) -> GatewayServiceClient<Channel> {
-        GatewayServiceClient::new(self.channel.clone())
+    pub fn gateway(&self) -> GatewayServiceClient<Transport> {
+        GatewayServiceClient::new(self.transport())
     }
 
     /// Fetches the status of every group and shard.

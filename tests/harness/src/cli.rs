@@ -11,6 +11,8 @@ pub fn cli(server: &str, config: impl AsRef<Path>, line: &str) -> Command {
         .args(line.split(' '))
         .env("MAINSTEM_SERVER", server)
         .env_remove("MAINSTEM_CONTEXT")
+        .env_remove("MAINSTEM_KEY")
+        .env_remove("MAINSTEM_KEY_FILE")
         .env("XDG_CONFIG_HOME", config.as_ref())
         .stdin(Stdio::null());
     command

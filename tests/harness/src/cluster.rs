@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use mainstem_client::ApiKey;
 use mainstem_client::wire::v1;
 
 use super::net::{Flow, Link, Net, own_address};
@@ -235,6 +236,28 @@ impl Cluster {
             .collect()
     }
 
+    /// Creates the user `admin` and sets the access mode. From then on, the harness sends that user's key, which this
+    /// method returns, to the current and future nodes.
+    pub async fn secure(&mut self, mode: v1::AccessMode) -> ApiKey {
+        let api = self.nodes[0].api().await;
+        until("the cluster supports users", async || {
+            api.info().await.is_ok_and(|info| info.cluster_version >= 3)
+        })
+        .await;
+        let admin = v1::User {
+            name: "admin".into(),
+            roles: vec!["admin".into()],
+            ..v1::User::default()
+        };
+        let key = api.create_user(admin).await;
+        api.with_key(&key).set_mode(mode).await;
+        self.options.key = Some(key.clone());
+        for node in &mut self.nodes {
+            node.options.key = Some(key.clone());
+        }
+        key
+    }
+
     // Node faults.
 
     /// Kills node `i` with SIGKILL.
@@ -354,7 +377,7 @@ impl Cluster {
     pub async fn problems(&mut self) -> String {
         let mut problems = String::new();
         for i in self.awake() {
-            if let Err(what) = health(&self.nodes[i].client_addr()).await {
+            if let Err(what) = health(&self.nodes[i]).await {
                 problems += &format!("node {i}: {what}\n");
             }
         }
@@ -373,7 +396,7 @@ impl Wait<'_> {
         let mut found = None;
         until("every shard has a leader", async || {
             for i in cluster.awake() {
-                let Ok(api) = super::Api::connect(&cluster.nodes[i].client_addr()).await else {
+                let Ok(api) = cluster.nodes[i].try_api().await else {
                     continue;
                 };
                 let reported = tokio::time::timeout(Duration::from_secs(5), api.stream(stream)).await;
@@ -433,9 +456,9 @@ async fn until_no_problems(what: &str, mut problems: impl AsyncFnMut() -> String
     }
 }
 
-/// Returns an error describing any cluster problems that the node at `address` reports.
-async fn health(address: &str) -> Result<(), String> {
-    let api = super::Api::connect(address).await.map_err(|e| e.to_string())?;
+/// Returns an error describing any cluster problems that the node reports.
+async fn health(node: &Node) -> Result<(), String> {
+    let api = node.try_api().await.map_err(|e| e.to_string())?;
     let timeout = Duration::from_secs(10);
     let report = tokio::time::timeout(timeout, api.report())
         .await

@@ -4,6 +4,7 @@
 //! them. [`Api`] uses only the generated gRPC code, so the server is not checked by its own client. [`History`] records
 //! what was published and verifies what is stored.
 
+pub mod access;
 pub mod api;
 pub mod batch;
 pub mod cli;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use mainstem_client::ApiKey;
 use tempfile::TempDir;
 
 use super::api::Api;
@@ -29,6 +30,8 @@ pub struct Options {
     pub namespace: Option<String>,
     /// A different server binary, such as an earlier release.
     pub program: Option<PathBuf>,
+    /// The key that the harness sends with its own requests.
+    pub key: Option<ApiKey>,
 }
 
 impl Options {
@@ -322,11 +325,14 @@ impl Node {
         self.ports_now().monitor
     }
 
-    /// Opens a new connection to the node.
+    /// Opens a new connection to the node. Its requests carry [`Options::key`].
     pub async fn api(&self) -> Api {
-        Api::connect(&self.client_addr())
-            .await
-            .expect("a ready node takes connections")
+        self.try_api().await.expect("a ready node takes connections")
+    }
+
+    pub async fn try_api(&self) -> Result<Api, tonic::transport::Error> {
+        let api = Api::connect(&self.client_addr()).await?;
+        Ok(self.options.key.as_ref().map(|key| api.with_key(key)).unwrap_or(api))
     }
 
     pub fn signal(&self, number: i32) {

@@ -12,7 +12,9 @@ use crate::control::view::StreamView;
 use crate::model::batch::{BatchError, BatchHeader, BatchView, RecordError, RecordView};
 use crate::model::limits::{MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
 use crate::model::partition::Partitioning;
-use crate::model::subject::{SubjectError, validate_subject};
+use crate::model::rollup::{ROLLUP, Rollup};
+use crate::model::schedule::{TARGET, value_of};
+use crate::model::subject::{Filter, SubjectError, validate_subject};
 use crate::wire::{internal as pb, v1};
 
 /// Maximum number of subjects listed in an error message.
@@ -63,6 +65,41 @@ impl From<PublishError> for BatchFault {
     }
 }
 
+/// Limits a publisher to some of a stream's subjects.
+#[derive(Clone, Copy)]
+pub struct Restriction<'a> {
+    /// The subjects that belong to the stream and are granted to the publisher. Validation matches these filters
+    /// instead of the stream's, so a restriction adds no work for an allowed message.
+    pub allowed: &'a [Filter],
+    /// Decides about a message outside `allowed`. The argument is the affected subject, or `None` if the message
+    /// affects every subject of the stream.
+    pub decide: &'a (dyn Fn(Option<&str>) -> Result<(), PublishError> + Sync),
+}
+
+impl Restriction<'_> {
+    fn check_subject(&self, stream: &StreamView, subject: &str) -> Result<(), PublishError> {
+        if self.allowed.iter().any(|filter| filter.matches(subject)) {
+            return validate_subject(subject).map_err(|e| PublishError::BadMessage(e.to_string()));
+        }
+        check_subject(stream, subject)?;
+        (self.decide)(Some(subject))
+    }
+
+    /// Checks the valid headers with which a message affects other subjects than its own.
+    fn check_headers(&self, stream: &StreamView, record: &RecordView<'_>) -> Result<(), PublishError> {
+        let text = |name| value_of(record.headers, name).and_then(|value| std::str::from_utf8(value).ok());
+        if stream.spec.allow_rollup && matches!(text(ROLLUP).and_then(Rollup::parse), Some(Rollup::All)) {
+            (self.decide)(None)?;
+        }
+        if stream.spec.allow_schedules
+            && let Some(target) = text(TARGET)
+        {
+            self.check_subject(stream, target)?;
+        }
+        Ok(())
+    }
+}
+
 /// Validates every record of a batch for the given shard, and returns the TTLs, schedules and rollups parsed from the
 /// headers.
 pub fn validate_batch(
@@ -71,6 +108,7 @@ pub fn validate_batch(
     map_epoch: u64,
     batch: &Bytes,
     clock: &Clock,
+    restriction: Option<Restriction<'_>>,
 ) -> Result<Option<pb::Instructions>, BatchFault> {
     if map_epoch != stream.map.epoch() {
         return Err(BatchFault::from(PublishError::MapChanged {
@@ -87,7 +125,10 @@ pub fn validate_batch(
     let mut instructions = InstructionsBuilder::default();
     for record in view.records() {
         let record = record.map_err(|e| map_parse_error(batch, e))?;
-        match check_record(stream, &record, max, checked).and_then(|()| instructions.add(stream, &record, clock)) {
+        let valid = check_record(stream, &record, max, checked, restriction)
+            .and_then(|()| instructions.add(stream, &record, clock))
+            .and_then(|()| restriction.map_or(Ok(()), |restriction| restriction.check_headers(stream, &record)));
+        match valid {
             Ok(()) => checked = record.subject,
             Err(error) => {
                 let fault = wrong.get_or_insert_with(|| error.into());
@@ -113,13 +154,22 @@ pub fn validate_batch(
 }
 
 /// Checks that the stream accepts a record. `checked` is a subject that has already passed validation.
-fn check_record(stream: &StreamView, record: &RecordView<'_>, max: u64, checked: &str) -> Result<(), PublishError> {
+fn check_record(
+    stream: &StreamView,
+    record: &RecordView<'_>,
+    max: u64,
+    checked: &str,
+    restriction: Option<Restriction<'_>>,
+) -> Result<(), PublishError> {
     let size = u64::from(record.size);
     if size > max {
         return Err(PublishError::MessageTooLarge { size, max });
     }
     if record.subject != checked {
-        check_subject(stream, record.subject)?;
+        match restriction {
+            None => check_subject(stream, record.subject)?,
+            Some(restriction) => restriction.check_subject(stream, record.subject)?,
+        }
     }
     if stream.transform.is_some() {
         let size = size.saturating_add_signed(check_stored_subject(stream, record.subject)?);

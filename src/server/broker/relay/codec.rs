@@ -177,6 +177,7 @@ fn failure_to_pb(e: &PublishError) -> pb::RelayFailed {
         | PublishError::BadMessage(_)
         | PublishError::SubjectNotInStream { .. }
         | PublishError::NotAllowed { .. }
+        | PublishError::Denied { .. }
         | PublishError::MessageTooLarge { .. }
         | PublishError::WrongShard { .. }
         | PublishError::MapChanged { .. }

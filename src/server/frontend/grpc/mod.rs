@@ -1,7 +1,8 @@
 //! The gRPC frontend. Translates requests into calls to [`Service`], and results into responses and statuses.
 
-mod context;
+mod authenticate;
 mod status;
+mod timeout;
 pub mod transport_errors;
 
 use std::pin::Pin;
@@ -9,18 +10,18 @@ use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt as _};
 use tonic::codec::CompressionEncoding;
-use tonic::service::Interceptor;
 use tonic::{Request, Response, Status, Streaming};
 
-pub use self::context::timeout_of;
 pub use self::status::grpc_code;
+pub use self::timeout::timeout_of;
 
-use self::context::context_of;
+use self::authenticate::{Authenticated, context_of};
 use crate::base::budget::{BytePermit, ResponsePermit};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::service::{Input, Service, ServiceError};
-use crate::wire::{CLUSTER_ID_HEADER, v1};
+use crate::wire::v1;
 
+use v1::access_service_server::{AccessService, AccessServiceServer};
 use v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use v1::consumer_service_server::{ConsumerService, ConsumerServiceServer};
 use v1::gateway_service_server::{GatewayService, GatewayServiceServer};
@@ -28,6 +29,10 @@ use v1::publish_service_server::{PublishService, PublishServiceServer};
 use v1::read_service_server::{ReadService, ReadServiceServer};
 use v1::server_service_server::{ServerService, ServerServiceServer};
 use v1::stream_service_server::{StreamService, StreamServiceServer};
+use v1::upgrade_service_server::{UpgradeService, UpgradeServiceServer};
+
+/// Maximum size of a request to the access service, which decodes `WhoAmI` requests of unauthenticated callers.
+const ACCESS_REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// Implements all gRPC services of a node.
 #[derive(Clone)]
@@ -62,7 +67,7 @@ macro_rules! grpc {
         impl $service for Grpc {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
-                    Ok(Response::new(self.0.$handler.$call(&context_of(&request), request.into_inner()).await?))
+                    Ok(Response::new(self.0.$handler.$call(&context_of(&request)?, request.into_inner()).await?))
                 }
             )*
             $($other)*
@@ -82,7 +87,7 @@ macro_rules! stream_service {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
                     let is_from_client = !request.metadata().contains_key(crate::wire::PASSED_ON_HEADER);
-                    let mut response = self.0.streams.$call(&context_of(&request), request.into_inner()).await?;
+                    let mut response = self.0.streams.$call(&context_of(&request)?, request.into_inner()).await?;
                     if is_from_client {
                         for spec in response.$streams.iter_mut().filter_map(|stream| stream.spec.as_mut()) {
                             spec.duplicate_ids_max = Some(crate::wire::spec::ids_max(spec));
@@ -96,7 +101,7 @@ macro_rules! stream_service {
                 &self,
                 request: Request<v1::PurgeStreamRequest>,
             ) -> Result<Response<v1::PurgeStreamResponse>, Status> {
-                Ok(Response::new(self.0.streams.purge_stream(&context_of(&request), request.into_inner()).await?))
+                Ok(Response::new(self.0.streams.purge_stream(&context_of(&request)?, request.into_inner()).await?))
             }
         }
     };
@@ -129,7 +134,7 @@ grpc!(ClusterService {
         &self,
         request: Request<v1::WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
-        Ok(frames(self.0.cluster.watch_events(context_of(&request), request.get_ref())?))
+        Ok(frames(self.0.cluster.watch_events(context_of(&request)?, request.get_ref())?))
     }
 );
 
@@ -144,6 +149,28 @@ grpc!(GatewayService {
     mirrors.detach_mirror: DetachMirrorRequest -> DetachMirrorResponse;
 });
 
+grpc!(AccessService {
+    access.who_am_i: WhoAmIRequest -> WhoAmIResponse;
+    access.set_access_mode: SetAccessModeRequest -> SetAccessModeResponse;
+    access.get_access_report: GetAccessReportRequest -> GetAccessReportResponse;
+    access.create_user: CreateUserRequest -> CreateUserResponse;
+    access.get_user: GetUserRequest -> GetUserResponse;
+    access.list_users: ListUsersRequest -> ListUsersResponse;
+    access.update_user: UpdateUserRequest -> UpdateUserResponse;
+    access.delete_user: DeleteUserRequest -> DeleteUserResponse;
+    access.create_role: CreateRoleRequest -> CreateRoleResponse;
+    access.list_roles: ListRolesRequest -> ListRolesResponse;
+    access.update_role: UpdateRoleRequest -> UpdateRoleResponse;
+    access.delete_role: DeleteRoleRequest -> DeleteRoleResponse;
+    access.set_namespace_quota: SetNamespaceQuotaRequest -> SetNamespaceQuotaResponse;
+    access.list_namespace_quotas: ListNamespaceQuotasRequest -> ListNamespaceQuotasResponse;
+});
+
+grpc!(UpgradeService {
+    upgrades.get_upgrade: GetUpgradeRequest -> GetUpgradeResponse;
+    upgrades.update_upgrade: UpdateUpgradeRequest -> UpdateUpgradeResponse;
+});
+
 grpc!(PublishService {
     publish.publish: PublishRequest -> PublishResponse;
 }
@@ -153,7 +180,7 @@ grpc!(PublishService {
         &self,
         request: Request<Streaming<v1::PublishSessionRequest>>,
     ) -> Result<Response<Self::PublishSessionStream>, Status> {
-        Ok(frames(self.0.publish.publish_session(context_of(&request), input(request))?))
+        Ok(frames(self.0.publish.publish_session(context_of(&request)?, input(request))?))
     }
 );
 
@@ -161,17 +188,17 @@ grpc!(ReadService {
     read.list_subjects: ListSubjectsRequest -> ListSubjectsResponse;
 }
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let (response, memory) = self.0.read.get(&context_of(&request), request.into_inner()).await?;
+        let (response, memory) = self.0.read.get(&context_of(&request)?, request.into_inner()).await?;
         Ok(response_with_permit(response, Some(memory)))
     }
 
     async fn get_many(&self, request: Request<v1::GetManyRequest>) -> Result<Response<v1::GetManyResponse>, Status> {
-        let (response, memory) = self.0.read.get_many(&context_of(&request), request.into_inner()).await?;
+        let (response, memory) = self.0.read.get_many(&context_of(&request)?, request.into_inner()).await?;
         Ok(response_with_permit(response, Some(memory)))
     }
 
     async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<v1::FetchResponse>, Status> {
-        let (response, memory) = self.0.read.fetch(&context_of(&request), request.into_inner()).await?;
+        let (response, memory) = self.0.read.fetch(&context_of(&request)?, request.into_inner()).await?;
         Ok(response_with_permit(response, memory))
     }
 
@@ -181,7 +208,7 @@ grpc!(ReadService {
         &self,
         request: Request<Streaming<v1::ReadSessionRequest>>,
     ) -> Result<Response<Self::ReadSessionStream>, Status> {
-        Ok(frames(self.0.read.read_session(context_of(&request), input(request))?))
+        Ok(frames(self.0.read.read_session(context_of(&request)?, input(request))?))
     }
 );
 
@@ -197,7 +224,7 @@ grpc!(ConsumerService {
     dead_letters.settle_dead_letters: SettleDeadLettersRequest -> SettleDeadLettersResponse;
 }
     async fn consume(&self, request: Request<v1::ConsumeRequest>) -> Result<Response<v1::ConsumeResponse>, Status> {
-        let (response, memory) = self.0.delivery.consume(&context_of(&request), request.into_inner()).await?;
+        let (response, memory) = self.0.delivery.consume(&context_of(&request)?, request.into_inner()).await?;
         Ok(response_with_permit(response, memory))
     }
 
@@ -207,7 +234,7 @@ grpc!(ConsumerService {
         &self,
         request: Request<Streaming<v1::ConsumeSessionRequest>>,
     ) -> Result<Response<Self::ConsumeSessionStream>, Status> {
-        Ok(frames(self.0.delivery.consume_session(context_of(&request), input(request))?))
+        Ok(frames(self.0.delivery.consume_session(context_of(&request)?, input(request))?))
     }
 );
 
@@ -217,24 +244,27 @@ impl ServerService for Grpc {
         &self,
         request: Request<v1::GetServerInfoRequest>,
     ) -> Result<Response<v1::GetServerInfoResponse>, Status> {
-        Ok(Response::new(self.0.server_info(&context_of(&request))))
+        Ok(Response::new(self.0.server_info(&context_of(&request)?)?))
     }
 }
 
-/// Wraps a service with the common settings: message size limits, request compression and the cluster ID check.
+/// Wraps a service with the common settings: message size limits, request compression and authentication.
 ///
 /// Responses are never compressed, because most gRPC libraries advertise support for compression whether or not the
 /// application wants it.
 macro_rules! served {
     ($server:ident, $grpc:expr) => {
-        tonic::service::interceptor::InterceptedService::new(
-            $server::new($grpc.clone())
-                .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+        served!($server, $grpc, GRPC_MESSAGE_BYTES_MAX)
+    };
+    ($server:ident, $grpc:expr, $request_bytes_max:expr) => {
+        Authenticated {
+            inner: $server::new($grpc.clone())
+                .max_decoding_message_size($request_bytes_max)
                 .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX)
                 .accept_compressed(CompressionEncoding::Gzip)
                 .accept_compressed(CompressionEncoding::Deflate),
-            ClusterIdCheck($grpc.0.clone()),
-        )
+            service: $grpc.0.clone(),
+        }
     };
 }
 
@@ -248,20 +278,6 @@ pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
         .add_service(served!(ClusterServiceServer, grpc))
         .add_service(served!(GatewayServiceServer, grpc))
         .add_service(served!(ServerServiceServer, grpc))
-}
-
-/// Rejects requests that are meant for another cluster.
-///
-/// A client that discovered this node's address through a cluster sends that cluster's ID with each request. The check
-/// is needed because, in the client's network, an advertised address may lead to a different server.
-#[derive(Clone)]
-struct ClusterIdCheck(Arc<Service>);
-
-impl Interceptor for ClusterIdCheck {
-    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(expected) = request.metadata().get(CLUSTER_ID_HEADER) {
-            self.0.check_cluster_id(expected.as_bytes())?;
-        }
-        Ok(request)
-    }
+        .add_service(served!(AccessServiceServer, grpc, ACCESS_REQUEST_BYTES_MAX))
+        .add_service(served!(UpgradeServiceServer, grpc))
 }

@@ -130,7 +130,9 @@ impl Loaded {
             Ok(Arc::new(config))
         };
         let client_ca = files.client_ca.as_ref().map(|pem| authorities("tls.client_ca", pem));
-        let for_clients = server(client_ca.transpose()?, section.client_auth == ClientAuth::Optional)?;
+        let mut for_clients = server(client_ca.transpose()?, section.client_auth == ClientAuth::Optional)?;
+        // The console and the metrics on the client port also serve HTTP/1.1.
+        Arc::make_mut(&mut for_clients).alpn_protocols.push(b"http/1.1".into());
         let for_peers = match &files.peer_ca {
             None => None,
             Some(pem) => {

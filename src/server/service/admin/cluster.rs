@@ -15,9 +15,8 @@ use crate::control::operations::{DEFAULT_TIMEOUT, ReportQuery, TIMEOUT_MAX, Targ
 use crate::control::reports::Watcher;
 use crate::model::GroupId;
 use crate::model::limits::PAGE_SIZE_MAX;
-use crate::service::RequestContext;
 use crate::service::admission::Admission;
-use crate::service::{ServiceError, SessionKind, SessionStream, drained};
+use crate::service::{AuditLog, Permission, RequestContext, ServiceError, SessionKind, SessionStream, drained};
 use crate::wire::{internal as pb, v1};
 
 const DEFAULT_PAGE_SIZE: u32 = PAGE_SIZE_MAX;
@@ -68,7 +67,7 @@ async fn watch(
     interval: Duration,
     output: mpsc::Sender<Result<v1::ClusterEvent, ServiceError>>,
 ) {
-    tracing::debug!(principal = %context.principal, "opened an event stream");
+    tracing::debug!(user = context.user(), "opened an event stream");
     let mut draining = handler.admission.draining.clone();
     let mut changes = handler.broker.view().watch();
     let mut local = handler.operations.groups().events();
@@ -132,6 +131,7 @@ pub struct ClusterHandler {
     pub(in crate::service) broker: Arc<Broker>,
     pub(in crate::service) operations: Arc<Operations>,
     pub(in crate::service) admission: Arc<Admission>,
+    pub(in crate::service) audit: Arc<AuditLog>,
 }
 
 impl ClusterHandler {
@@ -141,6 +141,7 @@ impl ClusterHandler {
         context: RequestContext,
         request: &v1::WatchEventsRequest,
     ) -> Result<SessionStream<ReceiverStream<Result<v1::ClusterEvent, ServiceError>>>, ServiceError> {
+        context.hold(Permission::OBSERVE_CLUSTER)?;
         let interval = request.interval_us.map_or(DEFAULT_INTERVAL, Duration::from_micros);
         if !(INTERVAL_MIN..=INTERVAL_MAX).contains(&interval) {
             return Err(bad(format!(
@@ -150,15 +151,9 @@ impl ClusterHandler {
                 interval.as_millis()
             )));
         }
-        let permit = self.admission.open_session(&context, SessionKind::Watch)?;
-        let (output, events) = mpsc::channel(EVENTS_MAX);
-        self.admission
-            .tasks
-            .spawn("watch", watch(self.clone(), context, interval, output));
-        Ok(SessionStream {
-            responses: ReceiverStream::new(events),
-            _permit: permit,
-        })
+        let run = |context, output| watch(self.clone(), context, interval, output);
+        let limits = (EVENTS_MAX, Duration::ZERO);
+        self.admission.spawn_session(context, SessionKind::Watch, limits, run)
     }
 
     pub async fn get_cluster(
@@ -166,7 +161,7 @@ impl ClusterHandler {
         context: &RequestContext,
         _: v1::GetClusterRequest,
     ) -> Result<v1::GetClusterResponse, ServiceError> {
-        self.admission.ensure_member(context)?;
+        self.admission.ensure_member(context, Permission::OBSERVE_CLUSTER)?;
         Ok(self.operations.cluster().await)
     }
 
@@ -175,7 +170,7 @@ impl ClusterHandler {
         context: &RequestContext,
         request: v1::ListNodesRequest,
     ) -> Result<v1::ListNodesResponse, ServiceError> {
-        self.admission.ensure_member(context)?;
+        self.admission.ensure_member(context, Permission::OBSERVE_CLUSTER)?;
         let timeout = timeout(request.patience_us)?;
         let nodes = self.operations.nodes(request.include_removed, timeout).await;
         Ok(v1::ListNodesResponse { nodes })
@@ -186,7 +181,12 @@ impl ClusterHandler {
         context: &RequestContext,
         request: v1::GetReportRequest,
     ) -> Result<v1::GetReportResponse, ServiceError> {
-        self.admission.ensure_member(context)?;
+        let permission = if request.stream.is_empty() {
+            Permission::OBSERVE_CLUSTER
+        } else {
+            Permission::stream(v1::Action::Observe, &request.namespace, &request.stream)
+        };
+        self.admission.ensure_member(context, permission)?;
         if request.stream.is_empty() && !request.shards.is_empty() {
             return Err(bad("shard indexes require a stream name"));
         }
@@ -207,7 +207,13 @@ impl ClusterHandler {
             page_only: request.page_only,
             timeout: timeout(request.patience_us)?,
         };
-        let report = self.operations.report(&query).await.map_err(ServiceError::from)?;
+        let mut report = self.operations.report(&query).await.map_err(ServiceError::from)?;
+        if !context.allows(Permission::OBSERVE_CLUSTER) {
+            // The alarms of a node can name any of its streams.
+            let is_node_alarm =
+                |problem: &v1::Problem| problem.kind() == v1::ProblemKind::Alarm && problem.node_id.is_some();
+            report.problems.retain(|problem| !is_node_alarm(problem));
+        }
         Ok(report)
     }
 
@@ -216,11 +222,20 @@ impl ClusterHandler {
         context: &RequestContext,
         request: v1::StepDownRequest,
     ) -> Result<v1::StepDownResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
         let target = match request.target.ok_or_else(no_target)? {
             v1::step_down_request::Target::Shard(shard) => Target::Shard(shard),
             v1::step_down_request::Target::GroupId(group) => Target::Group(GroupId::new(group)),
         };
+        let name = match &target {
+            Target::Shard(shard) => format!("{}/{}", namespace_or_default(&shard.namespace), shard.stream),
+            Target::Group(group) => group.to_string(),
+        };
+        let detail = match request.to_node.as_str() {
+            "" => String::new(),
+            node => format!("to node {node}"),
+        };
+        self.audit.record(context, "leader.step_down", name, detail).await?;
         let done = self.operations.step_down(&target, &request.to_node).await;
         done.map_err(ServiceError::from)
     }
@@ -230,7 +245,7 @@ impl ClusterHandler {
         context: &RequestContext,
         request: v1::MoveReplicaRequest,
     ) -> Result<v1::MoveReplicaResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
         let target = match request.target.ok_or_else(no_target)? {
             v1::move_replica_request::Target::Shard(shard) => Target::Shard(shard),
             v1::move_replica_request::Target::GroupId(group) => Target::Group(GroupId::new(group)),
@@ -244,7 +259,7 @@ impl ClusterHandler {
                 &request.from_node,
                 &request.to_node,
                 request.whole_group,
-                check_request_id(request.request_id)?,
+                context.origin(check_request_id(request.request_id)?),
             )
             .await;
         done.map_err(ServiceError::from)
@@ -255,11 +270,11 @@ impl ClusterHandler {
         context: &RequestContext,
         request: v1::DrainNodeRequest,
     ) -> Result<v1::DrainNodeResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
         require_node(&request.node)?;
-        let id = check_request_id(request.request_id)?;
+        let origin = context.origin(check_request_id(request.request_id)?);
         let operations = &self.operations;
-        let node = operations.drain_node(&request.node, request.leaders_only, id).await;
+        let node = operations.drain_node(&request.node, request.leaders_only, origin).await;
         Ok(v1::DrainNodeResponse {
             node: Some(node.map_err(ServiceError::from)?),
         })
@@ -270,10 +285,10 @@ impl ClusterHandler {
         context: &RequestContext,
         request: v1::UndrainNodeRequest,
     ) -> Result<v1::UndrainNodeResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
         require_node(&request.node)?;
-        let id = check_request_id(request.request_id)?;
-        let node = self.operations.undrain_node(&request.node, id).await;
+        let origin = context.origin(check_request_id(request.request_id)?);
+        let node = self.operations.undrain_node(&request.node, origin).await;
         Ok(v1::UndrainNodeResponse {
             node: Some(node.map_err(ServiceError::from)?),
         })
@@ -284,12 +299,12 @@ impl ClusterHandler {
         context: &RequestContext,
         request: v1::RemoveNodeRequest,
     ) -> Result<v1::RemoveNodeResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
         require_node(&request.node)?;
-        let id = check_request_id(request.request_id)?;
+        let origin = context.origin(check_request_id(request.request_id)?);
         let node = self
             .operations
-            .remove_node(&request.node, request.force, request.accept_loss, id)
+            .remove_node(&request.node, request.force, request.accept_loss, origin)
             .await;
         Ok(v1::RemoveNodeResponse {
             node: Some(node.map_err(ServiceError::from)?),
@@ -301,7 +316,7 @@ impl ClusterHandler {
         context: &RequestContext,
         request: v1::UpdateSettingsRequest,
     ) -> Result<v1::UpdateSettingsResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
         let update = pb::UpdateSettings {
             meta_voters_max: request.meta_voters_max,
             replace_after_us: request.replace_after_us,
@@ -310,14 +325,15 @@ impl ClusterHandler {
         if update == pb::UpdateSettings::default() {
             return Err(bad("specify at least one setting to change"));
         }
-        let id = check_request_id(request.request_id)?;
-        let settings = self.operations.update_settings(update, id).await;
+        let origin = context.origin(check_request_id(request.request_id)?);
+        let settings = self.operations.update_settings(update, origin).await;
         Ok(v1::UpdateSettingsResponse {
             settings: Some(settings.map_err(ServiceError::from)?),
         })
     }
 
-    pub async fn plan(&self, _context: &RequestContext, _: v1::PlanRequest) -> Result<v1::PlanResponse, ServiceError> {
+    pub async fn plan(&self, context: &RequestContext, _: v1::PlanRequest) -> Result<v1::PlanResponse, ServiceError> {
+        context.require(Permission::OBSERVE_CLUSTER)?;
         Ok(self.operations.plan().await)
     }
 }

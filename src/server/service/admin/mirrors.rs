@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::stream_access::{is_visible, redact, require_subjects};
 use super::streams::StreamHandler;
 use super::streams::check_request_id;
 use crate::base::reason;
@@ -15,12 +16,11 @@ use crate::control::failover;
 use crate::control::mirrors::localize_sources;
 use crate::control::operations::Operations;
 use crate::control::view::StreamView;
-use crate::service::RequestContext;
-use crate::service::ServiceError;
 use crate::service::admission::Admission;
 use crate::service::consume::directory::ConsumerDirectory;
 use crate::service::resolver::StreamResolver;
 use crate::service::topology::Topology;
+use crate::service::{Permission, RequestContext, ServiceError};
 use crate::wire::internal::CopyRole;
 use crate::wire::{internal as pb, spec, v1};
 
@@ -62,12 +62,19 @@ pub struct MirrorHandler {
 }
 
 impl MirrorHandler {
+    /// Admits a change to a mirror. Such a change uses the authority of a link, so it also needs `operate`.
+    fn admit(&self, context: &RequestContext, namespace: &str, name: &str) -> Result<(), ServiceError> {
+        let permission = Permission::stream(v1::Action::Manage, namespace, name);
+        self.admission.ensure_accepting_changes(context, permission)?;
+        context.require(Permission::OPERATE)
+    }
+
     pub async fn create_mirror(
         &self,
         context: &RequestContext,
         request: v1::CreateMirrorRequest,
     ) -> Result<v1::CreateMirrorResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admit(context, &request.namespace, &request.name)?;
         let request_id = check_request_id(request.request_id)?;
         let namespace = namespace_or_default(&request.namespace);
         let origin = self.operations.describe_in(&request.cluster, namespace, &request.name);
@@ -95,6 +102,7 @@ impl MirrorHandler {
             ..wanted
         };
         let wanted = spec::normalise(&wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
+        require_subjects(context, &wanted)?;
         let allowed = self.operations.may_mirror(&request.cluster, &origin.stream_id).await;
         allowed.map_err(|why| failed(format!("stream {:?} cannot be mirrored: {why}", request.name)))?;
         let copy = pb::StreamCopy {
@@ -105,14 +113,14 @@ impl MirrorHandler {
         let created = self
             .control
             .streams()
-            .create_mirror(wanted, origin.stream_id, copy, request_id);
-        let (mut stream, existed) = created.await.map_err(ServiceError::from)?;
+            .create_mirror(wanted, origin.stream_id, copy, context.origin(request_id));
+        let (mut stream, existed) = created.await.map_err(|error| redact(context, namespace, error))?;
         if existed {
             let follow = |own: &pb::StreamCopy| failover::follow(own, &request.cluster);
             let changed = self
                 .control
                 .streams()
-                .change_copy(stream.id, follow)
+                .change_copy_as(context.actor(), stream.id, follow)
                 .await
                 .map_err(ServiceError::from)?;
             let cannot = |why| {
@@ -133,15 +141,23 @@ impl MirrorHandler {
         context: &RequestContext,
         request: v1::ListMirrorsRequest,
     ) -> Result<v1::ListMirrorsResponse, ServiceError> {
-        self.admission.ensure_member(context)?;
+        let permission = if request.name.is_empty() {
+            Permission::Connect
+        } else {
+            Permission::visible(&request.namespace, &request.name)
+        };
+        self.admission.ensure_member(context, permission)?;
         let namespace = namespace_or_default(&request.namespace);
         let copied = self.operations.replication_status().await;
         let is_requested = |source: &v1::GatheredSource| {
-            source.namespace == namespace && (request.name.is_empty() || source.name == request.name)
+            source.namespace == namespace
+                && (request.name.is_empty() || source.name == request.name)
+                && context.allows(Permission::visible(namespace, &source.name))
         };
         let streams = if request.name.is_empty() {
             let copies = self.broker.view().copies().into_iter();
             let mut copies: Vec<_> = copies.filter(|stream| stream.spec.namespace == namespace).collect();
+            copies.retain(|stream| is_visible(context, stream));
             copies.sort_by_key(|stream| stream.spec.name.clone());
             copies
         } else {
@@ -205,8 +221,9 @@ impl MirrorHandler {
         context: &RequestContext,
         request: v1::PromoteMirrorRequest,
     ) -> Result<v1::PromoteMirrorResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admit(context, &request.namespace, &request.name)?;
         let stream = self.resolver.stream(&request.namespace, &request.name).await?;
+        context.require_manage(&stream, &[])?;
         let token = rand::random_range(1..=u64::MAX);
         let cannot = |why: &dyn Display| failed(format!("stream {:?} cannot be promoted: {why}", request.name));
         if !request.force
@@ -251,7 +268,7 @@ impl MirrorHandler {
         let decided = self
             .control
             .streams()
-            .change_copy(stream.id, decide)
+            .change_copy_as(context.actor(), stream.id, decide)
             .await
             .map_err(ServiceError::from)?;
         decided.map_err(|error| cannot(&error))?;
@@ -336,10 +353,11 @@ impl MirrorHandler {
         context: &RequestContext,
         request: v1::RejoinMirrorRequest,
     ) -> Result<v1::RejoinMirrorResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admit(context, &request.namespace, &request.name)?;
         let cannot = |why: &dyn Display| failed(format!("stream {:?} cannot rejoin: {why}", request.name));
         self.control.catch_up().await.map_err(ServiceError::from)?;
         let stream = self.resolver.stream(&request.namespace, &request.name).await?;
+        context.require_manage(&stream, &[])?;
         let stream = self.resolver.with_copy_settled(stream).await;
         let own = stream.copy.clone().unwrap_or_default();
         let next = failover::rejoin(&own).map_err(|error| cannot(&error))?;
@@ -357,13 +375,16 @@ impl MirrorHandler {
             0 => {
                 // The comparison with the other cluster is valid only if the stream's mirror state has not changed in
                 // the meantime.
-                let changed = self.control.streams().change_copy(stream.id, |now| {
-                    if *now == own {
-                        Ok(Some(next.clone()))
-                    } else {
-                        Err("it was changed concurrently: try again")
-                    }
-                });
+                let changed = self
+                    .control
+                    .streams()
+                    .change_copy_as(context.actor(), stream.id, |now| {
+                        if *now == own {
+                            Ok(Some(next.clone()))
+                        } else {
+                            Err("it was changed concurrently: try again")
+                        }
+                    });
                 let changed = changed
                     .await
                     .map_err(ServiceError::from)?
@@ -378,7 +399,7 @@ impl MirrorHandler {
                 let set = self
                     .control
                     .streams()
-                    .quarantine_stream(&stream, aside.clone(), next)
+                    .quarantine_stream(&stream, aside.clone(), next, context.actor())
                     .await;
                 (set.map_err(ServiceError::from)?, aside)
             }
@@ -397,14 +418,15 @@ impl MirrorHandler {
         context: &RequestContext,
         request: v1::DetachMirrorRequest,
     ) -> Result<v1::DetachMirrorResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admit(context, &request.namespace, &request.name)?;
         let stream = self.resolver.stream(&request.namespace, &request.name).await?;
+        context.require_manage(&stream, &[])?;
         let token = rand::random_range(1..=u64::MAX);
         let detach = |own: &pb::StreamCopy| failover::detach(own, token).map(Some);
         let detached = self
             .control
             .streams()
-            .change_copy(stream.id, detach)
+            .change_copy_as(context.actor(), stream.id, detach)
             .await
             .map_err(ServiceError::from)?;
         detached.map_err(|why| failed(format!("stream {:?} cannot be detached: {why}", request.name)))?;

@@ -1,6 +1,9 @@
-//! Administration of streams, the cluster, links and mirrors.
+//! Administration of access, streams, the cluster, links, mirrors and upgrades.
 
+pub(super) mod access;
 pub(super) mod cluster;
 pub(super) mod mirrors;
 pub(super) mod remotes;
+mod stream_access;
 pub(super) mod streams;
+pub(super) mod upgrade;

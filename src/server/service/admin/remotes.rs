@@ -5,9 +5,8 @@ use std::sync::Arc;
 use super::streams::check_request_id;
 use crate::base::reason;
 use crate::control::operations::Operations;
-use crate::service::RequestContext;
-use crate::service::ServiceError;
 use crate::service::admission::Admission;
+use crate::service::{Permission, RequestContext, ServiceError};
 use crate::wire::v1;
 
 /// Handles requests that manage links to other clusters.
@@ -22,12 +21,12 @@ impl LinkHandler {
         context: &RequestContext,
         request: v1::SetRemoteRequest,
     ) -> Result<v1::SetRemoteResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
         let remote = request
             .remote
             .ok_or_else(|| ServiceError::new(reason::BAD_REQUEST, "specify the cluster to link"))?;
-        let id = check_request_id(request.request_id)?;
-        let remote = self.operations.set_remote(remote, request.renew, id).await?;
+        let origin = context.origin(check_request_id(request.request_id)?);
+        let remote = self.operations.set_remote(remote, request.renew, origin).await?;
         Ok(v1::SetRemoteResponse { remote: Some(remote) })
     }
 
@@ -36,9 +35,9 @@ impl LinkHandler {
         context: &RequestContext,
         request: v1::RemoveRemoteRequest,
     ) -> Result<v1::RemoveRemoteResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
-        let id = check_request_id(request.request_id)?;
-        self.operations.remove_remote(request.name, id).await?;
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
+        let origin = context.origin(check_request_id(request.request_id)?);
+        self.operations.remove_remote(request.name, origin).await?;
         Ok(v1::RemoveRemoteResponse {})
     }
 
@@ -47,7 +46,7 @@ impl LinkHandler {
         context: &RequestContext,
         _: v1::ListRemotesRequest,
     ) -> Result<v1::ListRemotesResponse, ServiceError> {
-        self.admission.ensure_member(context)?;
+        self.admission.ensure_member(context, Permission::OBSERVE_CLUSTER)?;
         Ok(self.operations.remotes().await)
     }
 }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use futures_util::future::try_join_all;
 use prost::{Message, length_delimiter_len};
 
-use crate::base::reason;
+use super::stream_access::{is_visible, redact};
+use crate::base::metric_names::QUOTA_REJECTIONS_TOTAL;
+use crate::base::{abbreviate_list, reason};
 use crate::broker::Broker;
 use crate::broker::Consistency;
 use crate::broker::error::PublishError;
@@ -18,13 +20,15 @@ use crate::control::PurgeUpto;
 use crate::control::operations::Operations;
 use crate::control::reports::ClusterState;
 use crate::control::view::StreamView;
+use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX, REQUEST_ID_BYTES_MAX};
 use crate::model::{GroupId, Sequence, StreamId};
-use crate::service::RequestContext;
-use crate::service::ServiceError;
 use crate::service::admission::Admission;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
 use crate::service::resolver::StreamResolver;
+use crate::service::{AuditLog, Permission, RequestContext, ServiceError};
+use crate::wire::v1::Action;
+use crate::wire::v1::purge_stream_request::Upto;
 use crate::wire::{spec, v1};
 
 const PAGE: u32 = PAGE_SIZE_DEFAULT;
@@ -39,6 +43,7 @@ pub struct StreamHandler {
     pub(in crate::service) operations: Arc<Operations>,
     pub(in crate::service) admission: Arc<Admission>,
     pub(in crate::service) resolver: Arc<StreamResolver>,
+    pub(in crate::service) audit: Arc<AuditLog>,
 }
 
 impl StreamHandler {
@@ -47,17 +52,24 @@ impl StreamHandler {
         context: &RequestContext,
         request: v1::CreateStreamRequest,
     ) -> Result<v1::CreateStreamResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
         let spec = request
             .spec
             .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "a stream needs a spec with at least a name"))?;
+        let permission = Permission::stream(Action::Manage, &spec.namespace, &spec.name);
+        self.admission.ensure_accepting_changes(context, permission)?;
+        self.require_create(context, &spec)?;
         let spec = self.with_bucket_defaults(spec).await?;
-        let (stream, existed) = self
-            .control
-            .streams()
-            .create_stream(spec, check_request_id(request.request_id)?)
-            .await
-            .map_err(ServiceError::from)?;
+        let (namespace, origin) = (
+            spec.namespace.clone(),
+            context.origin(check_request_id(request.request_id)?),
+        );
+        let created = self.control.streams().create_stream(spec, origin).await;
+        let (stream, existed) = created.map_err(|error| {
+            if error.reason() == reason::QUOTA_EXCEEDED {
+                metrics::counter!(QUOTA_REJECTIONS_TOTAL, "quota" => "namespace_streams").increment(1);
+            }
+            redact(context, &namespace, error)
+        })?;
         Ok(v1::CreateStreamResponse {
             stream: Some(self.describe(&stream).await),
             existed,
@@ -69,7 +81,8 @@ impl StreamHandler {
         context: &RequestContext,
         request: v1::GetStreamRequest,
     ) -> Result<v1::GetStreamResponse, ServiceError> {
-        self.admission.ensure_member(context)?;
+        self.admission
+            .ensure_member(context, Permission::visible(&request.namespace, &request.name))?;
         let stream = self
             .control
             .streams()
@@ -90,7 +103,7 @@ impl StreamHandler {
         context: &RequestContext,
         request: v1::ListStreamsRequest,
     ) -> Result<v1::ListStreamsResponse, ServiceError> {
-        self.admission.ensure_member(context)?;
+        self.admission.ensure_member(context, Permission::Connect)?;
         let size = match request.page_size {
             0 => PAGE,
             n if n <= PAGE_MAX => n,
@@ -109,6 +122,7 @@ impl StreamHandler {
                 .all_streams()
                 .into_iter()
                 .filter(|s| s.spec.namespace == namespace && s.spec.name.starts_with(&request.name_prefix))
+                .filter(|s| is_visible(context, s))
                 .collect();
             all.sort_by_key(|s| (s.spec.name.clone(), s.id));
             let mut page: Vec<_> = all
@@ -118,8 +132,7 @@ impl StreamHandler {
                 .collect();
             return Ok(self.page(&mut page, size, page_key).await);
         }
-        let after = (!request.page_token.is_empty()).then_some(request.page_token.as_str());
-        let mut page = view.list(namespace, &request.name_prefix, after, size + 1);
+        let mut page = self.visible_streams(context, &request, size + 1);
         Ok(self.page(&mut page, size, |s| s.spec.name.clone()).await)
     }
 
@@ -128,11 +141,14 @@ impl StreamHandler {
         context: &RequestContext,
         request: v1::UpdateStreamRequest,
     ) -> Result<v1::UpdateStreamResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
         let spec = request
             .spec
             .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "an update needs a spec with the stream's name"))?;
+        let permission = Permission::stream(Action::Manage, &spec.namespace, &spec.name);
+        self.admission.ensure_accepting_changes(context, permission)?;
         let paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
+        self.require_update(context, &spec, &paths).await?;
+        let namespace = spec.namespace.clone();
         let stream = self
             .control
             .streams()
@@ -140,10 +156,10 @@ impl StreamHandler {
                 spec,
                 &paths,
                 (&request.stream_id, request.expected_revision),
-                check_request_id(request.request_id)?,
+                context.origin(check_request_id(request.request_id)?),
             )
             .await
-            .map_err(ServiceError::from)?;
+            .map_err(|error| redact(context, &namespace, error))?;
         Ok(v1::UpdateStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
@@ -154,7 +170,9 @@ impl StreamHandler {
         context: &RequestContext,
         request: v1::DeleteStreamRequest,
     ) -> Result<v1::DeleteStreamResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        let permission = Permission::stream(Action::Manage, &request.namespace, &request.name);
+        self.admission.ensure_accepting_changes(context, permission)?;
+        self.require_delete(context, &request).await?;
         let stream = self
             .control
             .streams()
@@ -163,7 +181,7 @@ impl StreamHandler {
                 &request.name,
                 request.grace_us,
                 (request.stream_id, request.expected_revision),
-                check_request_id(request.request_id)?,
+                context.origin(check_request_id(request.request_id)?),
             )
             .await
             .map_err(ServiceError::from)?;
@@ -177,7 +195,9 @@ impl StreamHandler {
         context: &RequestContext,
         request: v1::UndeleteStreamRequest,
     ) -> Result<v1::UndeleteStreamResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        let permission = Permission::stream(Action::Manage, &request.namespace, &request.name);
+        self.admission.ensure_accepting_changes(context, permission)?;
+        self.require_undelete(context, &request).await?;
         if let Some(id) = &request.stream_id
             && StreamId::parse(id).is_none()
         {
@@ -193,10 +213,10 @@ impl StreamHandler {
                 namespace_or_default(&request.namespace),
                 &request.name,
                 request.stream_id,
-                check_request_id(request.request_id)?,
+                context.origin(check_request_id(request.request_id)?),
             )
             .await
-            .map_err(ServiceError::from)?;
+            .map_err(|error| redact(context, &request.namespace, error))?;
         Ok(v1::UndeleteStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
@@ -207,21 +227,29 @@ impl StreamHandler {
         context: &RequestContext,
         request: v1::PurgeStreamRequest,
     ) -> Result<v1::PurgeStreamResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        let permission = Permission::stream(Action::Manage, &request.namespace, &request.name);
+        self.admission.ensure_accepting_changes(context, permission)?;
+        if request.namespace == SYSTEM_NAMESPACE {
+            return Err(ServiceError::protected());
+        }
         let upto = match request.upto {
             None => PurgeUpto::Everything,
-            Some(v1::purge_stream_request::Upto::BeforeSequence(n)) => PurgeUpto::Before(Sequence::new(n)),
-            Some(v1::purge_stream_request::Upto::Keep(n)) => PurgeUpto::Keep(n),
-            Some(v1::purge_stream_request::Upto::OnlySequence(n)) => PurgeUpto::Only(Sequence::new(n)),
+            Some(Upto::BeforeSequence(n)) => PurgeUpto::Before(Sequence::new(n)),
+            Some(Upto::Keep(n)) => PurgeUpto::Keep(n),
+            Some(Upto::OnlySequence(n)) => PurgeUpto::Only(Sequence::new(n)),
         };
         if matches!(upto, PurgeUpto::Only(_)) {
             self.resolver.require_version_2("removing a single message")?;
         }
-        let shards = self.shards_to_purge(&request).await?;
+        let shards = self.shards_to_purge(context, &request).await?;
         if matches!(upto, PurgeUpto::Only(_)) && (shards.len() != 1 || !request.filter.is_empty()) {
             let what = "to remove a single message, specify exactly one shard and no filter";
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
+        let target = format!("{}/{}", namespace_or_default(&request.namespace), request.name);
+        self.audit
+            .record(context, "stream.purge", target, describe_purge(&request))
+            .await?;
         let mut purged = 0;
         for (done, (access, tail)) in shards.iter().enumerate() {
             let shard = access.place.shard;
@@ -247,6 +275,7 @@ impl StreamHandler {
     /// the same name.
     async fn shards_to_purge(
         &self,
+        context: &RequestContext,
         request: &v1::PurgeStreamRequest,
     ) -> Result<Vec<(ShardAccess, Sequence)>, ServiceError> {
         let broker = &self.broker;
@@ -264,6 +293,14 @@ impl StreamHandler {
                 return Err(ServiceError::new(reason::STREAM_NOT_FOUND, message));
             }
             expected_id = id;
+            // A single message is selected by its sequence, so it may have any subject.
+            let is_filtered = !request.filter.is_empty() && !matches!(request.upto, Some(Upto::OnlySequence(_)));
+            let filters = if is_filtered {
+                std::slice::from_ref(&request.filter)
+            } else {
+                &[]
+            };
+            context.require_manage(&stream, filters)?;
             self.resolver.check_writes(&stream)?;
             let shards = broker.shards_of(&stream, &request.shards)?;
             let barriers = shards
@@ -359,6 +396,26 @@ impl StreamHandler {
         }
         Ok(spec)
     }
+}
+
+/// Describes the messages that a purge deletes, for its audit event.
+fn describe_purge(request: &v1::PurgeStreamRequest) -> String {
+    let mut text = match request.upto {
+        None => "all messages".to_owned(),
+        Some(Upto::BeforeSequence(sequence)) => format!("messages before sequence {sequence}"),
+        Some(Upto::Keep(count)) => format!("all except the last {count} messages"),
+        Some(Upto::OnlySequence(sequence)) => format!("message {sequence}"),
+    };
+    if !request.filter.is_empty() {
+        text += &format!(" on {}", request.filter);
+    }
+    if !request.shards.is_empty() {
+        text += &format!(
+            " in shards {}",
+            abbreviate_list(request.shards.iter().map(u32::to_string), 8)
+        );
+    }
+    text
 }
 
 /// Returns how many leading messages fit in `bytes_max`, but at least one.

@@ -6,16 +6,15 @@ use futures_util::future::join_all;
 
 use super::start::check_start;
 use super::{ResolvedConsumer, query_by_name, shard_report, unexpected};
-use crate::base::reason;
+use crate::base::{abbreviate_list, reason};
 use crate::broker::Broker;
 use crate::control::Control;
 use crate::model::limits::PAGE_SIZE_MAX;
-use crate::service::RequestContext;
-use crate::service::ServiceError;
 use crate::service::admission::Admission;
 use crate::service::consume::directory::ConsumerDirectory;
 use crate::service::resolver::StreamResolver;
-use crate::wire::v1::{self, ConsumerSharing};
+use crate::service::{AuditLog, Permission, RequestContext, ServiceError};
+use crate::wire::v1::{self, Action, ConsumerSharing};
 use crate::wire::{consumer_spec, internal as pb};
 use pb::SettledKind;
 use pb::relay_consumer::What;
@@ -25,6 +24,10 @@ use pb::relay_consumer_set::Conflict;
 /// Maximum number of retries when a create races with a change or deletion of the consumer.
 const CREATE_RETRIES_MAX: usize = 5;
 
+/// The actions that allow creating a consumer, and those that allow viewing one.
+const CREATE_ACTIONS: &[Action] = &[Action::Consume, Action::Manage];
+const VIEW_ACTIONS: &[Action] = &[Action::Observe, Action::Consume, Action::Manage];
+
 /// Handles requests that manage consumers.
 pub struct ConsumerHandler {
     pub(in crate::service) broker: Arc<Broker>,
@@ -32,6 +35,7 @@ pub struct ConsumerHandler {
     pub(in crate::service) admission: Arc<Admission>,
     pub(in crate::service) resolver: Arc<StreamResolver>,
     pub(in crate::service) directory: Arc<ConsumerDirectory>,
+    pub(in crate::service) audit: Arc<AuditLog>,
 }
 
 impl ConsumerHandler {
@@ -40,15 +44,17 @@ impl ConsumerHandler {
         context: &RequestContext,
         request: v1::CreateConsumerRequest,
     ) -> Result<v1::CreateConsumerResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
-        self.resolver.require_version_2("a consumer")?;
         let spec = request.spec.unwrap_or_default();
+        let permission = Permission::any_of(CREATE_ACTIONS, &spec.namespace, &spec.stream);
+        self.admission.ensure_accepting_changes(context, permission)?;
+        self.resolver.require_version_2("a consumer")?;
         let spec =
             consumer_spec::normalise(&spec).map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
         let (stream, mut shards, found) = self
             .directory
             .query_first_shard((&spec.namespace, &spec.stream), query_by_name(&spec.name))
             .await?;
+        context.require_consume_or_manage(&stream, &spec.filters)?;
         check_start(&stream, &spec, None)?;
         // Resolve the start position only for a new consumer.
         let mut found = found.into_iter().next().and_then(|found| found.consumer);
@@ -75,6 +81,8 @@ impl ConsumerHandler {
                 }
             };
             let existing_spec = existing.spec.clone().unwrap_or_default();
+            // The error below describes the existing consumer.
+            context.require_consumer(&spec.namespace, &spec.stream, &existing_spec.filters)?;
             if let Some(difference) = consumer_spec::difference(&existing_spec, &spec) {
                 let message = format!("consumer {:?} exists, and differs in {difference}", existing_spec.name);
                 return Err(ServiceError::new(reason::CONSUMER_DIFFERS, message));
@@ -103,11 +111,13 @@ impl ConsumerHandler {
         context: &RequestContext,
         request: v1::GetConsumerRequest,
     ) -> Result<v1::GetConsumerResponse, ServiceError> {
-        self.admission.ensure_member(context)?;
+        let permission = Permission::any_of(VIEW_ACTIONS, &request.namespace, &request.stream);
+        self.admission.ensure_member(context, permission)?;
         let resolved = self
             .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
+        context.require_consumer(&request.namespace, &request.stream, resolved.filters())?;
         Ok(v1::GetConsumerResponse {
             consumer: Some(self.directory.describe_consumer(&resolved).await),
         })
@@ -118,21 +128,37 @@ impl ConsumerHandler {
         context: &RequestContext,
         request: v1::ListConsumersRequest,
     ) -> Result<v1::ListConsumersResponse, ServiceError> {
-        self.admission.ensure_member(context)?;
+        let permission = Permission::any_of(VIEW_ACTIONS, &request.namespace, &request.stream);
+        self.admission.ensure_member(context, permission)?;
         let max = match request.page_size {
             0 => PAGE_SIZE_MAX,
             size => size.min(PAGE_SIZE_MAX),
         };
-        let look = pb::RelayConsumerLook {
+        let mut look = pb::RelayConsumerLook {
             after: request.after,
             count_backlog: true,
             max,
             ..pb::RelayConsumerLook::default()
         };
-        let (_, shards, first) = self
-            .directory
-            .query_first_shard((&request.namespace, &request.stream), look.clone())
-            .await?;
+        let (namespace, stream) = (request.namespace.as_str(), request.stream.as_str());
+        let name_of = |figures: &pb::ConsumerFigures| Some(figures.consumer.as_ref()?.spec.as_ref()?.name.clone());
+        let is_visible = |figures: &pb::ConsumerFigures| {
+            let spec = figures.consumer.as_ref().and_then(|consumer| consumer.spec.as_ref());
+            context.may_see_consumer(namespace, stream, spec.map_or(&[], |spec| &spec.filters))
+        };
+        // Skip pages on which the caller may see nothing, so that the next page token names a visible consumer.
+        let (shards, first, is_last) = loop {
+            let (_, shards, mut found) = self
+                .directory
+                .query_first_shard((namespace, stream), look.clone())
+                .await?;
+            let (is_last, last) = (found.len() < max as usize, found.last().and_then(name_of));
+            found.retain(is_visible);
+            match last {
+                Some(last) if found.is_empty() && !is_last => look.after = last,
+                Some(_) | None => break (shards, found, is_last),
+            }
+        };
         let pages = join_all(
             shards
                 .iter()
@@ -144,8 +170,8 @@ impl ConsumerHandler {
             .into_iter()
             .map(|page| page.map(|page| page.consumers).unwrap_or_default())
             .collect();
-        let next = match first.last().and_then(|last| last.consumer.as_ref()?.spec.as_ref()) {
-            Some(last) if first.len() >= max as usize => last.name.clone(),
+        let next = match first.last().and_then(name_of) {
+            Some(last) if !is_last => last,
             Some(_) | None => String::new(),
         };
         let consumers = first.into_iter().map(|figures| {
@@ -179,20 +205,24 @@ impl ConsumerHandler {
         context: &RequestContext,
         request: v1::UpdateConsumerRequest,
     ) -> Result<v1::UpdateConsumerResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
         let wanted = request.spec.unwrap_or_default();
+        let permission = Permission::stream(Action::Manage, &wanted.namespace, &wanted.stream);
+        self.admission.ensure_accepting_changes(context, permission)?;
         // Catch up with the catalog, because the stream may have been removed and created again.
         self.control.catch_up().await?;
         let mut resolved = self
             .directory
             .consumer(&wanted.namespace, &wanted.stream, &wanted.name)
             .await?;
+        context.require_manage(&resolved.stream, resolved.filters())?;
         let now = resolved.record.revision;
         if request.expected_revision.is_some_and(|expected| expected != now) {
             return Err(conflict_error(Conflict::Revision(now)));
         }
         let spec = consumer_spec::apply_mask(&resolved.spec(), &wanted, &request.paths);
         resolved.record.spec = Some(spec.map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?);
+        let (target, detail) = (resolved.audit_target(), request.paths.join(", "));
+        self.audit.record(context, "consumer.update", target, detail).await?;
         resolved.record.revision += 1;
         if let Some(conflict) = self.directory.set_consumer(&resolved.shards, &resolved.record).await? {
             return Err(conflict_error(conflict));
@@ -207,12 +237,14 @@ impl ConsumerHandler {
         context: &RequestContext,
         request: v1::ResetConsumerRequest,
     ) -> Result<v1::ResetConsumerResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        let permission = Permission::stream(Action::Manage, &request.namespace, &request.stream);
+        self.admission.ensure_accepting_changes(context, permission)?;
         self.control.catch_up().await?;
         let mut resolved = self
             .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
+        context.require_manage(&resolved.stream, resolved.filters())?;
         let now = resolved.record.revision;
         if let Some(expected) = request.revision.filter(|meant| *meant != now) {
             let is_repeated = resolved.record.reset_revision == expected.saturating_add(1);
@@ -241,6 +273,13 @@ impl ConsumerHandler {
                 .starts_of(&resolved.stream, &mut resolved.shards, &spec, request.start)
                 .await?
         };
+        let detail = format!(
+            "to sequences {}",
+            abbreviate_list(resolved.record.starts.iter().map(u64::to_string), 8)
+        );
+        self.audit
+            .record(context, "consumer.reset", resolved.audit_target(), detail)
+            .await?;
         resolved.record.revision += 1;
         resolved.record.reset_revision = resolved.record.revision;
         if let Some(conflict) = self.directory.set_consumer(&resolved.shards, &resolved.record).await? {
@@ -256,7 +295,8 @@ impl ConsumerHandler {
         context: &RequestContext,
         request: v1::DeleteConsumerRequest,
     ) -> Result<v1::DeleteConsumerResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        let permission = Permission::stream(Action::Manage, &request.namespace, &request.stream);
+        self.admission.ensure_accepting_changes(context, permission)?;
         self.control.catch_up().await?;
         let resolved = self
             .directory
@@ -271,6 +311,10 @@ impl ConsumerHandler {
             }
             resolved => resolved?,
         };
+        context.require_manage(&resolved.stream, resolved.filters())?;
+        self.audit
+            .record(context, "consumer.delete", resolved.audit_target(), String::new())
+            .await?;
         self.directory
             .remove_consumer(&resolved.shards, resolved.record.id)
             .await?;
@@ -283,11 +327,13 @@ impl ConsumerHandler {
         context: &RequestContext,
         request: v1::ReleaseConsumerRequest,
     ) -> Result<v1::ReleaseConsumerResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        let permission = Permission::stream(Action::Manage, &request.namespace, &request.stream);
+        self.admission.ensure_accepting_changes(context, permission)?;
         let resolved = self
             .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
+        context.require_manage(&resolved.stream, resolved.filters())?;
         if resolved.spec().sharing() != ConsumerSharing::Exclusive {
             let what = "the consumer is not exclusive, so there is nothing to release";
             return Err(ServiceError::new(reason::BAD_REQUEST, what));

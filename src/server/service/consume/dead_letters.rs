@@ -18,14 +18,14 @@ use crate::broker::read::get::MessageSelector;
 use crate::machine::Claimed;
 use crate::model::Sequence;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
-use crate::service::RequestContext;
-use crate::service::ServiceError;
+use crate::service::access::Rate;
 use crate::service::admission::Admission;
 use crate::service::consume::directory::ConsumerDirectory;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
 use crate::service::read::message_of;
+use crate::service::{AuditLog, Permission, RequestContext, ServiceError, Subjects};
 use crate::wire::internal as pb;
-use crate::wire::v1;
+use crate::wire::v1::{self, Action};
 use pb::SettledKind;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
@@ -41,6 +41,7 @@ pub struct DeadLetterHandler {
     pub(in crate::service) broker: Arc<Broker>,
     pub(in crate::service) admission: Arc<Admission>,
     pub(in crate::service) directory: Arc<ConsumerDirectory>,
+    pub(in crate::service) audit: Arc<AuditLog>,
 }
 
 impl DeadLetterHandler {
@@ -65,7 +66,19 @@ impl DeadLetterHandler {
         context: &RequestContext,
         request: v1::ListDeadLettersRequest,
     ) -> Result<v1::ListDeadLettersResponse, ServiceError> {
-        self.admission.ensure_member(context)?;
+        let permission = Permission::stream(Action::Consume, &request.namespace, &request.stream);
+        self.admission.ensure_member(context, permission)?;
+        context.check_rate(Rate::Read)?;
+        let response = self.page_of_dead_letters(context, request).await?;
+        context.charge(Rate::Read, response.encoded_len() as u64);
+        Ok(response)
+    }
+
+    async fn page_of_dead_letters(
+        &self,
+        context: &RequestContext,
+        request: v1::ListDeadLettersRequest,
+    ) -> Result<v1::ListDeadLettersResponse, ServiceError> {
         let max = match request.max_messages {
             0 => DEFAULT_PAGE_SIZE,
             max if max <= PAGE_SIZE_MAX => max,
@@ -79,6 +92,17 @@ impl DeadLetterHandler {
             .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
+        context.require_subjects(resolved.consume_permission())?;
+        // A shard assigns ranges of sequences before the filters are applied, so a client can reject a message that
+        // the consumer would never have delivered.
+        let may_see = |subject: &str| {
+            context.allows(Permission::on(
+                Action::Consume,
+                &request.namespace,
+                &request.stream,
+                Subjects::One(subject),
+            ))
+        };
         let after = request.after.unwrap_or_default();
         let (mut response, mut bytes) = (v1::ListDeadLettersResponse::default(), 0);
         let _memory = self.admission.reserve_memory(RESPONSE_BYTES_MAX)?;
@@ -106,6 +130,7 @@ impl DeadLetterHandler {
                             .point_reads()
                             .get(&resolved.stream, access, wanted, Consistency::Linearizable);
                     let message = match found.await {
+                        Ok(found) if !may_see(&found.record.subject) => continue,
                         Ok(found) => message_of(shard, found.sequence, found.append_time, found.record),
                         // The message is no longer retained.
                         Err(ReadError::NotRetained { .. } | ReadError::Deleted(_)) => continue,
@@ -143,11 +168,29 @@ impl DeadLetterHandler {
         context: &RequestContext,
         request: v1::SettleDeadLettersRequest,
     ) -> Result<v1::SettleDeadLettersResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context)?;
+        let actions: &[Action] = if request.drop {
+            &[Action::Manage]
+        } else {
+            &[Action::Consume, Action::Manage]
+        };
+        let permission = Permission::any_of(actions, &request.namespace, &request.stream);
+        self.admission.ensure_accepting_changes(context, permission)?;
         let resolved = self
             .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
+        if request.drop {
+            context.require_manage(&resolved.stream, resolved.filters())?;
+            let detail = match request.letters.len() {
+                0 => "all dead letters".to_owned(),
+                count => format!("{count} selected dead letters"),
+            };
+            self.audit
+                .record(context, "dead_letters.drop", resolved.audit_target(), detail)
+                .await?;
+        } else {
+            context.require_consume_or_manage(&resolved.stream, resolved.filters())?;
+        }
         let mut settled = 0;
         match self.settle_letters(&resolved, &request, &mut settled).await {
             Ok(()) => Ok(v1::SettleDeadLettersResponse { settled }),

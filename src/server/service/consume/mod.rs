@@ -18,10 +18,10 @@ mod unary;
 use std::sync::Arc;
 
 use self::directory::ConsumerDirectory;
-use super::ServiceError;
 use super::admission::Admission;
 use super::resolver::StreamResolver;
 use super::topology::Topology;
+use super::{Permission, ServiceError, Subjects};
 use crate::base::reason;
 use crate::broker::error::ReadError;
 use crate::broker::{Broker, ShardAccess};
@@ -51,6 +51,22 @@ pub(super) struct ResolvedConsumer {
 impl ResolvedConsumer {
     fn spec(&self) -> v1::ConsumerSpec {
         self.record.spec.clone().unwrap_or_default()
+    }
+
+    fn filters(&self) -> &[String] {
+        self.record.spec.as_ref().map_or(&[], |spec| &spec.filters)
+    }
+
+    /// Returns the permission to receive the consumer's messages.
+    fn consume_permission(&self) -> Permission<'_> {
+        let (stream, subjects) = (&self.stream.spec, Subjects::Filters(self.filters()));
+        Permission::on(v1::Action::Consume, &stream.namespace, &stream.name, subjects)
+    }
+
+    /// Returns the consumer's name in audit events.
+    fn audit_target(&self) -> String {
+        let stream = &self.stream.spec;
+        format!("{}/{}/{}", stream.namespace, stream.name, self.spec().name)
     }
 }
 

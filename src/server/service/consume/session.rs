@@ -116,9 +116,10 @@ impl DeliveryHandler {
     ) -> Result<Frames<SessionResponse>, ServiceError> {
         let permit = self.admission.open_session(&context, SessionKind::Consume)?;
         let (output, frames) = outgoing(self.admission.read_memory.clone(), permit);
-        self.admission
-            .tasks
-            .spawn("consume session", run(self.clone(), context, input, output));
+        self.admission.tasks.spawn(
+            SessionKind::Consume.task_name(),
+            run(self.clone(), context, input, output),
+        );
         Ok(frames)
     }
 }
@@ -129,7 +130,11 @@ async fn run(
     mut input: Input<v1::ConsumeSessionRequest>,
     output: Output,
 ) {
-    let (resolved, open) = match open::open(&handler, &mut input).await {
+    let opened = tokio::select! {
+        error = context.revoked() => return output.revoke(Err(error)),
+        opened = open::open(&handler, &context, &mut input) => opened,
+    };
+    let (resolved, open) = match opened {
         Ok(opened) => opened,
         Err(End::Rejected(error)) => return output.send_last(Err(error)),
         Err(End::Closed | End::Disconnected | End::GoAway(_)) => return,
@@ -159,7 +164,7 @@ async fn run(
         consumer: resolved,
         output,
     };
-    tracing::debug!(principal = %session.context.principal, "opened a consumer session");
+    tracing::debug!(user = session.context.user(), "opened a consumer session");
     session.credit.grant(open.credit.unwrap_or_default());
     let shards = session.consumer.shards.len();
     let claimers: Result<Vec<_>, _> = (0..shards)

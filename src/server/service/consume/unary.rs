@@ -17,11 +17,10 @@ use crate::base::tasks::Tasks;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
-use crate::service::RequestContext;
-use crate::service::ServiceError;
-use crate::service::drained;
+use crate::service::access::Rate;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
 use crate::service::read::message_of;
+use crate::service::{Permission, RequestContext, ServiceError, drained};
 use crate::wire::consumer_spec::retry_delay_us;
 use crate::wire::internal as pb;
 use crate::wire::settled::{CALL_WEIGHT_MAX, weight};
@@ -240,7 +239,8 @@ impl DeliveryHandler {
         context: &RequestContext,
         request: v1::ConsumeRequest,
     ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), ServiceError> {
-        self.admission.ensure_accepting(context)?;
+        let permission = Permission::stream(v1::Action::Consume, &request.namespace, &request.stream);
+        self.admission.ensure_accepting(context, permission)?;
         if request.max_messages > MESSAGES_MAX {
             let what = format!("max_messages must be 0 to {MESSAGES_MAX}, not {}", request.max_messages);
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
@@ -249,6 +249,7 @@ impl DeliveryHandler {
             .directory
             .consumer(&request.namespace, &request.stream, &request.consumer)
             .await?;
+        context.require_subjects(resolved.consume_permission())?;
         let spec = resolved.spec();
         let is_for_sessions = matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed);
         if request.max_messages > 0 && is_for_sessions {
@@ -262,6 +263,7 @@ impl DeliveryHandler {
         if request.max_messages == 0 {
             return Ok((v1::ConsumeResponse::default(), None));
         }
+        context.check_rate(Rate::Read)?;
         let shards = resolved.shards.len();
         let claimer = |access: &ShardAccess| {
             let claimer = Claimer::new(&self.broker, access.clone(), &resolved.record, 0);
@@ -326,7 +328,10 @@ impl DeliveryHandler {
                         .map_err(move |error| resolved.shard_claim_error(shard, error)),
                 )
             });
+            context.keep(resolved.consume_permission());
             tokio::select! {
+                biased;
+                error = context.revoked() => return Err(error),
                 (waited, ..) = select_all(waits) => drop(waited?),
                 error = self.resolver.taken_over(&resolved.stream) => return Err(error),
                 () = drained(&mut draining) => {}
@@ -355,6 +360,7 @@ impl DeliveryHandler {
             self.broker
                 .metrics()
                 .record_read(response.deliveries.len() as u64, bytes as u64);
+            context.charge(Rate::Read, bytes as u64);
         }
         // Acknowledge last, because the request must not fail afterwards.
         for (claimer, delivered) in claimers.iter_mut().zip(delivered) {

@@ -3,6 +3,7 @@
 mod acks;
 mod claims;
 mod producer_usage;
+mod rights;
 mod session;
 
 use std::borrow::Cow;
@@ -14,30 +15,34 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use self::claims::Claims;
+use self::rights::PublishRights;
 use super::{Input, ServiceError, SessionKind, SessionStream};
 use crate::base::RetryClass;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
-use crate::broker::Broker;
 use crate::broker::error::PublishError;
 use crate::broker::publish::counters::increments;
 use crate::broker::publish::ingest::{BatchOptions, Ingest, Item, Outcome, ReplyTo, Reservation, work};
 use crate::broker::publish::transform::{slot_of, transform_batch, transform_expectation};
-use crate::broker::publish::validate::{check_subject, validate_batch};
+use crate::broker::publish::validate::check_subject;
+use crate::broker::{Broker, namespace_or_default};
 use crate::control::Control;
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
 use crate::model::Revision;
 use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordError, RecordFields};
 use crate::model::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
-use crate::service::RequestContext;
+use crate::service::access::Rate;
 use crate::service::admission::Admission;
 use crate::service::resolver::StreamResolver;
 use crate::service::topology::Topology;
+use crate::service::{NamespaceQuotas, Permission, RequestContext};
 use crate::wire::{internal as pb, v1};
 
 /// Maximum number of frames queued for one client.
 const QUEUED_FRAMES_MAX: usize = 64;
+/// Time for which a session whose access was revoked still sends the acks of its in-flight batches.
+const REVOCATION_GRACE: Duration = Duration::from_millis(300);
 /// Maximum time, in microseconds, that is set aside for a retried message to reach its shard. The retry must arrive
 /// while the shard still remembers the message ID.
 const TRANSIT_US_MAX: u64 = 10_000_000;
@@ -70,6 +75,7 @@ pub struct PublishHandler {
     pub(super) resolver: Arc<StreamResolver>,
     pub(super) topology: Arc<Topology>,
     pub(super) claims: Arc<Claims>,
+    pub(super) namespace_quota: Arc<NamespaceQuotas>,
 }
 
 impl PublishHandler {
@@ -80,9 +86,16 @@ impl PublishHandler {
         request: v1::PublishRequest,
     ) -> Result<v1::PublishResponse, ServiceError> {
         let (received, mut retries) = (Instant::now(), 0);
+        let permission = if request.stream.is_empty() {
+            // The stream is known only after the subject has been looked up.
+            Permission::Connect
+        } else {
+            Permission::stream(v1::Action::Publish, &request.namespace, &request.stream)
+        };
         loop {
-            self.admission.ensure_accepting_changes(context)?;
-            match self.publish_messages(&request, received).await {
+            self.admission.ensure_accepting_changes(context, permission)?;
+            context.check_rate(Rate::Publish)?;
+            match self.publish_messages(context, &request, received).await {
                 Ok(response) => return Ok(response),
                 Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
@@ -95,18 +108,36 @@ impl PublishHandler {
         context: RequestContext,
         input: Input<v1::PublishSessionRequest>,
     ) -> Result<SessionStream<ReceiverStream<Result<v1::PublishSessionResponse, ServiceError>>>, ServiceError> {
-        let permit = self.admission.open_session(&context, SessionKind::Publish)?;
-        let (tx, rx) = mpsc::channel(QUEUED_FRAMES_MAX);
-        let session = session::run(self.clone(), context, input, tx);
-        self.admission.tasks.spawn("publish session", session);
-        Ok(SessionStream {
-            responses: ReceiverStream::new(rx),
-            _permit: permit,
-        })
+        let run = |context, output| session::run(self.clone(), context, input, output);
+        let limits = (QUEUED_FRAMES_MAX, REVOCATION_GRACE);
+        self.admission.spawn_session(context, SessionKind::Publish, limits, run)
+    }
+
+    /// Finds the stream that accepts `subject`. The result does not reveal whether a stream that the caller may not see
+    /// accepts the subject.
+    async fn stream_by_subject(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        subject: &str,
+    ) -> Result<Arc<StreamView>, ServiceError> {
+        let found = self.resolver.stream_by_subject(namespace, subject).await;
+        let namespace = namespace_or_default(namespace);
+        let owner = match &found {
+            Ok(stream) => Some(stream.clone()),
+            Err(error) if error.reason == reason::STREAM_CREATING => {
+                self.broker.view().stream_by_subject(namespace, subject)
+            }
+            Err(error) if error.reason == reason::NO_STREAM_FOR_SUBJECT => None,
+            Err(_) => return found,
+        };
+        context.require_route(namespace, owner.as_ref().map(|stream| &*stream.spec.name), subject)?;
+        found
     }
 
     async fn publish_messages(
         &self,
+        context: &RequestContext,
         request: &v1::PublishRequest,
         received: Instant,
     ) -> Result<v1::PublishResponse, ServiceError> {
@@ -129,8 +160,8 @@ impl PublishHandler {
         let stream = if request.stream.is_empty() {
             crate::model::subject::validate_subject(&first.subject)
                 .map_err(|e| ServiceError::new(reason::BAD_MESSAGE, e.to_string()))?;
-            let found = self.resolver.stream_by_subject(&request.namespace, &first.subject);
-            found.await?
+            self.stream_by_subject(context, &request.namespace, &first.subject)
+                .await?
         } else {
             self.resolver.stream(&request.namespace, &request.stream).await?
         };
@@ -172,7 +203,9 @@ impl PublishHandler {
             broker.metrics().record_rejection(error.reason.word);
             error
         };
-        let ready = self.prepare(&stream, parts, request.expect.as_ref()).map_err(counted)?;
+        let ready = self.prepare(context, &stream, parts, request.expect.as_ref());
+        let ready = ready.map_err(counted)?;
+        context.charge(Rate::Publish, ready.iter().map(|part| part.batch.len() as u64).sum());
         let (tx, mut rx) = mpsc::channel(ready.len());
         let submitted = self.submit_all(ready, stream.revision, (request, checked, deadline), &tx);
         let places = submitted.map_err(counted)?;
@@ -225,6 +258,7 @@ impl PublishHandler {
     /// means that nothing was stored.
     fn prepare(
         &self,
+        context: &RequestContext,
         stream: &StreamView,
         parts: Vec<Part>,
         expect: Option<&v1::Expectation>,
@@ -232,6 +266,8 @@ impl PublishHandler {
         let broker = &self.broker;
         let mut ready = Vec::with_capacity(parts.len());
         let count = parts.iter().map(|part| part.positions.len()).sum();
+        let rights = PublishRights::compile(context, stream)?;
+        rights.check_expectation(context, stream, expect)?;
         for mut part in parts {
             let access = broker.shard(stream, part.shard)?;
             broker.publishes().admit(access.place.group)?;
@@ -239,7 +275,13 @@ impl PublishHandler {
                 .builder
                 .build(Codec::None)
                 .ok_or_else(|| ServiceError::new(reason::BAD_MESSAGE, "a part of the publish has no messages"))?;
-            let valid = validate_batch(stream, part.shard, stream.map.epoch(), &batch, broker.clock());
+            let valid = rights.validate(
+                context,
+                stream,
+                (part.shard, stream.map.epoch()),
+                &batch,
+                broker.clock(),
+            );
             let instructions = valid.map_err(|fault| {
                 let record = fault
                     .records
@@ -256,6 +298,7 @@ impl PublishHandler {
             if let Some(expect) = &expect {
                 broker.check_expectation(stream, part.shard, expect)?;
             }
+            self.namespace_quota.check(stream, &batch)?;
             let batch = transform_batch(stream, &batch)?.unwrap_or(batch);
             ready.push(PreparedPart {
                 permit: self.permit(batch.len())?,

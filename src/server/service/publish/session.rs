@@ -19,6 +19,7 @@ use super::acks::{for_duplicates, for_stored};
 use super::claims::Claim;
 use super::has_new_expectations;
 use super::producer_usage::{ProducerUsage, consumes_sequence};
+use super::rights::PublishRights;
 use crate::base::RetryClass;
 use crate::base::reason;
 use crate::broker::ShardAccess;
@@ -26,14 +27,14 @@ use crate::broker::error::{PublishError, StreamError};
 use crate::broker::publish::counters::increments;
 use crate::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo, work};
 use crate::broker::publish::transform::{transform_batch, transform_expectation};
-use crate::broker::publish::validate::{is_larger_than_stream, validate_batch};
+use crate::broker::publish::validate::is_larger_than_stream;
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
 use crate::model::batch::BatchHeader;
 use crate::model::limits::{BATCH_BYTES_MAX, SESSION_WINDOW_BATCHES_MAX};
-use crate::service::RequestContext;
+use crate::service::access::Rate;
 use crate::service::resolver::STALE_VIEW_REASONS;
-use crate::service::{Input, ServiceError};
+use crate::service::{Input, Permission, RequestContext, ServiceError};
 use crate::wire::internal as pb;
 use crate::wire::v1;
 use crate::wire::v1::publish_session_request::Frame as In;
@@ -70,7 +71,7 @@ pub async fn run(
             return;
         }
     };
-    tracing::debug!(principal = %session.context.principal, "opened a publish session");
+    tracing::debug!(user = session.context.user(), "opened a publish session");
     let (reply_tx, mut replies) = mpsc::channel(WINDOW_BATCHES);
     let mut draining = handler.admission.draining.clone();
     let mut addresses = handler.broker.view().watch_addresses();
@@ -111,7 +112,7 @@ pub async fn run(
                 }
             }
             () = until(deadline), if reading => reading = false,
-            frame = handler.resolver.next_frame(&session.stream, &mut input), if reading => match frame {
+            frame = session.next_frame(&mut input), if reading => match frame {
                 // This process was paused. During the pause, the client may have resent the batch to another node, and its
                 // message IDs may have left the deduplication window.
                 Ok(Some(_)) if handler.broker.clock().pause_count() != pauses => {
@@ -122,6 +123,11 @@ pub async fn run(
                 Ok(Some(v1::PublishSessionRequest { frame: Some(In::Done(_)) })) => is_done = session.in_flight.is_empty(),
                 Ok(Some(v1::PublishSessionRequest { frame: Some(In::Batch(batch)) })) => {
                     is_done = false;
+                    // A caller without any right to the stream must not even store placeholders.
+                    if let Err(error) = session.admit(&batch) {
+                        (reading, broken) = (false, Some(error));
+                        continue;
+                    }
                     let (shard, sequence) = (batch.shard, batch.producer_sequence);
                     if let Err(error) = session.receive(batch, &reply_tx).await {
                         // End the session, so that the client reconnects to the cluster that now writes the stream.
@@ -186,6 +192,7 @@ struct Session {
     handler: Arc<PublishHandler>,
     context: RequestContext,
     stream: Arc<StreamView>,
+    rights: PublishRights,
     producer: u64,
     epoch: u64,
     claim: Arc<Claim>,
@@ -222,6 +229,24 @@ struct Session {
 }
 
 impl Session {
+    /// Returns the client's next frame, once the user is within its publish rate. Cancel safe.
+    async fn next_frame(
+        &self,
+        input: &mut Input<v1::PublishSessionRequest>,
+    ) -> Result<Option<v1::PublishSessionRequest>, ServiceError> {
+        self.context.throttle(Rate::Publish).await;
+        self.handler.resolver.next_frame(&self.stream, input).await
+    }
+
+    /// Checks that the caller may still publish to the stream, and charges the batch to the user's publish rate.
+    fn admit(&self, batch: &v1::PublishBatch) -> Result<(), ServiceError> {
+        let spec = &self.stream.spec;
+        let permission = Permission::stream(v1::Action::Publish, &spec.namespace, &spec.name);
+        self.context.require(permission)?;
+        self.context.charge_session(Rate::Publish, batch.batch.len() as u64);
+        Ok(())
+    }
+
     /// Catches up with the catalog if this node's view is known to be stale. Also does so before the session first
     /// rejects a batch because the stream was removed.
     async fn catch_up(&mut self) -> Result<(), ServiceError> {
@@ -344,7 +369,13 @@ impl Session {
             Some(_) | None => return Err(PublishError::Removed.into()),
         }
         let has_several = BatchHeader::peek(&batch.batch).is_ok_and(|header| header.count > 1);
-        let valid = validate_batch(&self.stream, batch.shard, batch.map_epoch, &batch.batch, broker.clock());
+        let (context, stream) = (&self.context, &*self.stream);
+        self.rights.refresh(context, stream)?;
+        self.rights.check_expectation(context, stream, batch.expect.as_ref())?;
+        let place = (batch.shard, batch.map_epoch);
+        let valid = self
+            .rights
+            .validate(context, stream, place, &batch.batch, broker.clock());
         let instructions = valid.map_err(|fault| {
             let mut error = ServiceError::from(fault.error);
             if has_several && let Some(first) = fault.records.first() {
@@ -353,6 +384,7 @@ impl Session {
             }
             error
         })?;
+        self.handler.namespace_quota.check(&self.stream, &batch.batch)?;
         if let Some(place) = self.stream.shards.get(batch.shard as usize) {
             broker.publishes().admit(place.group)?;
         }

@@ -15,9 +15,9 @@ use crate::broker::ShardAccess;
 use crate::broker::read::get::{FoundMessage, MessageSelector};
 use crate::control::view::StreamView;
 use crate::model::{Sequence, TimeUs};
-use crate::service::RequestContext;
-use crate::service::ServiceError;
+use crate::service::access::Rate;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
+use crate::service::{Permission, RequestContext, ServiceError, Subjects};
 use crate::wire::v1::{self, get_request::By, get_result};
 
 /// Memory that a read reserves before it knows the size of its result.
@@ -36,6 +36,29 @@ fn no_selector() -> ServiceError {
     ServiceError::new(reason::BAD_REQUEST, what)
 }
 
+fn read_permission<'a>(stream: &'a StreamView, subjects: Subjects<'a>) -> Permission<'a> {
+    Permission::on(v1::Action::Read, &stream.spec.namespace, &stream.spec.name, subjects)
+}
+
+/// Returns the subjects that a selector can match, as far as they are known before the read.
+fn subjects_of(by: Option<&By>) -> Subjects<'_> {
+    match by {
+        Some(By::LastBySubject(by)) => Subjects::One(&by.subject),
+        Some(By::NextBySubject(by)) => Subjects::One(&by.subject),
+        Some(By::FirstAtTime(_)) => Subjects::All,
+        // The subject is checked when the message has been found.
+        Some(By::Sequence(_)) | None => Subjects::Any,
+    }
+}
+
+/// Checks that the caller may read a message that was found. The denial does not name the message's subject.
+fn authorize(context: &RequestContext, stream: &StreamView, found: FoundMessage) -> Result<FoundMessage, ServiceError> {
+    if !context.is_granted(read_permission(stream, Subjects::One(&found.record.subject))) {
+        context.require_subjects(read_permission(stream, Subjects::All))?;
+    }
+    Ok(found)
+}
+
 impl ReadHandler {
     /// Reads one message. Hold the returned permit until the response has been sent.
     pub async fn get(
@@ -43,11 +66,14 @@ impl ReadHandler {
         context: &RequestContext,
         request: v1::GetRequest,
     ) -> Result<(v1::GetResponse, BytePermit), ServiceError> {
-        self.admission.ensure_accepting(context)?;
+        let subjects = subjects_of(request.by.as_ref());
+        let permission = Permission::on(v1::Action::Read, &request.namespace, &request.stream, subjects);
+        self.admission.ensure_accepting(context, permission)?;
+        context.check_rate(Rate::Read)?;
         let mut memory = self.admission.reserve_memory(GET_BYTES)?;
         let mut retries = 0;
         let response = loop {
-            match self.get_one(&request).await {
+            match self.get_one(context, &request).await {
                 Ok(response) => break response,
                 Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
@@ -55,10 +81,15 @@ impl ReadHandler {
         let bytes = response.encoded_len();
         self.admission.resize_permit(&mut memory, bytes)?;
         self.broker.metrics().record_read(1, bytes as u64);
+        context.charge(Rate::Read, bytes as u64);
         Ok((response, memory))
     }
 
-    async fn get_one(&self, request: &v1::GetRequest) -> Result<v1::GetResponse, ServiceError> {
+    async fn get_one(
+        &self,
+        context: &RequestContext,
+        request: &v1::GetRequest,
+    ) -> Result<v1::GetResponse, ServiceError> {
         let consistency = consistency_of(request.consistency)?;
         let stream = self
             .resolver
@@ -71,6 +102,10 @@ impl ReadHandler {
             .get(&stream, &access, wanted, consistency)
             .await;
         let found = found.map_err(|error| self.broker.replicas().record_damage(access.place.shard, error))?;
+        let found = match request.by {
+            Some(By::Sequence(_)) => authorize(context, &stream, found)?,
+            Some(_) | None => found,
+        };
         let local = consistency == Consistency::Local;
         Ok(v1::GetResponse {
             message: Some(stored(found)),
@@ -91,7 +126,9 @@ impl ReadHandler {
         context: &RequestContext,
         request: v1::GetManyRequest,
     ) -> Result<(v1::GetManyResponse, BytePermit), ServiceError> {
-        self.admission.ensure_accepting(context)?;
+        let permission = Permission::stream(v1::Action::Read, &request.namespace, &request.stream);
+        self.admission.ensure_accepting(context, permission)?;
+        context.check_rate(Rate::Read)?;
         if request.messages.is_empty() || request.messages.len() > GET_MANY_MAX {
             let what = format!("messages: 1 to {GET_MANY_MAX}, not {}", request.messages.len());
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
@@ -99,7 +136,7 @@ impl ReadHandler {
         let mut memory = self.admission.reserve_memory(GET_BYTES)?;
         let mut retries = 0;
         let mut response = loop {
-            match self.get_all(&request).await {
+            match self.get_all(context, &request).await {
                 Ok(response) => break response,
                 Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
@@ -117,10 +154,15 @@ impl ReadHandler {
         let bytes = response.encoded_len();
         self.admission.resize_permit(&mut memory, bytes)?;
         self.broker.metrics().record_read(fitting as u64, bytes as u64);
+        context.charge(Rate::Read, bytes as u64);
         Ok((response, memory))
     }
 
-    async fn get_all(&self, request: &v1::GetManyRequest) -> Result<v1::GetManyResponse, ServiceError> {
+    async fn get_all(
+        &self,
+        context: &RequestContext,
+        request: &v1::GetManyRequest,
+    ) -> Result<v1::GetManyResponse, ServiceError> {
         let consistency = consistency_of(request.consistency)?;
         let stream = self
             .resolver
@@ -130,7 +172,10 @@ impl ReadHandler {
         let mut shards = BTreeMap::new();
         let mut results = vec![v1::GetResult::default(); request.messages.len()];
         for (at, by) in request.messages.iter().enumerate() {
-            match self.resolve_selector(&stream, &by.by.clone().ok_or_else(no_selector)?.into()) {
+            let by: By = by.by.clone().ok_or_else(no_selector)?.into();
+            // A denial applies to one result only, because clients combine independent reads into one request.
+            let allowed = context.require_subjects(read_permission(&stream, subjects_of(Some(&by))));
+            match allowed.and_then(|()| self.resolve_selector(&stream, &by)) {
                 Ok((access, wanted)) => {
                     let of_shard = shards.entry(access.place.index);
                     let (_, places, all) = of_shard.or_insert_with(|| (access, Vec::new(), Vec::new()));
@@ -150,13 +195,22 @@ impl ReadHandler {
             let found = self
                 .broker
                 .point_reads()
-                .get_many(&stream, &access, wanted, share, consistency)
+                .get_many(&stream, &access, wanted.clone(), share, consistency)
                 .await;
             let found = found.map_err(|error| self.broker.replicas().record_damage(shard, error))?;
-            let results = places.into_iter().zip(found).map(|(at, found)| {
-                let found = found.map_err(|error| self.broker.replicas().record_damage(shard, error).into());
-                Ok((at, found.map(present).or_else(missing)?))
-            });
+            let results = places
+                .into_iter()
+                .zip(found)
+                .zip(&*wanted)
+                .map(|((at, found), wanted)| {
+                    let found = found.map_err(|error| self.broker.replicas().record_damage(shard, error).into());
+                    let found = if matches!(wanted, MessageSelector::Sequence(_)) {
+                        found.and_then(|found| authorize(context, &stream, found))
+                    } else {
+                        found
+                    };
+                    Ok((at, found.map(present).or_else(missing)?))
+                });
             let results: Vec<_> = results.collect::<Result<_, ServiceError>>()?;
             Ok::<_, ServiceError>((results, access.place))
         });

@@ -25,10 +25,11 @@ use crate::control::view::{ShardPlace, StreamView};
 use crate::model::limits::READ_FILTERS_MAX;
 use crate::model::subject::FilterSet;
 use crate::model::{Cursor, Sequence, TimeUs};
-use crate::service::RequestContext;
+use crate::service::access::Rate;
 use crate::service::admission::Admission;
 use crate::service::resolver::StreamResolver;
 use crate::service::topology::Topology;
+use crate::service::{Permission, RequestContext, Subjects};
 use crate::wire::v1;
 use tail_check::CONFIRMATION_AGE_LIMIT;
 
@@ -59,11 +60,27 @@ impl ReadHandler {
         context: &RequestContext,
         request: v1::FetchRequest,
     ) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
-        self.admission.ensure_accepting(context)?;
+        let permission = read_permission(&request.namespace, &request.stream, &request.filters)?;
+        self.admission.ensure_accepting(context, permission)?;
+        context.check_rate(Rate::Read)?;
         let mut retries = 0;
         loop {
-            match self.fetch_page(request.clone()).await {
-                Ok(page) => return Ok(page),
+            let page = self.fetch_page(request.clone());
+            let page = if request.wait_us == 0 {
+                page.await
+            } else {
+                context.keep(permission);
+                tokio::select! {
+                    biased;
+                    error = context.revoked() => return Err(error),
+                    page = page => page,
+                }
+            };
+            match page {
+                Ok((page, memory)) => {
+                    context.charge(Rate::Read, memory.as_ref().map_or(0, BytePermit::bytes) as u64);
+                    return Ok((page, memory));
+                }
                 Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
         }
@@ -78,7 +95,7 @@ impl ReadHandler {
         let permit = self.admission.open_session(&context, SessionKind::Read)?;
         let (output, frames) = outgoing(self.admission.read_memory.clone(), permit);
         let session = session::run(self.clone(), context, input, output);
-        self.admission.tasks.spawn("read session", session);
+        self.admission.tasks.spawn(SessionKind::Read.task_name(), session);
         Ok(frames)
     }
 
@@ -240,6 +257,21 @@ pub fn filters_of(filters: &[String]) -> Result<Option<FilterSet>, ServiceError>
     }
     let set = FilterSet::parse(filters).map_err(|e| ServiceError::new(reason::BAD_FILTER, e.to_string()))?;
     Ok((!set.is_all()).then_some(set))
+}
+
+/// Returns the permission that a read with these filters needs. Fails if a filter is invalid.
+fn read_permission<'a>(
+    namespace: &'a str,
+    stream: &'a str,
+    filters: &'a [String],
+) -> Result<Permission<'a>, ServiceError> {
+    filters_of(filters)?;
+    Ok(Permission::on(
+        v1::Action::Read,
+        namespace,
+        stream,
+        Subjects::Filters(filters),
+    ))
 }
 
 /// Parses the consistency of a request. The default is linearizable.

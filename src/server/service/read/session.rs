@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::ReadHandler;
 use super::credit::Credit;
 use super::tail_check::TailCheck;
-use super::{consistency_of, filters_of, resolve_start, unverified_epoch};
+use super::{consistency_of, filters_of, read_permission, resolve_start, unverified_epoch};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::Consistency;
@@ -26,6 +26,7 @@ use crate::broker::read::reader::{Delivery, ShardReader, Step};
 use crate::control::view::{ShardPlace, StreamView};
 use crate::model::{Cursor, Sequence};
 use crate::service::RequestContext;
+use crate::service::access::Rate;
 use crate::service::outgoing;
 use crate::service::outgoing::{Disconnected, FramePermit};
 use crate::service::{Input, ServiceError, unless_drained};
@@ -78,22 +79,35 @@ impl From<ServiceError> for End {
     }
 }
 
-/// Serves one session until either side ends it.
+/// Serves one session until either side ends it, or the caller's access is revoked.
 pub async fn run(
     handler: Arc<ReadHandler>,
     context: RequestContext,
-    mut input: Input<v1::ReadSessionRequest>,
+    input: Input<v1::ReadSessionRequest>,
     output: Output,
 ) {
-    let (end, keep_open) = match open(&handler, context, &mut input, &output).await {
-        Ok(mut session) => (session.serve(&mut input, &output).await, session.keep_open),
+    tokio::select! {
+        biased;
+        error = context.revoked() => output.revoke(Err(error)),
+        () = serve(handler, context.clone(), input, &output) => {}
+    }
+}
+
+async fn serve(
+    handler: Arc<ReadHandler>,
+    context: RequestContext,
+    mut input: Input<v1::ReadSessionRequest>,
+    output: &Output,
+) {
+    let (end, keep_open) = match open(&handler, context, &mut input, output).await {
+        Ok(mut session) => (session.serve(&mut input, output).await, session.keep_open),
         Err(end) => (end, false),
     };
     // The last frame is dropped if the client has disconnected.
     match end {
-        End::Done if keep_open => linger::until_closed(&handler, &mut input, &output, None).await,
+        End::Done if keep_open => linger::until_closed(&handler, &mut input, output, None).await,
         End::Done => {}
-        End::GoAway(away) if keep_open => linger::until_closed(&handler, &mut input, &output, Some(away)).await,
+        End::GoAway(away) if keep_open => linger::until_closed(&handler, &mut input, output, Some(away)).await,
         End::GoAway(away) => output.send_last(Ok(response(Out::GoAway(away)))),
         End::Rejected(error) => output.send_last(Err(*error)),
     }
@@ -150,6 +164,7 @@ async fn open(
     let Some(In::Open(open)) = first.frame else {
         return Err(ServiceError::new(reason::NO_OPEN, "a session's first frame must be `open`").into());
     };
+    context.hold(read_permission(&open.namespace, &open.stream, &open.filters)?)?;
     let filters = filters_of(&open.filters)?;
     let consistency = consistency_of(open.consistency)?;
     let mut retries = 0;
@@ -200,7 +215,7 @@ async fn open(
         last_sent: Instant::now(),
         ahead: None,
     };
-    tracing::debug!(principal = %session.context.principal, "opened a read session");
+    tracing::debug!(user = session.context.user(), "opened a read session");
     let readers = session.readers.iter();
     let ends = readers
         .clone()
@@ -273,7 +288,8 @@ impl Session {
             if self.last_sent.elapsed() >= HEARTBEAT_INTERVAL {
                 self.send_heartbeat(&mut tail_check, output).await?;
             }
-            if self.credit.may_send() && self.round(output).await? {
+            let throttled_until = self.context.delay(Rate::Read).map(|delay| Instant::now() + delay);
+            if throttled_until.is_none() && self.credit.may_send() && self.round(output).await? {
                 reported_caught_up = false;
                 let failed = tail_check.while_busy(HEARTBEAT_INTERVAL, &self.handler.broker, || self.accesses());
                 self.leave_if_cut_off(failed)?;
@@ -309,12 +325,10 @@ impl Session {
                 }));
             }
             let mut changes: FuturesUnordered<_> = self.readers.iter_mut().map(|(_, r)| r.changed()).collect();
-            let may_send = self.credit.may_send();
+            let may_send = throttled_until.is_none() && self.credit.may_send();
             let heartbeat_at = self.last_sent + HEARTBEAT_INTERVAL;
-            let wake_at = self
-                .credit
-                .coalescing_until()
-                .map_or(heartbeat_at, |at| at.min(heartbeat_at));
+            let resume_at = throttled_until.or(self.credit.coalescing_until());
+            let wake_at = resume_at.map_or(heartbeat_at, |at| at.min(heartbeat_at));
             tokio::select! {
                 _ = changes.next(), if may_send => {}
                 result = tail_check.wait() => {
@@ -543,8 +557,9 @@ impl Session {
     async fn round(&mut self, output: &Output) -> Result<bool, End> {
         let mut moved = false;
         let count = self.readers.len();
+        let mut burst = self.context.burst(Rate::Read);
         for n in 0..count {
-            if self.credit.is_used_up() {
+            if self.credit.is_used_up() || burst == 0 {
                 break;
             }
             let at = (self.turn + n) % count.max(1);
@@ -557,7 +572,10 @@ impl Session {
                 break;
             };
             let shard = *shard;
-            let step = reader.step(self.credit.messages(), self.credit.bytes().min(permit.bytes()));
+            let step = reader.step(
+                self.credit.messages(),
+                self.credit.bytes().min(permit.bytes()).min(burst),
+            );
             let step = match unless_drained(&self.handler.admission.draining, step).await {
                 Some(Ok(step)) => step,
                 Some(Err(e)) => {
@@ -569,10 +587,11 @@ impl Session {
             match step {
                 Step::Deliver(delivery) => {
                     moved = true;
-                    self.credit.spend(delivery.messages, delivery.batch.len() as u64);
-                    broker
-                        .metrics()
-                        .record_read(delivery.messages, delivery.batch.len() as u64);
+                    let bytes = delivery.batch.len() as u64;
+                    burst = burst.saturating_sub(bytes);
+                    self.credit.spend(delivery.messages, bytes);
+                    self.context.charge_session(Rate::Read, bytes);
+                    broker.metrics().record_read(delivery.messages, bytes);
                     let frame = response(Out::Batch(frame_of(shard, delivery, self.cursor())));
                     self.account_ahead();
                     let permit = unless_stalled(output, output.fit(permit, frame.encoded_len())).await?;

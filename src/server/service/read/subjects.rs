@@ -3,7 +3,7 @@
 use futures_util::future::try_join_all;
 
 use super::ReadHandler;
-use super::{consistency_of, filters_of};
+use super::{consistency_of, filters_of, read_permission};
 use crate::model::limits::PAGE_SIZE_MAX;
 use crate::service::RequestContext;
 use crate::service::ServiceError;
@@ -18,7 +18,8 @@ impl ReadHandler {
         context: &RequestContext,
         request: v1::ListSubjectsRequest,
     ) -> Result<v1::ListSubjectsResponse, ServiceError> {
-        self.admission.ensure_accepting(context)?;
+        let permission = read_permission(&request.namespace, &request.stream, &request.filters)?;
+        self.admission.ensure_accepting(context, permission)?;
         let mut retries = 0;
         loop {
             match self.page_of_subjects(request.clone()).await {

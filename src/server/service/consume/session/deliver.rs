@@ -14,6 +14,7 @@ use crate::broker::error::ReadError;
 use crate::broker::read::reader::Delivery;
 use crate::machine::consumer::ack_wait_us;
 use crate::model::micros;
+use crate::service::access::Rate;
 use crate::service::consume::claimer::{ClaimError, Claimer};
 use crate::service::consume::headers_only::without_payloads;
 use crate::service::read::session::frame_of;
@@ -91,7 +92,13 @@ impl Session {
             } else {
                 0
             };
-            *credit = match self.keep_alive(claimer, self.credit.take(shards)).await? {
+            let take_credit = async {
+                self.context.throttle(Rate::Read).await;
+                let mut credit = self.credit.take(shards).await;
+                credit.bytes = credit.bytes.min(self.context.burst(Rate::Read).div_ceil(shards));
+                credit
+            };
+            *credit = match self.keep_alive(claimer, take_credit).await? {
                 Ok(credit) => credit,
                 Err(end) => return Ok(end),
             };
@@ -285,6 +292,7 @@ impl Session {
             credit.messages = credit.messages.saturating_sub(count);
             credit.bytes = credit.bytes.saturating_sub(size);
             self.credit.spend_bytes(size);
+            self.context.charge_session(Rate::Read, size);
             claimer.sent(size);
             metrics.record_read(count, size);
             if self.spec.ack() == AckPolicy::All {

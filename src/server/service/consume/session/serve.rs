@@ -29,24 +29,18 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Session {
     pub(super) async fn run(&self, input: &mut Input<v1::ConsumeSessionRequest>, claimers: &[Mutex<Claimer>]) {
-        let opened = v1::ConsumeOpened {
-            stream_id: self.consumer.stream.id.to_string(),
-            consumer: Some(self.handler.directory.report_consumer(&self.consumer, false).await),
-            session: self.id,
-        };
-        if self.output.send(Ok(response(Out::Opened(opened))), None).await.is_err() {
-            return;
-        }
-        let end = {
-            let mut acks = Box::pin(self.serve_acks(input));
-            let end = tokio::select! {
-                end = &mut acks => end,
-                end = self.serve_messages(claimers) => end,
-            };
-            match end {
-                End::GoAway(reason) => self.send_away(reason, acks, claimers).await,
-                End::Closed | End::Disconnected | End::Rejected(_) => end,
+        let end = tokio::select! {
+            biased;
+            error = self.context.revoked() => {
+                self.output.revoke(Err(error));
+                // No message caused this disconnect, so none may be suspected.
+                self.go_away.send_replace(Some("the client's access was revoked"));
+                End::Disconnected
             }
+            end = self.serve(input, claimers) => match end {
+                Some(end) => end,
+                None => return,
+            },
         };
         let release = self.release(&end, claimers);
         let was_sent_away = self.go_away.borrow().is_some();
@@ -58,6 +52,25 @@ impl Session {
         if let End::Rejected(error) = end {
             self.output.send_last(Err(error));
         }
+    }
+
+    /// Serves the client. Returns `None` if the client disconnected before the session contacted the shard leaders.
+    async fn serve(&self, input: &mut Input<v1::ConsumeSessionRequest>, claimers: &[Mutex<Claimer>]) -> Option<End> {
+        let opened = v1::ConsumeOpened {
+            stream_id: self.consumer.stream.id.to_string(),
+            consumer: Some(self.handler.directory.report_consumer(&self.consumer, false).await),
+            session: self.id,
+        };
+        self.output.send(Ok(response(Out::Opened(opened))), None).await.ok()?;
+        let mut acks = Box::pin(self.serve_acks(input));
+        let end = tokio::select! {
+            end = &mut acks => end,
+            end = self.serve_messages(claimers) => end,
+        };
+        Some(match end {
+            End::GoAway(reason) => self.send_away(reason, acks, claimers).await,
+            End::Closed | End::Disconnected | End::Rejected(_) => end,
+        })
     }
 
     /// Handles the client's frames. Never returns [`End::GoAway`].

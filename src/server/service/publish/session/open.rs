@@ -9,9 +9,9 @@ use super::{In, Session, WINDOW_BATCHES, WINDOW_BYTES};
 use crate::base::reason;
 use crate::broker::UsedSequences;
 use crate::model::limits::BATCH_BYTES_MAX;
-use crate::service::RequestContext;
 use crate::service::publish::producer_usage::ProducerUsage;
-use crate::service::{Input, OPEN_TIMEOUT, ServiceError};
+use crate::service::publish::rights::PublishRights;
+use crate::service::{Input, OPEN_TIMEOUT, Permission, RequestContext, ServiceError};
 use crate::wire::v1;
 
 /// Time that a new session waits to catch up with the catalog before it uses this node's current view.
@@ -39,6 +39,7 @@ pub(super) async fn open(
             "a session's first frame must be `open`",
         ));
     };
+    context.hold(Permission::stream(v1::Action::Publish, &open.namespace, &open.stream))?;
     if open.producer_id == Some(0) {
         return Err(ServiceError::new(
             reason::BAD_PRODUCER,
@@ -114,6 +115,7 @@ pub(super) async fn open(
     };
     let session = Session {
         handler: handler.clone(),
+        rights: PublishRights::compile(&context, &stream)?,
         context,
         stream,
         producer,

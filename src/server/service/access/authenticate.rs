@@ -1,0 +1,209 @@
+//! Maps the credentials of a request to a user.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::context::Identity;
+use super::credentials::Authorization;
+use super::failures::CredentialError;
+use super::rights::{key_hash, not_ready};
+use super::session_token::{SESSION_LIFETIME, SessionToken};
+use super::{Credentials, Denials, Gate, RequestContext};
+use crate::base::{ForwardedCaller, Principal, reason};
+use crate::control::Control;
+use crate::control::view::AccessView;
+use crate::model::access::{ANONYMOUS, ApiKey};
+use crate::model::micros;
+use crate::service::{Service, ServiceError};
+use crate::wire::v1::AccessMode;
+
+/// Minimum interval between two catalog read barriers that unknown keys cause.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of requests that wait for a read barrier. Further unknown keys are rejected at once.
+const CATCH_UP_WAITERS_MAX: usize = 256;
+
+/// A user name, and the credential that identifies the user.
+type Identified = (Cow<'static, str>, Identity);
+
+/// Runs the read barriers with which a node learns of keys that were just created on another node. Requests share a
+/// barrier, so that wrong keys cause at most a few per second.
+pub(super) struct CatchUp {
+    waiters: Semaphore,
+    /// The start of the last barrier, and whether it succeeded. The result is `None` if the barrier was cancelled.
+    last: Mutex<Option<(Instant, Option<bool>)>>,
+}
+
+impl Default for CatchUp {
+    fn default() -> Self {
+        Self {
+            waiters: Semaphore::new(CATCH_UP_WAITERS_MAX),
+            last: Mutex::new(None),
+        }
+    }
+}
+
+impl CatchUp {
+    /// Waits for a read barrier that starts after this call. Returns `false` if the catalog is unreachable.
+    async fn run(&self, control: &Control) -> bool {
+        let arrived = Instant::now();
+        let Ok(_waiting) = self.waiters.try_acquire() else {
+            return true;
+        };
+        let mut last = self.last.lock().await;
+        match *last {
+            Some((started, Some(succeeded))) if started >= arrived => return succeeded,
+            Some((started, _)) => sleep_until(started + CATCH_UP_INTERVAL).await,
+            None => {}
+        }
+        let started = Instant::now();
+        *last = Some((started, None));
+        let succeeded = matches!(timeout(CATCH_UP_TIMEOUT, control.catch_up()).await, Ok(Ok(())));
+        *last = Some((started, Some(succeeded)));
+        succeeded
+    }
+}
+
+impl Service {
+    /// Identifies the caller of a request. A request without a credential runs as `anonymous`, but an invalid
+    /// credential is rejected in every mode.
+    pub async fn authenticate(&self, credentials: Credentials<'_>) -> Result<RequestContext, ServiceError> {
+        let gate = &self.gate;
+        let reject = |error: CredentialError| {
+            gate.denials.record_failure(credentials.peer, &error);
+            ServiceError::from(error)
+        };
+        let access = || gate.control.current_access().ok_or_else(not_ready);
+        let authorization = credentials.authorization.map(Authorization::parse);
+        let identified = match (credentials.principal, authorization, credentials.session) {
+            (Principal::Cluster { name, caller }, ..) => Ok(identify_forwarded(name, caller)),
+            (_, Some(Authorization::Key(key)), _) => {
+                let is_known = || access().map(|access| access.credential(key.id()).is_some());
+                if !is_known()? && !gate.catch_up.run(&gate.control).await && !is_known()? {
+                    reject(CredentialError::UnknownKey(key.id().to_owned()));
+                    return Err(unverifiable(&key));
+                }
+                identify_key(&*access()?, &key)
+            }
+            (_, Some(Authorization::Malformed(error)), _) => Err(CredentialError::Malformed(error)),
+            (_, Some(Authorization::Foreign), None) if access()?.mode() == AccessMode::Closed => {
+                Err(CredentialError::NotAKey)
+            }
+            (_, _, Some(token)) => identify_session(&*access()?, &gate.session_secret, token),
+            (Principal::Certificate { subject, names }, ..) => match access() {
+                Ok(access) => identify_certificate(&access, std::iter::once(subject).chain(names), gate),
+                // Without a catalog, an anonymous caller is allowed nothing but `Permission::Connect`.
+                Err(_) => Ok((ANONYMOUS.into(), Identity::Anonymous)),
+            },
+            (Principal::Anonymous, ..) => Ok((ANONYMOUS.into(), Identity::Anonymous)),
+        };
+        let (user, identity) = identified.map_err(reject)?;
+        let context = RequestContext::new(gate.clone(), user, identity, credentials.peer);
+        if !context.is_anonymous() {
+            context.rights_in(access()?).map_err(reject)?;
+        }
+        Ok(context)
+    }
+
+    /// Returns a token with which a browser can act as the caller for [`SESSION_LIFETIME`], on any node. Returns `None`
+    /// unless the caller presented an API key, so a session cannot extend itself.
+    pub fn issue_session(&self, context: &RequestContext) -> Option<String> {
+        let Identity::Key {
+            id,
+            sha256,
+            session_expires_us: None,
+        } = context.identity()
+        else {
+            return None;
+        };
+        let expires_us = self.gate.clock.now_us() + micros(SESSION_LIFETIME);
+        Some(SessionToken::issue(&self.gate.session_secret, id, sha256, expires_us))
+    }
+
+    /// Returns the node's counts of denied requests and failed authentications.
+    pub fn denials(&self) -> &Arc<Denials> {
+        &self.gate.denials
+    }
+}
+
+fn unverifiable(key: &ApiKey) -> ServiceError {
+    let message = format!(
+        "this node does not know the API key with ID {}, and cannot reach the catalog to check whether the key is \
+         new; check the key, or try another node",
+        key.id()
+    );
+    ServiceError::new(reason::NOT_READY, message)
+}
+
+fn identify_forwarded(cluster: &str, caller: &ForwardedCaller) -> Identified {
+    match caller {
+        ForwardedCaller::Link => (format!("{cluster}/").into(), Identity::Link),
+        ForwardedCaller::User { name, mode } => {
+            let identity = Identity::Remote {
+                is_anonymous: name == ANONYMOUS,
+                mode: *mode,
+            };
+            (format!("{cluster}/{name}").into(), identity)
+        }
+    }
+}
+
+fn identify_key(access: &AccessView, key: &ApiKey) -> Result<Identified, CredentialError> {
+    let (id, sha256) = (key.id().to_owned(), key.sha256());
+    // The comparison need not take constant time, because a hash does not reveal its 256-bit secret.
+    match access.credential(&id) {
+        Some((user, credential)) if key_hash(credential) == Some(&sha256) => {
+            let identity = Identity::Key {
+                id,
+                sha256,
+                session_expires_us: None,
+            };
+            Ok((user.name().to_owned().into(), identity))
+        }
+        Some(_) | None => Err(CredentialError::UnknownKey(id)),
+    }
+}
+
+fn identify_session(access: &AccessView, secret: &[u8; 32], token: &str) -> Result<Identified, CredentialError> {
+    let verify = || {
+        let token = SessionToken::parse(token)?;
+        let (user, credential) = access.credential(token.key_id)?;
+        let sha256 = key_hash(credential).filter(|sha256| token.is_signed(secret, sha256))?;
+        let identity = Identity::Key {
+            id: credential.id.clone(),
+            sha256: *sha256,
+            session_expires_us: Some(token.expires_us),
+        };
+        Some((user.name().to_owned().into(), identity))
+    };
+    verify().ok_or(CredentialError::InvalidSession)
+}
+
+fn identify_certificate<'a>(
+    access: &AccessView,
+    names: impl Iterator<Item = &'a String>,
+    gate: &Gate,
+) -> Result<Identified, CredentialError> {
+    let registered: Vec<_> = names
+        .filter_map(|name| Some((name, access.certificate(name)?)))
+        .collect();
+    let Some(first @ (first_name, (user, _))) = registered.first() else {
+        return Ok((ANONYMOUS.into(), Identity::Anonymous));
+    };
+    if let Some((other_name, _)) = registered.iter().find(|(_, (other, _))| other.name() != user.name()) {
+        return Err(CredentialError::Ambiguous((*first_name).clone(), (*other_name).clone()));
+    }
+    let now_us = gate.clock.now_us();
+    let mut unexpired = registered.iter();
+    let unexpired = unexpired.find(|(_, (_, credential))| credential.expires_us.is_none_or(|at| at > now_us));
+    let (name, (_, credential)) = unexpired.unwrap_or(first);
+    let identity = Identity::Certificate {
+        id: credential.id.clone(),
+        name: (*name).clone(),
+    };
+    Ok((user.name().to_owned().into(), identity))
+}

@@ -1,0 +1,381 @@
+//! The authenticated caller of a request, and the checks of its permissions.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::failures::CredentialError;
+use super::permission::Scope;
+use super::rights::{Rights, key_hash, not_ready, satisfies};
+use super::{Gate, Permission, Subjects, explain};
+use crate::base::ForwardedMode;
+use crate::control::Origin;
+use crate::control::view::AccessView;
+use crate::model::access::SYSTEM_NAMESPACE;
+use crate::service::ServiceError;
+use crate::wire::internal as pb;
+use crate::wire::v1::{AccessMode, Action};
+
+/// Maximum time between two checks of a credential that expires. The node's clock can jump, so a single timer is not
+/// enough.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The means by which a caller was identified.
+pub(super) enum Identity {
+    /// The node itself.
+    System,
+    /// A linked cluster itself. The gateway has already checked the link's rights.
+    Link,
+    Anonymous,
+    Key {
+        id: String,
+        sha256: [u8; 32],
+        /// Set if the caller presented a console session that was issued for the key.
+        session_expires_us: Option<u64>,
+    },
+    Certificate {
+        id: String,
+        name: String,
+    },
+    /// A client of a linked cluster, which that cluster has authenticated.
+    Remote {
+        is_anonymous: bool,
+        mode: ForwardedMode,
+    },
+}
+
+/// A permission that a session needs for as long as it runs.
+struct Held {
+    scope: Scope,
+    /// Empty if any subject is enough.
+    filters: Vec<String>,
+    /// The permission is missing, and the denial has been counted.
+    is_counted: bool,
+}
+
+struct Inner {
+    /// `None` for the node's own work.
+    gate: Option<Arc<Gate>>,
+    user: Cow<'static, str>,
+    identity: Identity,
+    peer: Option<IpAddr>,
+    held: Mutex<Vec<Held>>,
+}
+
+/// The authenticated caller of one request or session. Clones share the held permissions.
+///
+/// Only [`Service::authenticate`](crate::service::Service::authenticate) creates a context for a client.
+#[derive(Clone)]
+pub struct RequestContext(Arc<Inner>);
+
+impl fmt::Debug for RequestContext {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut context = f.debug_struct("RequestContext");
+        context.field("user", &self.user()).finish_non_exhaustive()
+    }
+}
+
+/// Returns `true` if nobody but the node itself has the permission, in any mode.
+fn is_reserved(permission: Permission<'_>) -> bool {
+    matches!(
+        permission,
+        Permission::Stream {
+            action: Action::Publish,
+            namespace: SYSTEM_NAMESPACE,
+            ..
+        }
+    )
+}
+
+impl RequestContext {
+    pub(super) fn new(gate: Arc<Gate>, user: Cow<'static, str>, identity: Identity, peer: Option<IpAddr>) -> Self {
+        Self(Arc::new(Inner {
+            gate: Some(gate),
+            user,
+            identity,
+            peer,
+            held: Mutex::default(),
+        }))
+    }
+
+    /// Returns a context for the node's own work, which has every permission.
+    pub fn system() -> Self {
+        Self(Arc::new(Inner {
+            gate: None,
+            user: "system".into(),
+            identity: Identity::System,
+            peer: None,
+            held: Mutex::default(),
+        }))
+    }
+
+    /// Returns the user's name, such as `anonymous`, `billing` or `eu/billing`. A linked cluster itself is `eu/`.
+    pub fn user(&self) -> &str {
+        &self.0.user
+    }
+
+    /// Returns the ID of the caller's credential, or an empty string if it has none.
+    pub fn credential_id(&self) -> &str {
+        match &self.0.identity {
+            Identity::Key { id, .. } | Identity::Certificate { id, .. } => id,
+            Identity::System | Identity::Link | Identity::Anonymous | Identity::Remote { .. } => "",
+        }
+    }
+
+    pub fn peer(&self) -> Option<IpAddr> {
+        self.0.peer
+    }
+
+    /// Returns when the caller's credential or console session expires.
+    pub fn expires_us(&self) -> Option<u64> {
+        self.rights().ok()?.expires_us
+    }
+
+    /// Returns `true` if the caller presented no credential, here or in the cluster that forwarded the request.
+    pub fn is_anonymous(&self) -> bool {
+        matches!(
+            self.0.identity,
+            Identity::Anonymous | Identity::Remote { is_anonymous: true, .. }
+        )
+    }
+
+    /// Returns `true` if the caller has the role `admin`, regardless of the mode.
+    pub fn is_admin(&self) -> bool {
+        self.is_granted(Permission::Admin)
+    }
+
+    pub fn is_system(&self) -> bool {
+        self.0.gate.is_none()
+    }
+
+    /// Returns `true` if the request came from a linked cluster.
+    pub fn is_remote(&self) -> bool {
+        matches!(self.0.identity, Identity::Link | Identity::Remote { .. })
+    }
+
+    /// Returns the mode that applies to the caller. For a forwarded request, that is the stricter of both clusters'
+    /// modes.
+    pub fn mode(&self) -> AccessMode {
+        match self.gate().map(|gate| gate.control.current_access()) {
+            None => AccessMode::Open,
+            Some(None) => AccessMode::Closed,
+            Some(Some(access)) => self.mode_in(&access),
+        }
+    }
+
+    /// Returns the origin of a catalog change that the caller requests.
+    pub fn origin(&self, request_id: String) -> Origin {
+        let actor = self.actor();
+        Origin { request_id, actor }
+    }
+
+    /// Describes the caller for audit events. Returns `None` for the node's own work.
+    pub fn actor(&self) -> Option<pb::Actor> {
+        (!self.is_system()).then(|| pb::Actor {
+            user: self.user().to_owned(),
+            credential_id: self.credential_id().to_owned(),
+            address: self.peer().map(|peer| peer.to_string()).unwrap_or_default(),
+            ..pb::Actor::default()
+        })
+    }
+
+    /// Checks a permission. Unless the cluster is open, a missing permission is counted. It is an error only if the
+    /// cluster is closed.
+    pub fn require(&self, permission: Permission<'_>) -> Result<(), ServiceError> {
+        let Some(gate) = self.gate() else {
+            return Ok(());
+        };
+        if is_reserved(permission) {
+            return Err(ServiceError::protected());
+        }
+        match gate.control.current_access() {
+            Some(access) => self.decide(gate, &self.rights_in(access)?, permission),
+            // A node that is waiting to join a cluster still tells callers who it is.
+            None if permission == Permission::Connect => Ok(()),
+            None => Err(not_ready()),
+        }
+    }
+
+    /// Returns `true` if [`require`](Self::require) would succeed. Counts nothing, so use it to filter lists.
+    pub fn allows(&self, permission: Permission<'_>) -> bool {
+        let allows = |rights: Rights| rights.mode != AccessMode::Closed || self.has(&rights, permission);
+        self.is_system() || (!is_reserved(permission) && self.rights().is_ok_and(allows))
+    }
+
+    /// Returns `true` if a closed cluster would allow the permission.
+    pub fn is_granted(&self, permission: Permission<'_>) -> bool {
+        let has = |rights: Rights| self.has(&rights, permission);
+        self.is_system() || (!is_reserved(permission) && self.rights().is_ok_and(has))
+    }
+
+    /// Like [`require`](Self::require), but also makes [`revoked`](Self::revoked) watch the permission.
+    pub fn hold(&self, permission: Permission<'_>) -> Result<(), ServiceError> {
+        // Add the permission first, so that a running `revoked` cannot miss a change between the two steps.
+        self.keep(permission);
+        self.require(permission)
+    }
+
+    /// Makes later calls of [`revoked`](Self::revoked) watch a permission that has already been required.
+    pub(in crate::service) fn keep(&self, permission: Permission<'_>) {
+        let (scope, subjects) = permission.split();
+        let filters: Vec<_> = subjects.filters().map(str::to_owned).collect();
+        let is_counted = self.mode() != AccessMode::Open && !self.is_granted(permission);
+        let mut held = self.0.held.lock();
+        if !held.iter().any(|held| held.scope == scope && held.filters == filters) {
+            held.push(Held {
+                scope,
+                filters,
+                is_counted,
+            });
+        }
+    }
+
+    /// Waits until the caller's credential is no longer valid, or the caller is denied [`Permission::Connect`] or a
+    /// permission that it [holds](Self::hold). Cancel safe.
+    pub async fn revoked(&self) -> ServiceError {
+        let Some(gate) = self.gate() else {
+            return std::future::pending().await;
+        };
+        let mut changes = gate.control.view().watch_access();
+        loop {
+            changes.mark_unchanged();
+            let expires_us = match self.check_held(gate) {
+                Ok(expires_us) => expires_us,
+                Err(error) => return error,
+            };
+            // The gate keeps the view alive, so the channel is never closed.
+            let changed = changes.changed();
+            match expires_us {
+                None => drop(changed.await),
+                Some(at) => {
+                    let left = Duration::from_micros(at.saturating_sub(gate.clock.now_us()));
+                    let _ = tokio::time::timeout(left.min(EXPIRY_CHECK_INTERVAL), changed).await;
+                }
+            }
+        }
+    }
+
+    /// Checks the credential and the held permissions again, and returns when the credential expires.
+    fn check_held(&self, gate: &Gate) -> Result<Option<u64>, ServiceError> {
+        let rights = self.rights()?;
+        for held in self.0.held.lock().iter_mut() {
+            let subjects = match held.filters.as_slice() {
+                [] => Subjects::Any,
+                filters => Subjects::Filters(filters),
+            };
+            let permission = held.scope.permission(subjects);
+            let is_missing = rights.mode != AccessMode::Open && !self.has(&rights, permission);
+            // A session that was opened before the cluster was watched must appear in the report too, but only once.
+            if is_missing && (!held.is_counted || rights.mode == AccessMode::Closed) {
+                self.decide(gate, &rights, permission)?;
+            }
+            held.is_counted = is_missing;
+        }
+        self.decide(gate, &rights, Permission::Connect)?;
+        Ok(rights.expires_us)
+    }
+
+    fn decide(&self, gate: &Gate, rights: &Rights, permission: Permission<'_>) -> Result<(), ServiceError> {
+        if rights.mode == AccessMode::Open || self.has(rights, permission) {
+            return Ok(());
+        }
+        let is_enforced = rights.mode == AccessMode::Closed;
+        if permission == Permission::Connect {
+            // In a watched cluster, the request is counted when its handler requires a more specific permission.
+            if !is_enforced {
+                return Ok(());
+            }
+            let error = explain::missing_credential(self, gate);
+            gate.denials.record_failure(self.peer(), &error);
+            return Err(error.into());
+        }
+        gate.denials.record(self.user(), permission, is_enforced);
+        if is_enforced {
+            return Err(explain::denial(self, gate, rights, permission));
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if a closed cluster allows the permission.
+    pub(super) fn has(&self, rights: &Rights, permission: Permission<'_>) -> bool {
+        if matches!(self.0.identity, Identity::Link) {
+            let is_audit_log = matches!(permission.stream_name(), Some((SYSTEM_NAMESPACE, _)));
+            return permission != Permission::Admin && !is_audit_log;
+        }
+        match &rights.user {
+            Some(user) => satisfies(&rights.access, user, permission),
+            None => permission == Permission::Connect && !self.is_anonymous(),
+        }
+    }
+
+    pub(super) fn gate(&self) -> Option<&Arc<Gate>> {
+        self.0.gate.as_ref()
+    }
+
+    pub(super) fn identity(&self) -> &Identity {
+        &self.0.identity
+    }
+
+    /// Returns the caller's current rights. Fails if its credential is no longer valid.
+    pub(super) fn rights(&self) -> Result<Rights, ServiceError> {
+        let access = self.gate().and_then(|gate| gate.control.current_access());
+        Ok(self.rights_in(access.ok_or_else(not_ready)?)?)
+    }
+
+    pub(super) fn rights_in(&self, access: Arc<AccessView>) -> Result<Rights, CredentialError> {
+        let name = self.user();
+        let (user, expires_us, session_expires_us) = match &self.0.identity {
+            Identity::System | Identity::Link => (None, None, None),
+            Identity::Anonymous | Identity::Remote { .. } => (access.user(name), None, None),
+            Identity::Key {
+                id,
+                sha256,
+                session_expires_us,
+            } => match access.credential(id) {
+                Some((user, key)) if user.name() == name && key_hash(key) == Some(sha256) => {
+                    (Some(user), key.expires_us, *session_expires_us)
+                }
+                Some(_) | None => return Err(CredentialError::UnknownKey(id.clone())),
+            },
+            Identity::Certificate { name: certified, .. } => match access.certificate(certified) {
+                Some((user, certificate)) if user.name() == name => (Some(user), certificate.expires_us, None),
+                Some(_) | None => return Err(CredentialError::UnknownCertificate(certified.clone())),
+            },
+        };
+        let has_passed = |at: u64| self.gate().is_some_and(|gate| gate.clock.now_us() >= at);
+        if expires_us.is_some_and(has_passed) {
+            let (user, id) = (name.to_owned(), self.credential_id().to_owned());
+            return Err(CredentialError::Expired { user, id });
+        }
+        if session_expires_us.is_some_and(has_passed) {
+            return Err(CredentialError::InvalidSession);
+        }
+        let user = match user {
+            Some(user) if !user.record.disabled => Some(user.clone()),
+            Some(_) if !self.is_anonymous() => return Err(CredentialError::Disabled(name.to_owned())),
+            // Disabling `anonymous` has the same effect as deleting it.
+            Some(_) | None => None,
+        };
+        Ok(Rights {
+            user,
+            mode: self.mode_in(&access),
+            expires_us: expires_us.into_iter().chain(session_expires_us).min(),
+            access,
+        })
+    }
+
+    fn mode_in(&self, access: &AccessView) -> AccessMode {
+        let Identity::Remote { mode, .. } = &self.0.identity else {
+            return access.mode();
+        };
+        match (mode, access.mode()) {
+            (ForwardedMode::Closed, _) => AccessMode::Closed,
+            (ForwardedMode::Watched, AccessMode::Open) => AccessMode::Watched,
+            (ForwardedMode::Open | ForwardedMode::Watched, own) => own,
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The errors for denied requests. Each one says what the user may not do, and how an administrator can allow it.
+
+use super::context::Identity;
+use super::failures::CredentialError;
+use super::rights::{Rights, granted_filters};
+use super::{Gate, Permission, RequestContext, Subjects};
+use crate::base::abbreviate_list;
+use crate::base::reason::{self, Reason};
+use crate::model::access::{NamePattern, ROLE_ADMIN, contains_key};
+use crate::model::subject::Filter;
+use crate::service::ServiceError;
+use crate::wire::access::{action_name, grant_command, role_command};
+use crate::wire::spec::DEFAULT_NAMESPACE;
+use crate::wire::v1::{self, Action};
+
+/// Maximum number of subjects that an error lists.
+const SUBJECTS_LISTED_MAX: usize = 8;
+
+/// Returns `true` if the names and filters in a permission are valid. They come from a request, so they must be checked
+/// before they appear in a command: a stream named `*` would otherwise suggest a grant on every stream.
+pub(super) fn is_well_formed(permission: Permission<'_>) -> bool {
+    let is_exact = |pattern: Result<NamePattern, _>| pattern.is_ok_and(|pattern| pattern.is_exact());
+    let has_valid_name = permission.stream_name().is_none_or(|(namespace, stream)| {
+        is_exact(NamePattern::parse_namespace(namespace)) && is_exact(NamePattern::parse(stream))
+    });
+    let mut filters = permission.subjects().filters();
+    has_valid_name && filters.all(|filter| Filter::parse(filter).is_ok() && !contains_key(filter))
+}
+
+/// Returns the narrowest grant that satisfies a permission, or `None` if it needs the role `admin`.
+pub(super) fn narrowest_grant(permission: Permission<'_>) -> Option<v1::Grant> {
+    let (namespace, stream) = permission.stream_name().unwrap_or(("*", "*"));
+    let mut subjects: Vec<_> = permission.subjects().filters().map(str::to_owned).collect();
+    if subjects.is_empty() || subjects.iter().any(|subject| subject == ">") {
+        subjects = vec![">".to_owned()];
+    }
+    Some(v1::Grant {
+        actions: vec![permission.action()?.into()],
+        namespace: namespace.to_owned(),
+        stream: stream.to_owned(),
+        subjects,
+    })
+}
+
+/// Returns the command that gives a user a grant, or the role `admin` if `grant` is `None`.
+pub(super) fn command(user: &str, user_exists: bool, grant: Option<&v1::Grant>) -> String {
+    match grant {
+        Some(grant) => grant_command(user, user_exists, grant),
+        None => role_command(user, user_exists, ROLE_ADMIN),
+    }
+}
+
+fn cluster_name(gate: &Gate) -> String {
+    gate.control.view().cluster().unwrap_or_default().cluster_name
+}
+
+fn reason_for(context: &RequestContext) -> Reason {
+    if context.is_anonymous() {
+        reason::AUTHENTICATION_REQUIRED
+    } else {
+        reason::PERMISSION_DENIED
+    }
+}
+
+/// Returns the error for an anonymous caller that may not use the cluster at all.
+pub(super) fn missing_credential(context: &RequestContext, gate: &Gate) -> CredentialError {
+    if context.is_remote() {
+        let (user, cluster) = (context.user().to_owned(), cluster_name(gate));
+        CredentialError::MissingRemote { user, cluster }
+    } else {
+        CredentialError::Missing
+    }
+}
+
+/// Returns the error for a publish whose subject belongs to no stream that the caller may see.
+pub(super) fn no_route(context: &RequestContext, namespace: &str, subject: &str) -> ServiceError {
+    let message = format!(
+        "user {:?} may not publish to any stream in namespace {namespace:?} that accepts the subject {subject:?}; \
+         `mainstem stream ls` shows the user's streams and their subjects",
+        context.user()
+    );
+    ServiceError::new(reason_for(context), message)
+}
+
+pub(super) fn denial(
+    context: &RequestContext,
+    gate: &Gate,
+    rights: &Rights,
+    permission: Permission<'_>,
+) -> ServiceError {
+    let user = context.user();
+    let error = |message: String| ServiceError::new(reason_for(context), message);
+    if matches!(context.identity(), Identity::Link) {
+        return error("a link does not allow managing access or using the system namespace".to_owned());
+    }
+    if !is_well_formed(permission) {
+        return error(format!(
+            "user {user:?} has no grant for this request, whose namespace, stream name or subject is invalid"
+        ));
+    }
+    let mut message = format!("user {user:?} may not {}", describe(permission));
+    let mut administrator = "an administrator".to_owned();
+    if context.is_remote() {
+        message += &format!(" in cluster {:?}", cluster_name(gate));
+        administrator += " of that cluster";
+    }
+    message += &partial_grants(rights, permission).unwrap_or_default();
+    if context.is_anonymous() {
+        message += "; send an API key";
+        if permission == Permission::Admin {
+            return error(message + " of an administrator");
+        }
+    }
+    let exists = rights.access.user(user).is_some();
+    let command = command(user, exists, narrowest_grant(permission).as_ref());
+    let otherwise = if context.is_anonymous() { ", or" } else { ";" };
+    error(format!(
+        "{message}{otherwise} {administrator} can allow it with `{command}`"
+    ))
+}
+
+fn describe(permission: Permission<'_>) -> String {
+    let Some(action) = permission.action() else {
+        return "manage users, roles and access".to_owned();
+    };
+    let Some((namespace, stream)) = permission.stream_name() else {
+        return format!("{} the cluster", action_name(action));
+    };
+    let verb = match action {
+        Action::Publish => "publish to",
+        Action::Consume => "consume from",
+        Action::Unspecified | Action::Read | Action::Observe | Action::Manage | Action::Operate => action_name(action),
+    };
+    let filters: Vec<_> = permission.subjects().filters().collect();
+    let subjects = if filters.is_empty() || filters.contains(&">") {
+        String::new()
+    } else {
+        format!(
+            "{} of ",
+            abbreviate_list(filters.iter().map(|f| format!("{f:?}")), SUBJECTS_LISTED_MAX)
+        )
+    };
+    if namespace == DEFAULT_NAMESPACE {
+        format!("{verb} {subjects}stream {stream:?}")
+    } else {
+        format!("{verb} {subjects}stream {stream:?} in namespace {namespace:?}")
+    }
+}
+
+/// If the user has the action on other subjects of the stream, names those subjects.
+fn partial_grants(rights: &Rights, permission: Permission<'_>) -> Option<String> {
+    let (action, user) = (permission.action()?, rights.user.as_ref()?);
+    let granted = granted_filters(&rights.access, user, action, permission.stream_name()?);
+    let granted: Vec<_> = granted.map(Filter::as_str).collect();
+    if granted.is_empty() {
+        return None;
+    }
+    let list = abbreviate_list(granted.iter().map(|f| format!("{f:?}")), SUBJECTS_LISTED_MAX);
+    let takes_filters = matches!(action, Action::Read | Action::Consume);
+    if !takes_filters || !matches!(permission.subjects(), Subjects::Filters(_)) {
+        return Some(format!(", only {list}"));
+    }
+    let flags = granted.iter().take(SUBJECTS_LISTED_MAX);
+    let flags: Vec<_> = flags
+        .map(|f| format!("--filter '{}'", f.replace('\'', r"'\''")))
+        .collect();
+    let owner = if action == Action::Consume {
+        "a consumer with "
+    } else {
+        ""
+    };
+    Some(format!(", only {list}: use {owner}{}", flags.join(" ")))
+}

@@ -1,0 +1,177 @@
+//! The permissions that operations require.
+
+use crate::broker::namespace_or_default;
+use crate::wire::v1::Action;
+
+/// Any of these actions makes a stream visible.
+const STREAM_ACTIONS: &[Action] = &[
+    Action::Observe,
+    Action::Publish,
+    Action::Read,
+    Action::Consume,
+    Action::Manage,
+];
+
+/// A requirement that a closed cluster places on the caller of an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Permission<'a> {
+    /// Any valid credential, or none if the user `anonymous` exists.
+    Connect,
+    /// The role `admin`.
+    Admin,
+    /// The action on all streams of all namespaces.
+    Cluster(Action),
+    /// The action on subjects of one stream.
+    Stream {
+        action: Action,
+        namespace: &'a str,
+        stream: &'a str,
+        subjects: Subjects<'a>,
+    },
+    /// One of the actions on any subject of one stream. A denial suggests the first action.
+    AnyAction {
+        actions: &'static [Action],
+        namespace: &'a str,
+        stream: &'a str,
+    },
+}
+
+/// The subjects that a permission applies to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Subjects<'a> {
+    /// At least one subject, no matter which.
+    Any,
+    /// Every possible subject. A stream can hold messages on subjects that it no longer accepts, so only a grant for
+    /// `>` covers them all.
+    All,
+    /// One subject or filter.
+    One(&'a str),
+    /// Each of the filters. An empty list means [`Subjects::All`], as it does in requests.
+    Filters(&'a [String]),
+}
+
+impl<'a> Subjects<'a> {
+    /// Returns the filters that must each be covered by a grant.
+    pub(super) fn filters(self) -> impl Iterator<Item = &'a str> {
+        let (one, several): (_, &[String]) = match self {
+            Subjects::Any => (None, &[]),
+            Subjects::All | Subjects::Filters([]) => (Some(">"), &[]),
+            Subjects::One(filter) => (Some(filter), &[]),
+            Subjects::Filters(filters) => (None, filters),
+        };
+        one.into_iter().chain(several.iter().map(String::as_str))
+    }
+}
+
+impl<'a> Permission<'a> {
+    /// Viewing nodes, links, events, metrics and reports on all streams.
+    pub const OBSERVE_CLUSTER: Self = Self::Cluster(Action::Observe);
+    /// Changing nodes, replicas, links and settings.
+    pub const OPERATE: Self = Self::Cluster(Action::Operate);
+
+    /// Requires the action on the given subjects. An empty namespace means the default one.
+    pub fn on(action: Action, namespace: &'a str, stream: &'a str, subjects: Subjects<'a>) -> Self {
+        Self::Stream {
+            action,
+            namespace: namespace_or_default(namespace),
+            stream,
+            subjects,
+        }
+    }
+
+    /// Requires the action on at least one subject of the stream.
+    pub fn stream(action: Action, namespace: &'a str, stream: &'a str) -> Self {
+        Self::on(action, namespace, stream, Subjects::Any)
+    }
+
+    /// Requires one of the actions on at least one subject of the stream.
+    pub fn any_of(actions: &'static [Action], namespace: &'a str, stream: &'a str) -> Self {
+        Self::AnyAction {
+            actions,
+            namespace: namespace_or_default(namespace),
+            stream,
+        }
+    }
+
+    /// Requires any grant on the stream, which allows seeing the stream and its settings.
+    pub fn visible(namespace: &'a str, stream: &'a str) -> Self {
+        Self::any_of(STREAM_ACTIONS, namespace, stream)
+    }
+
+    /// Splits the permission into its scope and its subjects.
+    pub(super) fn split(self) -> (Scope, Subjects<'a>) {
+        let name = |namespace: &str, stream: &str| (namespace.to_owned(), stream.to_owned());
+        match self {
+            Self::Connect => (Scope::Connect, Subjects::Any),
+            Self::Admin => (Scope::Admin, Subjects::Any),
+            Self::Cluster(action) => (Scope::Cluster(action), Subjects::Any),
+            Self::Stream {
+                action,
+                namespace,
+                stream,
+                subjects,
+            } => (Scope::Stream(action, name(namespace, stream)), subjects),
+            Self::AnyAction {
+                actions,
+                namespace,
+                stream,
+            } => (Scope::AnyAction(actions, name(namespace, stream)), Subjects::Any),
+        }
+    }
+
+    /// Returns the action that a denial suggests granting, or `None` if no grant can satisfy the permission.
+    pub(super) fn action(self) -> Option<Action> {
+        match self {
+            Self::Connect | Self::Admin => None,
+            Self::Cluster(action) | Self::Stream { action, .. } => Some(action),
+            Self::AnyAction { actions, .. } => actions.first().copied(),
+        }
+    }
+
+    /// Returns the namespace and the stream, if the permission concerns one stream.
+    pub(super) fn stream_name(self) -> Option<(&'a str, &'a str)> {
+        match self {
+            Self::Connect | Self::Admin | Self::Cluster(_) => None,
+            Self::Stream { namespace, stream, .. } | Self::AnyAction { namespace, stream, .. } => {
+                Some((namespace, stream))
+            }
+        }
+    }
+
+    pub(super) fn subjects(self) -> Subjects<'a> {
+        match self {
+            Self::Stream { subjects, .. } => subjects,
+            Self::Connect | Self::Admin | Self::Cluster(_) | Self::AnyAction { .. } => Subjects::Any,
+        }
+    }
+
+    /// Returns the same permission for other subjects.
+    pub(super) fn with_subjects(mut self, other: Subjects<'a>) -> Self {
+        if let Self::Stream { subjects, .. } = &mut self {
+            *subjects = other;
+        }
+        self
+    }
+}
+
+/// An owned [`Permission`] without its subjects. Streams are identified by namespace and name.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum Scope {
+    Connect,
+    Admin,
+    Cluster(Action),
+    Stream(Action, (String, String)),
+    AnyAction(&'static [Action], (String, String)),
+}
+
+impl Scope {
+    pub fn permission<'a>(&'a self, subjects: Subjects<'a>) -> Permission<'a> {
+        match self {
+            Scope::Connect => Permission::Connect,
+            Scope::Admin => Permission::Admin,
+            Scope::Cluster(action) => Permission::Cluster(*action),
+            Scope::Stream(action, (namespace, stream)) => Permission::on(*action, namespace, stream, subjects),
+            Scope::AnyAction(actions, (namespace, stream)) => Permission::any_of(actions, namespace, stream),
+        }
+    }
+}

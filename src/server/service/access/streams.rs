@@ -1,0 +1,138 @@
+//! The checks that depend on a stream's settings or on a consumer's filters.
+
+use super::rights::{granted_filters, intersection};
+use super::{Permission, RequestContext, Subjects, explain};
+use crate::control::view::StreamView;
+use crate::model::subject::Filter;
+use crate::service::ServiceError;
+use crate::wire::v1::{AccessMode, Action};
+
+impl RequestContext {
+    /// Like [`require`](Self::require), for a request that has already required the same action on the stream as a
+    /// whole. A watched cluster then does not count the request twice.
+    pub(in crate::service) fn require_subjects(&self, permission: Permission<'_>) -> Result<(), ServiceError> {
+        let is_counted =
+            self.mode() == AccessMode::Watched && !self.is_granted(permission.with_subjects(Subjects::Any));
+        if is_counted { Ok(()) } else { self.require(permission) }
+    }
+
+    /// Requires `manage` on all subjects that a stream accepts, or else on each of `filters`, if there are any.
+    pub(in crate::service) fn require_manage(
+        &self,
+        stream: &StreamView,
+        filters: &[String],
+    ) -> Result<(), ServiceError> {
+        let spec = &stream.spec;
+        let whole = Permission::on(
+            Action::Manage,
+            &spec.namespace,
+            &spec.name,
+            Subjects::Filters(&spec.subjects),
+        );
+        if filters.is_empty() || self.is_granted(whole) {
+            self.require_subjects(whole)
+        } else {
+            self.require_subjects(whole.with_subjects(Subjects::Filters(filters)))
+        }
+    }
+
+    /// Requires `consume` or `manage` for a consumer with these filters.
+    pub(in crate::service) fn require_consume_or_manage(
+        &self,
+        stream: &StreamView,
+        filters: &[String],
+    ) -> Result<(), ServiceError> {
+        let (namespace, name) = (&stream.spec.namespace, &stream.spec.name);
+        let consume = Permission::on(Action::Consume, namespace, name, Subjects::Filters(filters));
+        if !self.is_granted(consume) && self.is_granted(Permission::stream(Action::Manage, namespace, name)) {
+            self.require_manage(stream, filters)
+        } else {
+            self.require_subjects(consume)
+        }
+    }
+
+    /// Returns the permission with which the caller is most likely to see a consumer that has these filters.
+    fn consumer_permission<'a>(&self, namespace: &'a str, stream: &'a str, filters: &'a [String]) -> Permission<'a> {
+        let all_consumers = Permission::any_of(&[Action::Observe, Action::Manage], namespace, stream);
+        if self.is_granted(all_consumers) {
+            all_consumers
+        } else {
+            Permission::on(Action::Consume, namespace, stream, Subjects::Filters(filters))
+        }
+    }
+
+    /// Returns `true` if the caller may see the settings and the state of a consumer with these filters.
+    pub fn may_see_consumer(&self, namespace: &str, stream: &str, filters: &[String]) -> bool {
+        self.allows(self.consumer_permission(namespace, stream, filters))
+    }
+
+    /// Requires that the caller [may see](Self::may_see_consumer) a consumer with these filters.
+    pub(in crate::service) fn require_consumer(
+        &self,
+        namespace: &str,
+        stream: &str,
+        filters: &[String],
+    ) -> Result<(), ServiceError> {
+        self.require_subjects(self.consumer_permission(namespace, stream, filters))
+    }
+
+    /// Returns `true` if no stream of the namespace is hidden from the caller.
+    pub(in crate::service) fn sees_all_streams(&self, namespace: &str) -> bool {
+        // Only the pattern `*` matches the empty name.
+        self.allows(Permission::visible(namespace, ""))
+    }
+
+    /// Checks a publish that names no stream. `stream` is the stream that accepts `subject`, if there is one. A hidden
+    /// stream and a missing stream give the same error.
+    pub(in crate::service) fn require_route(
+        &self,
+        namespace: &str,
+        stream: Option<&str>,
+        subject: &str,
+    ) -> Result<(), ServiceError> {
+        match stream {
+            Some(stream) => {
+                let result = self.require(Permission::stream(Action::Publish, namespace, stream));
+                if result.is_ok() || self.allows(Permission::visible(namespace, stream)) {
+                    return result;
+                }
+            }
+            None if self.sees_all_streams(namespace) => return Ok(()),
+            None => {}
+        }
+        self.rights()?;
+        Err(explain::no_route(self, namespace, subject))
+    }
+
+    /// Returns a number that changes whenever the mode, a user or a role changes.
+    pub(in crate::service) fn access_revision(&self) -> u64 {
+        self.gate().map_or(0, |gate| gate.control.view().access().revision())
+    }
+
+    /// Returns the filters for the subjects that the stream accepts and the caller may publish to. Returns `None` if
+    /// the subjects of messages need no check.
+    pub(in crate::service) fn publishable_subjects(
+        &self,
+        stream: &StreamView,
+    ) -> Result<Option<Vec<Filter>>, ServiceError> {
+        if self.is_system() {
+            return Ok(None);
+        }
+        let (rights, spec) = (self.rights()?, &stream.spec);
+        let some = Permission::stream(Action::Publish, &spec.namespace, &spec.name);
+        let all = some.with_subjects(Subjects::Filters(&spec.subjects));
+        // In a watched cluster, a publisher without any grant is counted per batch instead of per message.
+        let is_counted = || rights.mode == AccessMode::Watched && !self.has(&rights, some);
+        if rights.mode == AccessMode::Open || self.has(&rights, all) || is_counted() {
+            return Ok(None);
+        }
+        let mut allowed = Vec::new();
+        if let Some(user) = &rights.user {
+            for granted in granted_filters(&rights.access, user, Action::Publish, (&spec.namespace, &spec.name)) {
+                let accepted = stream.subjects.filters().iter();
+                allowed.extend(accepted.filter_map(|accepted| intersection(granted, accepted)));
+            }
+        }
+        Ok(Some(allowed))
+    }
+}

@@ -1,0 +1,85 @@
+//! Applies a publisher's subject grants to its batches.
+
+use bytes::Bytes;
+
+use crate::base::clock::Clock;
+use crate::broker::error::PublishError;
+use crate::broker::publish::validate::{BatchFault, Restriction, validate_batch};
+use crate::control::view::StreamView;
+use crate::model::Revision;
+use crate::model::subject::Filter;
+use crate::service::{Permission, RequestContext, ServiceError, Subjects};
+use crate::wire::v1::Action;
+use crate::wire::{internal as pb, v1};
+
+/// The subjects of one stream to which a caller may publish.
+pub(super) struct PublishRights {
+    /// The revisions of the access state and of the stream from which `allowed` was computed.
+    revisions: (u64, Revision),
+    /// `None` if the caller may publish to all subjects of the stream.
+    allowed: Option<Vec<Filter>>,
+}
+
+fn permission<'a>(action: Action, stream: &'a StreamView, subjects: Subjects<'a>) -> Permission<'a> {
+    Permission::on(action, &stream.spec.namespace, &stream.spec.name, subjects)
+}
+
+impl PublishRights {
+    pub fn compile(context: &RequestContext, stream: &StreamView) -> Result<Self, ServiceError> {
+        // Read the revision first, so that a concurrent change causes another compilation.
+        let revisions = (context.access_revision(), stream.revision);
+        let allowed = context.publishable_subjects(stream)?;
+        Ok(Self { revisions, allowed })
+    }
+
+    /// Compiles the rights again if the grants or the stream have changed.
+    pub fn refresh(&mut self, context: &RequestContext, stream: &StreamView) -> Result<(), ServiceError> {
+        if self.revisions != (context.access_revision(), stream.revision) {
+            *self = Self::compile(context, stream)?;
+        }
+        Ok(())
+    }
+
+    /// Validates a batch, and checks that the caller may publish each of its messages.
+    pub fn validate(
+        &self,
+        context: &RequestContext,
+        stream: &StreamView,
+        (shard, map_epoch): (u32, u64),
+        batch: &Bytes,
+        clock: &Clock,
+    ) -> Result<Option<pb::Instructions>, BatchFault> {
+        let decide = |subject: Option<&str>| {
+            let subjects = subject.map_or(Subjects::Filters(&stream.spec.subjects), Subjects::One);
+            let decision = context.require(permission(Action::Publish, stream, subjects));
+            decision.map_err(|error| PublishError::Denied {
+                reason: Box::new(error.reason),
+                message: error.message,
+            })
+        };
+        let restriction = self.allowed.as_deref().map(|allowed| Restriction {
+            allowed,
+            decide: &decide,
+        });
+        validate_batch(stream, shard, map_epoch, batch, clock, restriction)
+    }
+
+    /// Checks that the caller may publish to or read each subject in a publish condition. A failed condition reveals
+    /// the subject's last sequence.
+    pub fn check_expectation(
+        &self,
+        context: &RequestContext,
+        stream: &StreamView,
+        expect: Option<&v1::Expectation>,
+    ) -> Result<(), ServiceError> {
+        let (Some(allowed), Some(expect)) = (&self.allowed, expect) else {
+            return Ok(());
+        };
+        for expected in expect.subject.iter().chain(&expect.subjects) {
+            if !allowed.iter().any(|filter| filter.matches(&expected.subject)) {
+                context.require(permission(Action::Read, stream, Subjects::One(&expected.subject)))?;
+            }
+        }
+        Ok(())
+    }
+}
