@@ -1,11 +1,14 @@
 # A three-node cluster on one machine, for testing. Build the image first, from deploy/Dockerfile.
 #
 #   openssl rand -hex 32 > deploy/compose/token
-#   chmod 644 deploy/compose/token    # the nodes run as uid 10001; on a shared machine, use `sudo chown 10001` instead
+#   docker run --rm mainstem key generate > deploy/compose/admin.key
+#   chmod 644 deploy/compose/{token,admin.key}    # for uid 10001; on a shared machine, make the directory private first
 #   docker compose -f deploy/compose/cluster.yml up -d
 #   docker compose -f deploy/compose/cluster.yml exec n1 mainstem cluster health --exit-when-healthy --nodes 3
-#   export MAINSTEM_SERVER=127.0.0.1:7411,127.0.0.1:7421,127.0.0.1:7431
+#   export MAINSTEM_SERVER=127.0.0.1:7411,127.0.0.1:7421,127.0.0.1:7431 MAINSTEM_KEY_FILE=$PWD/deploy/compose/admin.key
 #   mainstem stream create orders --subjects 'orders.>' --replicas 3
+#
+# The cluster is closed: every client needs an API key, and admin.key is the key of the user `admin`.
 #
 # `docker compose ... kill n2` triggers a failover, and `up -d n2` restarts the node. The nodes use a private network
 # without encryption (MAINSTEM_INSECURE). On any other network, configure TLS (--tls-cert, --tls-key, --tls-peer-ca).
@@ -15,15 +18,19 @@ x-node: &node
   image: ${MAINSTEM_IMAGE:-mainstem}
   restart: unless-stopped
   stop_grace_period: 90s
-  secrets: [token]
+  secrets: [token, admin_key]
 
 x-environment: &environment
   MAINSTEM_CLUSTER_NAME: compose
   MAINSTEM_TOKEN_FILE: /run/secrets/token
+  MAINSTEM_ADMIN_KEY_FILE: /run/secrets/admin_key
   MAINSTEM_LISTEN: 0.0.0.0:7411
   MAINSTEM_PEER_LISTEN: 0.0.0.0:7412
   MAINSTEM_MONITOR_LISTEN: 0.0.0.0:7413
   MAINSTEM_INSECURE: "true"
+  # Commands that `docker compose exec` starts run as the administrator.
+  MAINSTEM_KEY_FILE: /run/secrets/admin_key
+  MAINSTEM_INSECURE_KEY: "1"
 
 services:
   n1:
@@ -71,3 +78,5 @@ volumes:
 secrets:
   token:
     file: ./token
+  admin_key:
+    file: ./admin.key

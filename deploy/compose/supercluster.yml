@@ -2,12 +2,18 @@
 # from deploy/Dockerfile.
 #
 #   openssl rand -hex 32 > deploy/compose/token
-#   chmod 644 deploy/compose/token    # the nodes run as uid 10001; on a shared machine, use `sudo chown 10001` instead
+#   docker run --rm mainstem key generate > deploy/compose/admin.key
+#   chmod 644 deploy/compose/{token,admin.key}    # for uid 10001; on a shared machine, make the directory private first
 #   docker compose -f deploy/compose/supercluster.yml up -d
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem cluster health --exit-when-healthy --nodes 3
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem gateway ls
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem stream create orders --replicas 3
 #   docker compose -f deploy/compose/supercluster.yml exec us1 mainstem mirror create orders --from eu
+#
+# Both clusters are closed, and admin.key is the key of the user `admin` in each. A call that crosses the link needs a
+# user in the other cluster. For example, this command lets the administrator of us read `orders` in eu:
+#
+#   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem user create us/admin --read orders
 #
 # `docker compose ... kill eu1 eu2 eu3` simulates the loss of a region, and `up -d` restarts it;
 # docs/operate/multi-region.md describes the failover. Links between the regions are encrypted. Client and peer traffic
@@ -18,13 +24,14 @@ x-node: &node
   image: ${MAINSTEM_IMAGE:-mainstem}
   restart: unless-stopped
   stop_grace_period: 90s
-  secrets: [token]
+  secrets: [token, admin_key]
   depends_on:
     certs:
       condition: service_completed_successfully
 
 x-environment: &environment
   MAINSTEM_TOKEN_FILE: /run/secrets/token
+  MAINSTEM_ADMIN_KEY_FILE: /run/secrets/admin_key
   MAINSTEM_LISTEN: 0.0.0.0:7411
   MAINSTEM_PEER_LISTEN: 0.0.0.0:7412
   MAINSTEM_MONITOR_LISTEN: 0.0.0.0:7413
@@ -32,6 +39,9 @@ x-environment: &environment
   MAINSTEM_GATEWAY_CA: /certs/ca.pem
   MAINSTEM_GATEWAY_REMOTES: eu eu1:7414 allow=read,publish,mirror,take-over; us us1:7414 allow=read,publish,mirror,take-over
   MAINSTEM_INSECURE: "true"
+  # Commands that `docker compose exec` starts run as the administrator.
+  MAINSTEM_KEY_FILE: /run/secrets/admin_key
+  MAINSTEM_INSECURE_KEY: "1"
 
 x-eu: &eu
   <<: *environment
@@ -139,3 +149,5 @@ volumes:
 secrets:
   token:
     file: ./token
+  admin_key:
+    file: ./admin.key

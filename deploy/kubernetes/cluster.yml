@@ -2,11 +2,18 @@
 #
 #   kubectl create namespace mainstem
 #   kubectl -n mainstem create secret generic mainstem-token --from-literal=token="$(openssl rand -hex 32)"
+#   mainstem key generate admin.key
+#   kubectl -n mainstem create secret generic mainstem-admin --from-file=key=admin.key
 #   kubectl -n mainstem apply -f deploy/kubernetes/cluster.yml
 #   kubectl -n mainstem exec mainstem-0 -- mainstem cluster health --exit-when-healthy --nodes 3
 #
+# The cluster is closed: every client needs an API key, and admin.key is the key of the user `admin`. Commands that
+# `kubectl exec` starts use that key. Create a user for each application; see docs/operate/access-control.md.
+#
 # Clients in the same namespace connect to mainstem:7411. MAINSTEM_INSECURE allows plaintext inside the Kubernetes
-# cluster. For TLS, mount a secret with tls.crt, tls.key and ca.crt, and point MAINSTEM_TLS_CERT, MAINSTEM_TLS_KEY and
+# cluster, and clients then need MAINSTEM_INSECURE_KEY or `insecure_key` to send their keys.
+#
+# For TLS, mount a secret with tls.crt, tls.key and ca.crt, and point MAINSTEM_TLS_CERT, MAINSTEM_TLS_KEY and
 # MAINSTEM_TLS_PEER_CA at its files. Issue the certificate for mainstem, mainstem-0.mainstem-nodes,
 # mainstem-1.mainstem-nodes and mainstem-2.mainstem-nodes, with both server and client usage. A renewed secret is
 # reloaded automatically within about two minutes.
@@ -58,9 +65,8 @@ spec:
   replicas: 3
   # Start all pods at once: the cluster is bootstrapped only after every node has confirmed that none exists.
   podManagementPolicy: Parallel
-  # This usually lets a restarted node catch up before a rolling update continues. To be certain, use
-  # `updateStrategy: OnDelete`, and delete the next pod only when `mainstem cluster health` succeeds.
-  minReadySeconds: 30
+  # Time for clients to find a restarted node before a rolling update stops the next one.
+  minReadySeconds: 10
   selector:
     matchLabels: { app.kubernetes.io/name: mainstem }
   template:
@@ -98,18 +104,24 @@ spec:
             - name: MAINSTEM_JOIN
               value: mainstem-0.mainstem-nodes:7412,mainstem-1.mainstem-nodes:7412,mainstem-2.mainstem-nodes:7412
             - { name: MAINSTEM_TOKEN_FILE, value: /etc/mainstem/token }
+            - { name: MAINSTEM_ADMIN_KEY_FILE, value: /etc/mainstem/admin.key }
             - { name: MAINSTEM_LISTEN, value: "0.0.0.0:7411" }
             - { name: MAINSTEM_PEER_LISTEN, value: "0.0.0.0:7412" }
             - { name: MAINSTEM_MONITOR_LISTEN, value: "0.0.0.0:7413" }
             - { name: MAINSTEM_ADVERTISE_CLIENT, value: "$(MAINSTEM_NAME).mainstem-nodes:7411" }
             - { name: MAINSTEM_ADVERTISE_PEER, value: "$(MAINSTEM_NAME).mainstem-nodes:7412" }
             - { name: MAINSTEM_INSECURE, value: "true" }
+            # For `kubectl exec`.
+            - { name: MAINSTEM_KEY_FILE, value: /etc/mainstem/admin.key }
+            - { name: MAINSTEM_INSECURE_KEY, value: "1" }
           ports:
             - { name: clients, containerPort: 7411 }
             - { name: peers, containerPort: 7412 }
             - { name: monitor, containerPort: 7413 }
+          # A restarted node is ready once its own replicas have caught up. A rolling update or an eviction therefore
+          # waits until stopping the next node leaves a current quorum.
           readinessProbe:
-            httpGet: { path: /readyz, port: monitor }
+            httpGet: { path: /readyz/restart, port: monitor }
             periodSeconds: 5
           # No livenessProbe: a node that cannot continue exits by itself, and a damaged or full one must not be killed.
           resources:
@@ -120,12 +132,18 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /var/lib/mainstem }
-            - { name: token, mountPath: /etc/mainstem, readOnly: true }
+            - { name: secrets, mountPath: /etc/mainstem, readOnly: true }
       volumes:
-        - name: token
-          secret:
-            secretName: mainstem-token
+        - name: secrets
+          projected:
             defaultMode: 0440
+            sources:
+              - secret:
+                  name: mainstem-token
+                  items: [{ key: token, path: token }]
+              - secret:
+                  name: mainstem-admin
+                  items: [{ key: key, path: admin.key }]
   volumeClaimTemplates:
     - metadata:
         name: data

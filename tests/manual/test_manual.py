@@ -262,6 +262,7 @@ class Hosts:
         names = [f"{node}:{port}" for node in NODES for port in (7411, 7412)]
         self.addresses = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
         self.running: dict[str, subprocess.Popen[bytes]] = {}
+        self.admin_key_file = "admin.key"
         self.not_run = {block.location for page in GUIDES for block in blocks(page) if block.marker == "hosts"}
 
     def localise(self, text: str, node: str = "") -> str:
@@ -273,7 +274,7 @@ class Hosts:
         (template,) = (block.text for block in blocks("docs/operate/deploy.md") if block.language == "toml")
         lines = [line if line.startswith("join") else line.replace("n1", node) for line in template.splitlines()]
         config = self.terminal.home / f"{node}.toml"
-        config.write_text(self.localise("\n".join(lines), node))
+        config.write_text(self.localise("\n".join(lines).replace("admin.key", self.admin_key_file), node))
         command = [program(), "server", "--config", str(config), "--monitor-listen", "127.0.0.1:0"]
         self.running[node], _, _ = self.terminal.start(*command)
 
@@ -335,12 +336,14 @@ def test_deployment_and_recovery(terminal: Terminal) -> None:
     hosts = Hosts(terminal)
     messages = "hello\nhello from Python\n"
 
-    hosts.run("deploy", "Create the token and certificates")
+    hosts.run("deploy", "Create the secrets and certificates")
     for node in NODES:
         hosts.start(node)
     hosts.run("deploy", "Connect")
-    without_certificate = "XDG_CONFIG_HOME=$PWD/empty mainstem stream ls --server n1:7411 --tls-ca ca.pem # exit code 4"
-    terminal.shell(hosts.localise(without_certificate))
+    without_key = "XDG_CONFIG_HOME=$PWD/empty mainstem stream ls --server n1:7411 --tls-ca ca.pem # exit code 7"
+    terminal.shell(hosts.localise(without_key))
+    # The guide deletes the nodes' copies of the key.
+    hosts.admin_key_file = "deleted.key"
 
     hosts.run("security", "Renew a certificate")
     hosts.wait_until_healthy()
