@@ -90,7 +90,7 @@ fn every_metric_is_declared_and_recorded() {
             }
         }
     }
-    for metric in metric_names::ALL {
+    for metric in metric_names::ALL.iter().chain(metric_names::PER_STREAM) {
         let is_used = files
             .iter()
             .any(|(path, text)| !path.ends_with("base/metric_names.rs") && text.contains(metric.constant));
@@ -104,8 +104,15 @@ fn every_metric_is_declared_and_recorded() {
 /// The compiler does not check the files in `deploy/`, so this test does.
 #[test]
 fn deployments_use_settings_that_exist() {
-    // Variables of the client and of Compose, and one that Kubernetes would set.
-    let others = ["MAINSTEM_SERVER", "MAINSTEM_IMAGE", "MAINSTEM_PORT"];
+    // Variables of the client, the build and Compose, and one that Kubernetes would set.
+    let others = [
+        "MAINSTEM_SERVER",
+        "MAINSTEM_IMAGE",
+        "MAINSTEM_PORT",
+        "MAINSTEM_KEY_FILE",
+        "MAINSTEM_INSECURE_KEY",
+        "MAINSTEM_COMMIT",
+    ];
     let mut wrong = Vec::new();
     for file in [
         "Dockerfile",

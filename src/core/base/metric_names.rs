@@ -1,9 +1,9 @@
 //! Definitions of all metrics. `docs/reference/metrics.md` is generated from this table, and a test checks that it
 //! lists exactly the metrics that are emitted.
 //!
-//! Names have the form `<area>_<noun>_<unit>[_total]`. The area is a top-level module. Counters, and only counters, end
-//! in `_total`. Label values must come from a small fixed set, never from subjects or addresses. Only the mirror and
-//! source metrics are labelled by stream.
+//! Names have the form `<area>_<noun>_<unit>[_total]`. The area is a module or a feature. Counters, and only counters, end
+//! in `_total`. In [`ALL`], label values must come from a small fixed set, never from subjects or addresses, and only the
+//! mirror and source metrics are labelled by stream. [`PER_STREAM`] has the metrics of single streams and consumers.
 
 use std::fmt::Write as _;
 
@@ -40,11 +40,14 @@ pub struct Metric {
 }
 
 macro_rules! metric_table {
-    ($($constant:ident = $name:literal, $kind:ident, $unit:literal, [$($label:literal),*], $help:literal;)*) => {
+    (
+        $(#[$doc:meta])* $table:ident:
+        $($constant:ident = $name:literal, $kind:ident, $unit:literal, [$($label:literal),*], $help:literal;)*
+    ) => {
         $(#[doc = $help] pub const $constant: &str = $name;)*
 
-        /// Every metric.
-        pub const ALL: &[Metric] = &[$(Metric {
+        $(#[$doc])*
+        pub const $table: &[Metric] = &[$(Metric {
             name: $name,
             constant: stringify!($constant),
             kind: Kind::$kind,
@@ -58,6 +61,8 @@ macro_rules! metric_table {
 // To add a metric, define it here, use its constant, and run
 // `UPDATE_DOCS=1 cargo test --workspace --test conventions docs_sync`.
 metric_table! {
+    /// The metrics at `/metrics`.
+    ALL:
     API_REQUESTS_TOTAL = "api_requests_total", Counter, "requests", ["method", "code"],
         "Completed gRPC requests, by method and status code. A session counts when it ends.";
     API_REQUEST_DURATION_SECONDS = "api_request_duration_seconds", Histogram, "seconds", ["method"],
@@ -227,14 +232,93 @@ metric_table! {
         "Items rejected because an internal queue was full.";
     BASE_TASK_FAILURES_TOTAL = "base_task_failures_total", Counter, "failures", [],
         "Background tasks that panicked or exited unexpectedly.";
+    ACCESS_DENIALS_TOTAL = "access_denials_total", Counter, "denials", ["action", "enforced"],
+        "Requests without the required permission: `publish`, `read`, `consume`, `observe`, `manage`, `operate` or \
+         `admin`. `enforced` is `false` if the request was allowed because the cluster is only watched.";
+    ACCESS_AUTHENTICATION_FAILURES_TOTAL = "access_authentication_failures_total", Counter, "failures", ["cause"],
+        "Requests that failed authentication, by cause: `missing`, `malformed`, `unknown` (includes revoked keys), \
+         `expired`, `disabled` or `ambiguous` (a certificate matches two users).";
+    ACCESS_MODE_STATE = "access_mode_state", Gauge, "state", ["mode"],
+        "1 for the cluster's access mode (`open`, `watched` or `closed`), and 0 for the other two. Absent until the \
+         node has loaded the catalog.";
+    ACCESS_EXPOSED_STATE = "access_exposed_state", Gauge, "state", [],
+        "1 if the cluster is not closed and this node's client port is reachable from other machines without a client \
+         certificate, otherwise 0.";
+    QUOTA_THROTTLE_DELAYS_TOTAL = "quota_throttle_delays_total", Counter, "delays", ["quota"],
+        "Times that a session was delayed because its user exceeded a quota: `publish_rate` or `read_rate`.";
+    QUOTA_REJECTIONS_TOTAL = "quota_rejections_total", Counter, "rejections", ["quota"],
+        "Requests rejected because of a quota: `sessions`, `publish_rate`, `read_rate`, `namespace_streams` or \
+         `namespace_bytes`.";
+    AUDIT_PENDING_EVENTS = "audit_pending_events", Gauge, "events", [],
+        "Audit events that are in the catalog and have not been written to the audit stream yet. Every node reports \
+         the same queue.";
+    CONTROL_ACTIVE_VERSION = "control_active_version", Gauge, "version", [],
+        "The active cluster version. Absent until the node has loaded the catalog.";
+    CONTROL_SUPPORTED_VERSION = "control_supported_version", Gauge, "version", [],
+        "The highest cluster version that this node's binary supports.";
+    CONTROL_UPGRADE_HELD_STATE = "control_upgrade_held_state", Gauge, "state", [],
+        "1 while an operator holds the cluster at its active version, otherwise 0.";
+    CONSOLE_REQUESTS_TOTAL = "console_requests_total", Counter, "requests", ["code"],
+        "Completed requests to the web console, by HTTP status code.";
 }
 
-/// Prefix of the exported metric names. For compatibility, each metric is also exported without it.
+metric_table! {
+    /// The metrics at `/metrics/streams`. They are rendered for each scrape, and do not pass through the recorder.
+    PER_STREAM:
+    STREAM_LED_SHARDS = "stream_led_shards", Gauge, "shards", ["stream_namespace", "stream"],
+        "Shards of the stream that this node leads.";
+    STREAM_STORED_MESSAGES = "stream_stored_messages", Gauge, "messages", ["stream_namespace", "stream"],
+        "Retained messages.";
+    STREAM_STORED_BYTES = "stream_stored_bytes", Gauge, "bytes", ["stream_namespace", "stream"],
+        "Size of the retained messages, not counting replicas.";
+    STREAM_PUBLISHED_MESSAGES_TOTAL = "stream_published_messages_total", Counter, "messages",
+        ["stream_namespace", "stream"],
+        "Messages appended while this node was the leader. Includes messages copied from an origin or a source.";
+    STREAM_LIMIT_MESSAGES = "stream_limit_messages", Gauge, "messages", ["stream_namespace", "stream"],
+        "The stream's `max_messages` times the number of led shards. Absent without that limit.";
+    STREAM_LIMIT_BYTES = "stream_limit_bytes", Gauge, "bytes", ["stream_namespace", "stream"],
+        "The stream's `max_bytes` times the number of led shards. Absent without that limit.";
+    STREAM_MAX_AGE_SECONDS = "stream_max_age_seconds", Gauge, "seconds", ["stream_namespace", "stream"],
+        "The stream's `max_age`. Absent without that limit. Aggregate with `max`.";
+    STREAM_LIMIT_USAGE_RATIO = "stream_limit_usage_ratio", Gauge, "ratio", ["stream_namespace", "stream", "discard"],
+        "How much of `max_messages` or `max_bytes` the fullest shard uses, from 0 to 1. `discard` is `new` if a full \
+         shard rejects publishes, and `old` if it deletes messages. Aggregate with `max`.";
+    STREAM_OMITTED_STREAMS = "stream_omitted_streams", Gauge, "streams", [],
+        "Streams with a shard led by this node that are left out because the page is limited to 1,000 streams.";
+    CONSUMER_BACKLOG_MESSAGES = "consumer_backlog_messages", Gauge, "messages",
+        ["stream_namespace", "stream", "consumer"],
+        "Stored messages that match the consumer's filters and have not been delivered.";
+    CONSUMER_UNCOUNTED_MESSAGES = "consumer_uncounted_messages", Gauge, "messages",
+        ["stream_namespace", "stream", "consumer"],
+        "Undelivered messages that have not been compared with the consumer's filters yet. The backlog may be higher \
+         than reported by up to this number.";
+    CONSUMER_UNACKNOWLEDGED_MESSAGES = "consumer_unacknowledged_messages", Gauge, "messages",
+        ["stream_namespace", "stream", "consumer"],
+        "Delivered messages that are waiting for an ack or for redelivery.";
+    CONSUMER_DEAD_LETTERS = "consumer_dead_letters", Gauge, "letters", ["stream_namespace", "stream", "consumer"],
+        "Dead letters that have not been replayed or dropped.";
+    CONSUMER_ACKNOWLEDGED_MESSAGES_TOTAL = "consumer_acknowledged_messages_total", Counter, "messages",
+        ["stream_namespace", "stream", "consumer"],
+        "Messages acknowledged, and dead letters dropped, while this node was the leader.";
+    CONSUMER_REDELIVERED_MESSAGES_TOTAL = "consumer_redelivered_messages_total", Counter, "messages",
+        ["stream_namespace", "stream", "consumer"],
+        "Deliveries after a message's first attempt, while this node was the leader.";
+    CONSUMER_STALLED_SECONDS = "consumer_stalled_seconds", Gauge, "seconds",
+        ["stream_namespace", "stream", "consumer"],
+        "Longest time for which a shard has had a backlog or unacknowledged messages without any ack, as observed by \
+         scrapes. 0 while the consumer is paused. Aggregate with `max`.";
+    CONSUMER_OMITTED_CONSUMERS = "consumer_omitted_consumers", Gauge, "consumers", [],
+        "Consumers on shards led by this node that are left out because the page is limited to 1,000 consumers.";
+}
+
+/// Prefix of the exported metric names. For compatibility, each metric in [`ALL`] is also exported without it.
 pub const PREFIX: &str = "mainstem_";
 
 /// Gauges that are not exported until their value is known, because an initial value of 0 would be wrong and could
 /// trigger an alert.
-const UNKNOWN_AT_FIRST: [&str; 5] = [
+const UNKNOWN_AT_FIRST: [&str; 7] = [
+    CONTROL_ACTIVE_VERSION,
+    CONTROL_SUPPORTED_VERSION,
     GATEWAY_CERTIFICATE_EXPIRY_SECONDS,
     NODE_START_TIME_SECONDS,
     NODE_CERTIFICATE_EXPIRY_SECONDS,
@@ -243,7 +327,24 @@ const UNKNOWN_AT_FIRST: [&str; 5] = [
 ];
 
 /// Metrics that have a single label, with all possible values of that label.
-const KNOWN_LABELS: [(&str, &str, &[&str]); 5] = [
+const KNOWN_LABELS: [(&str, &str, &[&str]); 8] = [
+    (
+        ACCESS_AUTHENTICATION_FAILURES_TOTAL,
+        "cause",
+        &["missing", "malformed", "unknown", "expired", "disabled", "ambiguous"],
+    ),
+    (QUOTA_THROTTLE_DELAYS_TOTAL, "quota", &["publish_rate", "read_rate"]),
+    (
+        QUOTA_REJECTIONS_TOTAL,
+        "quota",
+        &[
+            "sessions",
+            "publish_rate",
+            "read_rate",
+            "namespace_streams",
+            "namespace_bytes",
+        ],
+    ),
     (API_OPEN_SESSIONS, "kind", &["publish", "read"]),
     (BASE_MAILBOX_DEPTH_ITEMS, "mailbox", &["ingest"]),
     (BASE_MAILBOX_REFUSALS_TOTAL, "mailbox", &["ingest"]),
@@ -280,6 +381,11 @@ pub fn describe_all() {
             }
         }
     }
+    for action in ["publish", "read", "consume", "observe", "manage", "operate", "admin"] {
+        for enforced in ["true", "false"] {
+            metrics::counter!(ACCESS_DENIALS_TOTAL, "action" => action, "enforced" => enforced).absolute(0);
+        }
+    }
 }
 
 /// Generates `docs/reference/metrics.md`.
@@ -290,11 +396,22 @@ pub fn reference() -> String {
          (`--prometheus-listen-on`), or on the monitor listener if there is no Prometheus listener.\n\n\
          Names have the form `mainstem_<area>_<noun>_<unit>[_total]`. For compatibility, each metric is also served \
          without the `mainstem_` prefix. Use the prefixed name in new dashboards and alerts.\n\n\
-         No metric is labelled by subject or address. Only the mirror and source metrics are labelled by stream.\n\n\
-         <!-- Generated from src/core/base/metric_names.rs by `UPDATE_DOCS=1 cargo test --workspace --test conventions docs_sync`. -->\n\n\
-         | name | kind | unit | labels | description |\n|---|---|---|---|---|\n",
+         No metric is labelled by subject or address. At `/metrics`, only the mirror and source metrics are labelled by \
+         stream.\n\n\
+         <!-- Generated from src/core/base/metric_names.rs by `UPDATE_DOCS=1 cargo test --workspace --test conventions docs_sync`. -->\n\n",
     );
-    let mut metrics: Vec<_> = ALL.iter().collect();
+    write_table(&mut page, ALL);
+    page += "\n## Streams and consumers\n\n\
+         These metrics are served at `/metrics/streams`, and only with the prefix. Each node reports the shards that it \
+         leads, so use `sum` over all nodes unless the description says otherwise. See \
+         [Monitoring](../operate/monitoring.md#stream-and-consumer-metrics).\n\n";
+    write_table(&mut page, PER_STREAM);
+    page
+}
+
+fn write_table(page: &mut String, metrics: &[Metric]) {
+    *page += "| name | kind | unit | labels | description |\n|---|---|---|---|---|\n";
+    let mut metrics: Vec<_> = metrics.iter().collect();
     metrics.sort_by_key(|metric| metric.name);
     for Metric {
         name,
@@ -314,7 +431,6 @@ pub fn reference() -> String {
         )
         .expect("writing to a String cannot fail");
     }
-    page
 }
 
 #[cfg(test)]
@@ -322,8 +438,9 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    const AREAS: [&str; 10] = [
-        "api", "base", "broker", "control", "gateway", "machine", "monitor", "node", "raft", "storage",
+    const AREAS: [&str; 16] = [
+        "access", "api", "audit", "base", "broker", "console", "consumer", "control", "gateway", "machine", "monitor",
+        "node", "quota", "raft", "storage", "stream",
     ];
 
     /// Released metric names that are exempt from the naming convention, which requires a unit.
@@ -332,7 +449,7 @@ mod tests {
     #[test]
     fn names_follow_the_rule() {
         let mut seen = BTreeSet::new();
-        for metric in ALL {
+        for metric in ALL.iter().chain(PER_STREAM) {
             let name = metric.name;
             assert!(seen.insert(name), "{name} is defined twice");
             let (area, _) = name.split_once('_').expect("a name has parts");

@@ -141,6 +141,12 @@ async fn fresh_node_exports_alerting_metrics() {
         "node_alarm_state{alarm=\"certificate\"}",
         "api_open_sessions{kind=\"read\"}",
         "base_mailbox_refusals_total{mailbox=\"ingest\"}",
+        "access_authentication_failures_total{cause=\"unknown\"}",
+        "access_exposed_state",
+        "access_mode_state{mode=\"closed\"}",
+        "audit_pending_events",
+        "control_upgrade_held_state",
+        "quota_rejections_total{quota=\"sessions\"}",
     ] {
         for prefix in ["", "mainstem_"] {
             let line = format!("{prefix}{name} 0");

@@ -74,7 +74,7 @@ pub(super) fn first_unclaimed(shard: &ShardHandle, status: &ConsumerStatus, at: 
     shard.subscriptions.first_candidate(status.consumer.id, next, at.tail)
 }
 
-fn length(range: &Range<u64>) -> u64 {
+pub(super) fn length(range: &Range<u64>) -> u64 {
     range.end.saturating_sub(range.start)
 }
 
@@ -115,36 +115,53 @@ pub(super) async fn report_backlogs(
     }
 }
 
-/// Returns the backlog of each consumer. Deleted messages and scheduled messages that are not yet due do not count.
-pub(super) async fn backlogs(
+/// Returns the ranges that hold a consumer's undelivered messages. The last range holds the messages that were never
+/// assigned to a session.
+pub(super) fn undelivered_ranges(shard: &ShardHandle, status: &ConsumerStatus, at: &Positions) -> Vec<Range<u64>> {
+    let unclaimed = first_unclaimed(shard, status, at).get()..at.tail.get();
+    let retained = |range: &Range<u64>| range.start.max(at.floor.get())..range.end.max(at.floor.get());
+    status.returned_unused.iter().map(retained).chain([unclaimed]).collect()
+}
+
+/// Returns the number of undelivered messages that are not in [`undelivered_ranges`].
+pub(super) fn unlisted_messages(status: &ConsumerStatus) -> u64 {
+    let listed: u64 = status.returned_unused.iter().map(length).sum();
+    status.new_messages.saturating_sub(listed)
+}
+
+/// Returns `false` if every retained sequence holds a message for the consumer.
+pub(super) fn needs_scan(status: &ConsumerStatus, at: &Positions) -> bool {
+    !status.filters().is_empty() || at.messages != at.tail.since(at.floor) || at.has_schedules
+}
+
+/// Asks for the number of messages in `ranges` that match `filters`.
+pub(super) struct Query<'a> {
+    pub filters: &'a [String],
+    pub ranges: &'a [Range<u64>],
+}
+
+/// The result of a [`scan`].
+pub(super) struct Scan {
+    /// For each query, the number of matches below `unscanned`.
+    pub matches: Vec<u64>,
+    /// The sequence at which time ran out, or `u64::MAX`.
+    pub unscanned: u64,
+    /// The first sequence that was read, or `u64::MAX`.
+    first_match: u64,
+}
+
+/// Answers all queries in one pass over the shard. Deleted messages and scheduled messages that are not yet due do not
+/// count.
+pub(super) async fn scan(
     replicas: &Replicas,
-    group: &Group,
-    shard: &Arc<ShardHandle>,
-    consumers: &[&ConsumerStatus],
+    source: ShardSource,
+    tail: Sequence,
+    queries: &[Query<'_>],
     limit: ScanLimit,
-) -> Result<Vec<Backlog>, ReadError> {
-    let at = shard.positions();
-    let is_dense = at.messages == at.tail.since(at.floor) && !at.has_schedules;
+) -> Result<Scan, ReadError> {
     let mut counter_ids: BTreeMap<&[String], usize> = BTreeMap::new();
     let (mut index, mut counters) = (FilterIndex::default(), Vec::<Counter>::new());
-    // For each consumer: its undelivered ranges, and the index of its counter if those ranges must be scanned. The last
-    // range holds the messages that were never assigned to a session.
-    let mut plans = Vec::new();
-    for status in consumers {
-        let unclaimed = first_unclaimed(shard, status, &at).get()..at.tail.get();
-        let retained = |range: Range<u64>| range.start.max(at.floor.get())..range.end.max(at.floor.get());
-        let ranges: Vec<_> = status
-            .returned_unused
-            .iter()
-            .cloned()
-            .map(retained)
-            .chain([unclaimed])
-            .collect();
-        let filters = status.filters();
-        if filters.is_empty() && is_dense {
-            plans.push((ranges, None));
-            continue;
-        }
+    for Query { filters, ranges } in queries {
         let id = *counter_ids.entry(filters).or_insert_with(|| {
             let texts = filters
                 .iter()
@@ -158,25 +175,19 @@ pub(super) async fn backlogs(
         });
         let ends = ranges.iter().flat_map(|range| [range.start, range.end]);
         counters[id].checkpoints.extend(ends);
-        plans.push((ranges, Some(id)));
     }
     for counter in &mut counters {
         counter.checkpoints.sort_unstable_by(|a, b| b.cmp(a));
     }
 
-    let scanned = plans.iter().filter(|(_, counter)| counter.is_some());
-    let ranges = union(scanned.flat_map(|(ranges, _)| ranges.clone()).collect());
+    let ranges = union(queries.iter().flat_map(|query| query.ranges).cloned().collect());
     // With a single set of filters, the reader can skip ahead by the subject index.
     let only = counter_ids
         .keys()
         .next()
         .filter(|only| counters.len() == 1 && !only.is_empty());
     let filters = only.and_then(|filters| FilterSet::parse(filters.iter()).ok());
-    let source = ShardSource::Local {
-        shared: shard.clone(),
-        group: group.clone(),
-    };
-    let mut reader = ShardReader::new(replicas, source, at.tail, filters).skip_scheduled();
+    let mut reader = ShardReader::new(replicas, source, tail, filters).skip_scheduled();
     reader.read_ranges(&ranges);
     let end = ranges.last().map_or(Sequence::FIRST, |(_, end)| *end);
     let (started, mut found, mut first_match, mut unscanned) = (Instant::now(), 0, u64::MAX, u64::MAX);
@@ -201,20 +212,64 @@ pub(super) async fn backlogs(
         tokio::task::consume_budget().await;
     }
 
-    let backlog = |(status, (ranges, counter)): (&&ConsumerStatus, &(Vec<Range<u64>>, Option<usize>))| {
-        let assumed = |range: &Range<u64>| length(&(range.start.max(unscanned)..range.end));
-        let count = |range: &Range<u64>| match counter {
-            Some(id) if !range.is_empty() => counters[*id].matches_in(range) + assumed(range),
-            Some(_) | None => length(range),
-        };
-        let listed: u64 = status.returned_unused.iter().map(length).sum();
-        let unlisted = status.new_messages.saturating_sub(listed);
-        let before_first = |range: &Range<u64>| length(&(range.start..range.end.min(first_match)));
-        Backlog {
-            messages: (unlisted + ranges.iter().map(count).sum::<u64>()).min(at.messages),
-            is_upper_bound: counter.is_some() && ranges.iter().any(|range| assumed(range) > 0),
-            before_first_match: counter.map_or(0, |_| ranges.iter().map(before_first).sum()),
+    let matches = queries.iter().map(|query| {
+        let counter = &counters[counter_ids[query.filters]];
+        let ranges = query.ranges.iter().filter(|range| !range.is_empty());
+        ranges.map(|range| counter.matches_in(range)).sum()
+    });
+    Ok(Scan {
+        matches: matches.collect(),
+        unscanned,
+        first_match,
+    })
+}
+
+/// Returns the backlog of each consumer.
+pub(super) async fn backlogs(
+    replicas: &Replicas,
+    group: &Group,
+    shard: &Arc<ShardHandle>,
+    consumers: &[&ConsumerStatus],
+    limit: ScanLimit,
+) -> Result<Vec<Backlog>, ReadError> {
+    let at = shard.positions();
+    let undelivered: Vec<_> = consumers
+        .iter()
+        .map(|status| undelivered_ranges(shard, status, &at))
+        .collect();
+    let mut queries = Vec::new();
+    for (status, ranges) in consumers.iter().zip(&undelivered) {
+        if needs_scan(status, &at) {
+            let filters = status.filters();
+            queries.push(Query { filters, ranges });
         }
+    }
+    let source = ShardSource::Local {
+        shared: shard.clone(),
+        group: group.clone(),
     };
-    Ok(consumers.iter().zip(&plans).map(backlog).collect())
+    let scanned = scan(replicas, source, at.tail, &queries, limit).await?;
+
+    let mut matches = scanned.matches.iter();
+    let backlogs = consumers.iter().zip(&undelivered).map(|(status, ranges)| {
+        let length_within = |from: u64, to: u64| -> u64 {
+            let parts = ranges.iter().map(|range| range.start.max(from)..range.end.min(to));
+            parts.map(|part| length(&part)).sum()
+        };
+        let (counted, assumed, before_first_match) = if needs_scan(status, &at) {
+            (
+                matches.next().copied().unwrap_or_default(),
+                length_within(scanned.unscanned, u64::MAX),
+                length_within(0, scanned.first_match),
+            )
+        } else {
+            (length_within(0, u64::MAX), 0, 0)
+        };
+        Backlog {
+            messages: (unlisted_messages(status) + counted + assumed).min(at.messages),
+            is_upper_bound: assumed > 0,
+            before_first_match,
+        }
+    });
+    Ok(backlogs.collect())
 }

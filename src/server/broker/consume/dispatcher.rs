@@ -557,7 +557,19 @@ impl Dispatcher {
         }
     }
 
+    fn record_redeliveries(&self, claims: &[Vec<Claimed>]) {
+        let repeated = claims.iter().flatten().filter(|claimed| claimed.attempt > 1);
+        let messages: u64 = repeated.map(|claimed| claimed.count).sum();
+        if messages > 0
+            && let Some(consumers) = self.consumers.upgrade()
+        {
+            let stats = &consumers.stats;
+            stats.record_redeliveries(self.shared.shard, self.consumer, messages);
+        }
+    }
+
     fn respond(&mut self, chosen: Vec<Call>, consumed: Consumed, waiting: &mut VecDeque<Call>) {
+        self.record_redeliveries(&consumed.claims);
         let claiming = consumed.claims.iter().filter(|claimed| !claimed.is_empty()).count();
         let allowed = self.pace.rate.as_mut().map(|rate| rate.take(claiming));
         let (mut claims, mut counts) = (consumed.claims.into_iter(), consumed.settled.into_iter());

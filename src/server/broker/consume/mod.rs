@@ -13,6 +13,7 @@ mod priorities;
 mod rate_limit;
 mod replay;
 mod report;
+mod shard_backlogs;
 mod stats;
 mod supply;
 
@@ -27,6 +28,7 @@ use tokio::sync::{mpsc, oneshot};
 
 pub use self::keys::key_of;
 pub use self::liveness::silence_timeout;
+pub use self::shard_backlogs::{CountedBacklog, Reach, ShardBacklogs};
 
 use self::changes::Changes;
 use self::dispatcher::{CALLS_MAX, Call, CallOutcome, Dispatcher};
@@ -97,6 +99,11 @@ impl Consumers {
             stats: ConsumerStats::default(),
             changes: Changes::default(),
         })
+    }
+
+    /// Returns the number of redeliveries by this node since the previous call, by shard and consumer ID.
+    pub fn take_redeliveries(&self) -> HashMap<(ShardId, u64), u64> {
+        self.stats.take_redeliveries()
     }
 
     /// Executes a consumer request on the shard's leader, with retries. The request may be executed more than once.

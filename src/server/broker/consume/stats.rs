@@ -1,6 +1,6 @@
 //! Consumer statistics that a leader keeps in memory for operators. They are not replicated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -20,6 +20,8 @@ struct Entry {
     since: Instant,
     times: AckTimes,
     previous: AckTimes,
+    /// Redeliveries that the metrics have not taken yet.
+    redelivered: u64,
 }
 
 impl Entry {
@@ -51,6 +53,7 @@ impl ConsumerStats {
             since: now,
             times: AckTimes::default(),
             previous: AckTimes::default(),
+            redelivered: 0,
         });
         entry.rotate(now);
         change(entry);
@@ -72,6 +75,18 @@ impl ConsumerStats {
 
     pub fn record_ack_times(&self, shard: ShardId, consumer: u64, times: &AckTimes) {
         self.update(shard, consumer, |known| known.times.merge(times));
+    }
+
+    pub fn record_redeliveries(&self, shard: ShardId, consumer: u64, messages: u64) {
+        self.update(shard, consumer, |known| known.redelivered += messages);
+    }
+
+    pub fn take_redeliveries(&self) -> HashMap<(ShardId, u64), u64> {
+        let mut entries = self.0.lock();
+        let counted = entries.iter_mut().filter(|(_, entry)| entry.redelivered > 0);
+        counted
+            .map(|(key, entry)| (*key, std::mem::take(&mut entry.redelivered)))
+            .collect()
     }
 
     /// Adds two values to a consumer's report: the client that holds it, if it is exclusive, and its ack latencies.

@@ -2,12 +2,16 @@
 //!
 //! - `/healthz`: 200 while the process works, or 503 with the reason if it needs a restart or repair.
 //! - `/readyz`: 200 while the node serves clients, or 503 with the reason if it is starting, draining or unhealthy.
+//! - `/readyz/restart`: like `/readyz`, but also 503 until the node's replicas have caught up after its start.
 //! - `/metrics`: metrics in the Prometheus text format.
+//! - `/metrics/streams`: metrics of individual streams and consumers.
 //! - `/v1/status`: a JSON status report.
 //! - `/v1/gateways` and `/gatewayz`: this node's links to other clusters.
 
 pub mod recorder;
+mod restart;
 pub mod status;
+mod streams;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,7 +28,12 @@ use tokio::sync::watch;
 use crate::base::metric_names as names;
 use crate::base::net::{BoundedListener, Connection};
 use crate::base::{Alarms, Clock};
+use crate::control::view::View;
+use crate::machine::CLUSTER_VERSION;
+use crate::wire::access::mode_name;
+use crate::wire::v1::AccessMode;
 pub use recorder::Recorder;
+use restart::RestartCheck;
 use status::{AlarmReport, ClockReport};
 pub use status::{CopyReport, DataStatus, LinkReport, Report, SpaceStatus, StatusSource};
 
@@ -61,6 +70,7 @@ struct Inner {
     source: RwLock<Option<Arc<dyn StatusSource>>>,
     /// The mirrors and streams with sources whose lag was reported in the last metrics scrape.
     copies: Mutex<Vec<CopyReport>>,
+    restart: RestartCheck,
 }
 
 impl Monitor {
@@ -68,6 +78,7 @@ impl Monitor {
     pub fn new(cluster: &str, node: &str, clock: Clock, alarms: Alarms, recorder: Recorder) -> Self {
         let (started_us, started_monotonic_us) = (clock.now_us(), clock.monotonic_us());
         metrics::gauge!(names::NODE_START_TIME_SECONDS).set(started_us as f64 / 1e6);
+        metrics::gauge!(names::CONTROL_SUPPORTED_VERSION).set(CLUSTER_VERSION);
         let inner = Inner {
             cluster: cluster.to_owned(),
             node: node.to_owned(),
@@ -79,6 +90,7 @@ impl Monitor {
             started_monotonic_us,
             source: RwLock::new(None),
             copies: Mutex::default(),
+            restart: RestartCheck::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -190,7 +202,27 @@ impl Monitor {
         metrics::gauge!(names::GATEWAY_WANTED_LINKS).set(wanted.count() as f64);
         metrics::gauge!(names::GATEWAY_OPEN_LINKS).set(links.iter().filter(|link| link.state == "up").count() as f64);
         self.update_copy_gauges();
+        if let Some(source) = self.source() {
+            metrics::gauge!(names::ACCESS_EXPOSED_STATE).set(u8::from(source.is_exposed()));
+            if let Some(operations) = source.operations() {
+                update_catalog_gauges(operations.control().view());
+            }
+        }
         self.inner.recorder.render()
+    }
+
+    /// Returns the response for `/metrics`.
+    pub fn metrics_response(&self) -> Response {
+        prometheus_response(self.metrics())
+    }
+
+    /// Returns the response for `/metrics/streams`. It has no series while the node is starting.
+    pub async fn stream_metrics_response(&self) -> Response {
+        let sample = match self.source().and_then(|source| source.stream_metrics()) {
+            Some(handler) => handler.sample().await,
+            None => Arc::default(),
+        };
+        prometheus_response(streams::render(&sample))
     }
 
     /// Updates the lag gauges of mirrors and of streams with sources. If this node no longer copies a stream, its gauge
@@ -217,26 +249,40 @@ impl Monitor {
         *noted = copies;
     }
 
-    /// Returns the routes of the monitor listener. Set `with_metrics` if no separate listener serves `/metrics`.
+    /// Returns the routes of the monitor listener. Set `with_metrics` if no separate listener serves the metrics.
     pub fn routes(&self, with_metrics: bool) -> Router {
         let mut router = Router::new()
             .route("/healthz", get(healthz))
             .route("/readyz", get(readyz))
+            .route("/readyz/restart", get(readyz_restart))
             .route("/v1/status", get(report))
             .route("/v1/gateways", get(gateways))
             .route("/gatewayz", get(gateways));
         if with_metrics {
-            router = router.route("/metrics", get(metrics_text));
+            router = router.merge(metrics_router());
         }
         router.fallback(not_found).with_state(self.clone())
     }
 
     /// Returns the routes of the Prometheus listener.
     pub fn metrics_routes(&self) -> Router {
-        Router::new()
-            .route("/metrics", get(metrics_text))
-            .fallback(not_found)
-            .with_state(self.clone())
+        metrics_router().fallback(not_found).with_state(self.clone())
+    }
+}
+
+fn metrics_router() -> Router<Monitor> {
+    Router::new()
+        .route("/metrics", get(metrics_text))
+        .route("/metrics/streams", get(stream_metrics_text))
+}
+
+fn update_catalog_gauges(view: &View) {
+    let Some(cluster) = view.cluster() else { return };
+    metrics::gauge!(names::CONTROL_ACTIVE_VERSION).set(cluster.cluster_version.max(1));
+    metrics::gauge!(names::AUDIT_PENDING_EVENTS).set(view.pending_audit_count() as f64);
+    let current = view.access().mode();
+    for mode in [AccessMode::Open, AccessMode::Watched, AccessMode::Closed] {
+        metrics::gauge!(names::ACCESS_MODE_STATE, "mode" => mode_name(mode)).set(u8::from(mode == current));
     }
 }
 
@@ -246,6 +292,16 @@ async fn healthz(State(monitor): State<Monitor>) -> Response {
 
 async fn readyz(State(monitor): State<Monitor>) -> Response {
     probe_response(monitor.unready())
+}
+
+async fn readyz_restart(State(monitor): State<Monitor>) -> Response {
+    let mut problem = monitor.unready();
+    if problem.is_none()
+        && let Some(operations) = monitor.source().and_then(|source| source.operations())
+    {
+        problem = monitor.inner.restart.problem(&operations).await;
+    }
+    probe_response(problem)
 }
 
 fn probe_response(problem: Option<String>) -> Response {
@@ -266,9 +322,17 @@ async fn gateways(State(monitor): State<Monitor>) -> Response {
 }
 
 async fn metrics_text(State(monitor): State<Monitor>) -> Response {
+    monitor.metrics_response()
+}
+
+async fn stream_metrics_text(State(monitor): State<Monitor>) -> Response {
+    monitor.stream_metrics_response().await
+}
+
+fn prometheus_response(page: String) -> Response {
     (
         [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-        monitor.metrics(),
+        page,
     )
         .into_response()
 }
@@ -276,7 +340,8 @@ async fn metrics_text(State(monitor): State<Monitor>) -> Response {
 async fn not_found() -> Response {
     (
         StatusCode::NOT_FOUND,
-        "not found; the endpoints are /healthz, /readyz, /metrics, /v1/status and /v1/gateways\n",
+        "not found; the endpoints are /healthz, /readyz, /readyz/restart, /metrics, /metrics/streams, /v1/status and \
+         /v1/gateways\n",
     )
         .into_response()
 }

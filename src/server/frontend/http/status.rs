@@ -1,6 +1,11 @@
 //! The JSON reports of the monitoring endpoints.
 
+use std::sync::Arc;
+
 use serde::Serialize;
+
+use crate::control::operations::Operations;
+use crate::service::StreamMetricsHandler;
 
 /// Provides the status of the lower layers. It is called for every metrics or status request, so it must not scan data.
 pub trait StatusSource: Send + Sync + 'static {
@@ -20,6 +25,21 @@ pub trait StatusSource: Send + Sync + 'static {
     /// Returns the reason that the running node cannot serve clients, or `None` if it can.
     fn unready(&self) -> Option<String> {
         None
+    }
+
+    /// Returns the provider of the metrics of individual streams and consumers.
+    fn stream_metrics(&self) -> Option<Arc<StreamMetricsHandler>> {
+        None
+    }
+
+    /// Returns the node's access to the catalog and to the reports of other nodes.
+    fn operations(&self) -> Option<Arc<Operations>> {
+        None
+    }
+
+    /// Returns whether other machines can use the client port without credentials.
+    fn is_exposed(&self) -> bool {
+        false
     }
 }
 
