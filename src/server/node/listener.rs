@@ -1,15 +1,22 @@
-//! The client listener. Serves the gRPC API, health checks and reflection over HTTP/2, with optional TLS.
+//! The client listener. Serves the gRPC API, health checks and reflection over HTTP/2, and the web console and metrics
+//! over HTTP/1.1 and HTTP/2, with optional TLS.
+
+mod idle;
+mod web_layer;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryStreamExt as _;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic_health::pb::health_server::HealthServer;
 
+use self::idle::IdleLimited;
+use self::web_layer::WebLayer;
 use super::accept::Incoming;
 use super::config::{Config, LimitsSection};
 use super::health::Health;
@@ -18,6 +25,9 @@ use super::tls::{Acceptor, Callers, Certificates};
 use crate::base::error_chain;
 use crate::base::metric_names as names;
 use crate::base::net::BoundedListener;
+use crate::frontend::console;
+use crate::frontend::http::Monitor;
+use crate::service::Service;
 use crate::wire::DESCRIPTOR_SET;
 
 /// Maximum HTTP/2 frame size. Large frames reduce the overhead of large batches.
@@ -41,7 +51,9 @@ const CONNECTION_WINDOW_MIN: u64 = 1 << 20;
 pub struct ClientListener {
     listener: BoundedListener,
     tls: Option<Acceptor>,
-    server: Server<tower::layer::util::Stack<RequestLayer, tower::layer::util::Identity>>,
+    server: Server,
+    request_layer: RequestLayer,
+    console: console::Settings,
     health: Health,
 }
 
@@ -60,10 +72,13 @@ impl ClientListener {
                 metrics::gauge!(names::NODE_CLIENT_CONNECTIONS),
                 metrics::counter!(names::NODE_CONNECTION_REFUSALS_TOTAL),
             );
+        let tls = certificates.and_then(|certificates| certificates.acceptor(Callers::Clients));
         Ok(Self {
             listener,
-            tls: certificates.and_then(|certificates| certificates.acceptor(Callers::Clients)),
-            server: server.layer(RequestLayer::new(DESCRIPTOR_SET)),
+            console: console_settings(config, tls.is_some()),
+            tls,
+            server: server.accept_http1(true),
+            request_layer: RequestLayer::new(DESCRIPTOR_SET),
             health: Health::new(),
         })
     }
@@ -78,9 +93,16 @@ impl ClientListener {
         self.health.clone()
     }
 
-    /// Serves `routes` until `stop` completes. Then sends GOAWAY, stops accepting, and returns when the in-flight
-    /// requests have finished.
-    pub async fn serve(mut self, routes: Routes, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
+    /// Serves `routes`, and the console and metrics of `service`, until `stop` completes. Then sends GOAWAY, stops
+    /// accepting, and returns when the in-flight requests have finished.
+    pub async fn serve(
+        self,
+        routes: Routes,
+        service: Option<Arc<Service>>,
+        monitor: Monitor,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), ServeError> {
+        let web = service.map(|service| console::router(service, monitor, self.console));
         let health = HealthServer::new(self.health)
             .accept_compressed(CompressionEncoding::Gzip)
             .accept_compressed(CompressionEncoding::Deflate);
@@ -96,10 +118,25 @@ impl ClientListener {
             .add_service(reflection().build_v1alpha()?);
         let incoming = Incoming::new(Arc::new(self.listener), self.tls).stream();
         self.server
+            .layer(WebLayer(web.unwrap_or_default()))
+            .layer(self.request_layer)
             .add_routes(routes)
-            .serve_with_incoming_shutdown(incoming, stop)
+            .serve_with_incoming_shutdown(incoming.map_ok(IdleLimited::new), stop)
             .await
             .map_err(ServeError::from)
+    }
+}
+
+fn console_settings(config: &Config, has_tls: bool) -> console::Settings {
+    let advertised = config.listen.advertise_client.iter().flat_map(|addresses| &addresses.0);
+    let advertised = advertised.filter_map(|address| Some(address.rsplit_once(':')?.0.trim_matches(['[', ']'])));
+    let configured = config.console.hosts.iter().flat_map(|hosts| &hosts.0);
+    console::Settings {
+        enabled: config.console.enabled,
+        hosts: advertised.map(str::to_owned).chain(configured.cloned()).collect(),
+        has_tls,
+        insecure: config.listen.insecure,
+        is_exposed: !config.listen.client.ip().to_canonical().is_loopback(),
     }
 }
 

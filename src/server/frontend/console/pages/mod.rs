@@ -1,0 +1,14 @@
+//! The pages of the console, with one handler for each route.
+
+pub mod access;
+pub mod buckets;
+pub mod consumer;
+pub mod consumers;
+pub mod messages;
+pub mod nodes;
+pub mod overview;
+pub mod publish;
+pub mod regions;
+pub mod settings;
+pub mod stream;
+pub mod streams;

@@ -1,0 +1,120 @@
+//! The settings of a stream.
+
+use std::collections::BTreeMap;
+
+use maud::{Markup, html};
+
+use super::super::call::{Call, Outcome};
+use super::super::view::format;
+use super::super::view::ui::{self, property};
+use super::stream::{Selected, Tab};
+use crate::wire::v1::{self, partitioning::By};
+
+pub async fn show(call: &Call) -> Outcome {
+    let selected = Selected::of(call).await?;
+    let (view, spec) = (&selected.stream.view, selected.spec());
+    let general = html! {
+        (property("Subjects", ui::codes(&spec.subjects)))
+        (property("Namespace", &spec.namespace))
+        @if !spec.description.is_empty() { (property("Description", &spec.description)) }
+        (property("Stream ID", html! { code { (view.id) } }))
+        (property("Created", format::time(view.created.get()) + " UTC"))
+        (property("Revision", view.revision.get()))
+        @if !spec.metadata.is_empty() { (property("Metadata", pairs(&spec.metadata))) }
+    };
+    let sections = [
+        ("general", "General", general),
+        ("placement", "Shards and replicas", placement(spec)),
+        ("retention", "Retention", retention(spec)),
+        ("publishing", "Publishing", publishing(spec)),
+    ];
+    let body = html! {
+        div.columns {
+            @for (id, title, properties) in sections { (ui::card(id, title, html! {}, html! { dl.properties { (properties) } })) }
+        }
+        p.muted { "Change these settings with " code { "mainstem stream edit " (spec.name) (namespace_flag(spec)) } "." }
+    };
+    selected.page(Tab::Settings, body).reply()
+}
+
+/// Returns the flag that a command needs for a stream outside the default namespace.
+pub fn namespace_flag(spec: &v1::StreamSpec) -> String {
+    match spec.namespace.as_str() {
+        "default" => String::new(),
+        namespace => format!(" --namespace {namespace}"),
+    }
+}
+
+pub fn pairs(map: &BTreeMap<String, String>) -> Markup {
+    ui::codes(map.iter().map(|(name, value)| format!("{name}={value}")))
+}
+
+pub fn limit(value: Option<u64>, format: fn(u64) -> String) -> String {
+    value.map_or_else(|| "unlimited".to_owned(), format)
+}
+
+fn allowed(is_allowed: bool) -> &'static str {
+    if is_allowed { "allowed" } else { "not allowed" }
+}
+
+fn placement(spec: &v1::StreamSpec) -> Markup {
+    let partitioning = match spec
+        .partitioning
+        .as_ref()
+        .and_then(|partitioning| partitioning.by.as_ref())
+    {
+        None | Some(By::Subject(_)) => "by subject".to_owned(),
+        Some(By::Key(_)) => "by key".to_owned(),
+        Some(By::SubjectTokens(tokens)) => {
+            let positions: Vec<_> = tokens.positions.iter().map(u32::to_string).collect();
+            format!("by subject tokens {}", positions.join(", "))
+        }
+    };
+    let placement = spec.placement.clone().unwrap_or_default();
+    html! {
+        (property("Shards", spec.shards))
+        (property("Partitioning", partitioning))
+        (property("Replicas", spec.replicas))
+        (property("Raft groups", if spec.dedicated { "one for each shard" } else { "shared with other streams" }))
+        (property("Zones", html! { @if placement.zones.is_empty() { "any" } @else { (ui::codes(&placement.zones)) } }))
+        @if !placement.tags.is_empty() { (property("Node tags", pairs(&placement.tags))) }
+    }
+}
+
+fn retention(spec: &v1::StreamSpec) -> Markup {
+    let limits = spec.limits.unwrap_or_default();
+    let per_subject = Some(u64::from(spec.max_per_subject)).filter(|max| *max > 0);
+    let rejects = limits.discard() == v1::DiscardPolicy::New;
+    html! {
+        (property("Policy", format::words(spec.retention().as_str_name(), "RETENTION_POLICY_", "limits")))
+        (property("Maximum age", limit(limits.max_age_us, format::exact_duration)))
+        (property("Size per shard", limit(limits.max_bytes, format::bytes)))
+        (property("Messages per shard", limit(limits.max_messages, format::count)))
+        (property("Messages per subject", html! {
+            (limit(per_subject, format::count)) @if spec.discard_new_per_subject { ", then reject" }
+        }))
+        (property("At a limit", if rejects { "reject new messages" } else { "delete the oldest messages" }))
+        (property("Purging", allowed(!spec.deny_purge && !spec.sealed)))
+        (property("Deleting messages", allowed(!spec.deny_delete && !spec.sealed)))
+    }
+}
+
+fn publishing(spec: &v1::StreamSpec) -> Markup {
+    let message_bytes = spec.limits.and_then(|limits| limits.max_message_bytes);
+    html! {
+        (property("Maximum message size", message_bytes.map_or_else(|| "the server's limit".to_owned(), |max| format::bytes(max.into()))))
+        (property("Deduplication window", format::optional(spec.duplicate_window_us, format::exact_duration)))
+        (property("Message TTLs", allowed(spec.allow_ttl)))
+        @if let Some(ttl) = spec.delete_marker_ttl_us { (property("Delete marker TTL", format::exact_duration(ttl))) }
+        (property("Rollups", allowed(spec.allow_rollup)))
+        (property("Schedules", allowed(spec.allow_schedules)))
+        @if spec.counters { (property("Counters", "each subject is a counter")) }
+        @if spec.first_sequence > 1 { (property("First sequence", format::count(spec.first_sequence))) }
+        @if let Some(transform) = &spec.transform {
+            (property("Subject transform", html! {
+                code { @if transform.filter.is_empty() { ">" } @else { (transform.filter) } } " to " code { (transform.subject) }
+            }))
+        }
+        @if !spec.sources.is_empty() { (property("Sources", ui::codes(spec.sources.iter().map(ToString::to_string)))) }
+    }
+}

@@ -1,0 +1,136 @@
+//! Closes idle connections that do not use HTTP/2.
+//!
+//! HTTP/2 connections have keepalive pings, and may be idle for any time. The HTTP library limits the time for an HTTP/1
+//! request's headers, but not for a client that sends nothing at all or does not read its response.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep};
+use tonic::transport::server::Connected;
+
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// A connection that fails after a time without traffic, unless it starts with the HTTP/2 preface.
+pub(super) struct IdleLimited<T> {
+    inner: T,
+    /// The part of the preface that has not been received yet. `None` once the client has sent something else.
+    expected: Option<&'static [u8]>,
+    timeout: Duration,
+    /// `None` for an HTTP/2 connection.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl<T> IdleLimited<T> {
+    pub fn new(inner: T) -> Self {
+        Self::with_timeout(inner, IDLE_TIMEOUT)
+    }
+
+    fn with_timeout(inner: T, timeout: Duration) -> Self {
+        Self {
+            inner,
+            expected: Some(HTTP2_PREFACE),
+            timeout,
+            timer: Some(Box::pin(tokio::time::sleep(timeout))),
+        }
+    }
+
+    fn detect_http2(&mut self, received: &[u8]) {
+        let Some(expected) = self.expected.take() else { return };
+        if received.starts_with(expected) {
+            self.timer = None;
+        } else {
+            self.expected = expected.strip_prefix(received);
+        }
+    }
+
+    fn watch<R>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<R>>) -> Poll<io::Result<R>> {
+        let Some(timer) = &mut self.timer else { return polled };
+        if polled.is_ready() {
+            timer.as_mut().reset(Instant::now() + self.timeout);
+            return polled;
+        }
+        timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl<T: Connected> Connected for IdleLimited<T> {
+    type ConnectInfo = T::ConnectInfo;
+
+    fn connect_info(&self) -> T::ConnectInfo {
+        self.inner.connect_info()
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for IdleLimited<T> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let polled = Pin::new(&mut self.inner).poll_read(cx, buf);
+        self.detect_http2(&buf.filled()[before..]);
+        self.watch(cx, polled)
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for IdleLimited<T> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.inner).poll_write(cx, buf);
+        self.watch(cx, polled)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.inner).poll_write_vectored(cx, bufs);
+        self.watch(cx, polled)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_http2_connections_may_be_idle() {
+        let timeout = Duration::from_millis(10);
+        let starts: [(&[u8], bool); 4] = [
+            (b"", false),
+            (b"GET / HTTP/1.1\r\nhost: localhost\r\n", false),
+            (&HTTP2_PREFACE[..20], false),
+            (HTTP2_PREFACE, true),
+        ];
+        for (start, stays_open) in starts {
+            let (mut client, server) = duplex(64);
+            let mut server = IdleLimited::with_timeout(server, timeout);
+            for byte in start {
+                client.write_u8(*byte).await.unwrap();
+                server.read_u8().await.unwrap();
+            }
+            let read = tokio::time::timeout(5 * timeout, server.read_u8()).await;
+            assert_eq!(read.is_err(), stays_open, "{start:?}");
+            // The client reads nothing, so this write blocks.
+            let written = tokio::time::timeout(5 * timeout, server.write_all(&[0; 100])).await;
+            assert_eq!(written.is_err(), stays_open, "{start:?}");
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Separates the requests of browsers and scrapers from gRPC requests.
+
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::TryFutureExt as _;
+use futures_util::future::{BoxFuture, Either, MapOk};
+use http::{Method, Request, Response, Version, header};
+use tonic::body::Body;
+use tower::{BoxError, Layer, Service, ServiceExt as _};
+
+use crate::frontend::console::{ConnectionInfo, is_from_browser};
+use crate::node::accept::Caller;
+
+/// Tower middleware that passes gRPC requests to the inner service, and all other requests to a router.
+#[derive(Clone)]
+pub(super) struct WebLayer(pub axum::Router);
+
+impl<S> Layer<S> for WebLayer {
+    type Service = WebService<S>;
+
+    fn layer(&self, grpc: S) -> WebService<S> {
+        WebService {
+            grpc,
+            web: self.0.clone(),
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct WebService<S> {
+    grpc: S,
+    web: axum::Router,
+}
+
+/// Returns true if the gRPC services may receive the request.
+///
+/// The services accept any content type, so a web page could call them with a plain form or `fetch`. They therefore get no
+/// request from a browser, and none over HTTP/1.
+fn is_grpc(request: &Request<Body>) -> bool {
+    if request.version() != Version::HTTP_2 || is_from_browser(request.headers()) {
+        return false;
+    }
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    let has_type = |prefix: &[u8]| content_type.is_some_and(|value| value.as_bytes().starts_with(prefix));
+    has_type(b"application/grpc")
+        || (request.method() == Method::POST && !has_type(b"application/x-www-form-urlencoded"))
+}
+
+impl<S, B> Service<Request<Body>> for WebService<S>
+where
+    S: Service<Request<Body>, Response = Response<B>>,
+    S::Error: 'static,
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<BoxError>,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = Either<
+        MapOk<S::Future, fn(Response<B>) -> Response<Body>>,
+        BoxFuture<'static, Result<Response<Body>, S::Error>>,
+    >;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.grpc.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if is_grpc(&request) {
+            let boxed: fn(Response<B>) -> Response<Body> = |response| response.map(Body::new);
+            return Either::Left(self.grpc.call(request).map_ok(boxed));
+        }
+        if let Some(caller) = request.extensions_mut().remove::<Caller>() {
+            request.extensions_mut().insert(ConnectionInfo {
+                principal: caller.principal(),
+                peer: caller.peer.map(|address| address.ip().to_canonical()),
+                local: caller.local.map(|address| address.ip().to_canonical()),
+                exceeded_limit: caller.exceeded_limit,
+            });
+        }
+        let response = self.web.clone().oneshot(request);
+        Either::Right(Box::pin(async move {
+            let Ok(response) = response.await;
+            Ok(response.map(Body::new))
+        }))
+    }
+}

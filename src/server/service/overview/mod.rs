@@ -1,0 +1,194 @@
+//! A snapshot of the whole cluster that all viewers of a node share.
+//!
+//! One task collects a snapshot every two seconds while there are viewers, so the load on the cluster does not depend on
+//! their number. Callers never get the snapshot itself, only an [`Overview`] that filters it by their permissions.
+
+mod series;
+mod snapshot;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
+
+pub use self::series::{HISTORY, Series, Timeline};
+pub use self::snapshot::{Availability, ClusterOverview, ConsumerOverview, Replication, ShardOverview, StreamOverview};
+
+use self::snapshot::Snapshot;
+use super::admission::{Admission, unless_drained};
+use super::{Permission, RequestContext, ServiceError};
+use crate::base::reason;
+use crate::control::operations::Operations;
+use crate::control::view::View;
+use crate::model::NodeId;
+use crate::wire::v1::Action;
+
+const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
+/// Time that a collection waits for other nodes.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Collection stops after this time without a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
+/// A request waits for the next collection if the snapshot is older than this.
+const AGE_LIMIT: Duration = Duration::from_millis(3_500);
+/// Maximum time that a request waits for a collection. It then gets the previous snapshot.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Provides overviews of the cluster.
+pub struct OverviewHandler {
+    operations: Arc<Operations>,
+    admission: Arc<Admission>,
+    latest: watch::Sender<Option<Arc<Snapshot>>>,
+    /// The time of the last request. `None` while the collecting task is not running.
+    requested: Mutex<Option<Instant>>,
+}
+
+/// The names of a node and its cluster. They are empty until the node has received the catalog.
+#[derive(Debug, Clone)]
+pub struct NodeLabel {
+    pub cluster: String,
+    pub cluster_id: String,
+    pub node: String,
+    pub node_id: NodeId,
+}
+
+impl OverviewHandler {
+    pub(super) fn new(operations: Arc<Operations>, admission: Arc<Admission>) -> Arc<Self> {
+        Arc::new(Self {
+            operations,
+            admission,
+            latest: watch::Sender::new(None),
+            requested: Mutex::new(None),
+        })
+    }
+
+    /// Returns the names of this node and its cluster.
+    pub fn label(&self) -> NodeLabel {
+        let (view, node_id) = (self.operations.control().view(), self.operations.node());
+        let cluster = view.cluster().unwrap_or_default();
+        NodeLabel {
+            cluster: cluster.cluster_name,
+            cluster_id: cluster.cluster_id,
+            node: view.node(node_id).map(|node| node.name).unwrap_or_default(),
+            node_id,
+        }
+    }
+
+    /// Returns the caller's view of the latest snapshot. Works while nodes are down and without any quorum.
+    pub async fn get(self: &Arc<Self>, context: &RequestContext) -> Result<Overview, ServiceError> {
+        self.admission.ensure_accepting(context, Permission::Connect)?;
+        let was_idle = self.requested.lock().replace(Instant::now()).is_none();
+        if was_idle {
+            self.admission.tasks.spawn("overview", self.clone().run());
+        }
+        let mut latest = self.latest.subscribe();
+        let is_recent = |latest: &Option<Arc<Snapshot>>| {
+            let age = latest.as_ref().map(|snapshot| snapshot.finished.elapsed());
+            age.is_some_and(|age| age < AGE_LIMIT)
+        };
+        let collected = async { latest.wait_for(is_recent).await.is_ok() };
+        let _ = tokio::time::timeout(WAIT_TIMEOUT, collected).await;
+        let snapshot = self.latest.borrow().clone();
+        let missing = || ServiceError::new(reason::NOT_READY, "the cluster's state has not been collected yet");
+        Ok(Overview {
+            snapshot: snapshot.ok_or_else(missing)?,
+            context: context.clone(),
+            view: self.operations.control().view().clone(),
+        })
+    }
+
+    async fn run(self: Arc<Self>) {
+        let stop = self.admission.tasks.token();
+        let collect = stop.run_until_cancelled(self.collect_until_idle());
+        unless_drained(&self.admission.draining, collect).await;
+    }
+
+    async fn collect_until_idle(&self) {
+        let mut ticks = tokio::time::interval(COLLECT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let idle = self.requested.lock().take_if(|time| time.elapsed() > IDLE_TIMEOUT);
+            if idle.is_some() {
+                return;
+            }
+            let started = Instant::now();
+            let survey = self.operations.survey(NODE_TIMEOUT).await;
+            let previous = self.latest.borrow().clone();
+            let snapshot = Snapshot::new(survey, started, previous.as_deref());
+            self.latest.send_replace(Some(Arc::new(snapshot)));
+        }
+    }
+}
+
+/// The part of a snapshot that one caller may see. It applies the same rules as the corresponding requests.
+pub struct Overview {
+    snapshot: Arc<Snapshot>,
+    context: RequestContext,
+    view: Arc<View>,
+}
+
+impl Overview {
+    /// Returns when the snapshot was collected, by this node's clock.
+    pub fn time_us(&self) -> u64 {
+        self.snapshot.time_us
+    }
+
+    pub fn age(&self) -> Duration {
+        self.snapshot.finished.elapsed()
+    }
+
+    pub fn timeline(&self) -> &Timeline {
+        &self.snapshot.timeline
+    }
+
+    /// Returns the nodes, problems and links.
+    pub fn cluster(&self) -> Result<&ClusterOverview, ServiceError> {
+        self.context.require(Permission::OBSERVE_CLUSTER)?;
+        Ok(&self.snapshot.cluster)
+    }
+
+    /// Returns the visible streams, sorted by namespace and name.
+    pub fn streams(&self) -> Vec<&StreamOverview> {
+        let streams = self.snapshot.streams.iter().map(Arc::as_ref);
+        let is_visible = |stream: &&StreamOverview| {
+            let spec = &stream.view.spec;
+            self.context.allows(Permission::visible(&spec.namespace, &spec.name))
+        };
+        streams.filter(is_visible).collect()
+    }
+
+    /// Returns one stream. A stream that was created after the snapshot is returned without statistics.
+    pub fn stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamOverview>, ServiceError> {
+        self.context.require(Permission::visible(namespace, name))?;
+        let Some(view) = self.view.stream(namespace, name) else {
+            let message = format!("namespace {namespace:?} has no stream {name:?}");
+            return Err(ServiceError::new(reason::STREAM_NOT_FOUND, message));
+        };
+        let surveyed = self.snapshot.stream(&view).cloned();
+        Ok(surveyed.unwrap_or_else(|| Arc::new(StreamOverview::unsurveyed(view))))
+    }
+
+    /// Returns the visible consumers of a stream, sorted by name.
+    pub fn consumers<'a>(&self, stream: &'a StreamOverview) -> Vec<&'a ConsumerOverview> {
+        let spec = &stream.view.spec;
+        let is_visible = |consumer: &&ConsumerOverview| {
+            self.context
+                .may_see_consumer(&spec.namespace, &spec.name, &consumer.filters)
+        };
+        stream.consumers.iter().filter(is_visible).collect()
+    }
+
+    /// Returns the progress of a stream's mirroring and sources, if the caller may observe the stream.
+    pub fn replication<'a>(&self, stream: &'a StreamOverview) -> Option<&'a Replication> {
+        self.allows(Action::Observe, stream).then_some(&stream.replication)
+    }
+
+    /// Returns true if the caller may perform `action` on at least one subject of the stream.
+    pub fn allows(&self, action: Action, stream: &StreamOverview) -> bool {
+        let spec = &stream.view.spec;
+        let permission = Permission::stream(action, &spec.namespace, &spec.name);
+        self.context.allows(permission)
+    }
+}

@@ -1,0 +1,203 @@
+//! Logging in, and what each route shows to callers with different rights.
+
+use mainstem::frontend::console::{Audience, ROUTES, Route, Verb};
+use mainstem::wire::v1;
+use mainstem_client::ApiKey;
+
+use super::{Reply, Web, create_bucket, create_dead_letters, dead_letter_count, message};
+use crate::harness::access::user;
+use crate::harness::{Api, Node, Options};
+
+/// The stream that is kept secret. It is a bucket, so that every route applies to it.
+const STREAM: &str = "KV_payroll";
+/// The names of the bucket, its key and its consumer, and its value.
+const SECRETS: [&str; 4] = ["payroll", "secret-key", "secret-consumer", "secret-value"];
+
+/// Starts a closed node with a dead letter in [`STREAM`]. Returns an administrator's client and key.
+async fn closed_node() -> (Node, Api, ApiKey) {
+    let node = Node::start(Options::plain()).await;
+    let api = node.api().await;
+    create_bucket(&api, "payroll").await;
+    api.create_simple("other", 1).await;
+    let secret = message("$KV.payroll.secret-key", "secret-value");
+    api.publish(STREAM, vec![secret]).await.unwrap();
+    create_dead_letters(&api, STREAM, "secret-consumer", 1, "").await;
+    let administrator = v1::User {
+        roles: vec!["admin".into()],
+        ..user("root", &[])
+    };
+    let key = api.create_user(administrator).await;
+    let api = api.with_key(&key);
+    api.set_mode(v1::AccessMode::Closed).await;
+    (node, api, key)
+}
+
+async fn log_in(web: &Web, key: &ApiKey) -> Web {
+    let reply = web.post("/login", &[("key", key.expose())]).await;
+    assert_eq!(reply.status, 303, "{reply:?}");
+    web.with("cookie", reply.header("set-cookie").split(';').next().unwrap())
+}
+
+async fn new_session(node: &Node, api: &Api, name: &str, grants: &[&str]) -> Web {
+    log_in(&Web::of(node), &api.create_user(user(name, grants)).await).await
+}
+
+/// Makes a request that succeeds for an administrator.
+async fn call(web: &Web, route: &Route, query: &str) -> Reply {
+    let values = [
+        ("{namespace}", "default"),
+        ("{stream}", STREAM),
+        ("{consumer}", "secret-consumer"),
+        ("{shard}", "0"),
+        ("{sequence}", "1"),
+    ];
+    let path = values
+        .iter()
+        .fold(route.path.to_owned(), |path, (name, value)| path.replace(name, value));
+    assert!(!path.contains('{'), "add a value for the placeholder in {path}");
+    match route.verb {
+        Verb::Get => web.get(&(path + query)).await,
+        Verb::Post => web.post(&path, &[("subject", "$KV.payroll.new"), ("all", "1")]).await,
+    }
+}
+
+/// Fails if a reply contains a secret that was not part of the request's own path.
+fn assert_no_secrets(route: &Route, reply: &Reply) {
+    let is_in_path = |secret: &str| {
+        (secret == "payroll" && route.path.contains("{stream}"))
+            || (secret == "secret-consumer" && route.path.contains("{consumer}"))
+    };
+    let body = &reply.body;
+    for secret in SECRETS.into_iter().filter(|secret| !is_in_path(secret)) {
+        assert!(!body.contains(secret), "{} shows {secret}: {body}", route.path);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_route_enforces_the_callers_rights() {
+    let (node, api, key) = closed_node().await;
+    let anonymous = Web::of(&node);
+    let administrator = log_in(&anonymous, &key).await;
+    administrator.until_shown("/consumers", "secret-consumer").await;
+    let without_rights = new_session(&node, &api, "nobody", &[]).await;
+    let elsewhere = new_session(&node, &api, "neighbour", &["publish,read,consume,observe,manage other"]).await;
+    let lists = ["/", "/streams", "/consumers", "/buckets"];
+
+    for route in ROUTES {
+        for query in ["", "?live=1"] {
+            let reply = call(&anonymous, route, query).await;
+            assert_no_secrets(route, &reply);
+            let is_page = query.is_empty() || route.verb == Verb::Post;
+            match route.audience {
+                Audience::Public => {}
+                Audience::User if is_page => assert!(reply.header("location").starts_with("/login"), "{reply:?}"),
+                Audience::User | Audience::Scraper => assert_eq!(reply.status, 401, "{}", route.path),
+            }
+            for web in [&without_rights, &elsewhere] {
+                let reply = call(web, route, query).await;
+                assert_no_secrets(route, &reply);
+                if route.audience != Audience::Public {
+                    let expected = if lists.contains(&route.path) { 200 } else { 403 };
+                    assert_eq!(reply.status, expected, "{}: {}", route.path, reply.body);
+                }
+            }
+        }
+    }
+    assert!(elsewhere.get("/streams").await.body.contains("/streams/default/other"));
+    assert_eq!(elsewhere.get("/streams/default/missing").await.status, 403);
+
+    // An observer sees the stream and its consumer, but no messages, and can change nothing.
+    let observer = new_session(&node, &api, "watcher", &["observe */*"]).await;
+    for route in ROUTES.iter().filter(|route| route.audience != Audience::Public) {
+        let reply = call(&observer, route, "").await;
+        assert!(!reply.body.contains("secret-key") && !reply.body.contains("secret-value"));
+        let needs_more = ["/messages", "/keys", "/access"]
+            .iter()
+            .any(|part| route.path.contains(part));
+        let expected = if needs_more || route.verb == Verb::Post {
+            403
+        } else {
+            200
+        };
+        assert_eq!(reply.status, expected, "{}: {}", route.path, reply.body);
+    }
+    // A grant on the stream does not reveal its consumers or its other subjects.
+    let partial = new_session(&node, &api, "partial", &["read KV_payroll $KV.payroll.public"]).await;
+    for route in ROUTES {
+        let body = call(&partial, route, "").await.body;
+        assert!(
+            !body.contains("secret-key") && !body.contains("secret-value"),
+            "{}",
+            route.path
+        );
+        assert!(route.path.contains("{consumer}") || !body.contains("secret-consumer"));
+    }
+    let allowed = partial.get("/streams/default/KV_payroll/keys?filter=public").await;
+    assert_eq!(allowed.status, 200, "{}", allowed.body);
+    assert_eq!(api.read_all(STREAM).await.unwrap().len(), 1);
+    assert_eq!(dead_letter_count(&api, STREAM, "secret-consumer").await, 1);
+
+    // The same requests succeed with rights, so the denials above were not caused by anything else.
+    for route in ROUTES.iter().filter(|route| route.audience != Audience::Public) {
+        let reply = call(&administrator, route, "").await;
+        let expected = if route.verb == Verb::Post { 303 } else { 200 };
+        assert_eq!(reply.status, expected, "{}: {}", route.path, reply.body);
+    }
+    assert_eq!(api.read_all(STREAM).await.unwrap().len(), 2);
+    assert_eq!(dead_letter_count(&api, STREAM, "secret-consumer").await, 0);
+    let access = administrator.get("/access").await.body;
+    assert!(
+        access.contains("Closed") && access.contains("mainstem grant watcher read"),
+        "{access}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn session_starts_with_a_valid_key_and_ends_when_it_is_revoked() {
+    let (node, api, _) = closed_node().await;
+    let web = Web::of(&node);
+    let key = api.create_user(user("anna", &["read other"])).await;
+
+    let unknown = ApiKey::generate();
+    for wrong in ["", "my-password", unknown.expose()] {
+        let reply = web.post("/login", &[("key", wrong)]).await;
+        assert_eq!((reply.status, reply.header("set-cookie")), (401, ""));
+        assert!(wrong.is_empty() || !reply.body.contains(wrong));
+    }
+    let wrong_header = web.with("authorization", &format!("Bearer {}", unknown.expose()));
+    assert_eq!(wrong_header.get("/").await.status, 401);
+
+    let redirect = web.get("/streams?q=a").await;
+    assert_eq!(redirect.header("location"), "/login?next=%2Fstreams%3Fq%3Da");
+    for (next, expected) in [
+        ("/streams?q=a", "/streams?q=a"),
+        ("//other.invalid", "/"),
+        ("/\\other.invalid", "/"),
+        ("/\t/other.invalid", "/"),
+        ("https://other.invalid", "/"),
+    ] {
+        let reply = web.post("/login", &[("key", key.expose()), ("next", next)]).await;
+        assert_eq!(reply.header("location"), expected);
+        let cookie = reply.header("set-cookie");
+        assert!(
+            cookie.contains("HttpOnly") && cookie.contains("SameSite=Strict"),
+            "{cookie}"
+        );
+        assert!(!cookie.contains("Secure") && !cookie.contains(key.expose()), "{cookie}");
+    }
+
+    let session = log_in(&web, &key).await;
+    assert!(session.get("/").await.body.contains(">anna<"));
+    let logout = session.post("/logout", &[]).await;
+    assert!(logout.header("set-cookie").contains("Max-Age=0"), "{logout:?}");
+
+    api.update_user("anna", |update| update.remove_credentials.push(key.id().into()))
+        .await;
+    // An ended session does not continue as anonymous, even if the cluster would allow that.
+    api.set_mode(v1::AccessMode::Open).await;
+    let ended = session.get("/").await;
+    assert_eq!(ended.header("location"), "/login?expired=1");
+    assert!(ended.header("set-cookie").contains("Max-Age=0"));
+    assert_eq!(session.get("/?live=1").await.status, 401);
+    assert!(!node.has_logged(&[key.expose()]));
+}
