@@ -1,7 +1,7 @@
 //! Keeps other web sites from using a visitor's browser to reach the node.
 //!
-//! An open cluster accepts any request, so every page on the web could otherwise publish to a developer's local node, or
-//! read from it after pointing its own host name at the node's address (DNS rebinding).
+//! An open cluster accepts any request, so every page on the web could otherwise publish to a developer's local node,
+//! or read from it after pointing its own host name at the node's address (DNS rebinding).
 
 use std::net::IpAddr;
 

@@ -1,8 +1,8 @@
 //! The web console, and the other HTTP routes of the client listener.
 //!
 //! The console has no rights of its own. It authenticates each request like a gRPC call, and passes the resulting
-//! context to [`Service`]. Pages are rendered on the server. A script reloads the current page every two seconds with the
-//! parameter `live=1`, and merges the response into the document.
+//! context to [`Service`]. Pages are rendered on the server. A script reloads the current page every two seconds with
+//! the parameter `live=1`, and merges the response into the document.
 
 mod browse;
 mod call;

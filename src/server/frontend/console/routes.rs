@@ -79,8 +79,8 @@ const STYLESHEET: &str = include_str!("assets/console.css");
 const SCRIPT: &str = include_str!("assets/console.js");
 const ICON: &str = include_str!("assets/icon.svg");
 
-/// A checksum of the assets. Pages add it to the assets' URLs, so that browsers can cache them across page loads but not
-/// across upgrades.
+/// A checksum of the assets. Pages add it to the assets' URLs, so that browsers can cache them across page loads but
+/// not across upgrades.
 pub(super) static ASSET_VERSION: std::sync::LazyLock<u32> =
     std::sync::LazyLock::new(|| crc32fast::hash([STYLESHEET, SCRIPT, ICON].concat().as_bytes()));
 

@@ -129,13 +129,17 @@ fn login_page(call: &Call, status: StatusCode, next: &str, error: Option<&str>) 
             (ui::notice(Tone::Warn, html! { "Your session has expired, or its key was revoked." }))
         }
         div #insecure hidden {
-            (ui::notice(Tone::Warn, html! { "This connection is not encrypted. Others on the network can read the key." }))
+            (ui::notice(
+                Tone::Warn,
+                html! { "This connection is not encrypted. Others on the network can read the key." },
+            ))
         }
         form.stack method="post" action="/login" {
             input type="hidden" name="next" value=(next);
             label {
                 "API key"
-                input.mono type="password" name="key" placeholder="mst_…" autocomplete="current-password" required autofocus;
+                input.mono type="password" name="key" placeholder="mst_…"
+                    autocomplete="current-password" required autofocus;
             }
             button.primary { "Log in" }
         }

@@ -1,7 +1,7 @@
 //! Closes idle connections that do not use HTTP/2.
 //!
-//! HTTP/2 connections have keepalive pings, and may be idle for any time. The HTTP library limits the time for an HTTP/1
-//! request's headers, but not for a client that sends nothing at all or does not read its response.
+//! HTTP/2 connections have keepalive pings, and may be idle for any time. The HTTP library limits the time for an
+//! HTTP/1 request's headers, but not for a client that sends nothing at all or does not read its response.
 
 use std::io;
 use std::pin::Pin;

@@ -35,8 +35,8 @@ pub(super) struct WebService<S> {
 
 /// Returns true if the gRPC services may receive the request.
 ///
-/// The services accept any content type, so a web page could call them with a plain form or `fetch`. They therefore get no
-/// request from a browser, and none over HTTP/1.
+/// The services accept any content type, so a web page could call them with a plain form or `fetch`. They therefore get
+/// no request from a browser, and none over HTTP/1.
 fn is_grpc(request: &Request<Body>) -> bool {
     if request.version() != Version::HTTP_2 || is_from_browser(request.headers()) {
         return false;

@@ -1,7 +1,7 @@
 //! A snapshot of the whole cluster that all viewers of a node share.
 //!
-//! One task collects a snapshot every two seconds while there are viewers, so the load on the cluster does not depend on
-//! their number. Callers never get the snapshot itself, only an [`Overview`] that filters it by their permissions.
+//! One task collects a snapshot every two seconds while there are viewers, so the load on the cluster does not depend
+//! on their number. Callers never get the snapshot itself, only an [`Overview`] that filters it by their permissions.
 
 mod series;
 mod snapshot;

@@ -117,8 +117,9 @@ pub(super) struct Counter(Option<u64>);
 impl Counter {
     /// Records a reported value and returns the increase.
     ///
-    /// The first value counts as no increase, and a missing value changes nothing. A lower value is accepted only from a
-    /// leader with a quorum. Any other replica may be stale, and the return to the true value would look like a burst.
+    /// The first value counts as no increase, and a missing value changes nothing. A lower value is accepted only from
+    /// a leader with a quorum. Any other replica may be stale, and the return to the true value would look like a
+    /// burst.
     pub fn observe(&mut self, reported: Option<u64>, is_from_leader: bool) -> u64 {
         let Some(reported) = reported else { return 0 };
         let known = self.0.unwrap_or(reported);

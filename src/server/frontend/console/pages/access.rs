@@ -1,4 +1,5 @@
-//! The access mode, users, roles and denied requests. The page has no live updates, because the report queries every node.
+//! The access mode, users, roles and denied requests. The page has no live updates, because the report queries every
+//! node.
 
 use maud::{Markup, html};
 
@@ -65,7 +66,7 @@ fn mode(report: &v1::GetAccessReportResponse) -> Markup {
         AccessMode::Open | AccessMode::Unspecified => (
             Tone::Warn,
             "Open",
-            "Every request is allowed. Create users, then run `mainstem access watch` to find the grants that they need.",
+            "Every request is allowed. Create users, then run `mainstem access watch` to find missing grants.",
         ),
     };
     html! {
@@ -78,7 +79,9 @@ fn mode(report: &v1::GetAccessReportResponse) -> Markup {
 fn pages(call: &Call, parameter: &str, next_token: &str) -> Markup {
     let first = call.query.has(parameter).then(|| call.url_with(&[(parameter, "")]));
     let next = (!next_token.is_empty()).then(|| call.url_with(&[(parameter, next_token)]));
-    html! { @if first.is_some() || next.is_some() { (pager(html! { "Sorted by name" }, ("First", first), ("Next", next))) } }
+    html! {
+        @if first.is_some() || next.is_some() { (pager(html! { "Sorted by name" }, ("First", first), ("Next", next))) }
+    }
 }
 
 fn user_table(users: &[v1::User], now_us: u64) -> Markup {
@@ -127,7 +130,9 @@ fn user_table(users: &[v1::User], now_us: u64) -> Markup {
 fn grants(grants: &[v1::Grant]) -> Markup {
     html! {
         @for grant in grants.iter().take(GRANTS_SHOWN) {
-            @let actions: Vec<_> = grant.actions().map(|action| format::words(action.as_str_name(), "ACTION_", "")).collect();
+            @let actions: Vec<_> = grant.actions().map(
+                |action| format::words(action.as_str_name(), "ACTION_", ""),
+            ).collect();
             div {
                 (actions.join(", ")) " on " code { (grant.namespace) "/" (grant.stream) }
                 @if grant.subjects != [">"] { " for " (ui::codes(&grant.subjects)) }
@@ -160,7 +165,9 @@ fn denials(report: &v1::GetAccessReportResponse, now_us: u64) -> Markup {
             p.padded.muted { "Only the most frequent denials are shown. See " code { "mainstem access report" } "." }
         }
         @if !report.silent_nodes.is_empty() {
-            p.padded.muted { "These nodes did not respond, so their denials are missing: " (report.silent_nodes.join(", ")) }
+            p.padded.muted {
+                "These nodes did not respond, so their denials are missing: " (report.silent_nodes.join(", "))
+            }
         }
     };
     let title = if report.mode() == AccessMode::Watched {

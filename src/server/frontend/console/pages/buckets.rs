@@ -49,7 +49,9 @@ pub async fn list(call: &Call) -> Outcome {
                 }
                 td.wide { (streams::availability(stream.availability)) }
                 td.number.wide { (spec.max_per_subject) }
-                td.number.wide { (settings::limit(spec.limits.and_then(|limits| limits.max_age_us), format::exact_duration)) }
+                td.number.wide {
+                    (settings::limit(spec.limits.and_then(|limits| limits.max_age_us), format::exact_duration))
+                }
                 td.number.wide { (streams::total(stream, format::count(stream.messages))) }
                 td.number { (streams::total(stream, format::bytes(stream.bytes))) }
                 td.number { (streams::trend(&overview, &stream.publish_rate)) }
@@ -68,7 +70,12 @@ pub async fn list(call: &Call) -> Outcome {
                     (pager)
                 }
             } @else {
-                (ui::empty(Icon::BUCKETS, "No buckets", "A bucket is a key-value store that keeps the history of each key.", Some("mainstem kv create config")))
+                (ui::empty(
+                    Icon::BUCKETS,
+                    "No buckets",
+                    "A bucket is a key-value store that keeps the history of each key.",
+                    Some("mainstem kv create config"),
+                ))
             }
         }
     };
@@ -151,7 +158,12 @@ fn key_list(call: &Call, selected: &Selected, prefix: &str, values: &[Preview], 
         @for value in values {
             @let history = url(&format!("{}/messages", selected.url), [("filter", value.subject.as_str())]);
             @let links = html! { a href=(history) { "History" } (messages::links(selected, value)) };
-            (value.row(value.subject.strip_prefix(prefix).unwrap_or_default(), &value.payload().summary(), false, links))
+            (value.row(
+                value.subject.strip_prefix(prefix).unwrap_or_default(),
+                &value.payload().summary(),
+                false,
+                links,
+            ))
         }
     };
     let first = call.query.has("after").then(|| call.url_with(&[("after", "")]));
@@ -160,9 +172,19 @@ fn key_list(call: &Call, selected: &Selected, prefix: &str, values: &[Preview], 
         @if !values.is_empty() {
             (message::list("Key", "Value", rows))
         } @else if first.is_some() || next.is_some() {
-            (ui::empty(Icon::BUCKETS, "No values on this page", "Its keys were deleted, or do not match the pattern.", None))
+            (ui::empty(
+                Icon::BUCKETS,
+                "No values on this page",
+                "Its keys were deleted, or do not match the pattern.",
+                None,
+            ))
         } @else if call.query.has("filter") {
-            (ui::empty(Icon::SEARCH, "No matching keys", "In a pattern, * matches one token of the key, and a final > matches all remaining tokens.", None))
+            (ui::empty(
+                Icon::SEARCH,
+                "No matching keys",
+                "In a pattern, * matches one token of the key, and a final > matches all remaining tokens.",
+                None,
+            ))
         } @else {
             @let bucket = name_of(&selected.stream).unwrap_or_default();
             @let command = format!("mainstem kv put {bucket} KEY VALUE{}", settings::namespace_flag(selected.spec()));

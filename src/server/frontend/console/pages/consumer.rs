@@ -23,8 +23,8 @@ pub async fn show(call: &Call) -> Outcome {
     let (overview, name) = (&selected.overview, call.params.get("consumer"));
     let consumers = overview.consumers(&selected.stream);
     let consumer = consumers.into_iter().find(|consumer| consumer.name == name);
-    // The remaining requests wait for the first shard's leader, and one of them may scan the stream. They are made once,
-    // and not for each live update.
+    // The remaining requests wait for the first shard's leader, and one of them may scan the stream. They are made
+    // once, and not for each live update.
     let first_shard = selected.stream.shards.first();
     let has_leader = first_shard.is_some_and(|shard| shard.availability != Availability::Unavailable);
     let (mut letters, mut settings) = (html! {}, html! {});
@@ -60,7 +60,12 @@ pub async fn show(call: &Call) -> Outcome {
             }
         }
         @if let Some(replayed) = call.query.number::<u64>("replayed")? {
-            div #replayed { (ui::notice(Tone::Good, html! { (format::plural(replayed, "dead letter")) " will be delivered again." })) }
+            div #replayed {
+                (ui::notice(
+                    Tone::Good,
+                    html! { (format::plural(replayed, "dead letter")) " will be delivered again." },
+                ))
+            }
         }
         @if let Some(consumer) = consumer { (progress(&selected, consumer)) }
         (ui::fixed("letters", letters))
@@ -91,7 +96,12 @@ fn progress(selected: &Selected, consumer: &ConsumerOverview) -> Markup {
         }
         div.columns #charts {
             (ui::card("traffic", "Messages per second", html! {}, chart::chart(timeline, Unit::PerSecond, &rates)))
-            (ui::card("backlog", "Backlog", html! {}, chart::chart(timeline, Unit::Messages, &[("Messages", &consumer.backlog_history)])))
+            (ui::card(
+                "backlog",
+                "Backlog",
+                html! {},
+                chart::chart(timeline, Unit::Messages, &[("Messages", &consumer.backlog_history)]),
+            ))
         }
     }
 }
@@ -165,7 +175,9 @@ async fn dead_letters(call: &Call, selected: &Selected) -> Result<Markup, Servic
     let first = after.map(|_| format!("{}#dead-letters", call.path));
     let body = html! {
         (message::list("Subject", "Reason", rows))
-        @if next.is_some() || first.is_some() { (pager(html! { "By shard, oldest first" }, ("First", first), ("Next", next))) }
+        @if next.is_some() || first.is_some() {
+            (pager(html! { "By shard, oldest first" }, ("First", first), ("Next", next)))
+        }
     };
     card(replay_all, body)
 }
@@ -226,20 +238,32 @@ fn settings_card(consumer: &v1::Consumer) -> Markup {
     let body = html! {
         dl.properties {
             @if !spec.description.is_empty() { (property("Description", &spec.description)) }
-            (property("Filters", html! { @if spec.filters.is_empty() { "all subjects" } @else { (ui::codes(&spec.filters)) } }))
+            (property(
+                "Filters",
+                html! { @if spec.filters.is_empty() { "all subjects" } @else { (ui::codes(&spec.filters)) } },
+            ))
             @if let Some(backlog) = backlog.filter(|_| !spec.filters.is_empty()) {
-                (property("Matching backlog", html! { @if !is_exact { "≤ " } (format::count(backlog)) " when this page was loaded" }))
+                (property(
+                    "Matching backlog",
+                    html! { @if !is_exact { "≤ " } (format::count(backlog)) " when this page was loaded" },
+                ))
             }
             (property("Sharing", format::words(spec.sharing().as_str_name(), "CONSUMER_SHARING_", "shared")))
             @if !holder.is_empty() { (property("Active client", holder)) }
             (property("Ack policy", format::words(spec.ack().as_str_name(), "ACK_POLICY_", "explicit")))
             (property("Ack wait", format::optional(spec.ack_wait_us, format::exact_duration)))
-            @if !spec.backoff_us.is_empty() { (property("Backoff", ui::codes(spec.backoff_us.iter().copied().map(format::exact_duration)))) }
+            @if !spec.backoff_us.is_empty() {
+                (property("Backoff", ui::codes(spec.backoff_us.iter().copied().map(format::exact_duration))))
+            }
             (property("Delivery limit", settings::limit(positive(spec.max_deliver.into()), format::count)))
             (property("Unacknowledged limit", format::optional(positive(spec.max_ack_pending.into()), format::count)))
-            @if let Some(rate) = positive(spec.bytes_per_second) { (property("Rate limit", format::bytes(rate) + "/s")) }
+            @if let Some(rate) = positive(spec.bytes_per_second) {
+                (property("Rate limit", format::bytes(rate) + "/s"))
+            }
             @if spec.headers_only { (property("Payloads", "not delivered")) }
-            @if let Some(timeout) = spec.inactive_us { (property("Deleted when inactive for", format::exact_duration(timeout))) }
+            @if let Some(timeout) = spec.inactive_us {
+                (property("Deleted when inactive for", format::exact_duration(timeout)))
+            }
             @if let Some(until) = spec.paused_until_us { (property("Paused until", format::time(until) + " UTC")) }
             @if !spec.metadata.is_empty() { (property("Metadata", settings::pairs(&spec.metadata))) }
             (property("Created", format::time(consumer.created_us) + " UTC"))

@@ -95,14 +95,27 @@ fn searchable(
     let list = html! {
         @if unlisted > 0 {
             div #incomplete {
-                (ui::notice(Tone::Warn, html! { "The consumers of " (format::plural(unlisted, "stream")) " were not reported, so this list may be incomplete." }))
+                (ui::notice(
+                    Tone::Warn,
+                    html! {
+                        "The consumers of " (format::plural(
+                            unlisted,
+                            "stream",
+                        )) " were not reported, so this list may be incomplete."
+                    },
+                ))
             }
         }
         section.card #consumers {
             @if has_consumers {
                 (search_form(call, "Search consumers and streams", html! {}))
                 @if listed.is_empty() {
-                    (ui::empty(Icon::SEARCH, "No matching consumers", "No consumer or stream has this text in its name.", None))
+                    (ui::empty(
+                        Icon::SEARCH,
+                        "No matching consumers",
+                        "No consumer or stream has this text in its name.",
+                        None,
+                    ))
                 } @else {
                     (ui::table(head, rows))
                     (pager)
@@ -127,7 +140,9 @@ pub fn short_table(overview: &Overview, consumers: &[Listed<'_>]) -> Markup {
                 }
                 td.number.wide { (dead_letters(consumer)) }
                 td.number {
-                    span.trend { (chart::sparkline(overview.timeline(), &consumer.backlog_history)) span { (backlog(consumer)) } }
+                    span.trend {
+                        (chart::sparkline(overview.timeline(), &consumer.backlog_history)) span { (backlog(consumer)) }
+                    }
                 }
             }
         }
@@ -140,7 +155,11 @@ fn url(stream: &StreamOverview, consumer: &ConsumerOverview) -> String {
 }
 
 fn dead_letters(consumer: &ConsumerOverview) -> Markup {
-    html! { @if consumer.dead_letters > 0 { (ui::badge(Tone::Bad, format::count(consumer.dead_letters))) } @else { span.muted { "0" } } }
+    html! {
+        @if consumer.dead_letters > 0 {
+            (ui::badge(Tone::Bad, format::count(consumer.dead_letters)))
+        } @else { span.muted { "0" } }
+    }
 }
 
 pub fn backlog(consumer: &ConsumerOverview) -> String {

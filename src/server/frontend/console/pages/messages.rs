@@ -116,7 +116,9 @@ fn published_notice(call: &Call, selected: &Selected) -> Markup {
     let Some((shard, sequence)) = parse_position(call.query.get("published")) else {
         return html! {};
     };
-    let link = html! { a href={ (selected.url) "/messages/" (shard) "/" (sequence) } { "shard " (shard) ", sequence " (sequence) } };
+    let link = html! {
+        a href={ (selected.url) "/messages/" (shard) "/" (sequence) } { "shard " (shard) ", sequence " (sequence) }
+    };
     if call.query.has("duplicate") {
         return ui::notice(
             Tone::Warn,
@@ -132,7 +134,9 @@ fn filter_form(call: &Call, selected: &Selected, shard: Option<u32>) -> Markup {
         form.toolbar action=(call.path) {
             label.search {
                 (Icon::SEARCH)
-                input name="filter" value=(call.query.get("filter")) placeholder={ "Subject filter, such as " (example) }
+                input name="filter" value=(call.query.get("filter")) placeholder={
+                    "Subject filter, such as " (example)
+                }
                     aria-label="Subject filter" autocomplete="off" autocapitalize="none" spellcheck="false";
             }
             @if selected.stream.shards.len() > 1 {
@@ -169,13 +173,28 @@ fn results(call: &Call, selected: &Selected, found: &Found) -> Markup {
         @if !found.messages.is_empty() {
             (message::list("Subject", "Payload", rows))
         } @else if found.timed_out {
-            (ui::empty(Icon::SEARCH, "No match yet", "The search reached its time limit. Choose Older to continue it.", None))
+            (ui::empty(
+                Icon::SEARCH,
+                "No match yet",
+                "The search reached its time limit. Choose Older to continue it.",
+                None,
+            ))
         } @else if newest.is_some() {
             (ui::empty(Icon::MESSAGE, "No older messages", "This is the start of the stream.", None))
         } @else if call.query.has("filter") {
-            (ui::empty(Icon::SEARCH, "No matching messages", "In a filter, * matches one token of the subject, and a final > matches all remaining tokens.", None))
+            (ui::empty(
+                Icon::SEARCH,
+                "No matching messages",
+                "In a filter, * matches one token of the subject, and a final > matches all remaining tokens.",
+                None,
+            ))
         } @else {
-            (ui::empty(Icon::MESSAGE, "No messages", "Nothing has been published here, or retention has deleted every message.", None))
+            (ui::empty(
+                Icon::MESSAGE,
+                "No messages",
+                "Nothing has been published here, or retention has deleted every message.",
+                None,
+            ))
         }
         @if older.is_some() || newest.is_some() {
             @let summary = if found.timed_out { "The search reached its time limit" } else { "Newest first" };

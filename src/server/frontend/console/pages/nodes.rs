@@ -19,7 +19,9 @@ pub async fn list(call: &Call) -> Outcome {
     let leader = catalog.replicas.iter().find(|replica| replica.leader);
 
     let head = html! {
-        th { "Node" } th { "State" } th.wide { "Client address" } th.number.wide { "Leaders" } th.number.wide { "Replicas" }
+        th { "Node" } th { "State" } th.wide {
+            "Client address"
+        } th.number.wide { "Leaders" } th.number.wide { "Replicas" }
         th { "Disk" } th.wide { "Version" } th.wide { "Started" }
     };
     let rows = html! { @for node in &nodes { (row(call, node, now_us)) } };
@@ -35,12 +37,21 @@ pub async fn list(call: &Call) -> Outcome {
         h1 #title { "Nodes" }
         dl.stats #totals {
             (ui::stat("Responding", format!("{live} of {}", nodes.len()), "nodes"))
-            (ui::stat("Catalog voters", format!("{} of {}", catalog.quorum_have, catalog.voters), format!("{} needed for a quorum", catalog.quorum_need)))
+            (ui::stat(
+                "Catalog voters",
+                format!("{} of {}", catalog.quorum_have, catalog.voters),
+                format!("{} needed for a quorum", catalog.quorum_need),
+            ))
             (ui::stat("Disk used", total(|node| node.used_bytes), "with replicas and logs"))
             (ui::stat("Disk free", total(|node| node.free_bytes), "on responding nodes"))
         }
         section.card #nodes { (ui::table(head, rows)) }
-        (ui::card("catalog", "Catalog", html! { span.muted { "Stores streams, users and placement" } }, ui::table(catalog_head, catalog_row)))
+        (ui::card(
+            "catalog",
+            "Catalog",
+            html! { span.muted { "Stores streams, users and placement" } },
+            ui::table(catalog_head, catalog_row),
+        ))
     };
     Page::new(Section::Nodes, "Nodes", body).live(&overview).reply()
 }
@@ -77,14 +88,18 @@ fn row(call: &Call, node: &v1::Node, now_us: u64) -> Markup {
                 @if let (Some(used), Some(free)) = (node.used_bytes, node.free_bytes) {
                     @let is_low = node.alarms.iter().any(|alarm| alarm == "disk_low");
                     (ui::meter(if is_low { Tone::Bad } else { Tone::Info }, used, used.saturating_add(free)))
-                    small { span.nowrap { (format::bytes(used)) " used," } " " span.nowrap { (format::bytes(free)) " free" } }
+                    small {
+                        span.nowrap { (format::bytes(used)) " used," } " " span.nowrap { (format::bytes(free)) " free" }
+                    }
                 } @else {
                     (format::NONE)
                 }
             }
             td.wide { (node.version) }
             td.wide {
-                @if node.live && node.restarted_us > 0 { (format::ago(node.restarted_us, now_us)) } @else { (format::NONE) }
+                @if node.live && node.restarted_us > 0 {
+                    (format::ago(node.restarted_us, now_us))
+                } @else { (format::NONE) }
             }
         }
     }

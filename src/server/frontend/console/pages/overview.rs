@@ -44,9 +44,17 @@ pub async fn show(call: &Call) -> Outcome {
         (access_warning(call))
         (health(cluster, &streams))
         dl.stats #totals {
-            (ui::stat("Streams", format::count(streams.len() as u64), format::plural(total(|stream| stream.shards.len() as u64), "shard")))
+            (ui::stat(
+                "Streams",
+                format::count(streams.len() as u64),
+                format::plural(total(|stream| stream.shards.len() as u64), "shard"),
+            ))
             (ui::stat("Publish rate", chart::rate(overview.timeline(), &published), "messages per second"))
-            (ui::stat("Stored", format::bytes(total(|stream| stream.bytes)), format::plural(total(|stream| stream.messages), "message")))
+            (ui::stat(
+                "Stored",
+                format::bytes(total(|stream| stream.bytes)),
+                format::plural(total(|stream| stream.messages), "message"),
+            ))
             (ui::stat("Backlog", backlog, format::plural(consumer_count, "consumer")))
             (ui::stat("Dead letters", format::count(dead_letters), html! {
                 @if dead_letters > 0 { a href="/consumers?sort=dead" { "Review" } } @else { "none to review" }
@@ -61,7 +69,12 @@ pub async fn show(call: &Call) -> Outcome {
             @if let Some(cluster) = cluster { (node_list(&overview, cluster)) }
         }
         div.columns #second-row {
-            (ui::card("streams", "Busiest streams", html! { a href="/streams" { "All streams" } }, stream_list(&overview, &busiest)))
+            (ui::card(
+                "streams",
+                "Busiest streams",
+                html! { a href="/streams" { "All streams" } },
+                stream_list(&overview, &busiest),
+            ))
             (ui::card("consumers", "Largest backlogs", html! { a href="/consumers" { "All consumers" } }, html! {
                 @if consumers.is_empty() {
                     (consumers::empty("STREAM"))
@@ -147,8 +160,8 @@ fn health(cluster: Option<&ClusterOverview>, streams: &[&StreamOverview]) -> Mar
     }
 }
 
-/// Lists the problems, with those that share a next step together. Failed nodes come first, because they usually cause the
-/// other problems.
+/// Lists the problems, with those that share a next step together. Failed nodes come first, because they usually cause
+/// the other problems.
 fn problem_list(problems: &[v1::Problem]) -> Markup {
     let mut sorted: Vec<_> = problems.iter().collect();
     sorted.sort_by_key(|problem| (problem.node_id.is_none(), tone_of(problem) != Tone::Bad, &problem.next));

@@ -43,7 +43,12 @@ pub async fn submit(call: &Call) -> Outcome {
         Err(error) => html! {
             (ui::error(error))
             @if error.retry == RetryClass::MayHaveHappened {
-                (ui::notice(Tone::Warn, html! { "The message may have been stored. Without a message ID, publishing it again can store it twice." }))
+                (ui::notice(
+                    Tone::Warn,
+                    html! {
+                        "The message may have been stored. Without a message ID, a retry can store it twice."
+                    },
+                ))
             }
         },
     };
@@ -106,7 +111,9 @@ fn message_of(form: &Fields) -> Result<v1::Message, ServiceError> {
 fn fields(selected: &Selected, values: &Fields) -> Markup {
     let needs_key = matches!(selected.stream.view.partitioning, Partitioning::Key);
     let form = html! {
-        form.stack.padded method="post" action={ (selected.url) "/publish" } autocomplete="off" autocapitalize="none" spellcheck="false" {
+        form.stack.padded method="post" action={
+            (selected.url) "/publish"
+        } autocomplete="off" autocapitalize="none" spellcheck="false" {
             label {
                 "Subject"
                 input.mono name="subject" value=(values.get("subject")) required autofocus;

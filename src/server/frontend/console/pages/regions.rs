@@ -131,7 +131,8 @@ fn map(call: &Call, overview: &Overview, cluster: &ClusterOverview, copies: &[&S
                 svg viewBox={ "0 0 100 " (height) } preserveAspectRatio="none" aria-hidden="true" {
                     @for (row, status) in cluster.remotes.iter().enumerate() {
                         @let (from, to) = (height / 2, 100 * row + 50);
-                        path class=(remote_state(status).0.class()) d=(format!("M0 {from}C50 {from} 50 {to} 100 {to}")) {}
+                        path class=(remote_state(status).0.class())
+                            d=(format!("M0 {from}C50 {from} 50 {to} 100 {to}")) {}
                     }
                 }
             }
@@ -172,7 +173,9 @@ fn remote(overview: &Overview, status: &v1::RemoteStatus, copies: &[&StreamOverv
 
 fn links(cluster: &ClusterOverview, now_us: u64) -> Markup {
     let head = html! {
-        th { "Cluster" } th { "Node" } th { "State" } th.wide { "Address" } th.number { "Round trip" } th.wide { "Since" }
+        th { "Cluster" } th { "Node" } th { "State" } th.wide { "Address" } th.number {
+            "Round trip"
+        } th.wide { "Since" }
     };
     let rows = html! {
         @for status in &cluster.remotes {
@@ -184,7 +187,11 @@ fn links(cluster: &ClusterOverview, now_us: u64) -> Markup {
                     td { (link.node) }
                     td { (ui::status(tone, state)) @if tone == Tone::Bad { small { (link.reason) } } }
                     td.wide.mono { (link.address) }
-                    td.number { @if link.state() == LinkState::Up { (format::duration(link.round_trip_us)) } @else { (format::NONE) } }
+                    td.number {
+                        @if link.state() == LinkState::Up {
+                            (format::duration(link.round_trip_us))
+                        } @else { (format::NONE) }
+                    }
                     td.wide { @if link.since_us > 0 { (format::ago(link.since_us, now_us)) } }
                 }
             }
@@ -198,7 +205,11 @@ pub fn replication(overview: &Overview, listed: &[&StreamOverview]) -> Markup {
     let row = |stream: &StreamOverview, from: String, problem: Option<&str>, messages: String, time: String| {
         html! {
             tr data-key={ (stream.view.id) (from) } {
-                td { a.name href=(streams::url(stream)) { (streams::qualified(stream, &stream.view.spec.name)) } small { (from) } }
+                td {
+                    a.name href=(streams::url(stream)) {
+                        (streams::qualified(stream, &stream.view.spec.name))
+                    } small { (from) }
+                }
                 td {
                     @if let Some(problem) = problem { (ui::status(Tone::Bad, "Stalled")) small { (ui::text(problem)) } }
                     @else if messages == UNKNOWN { (ui::status(Tone::Neutral, "Starting")) }
@@ -234,7 +245,9 @@ pub fn replication(overview: &Overview, listed: &[&StreamOverview]) -> Markup {
         return html! {};
     }
     let head = html! {
-        th { "Stream" } th { "State" } th.number.wide { "Messages behind" } th.number { "Lag" } th.number.wide { "Rate" }
+        th { "Stream" } th { "State" } th.number.wide {
+            "Messages behind"
+        } th.number { "Lag" } th.number.wide { "Rate" }
     };
     let rows = html! { @for row in rows { (row) } };
     ui::card("replication", "Mirrors and sources", html! {}, ui::table(head, rows))

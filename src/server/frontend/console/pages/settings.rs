@@ -30,9 +30,13 @@ pub async fn show(call: &Call) -> Outcome {
     ];
     let body = html! {
         div.columns {
-            @for (id, title, properties) in sections { (ui::card(id, title, html! {}, html! { dl.properties { (properties) } })) }
+            @for (id, title, properties) in sections {
+                (ui::card(id, title, html! {}, html! { dl.properties { (properties) } }))
+            }
         }
-        p.muted { "Change these settings with " code { "mainstem stream edit " (spec.name) (namespace_flag(spec)) } "." }
+        p.muted {
+            "Change these settings with " code { "mainstem stream edit " (spec.name) (namespace_flag(spec)) } "."
+        }
     };
     selected.page(Tab::Settings, body).reply()
 }
@@ -102,7 +106,10 @@ fn retention(spec: &v1::StreamSpec) -> Markup {
 fn publishing(spec: &v1::StreamSpec) -> Markup {
     let message_bytes = spec.limits.and_then(|limits| limits.max_message_bytes);
     html! {
-        (property("Maximum message size", message_bytes.map_or_else(|| "the server's limit".to_owned(), |max| format::bytes(max.into()))))
+        (property(
+            "Maximum message size",
+            message_bytes.map_or_else(|| "the server's limit".to_owned(), |max| format::bytes(max.into())),
+        ))
         (property("Deduplication window", format::optional(spec.duplicate_window_us, format::exact_duration)))
         (property("Message TTLs", allowed(spec.allow_ttl)))
         @if let Some(ttl) = spec.delete_marker_ttl_us { (property("Delete marker TTL", format::exact_duration(ttl))) }
@@ -112,7 +119,9 @@ fn publishing(spec: &v1::StreamSpec) -> Markup {
         @if spec.first_sequence > 1 { (property("First sequence", format::count(spec.first_sequence))) }
         @if let Some(transform) = &spec.transform {
             (property("Subject transform", html! {
-                code { @if transform.filter.is_empty() { ">" } @else { (transform.filter) } } " to " code { (transform.subject) }
+                code {
+                    @if transform.filter.is_empty() { ">" } @else { (transform.filter) }
+                } " to " code { (transform.subject) }
             }))
         }
         @if !spec.sources.is_empty() { (property("Sources", ui::codes(spec.sources.iter().map(ToString::to_string)))) }

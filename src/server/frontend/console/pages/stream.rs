@@ -63,8 +63,8 @@ impl Selected {
         html! {
             @if self.consistency() == v1::Consistency::Local {
                 (ui::notice(Tone::Warn, html! {
-                    "This stream has no quorum, or another cluster now writes it. The page was read from the replicas that "
-                    "respond, and may be missing messages."
+                    "This stream has no quorum, or another cluster now writes it. The page was read from the "
+                    "replicas that respond, and may be missing messages."
                 }))
             }
         }
@@ -102,7 +102,11 @@ impl Selected {
             div.heading #title {
                 div {
                     h1 { span { (streams::qualified(stream, &spec.name)) } (streams::badges(stream)) }
-                    p { (streams::availability(stream.availability)) @if !spec.description.is_empty() { span.clip { (spec.description) } } }
+                    p {
+                        (streams::availability(stream.availability)) @if !spec.description.is_empty() {
+                            span.clip { (spec.description) }
+                        }
+                    }
                 }
                 @if may_publish && current != Tab::Publish {
                     a.button.primary href={ (self.url) "/publish" } { "Publish" }
@@ -110,7 +114,9 @@ impl Selected {
             }
             nav.tabs #tabs aria-label="Stream" {
                 @for (tab, path, title, is_shown) in tabs {
-                    @if is_shown { a href={ (self.url) (path) } aria-current=[(tab == current).then_some("page")] { (title) } }
+                    @if is_shown {
+                        a href={ (self.url) (path) } aria-current=[(tab == current).then_some("page")] { (title) }
+                    }
                 }
             }
             (body)
@@ -140,13 +146,26 @@ pub async fn show(call: &Call) -> Outcome {
             (ui::stat("Messages", streams::total(stream, format::count(stream.messages)), html! {
                 @if oldest.is_some() { "oldest " (ago(oldest)) }
             }))
-            (ui::stat("Size", streams::total(stream, format::bytes(stream.bytes)), format::plural(selected.spec().replicas.into(), "replica")))
+            (ui::stat(
+                "Size",
+                streams::total(stream, format::bytes(stream.bytes)),
+                format::plural(selected.spec().replicas.into(), "replica"),
+            ))
             (ui::stat("Publish rate", chart::rate(overview.timeline(), &stream.publish_rate), html! {
                 @if newest.is_some() { "last message " (ago(newest)) }
             }))
-            (ui::stat("Backlog", super::consumers::total_backlog(consumers.iter().copied()), format::plural(consumers.len() as u64, "consumer")))
+            (ui::stat(
+                "Backlog",
+                super::consumers::total_backlog(consumers.iter().copied()),
+                format::plural(consumers.len() as u64, "consumer"),
+            ))
         }
-        (ui::card("traffic", "Messages per second", html! {}, chart::chart(overview.timeline(), Unit::PerSecond, lines)))
+        (ui::card(
+            "traffic",
+            "Messages per second",
+            html! {},
+            chart::chart(overview.timeline(), Unit::PerSecond, lines),
+        ))
         (ui::card("shards", "Shards", html! {}, html! { (ui::table(head, rows)) (pager) }))
         (regions::replication(overview, &[stream]))
     };
@@ -163,7 +182,12 @@ fn shard_row(shard: &ShardOverview) -> Markup {
             td.wide { (streams::availability(shard.availability)) }
             td.leader { (leader.map_or("none", |leader| &leader.node_name)) }
             td { @if let Some(group) = group { (replicas(group)) } }
-            td.number.wide { (format::optional(retained, |at| format!("{} – {}", format::count(at.floor), format::count(at.tail - 1)))) }
+            td.number.wide {
+                (format::optional(
+                    retained,
+                    |at| format!("{} – {}", format::count(at.floor), format::count(at.tail - 1)),
+                ))
+            }
             td.number { (format::optional(state.map(|state| state.messages), format::count)) }
             td.number.wide { (format::optional(state.map(|state| state.bytes), format::bytes)) }
         }

@@ -62,7 +62,12 @@ pub async fn list(call: &Call) -> Outcome {
             @if has_streams {
                 (search_form(call, "Search names and subjects", namespace_field))
                 @if listed.is_empty() {
-                    (ui::empty(Icon::SEARCH, "No matching streams", "No stream has this text in its name or subjects.", None))
+                    (ui::empty(
+                        Icon::SEARCH,
+                        "No matching streams",
+                        "No stream has this text in its name or subjects.",
+                        None,
+                    ))
                 } @else {
                     (ui::table(head, rows))
                     (pager)

@@ -129,7 +129,9 @@ fn sidebar(call: &Call, current: Option<Section>) -> Markup {
             nav aria-label="Main" {
                 @for (section, path, title, icon) in NAVIGATION {
                     @if call.context.allows(section.permission()) {
-                        a href=(path) aria-current=[(current == Some(section)).then_some("page")] { (icon) span { (title) } }
+                        a href=(path) aria-current=[(current == Some(section)).then_some("page")] {
+                            (icon) span { (title) }
+                        }
                     }
                 }
             }

@@ -34,7 +34,8 @@ pub fn search_form(call: &Call, label: &str, extra: Markup) -> Markup {
         form.toolbar #search role="search" data-fixed data-search {
             label.search {
                 (Icon::SEARCH)
-                input type="search" name="q" value=(call.query.get("q")) placeholder=(label) aria-label=(label) autocomplete="off";
+                input type="search" name="q" value=(call.query.get("q"))
+                    placeholder=(label) aria-label=(label) autocomplete="off";
             }
             (extra)
             noscript { button { "Search" } }
@@ -62,7 +63,11 @@ pub fn paginate<'a, T>(call: &Call, items: &'a [T]) -> Result<(&'a [T], Markup),
     let footer = html! {
         @if pages > 1 {
             (pager(
-                html! { (format::count(start as u64 + 1)) "–" (format::count(end as u64)) " of " (format::count(items.len() as u64)) },
+                html! {
+                    (format::count(start as u64 + 1)) "–" (format::count(end as u64)) " of " (format::count(
+                        items.len() as u64,
+                    ))
+                },
                 ("Previous", (page > 1).then(|| link(page - 1))),
                 ("Next", (page < pages).then(|| link(page + 1))),
             ))

@@ -80,7 +80,9 @@ impl Preview {
                     (ui::property("Shard", self.shard))
                     (ui::property("Sequence", self.sequence))
                     (ui::property("Stored", format::precise_time(self.append_time_us) + " UTC"))
-                    @if let Some(time) = self.event_time_us { (ui::property("Event time", format::precise_time(time) + " UTC")) }
+                    @if let Some(time) = self.event_time_us {
+                        (ui::property("Event time", format::precise_time(time) + " UTC"))
+                    }
                     @if let Some(key) = &self.key { (ui::property("Key", html! { code { (key) } })) }
                     @if let Some(id) = &self.message_id { (ui::property("Message ID", html! { code { (id) } })) }
                     @if !self.headers.is_empty() || self.omitted_headers > 0 {

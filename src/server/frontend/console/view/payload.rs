@@ -118,8 +118,8 @@ fn json_tokens(mut rest: &str) -> Vec<&str> {
     }
 }
 
-/// Indents and highlights valid JSON. Unlike parsing and printing it, this keeps the order of keys, duplicate keys and the
-/// exact digits of numbers.
+/// Indents and highlights valid JSON. Unlike parsing and printing it, this keeps the order of keys, duplicate keys and
+/// the exact digits of numbers.
 fn pretty_json(text: &str) -> Markup {
     let tokens = json_tokens(text);
     let (mut depth, mut previous) = (0_usize, "");
