@@ -17,12 +17,18 @@ use crate::wire::{internal as pb, v1};
 pub const CLUSTER_URI: &str = "mainstem://";
 /// Maximum number of rejected callers that a node remembers for its status report.
 const MAX_REJECTED_CALLERS: usize = 32;
+/// The cluster version that has users. Once it is active, no node can return to a release that ignores them.
+const USERS_CLUSTER_VERSION: u32 = 3;
 
 /// The reason why a caller is rejected. The message is displayed in the caller's cluster.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AccessError {
     #[error("this port is for other clusters; clients must use the `--listen` address")]
     NotACluster,
+    #[error("the forwarded request does not identify its user in a form that this cluster supports")]
+    BadCaller,
+    #[error("only a cluster itself may call this method, not its clients")]
+    InternalMethod,
     #[error(
         "the caller claims to be cluster {caller:?}, but its certificate names {certified}: the certificate needs the \
          URI {CLUSTER_URI}{caller}"
@@ -215,6 +221,7 @@ impl AccessControl {
             },
             refused: rejection.unwrap_or_default(),
             cut_off: self.local.control.is_partitioned(),
+            enforces_users: record.cluster_version >= USERS_CLUSTER_VERSION,
         }
     }
 

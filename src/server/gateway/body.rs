@@ -1,7 +1,7 @@
 //! Cancellable HTTP bodies for forwarded requests and responses.
 //!
-//! If the link is paused or removed, or the node shuts down, an in-flight response ends with a gRPC error, just as a
-//! local one would. The client can then retry elsewhere.
+//! If the link is paused or removed, the caller's access is revoked, or the node shuts down, an in-flight response ends
+//! with a gRPC error, just as a local one would.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,11 +11,15 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use tokio_util::sync::CancellationToken;
 
 use crate::service::ServiceError;
 
-/// The body of a forwarded request, which ends when the response ends. Otherwise the HTTP/2 stream would stay open
+/// Returns true if the gRPC method at `path` is a session of the public protocol, as opposed to a unary call.
+pub(super) fn is_session(path: &str) -> bool {
+    path.ends_with("Session") || path.ends_with("/WatchEvents")
+}
+
+/// The body of a forwarded request, which fails when `over` completes. Otherwise the HTTP/2 stream would stay open
 /// until the client closed it.
 pub(super) struct RequestBody {
     body: Body,
@@ -23,8 +27,8 @@ pub(super) struct RequestBody {
 }
 
 impl RequestBody {
-    pub fn until(over: CancellationToken, body: Body) -> tonic::body::Body {
-        let over = over.cancelled_owned().boxed();
+    pub fn until(over: impl Future<Output = ()> + Send + 'static, body: Body) -> tonic::body::Body {
+        let over = over.boxed();
         tonic::body::Body::new(Self { body, over })
     }
 }
@@ -53,6 +57,8 @@ impl HttpBody for RequestBody {
 pub(super) struct ResponseBody<B, H> {
     body: Option<B>,
     end: BoxFuture<'static, ServiceError>,
+    /// A session ends even while it has frames ready. A unary response that has arrived is always delivered.
+    is_session: bool,
     /// Guards, such as concurrency permits, that are released when the response is dropped.
     _held: H,
 }
@@ -62,10 +68,11 @@ where
     B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    pub fn until(end: impl Future<Output = ServiceError> + Send + 'static, held: H, body: B) -> Body {
+    pub fn until(end: impl Future<Output = ServiceError> + Send + 'static, is_session: bool, held: H, body: B) -> Body {
         Body::new(Self {
             body: Some(body),
             end: end.boxed(),
+            is_session,
             _held: held,
         })
     }
@@ -80,11 +87,16 @@ impl<B: HttpBody<Data = Bytes> + Unpin, H: Unpin> HttpBody for ResponseBody<B, H
             return Poll::Ready(None);
         };
         let frame = Pin::new(body).poll_frame(cx);
-        if frame.is_ready() {
+        let is_last = match &frame {
+            Poll::Ready(Some(Ok(frame))) => frame.is_trailers(),
+            Poll::Ready(None) => true,
+            Poll::Ready(Some(Err(_))) | Poll::Pending => false,
+        };
+        if is_last || (frame.is_ready() && !self.is_session) {
             return frame;
         }
         let Poll::Ready(refusal) = self.end.poll_unpin(cx) else {
-            return Poll::Pending;
+            return frame;
         };
         // Dropping the body cancels the call in the other cluster.
         self.body = None;

@@ -1,38 +1,136 @@
-//! Forwards client requests to other clusters. Requests and responses pass through unchanged, except for the routing
-//! headers.
+//! Forwards client requests to other clusters. Requests and responses pass through unchanged, except for the headers
+//! that route a request and identify its caller.
+//!
+//! A credential never leaves the caller's cluster. This node authenticates the caller and sends only the user's name,
+//! and the other cluster checks the grants that it has given to that name.
 
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use http::HeaderValue;
+use futures_util::FutureExt as _;
+use http::header::{AUTHORIZATION, COOKIE};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tower::{Service as _, ServiceExt as _};
 
-use super::Gateway;
-use super::body::{RequestBody, ResponseBody};
+use super::body::{RequestBody, ResponseBody, is_session};
 use super::error::LinkDown;
+use super::link::Link;
+use super::{Gateway, caller};
 use crate::base::retry::cause;
-use crate::base::{error_chain, metric_names as names, reason};
-use crate::service::{ServiceError, drained};
-use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, PASSED_ON_HEADER};
+use crate::base::{ForwardedCaller, ForwardedMode, error_chain, metric_names as names, reason};
+use crate::service::{Credentials, Permission, RequestContext, Service, ServiceError, drained};
+use crate::wire::v1::AccessMode;
+use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER};
+
+/// Only the public protocol is forwarded. The internal gateway service runs with the authority of the link.
+const PUBLIC_PATH_PREFIX: &str = "/mainstem.v1.";
+
+/// The state of the [`forward`] middleware.
+#[derive(Clone)]
+pub struct Forwarder {
+    pub gateway: Arc<Gateway>,
+    /// Authenticates the callers.
+    pub service: Arc<Service>,
+}
 
 /// Middleware that forwards requests addressed to another cluster and handles all others locally.
-pub async fn forward(State(gateway): State<Arc<Gateway>>, request: Request, next: Next) -> Response {
+pub async fn forward(State(forwarder): State<Forwarder>, request: Request, next: Next) -> Response {
     let Some(cluster) = request.headers().get(CLUSTER_HEADER) else {
         return next.run(request).await;
     };
     let cluster = String::from_utf8_lossy(cluster.as_bytes()).into_owned();
-    if cluster.is_empty() || cluster == gateway.local.cluster_name {
+    let is_local = cluster.is_empty() || cluster == forwarder.gateway.local.cluster_name;
+    if is_local || !request.uri().path().starts_with(PUBLIC_PATH_PREFIX) {
         return next.run(request).await;
     }
-    forward_to(&gateway, &cluster, request)
+    forward_to(&forwarder, &cluster, request)
         .await
         .unwrap_or_else(|refusal| refusal.into_status().into_http())
 }
 
-async fn forward_to(gateway: &Gateway, cluster: &str, mut request: Request) -> Result<Response, ServiceError> {
+/// Decides how a caller is presented to the other cluster. Fails if that cluster could not restrict the caller.
+fn identify(
+    context: &RequestContext,
+    mode: AccessMode,
+    link: &Link,
+    cluster: &str,
+) -> Result<ForwardedCaller, ServiceError> {
+    let mode = if link.enforces_users() {
+        match mode {
+            AccessMode::Open => ForwardedMode::Open,
+            AccessMode::Watched => ForwardedMode::Watched,
+            AccessMode::Closed | AccessMode::Unspecified => ForwardedMode::Closed,
+        }
+    } else {
+        context.hold(Permission::Admin).map_err(|error| ServiceError {
+            message: format!(
+                "cluster {cluster:?} is older than cluster version 3 and cannot check the grants of user {:?}, so this \
+                 closed cluster forwards only the requests of its administrators; upgrade cluster {cluster:?}, and \
+                 check it with `mainstem cluster upgrade` there",
+                context.user()
+            ),
+            ..error
+        })?;
+        // The other cluster cannot have users yet, so its upgraded nodes would deny everything in a stricter mode.
+        ForwardedMode::Open
+    };
+    let name = context.user().to_owned();
+    Ok(ForwardedCaller::User { name, mode })
+}
+
+/// Waits until a call that was forwarded in `mode` must end: either the caller has lost access in this cluster, or the
+/// mode has become stricter than the one that the other cluster applies to the call.
+async fn access_ended(
+    context: RequestContext,
+    mode: AccessMode,
+    is_session: bool,
+    mut changes: watch::Receiver<u64>,
+) -> ServiceError {
+    let is_stricter = |now: AccessMode| match now {
+        AccessMode::Open => false,
+        // A unary call is not worth interrupting only to count its denials.
+        AccessMode::Watched => is_session && mode == AccessMode::Open,
+        AccessMode::Closed | AccessMode::Unspecified => mode != now,
+    };
+    let mode_changed = async {
+        while !is_stricter(context.mode()) {
+            if changes.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        error = context.revoked() => error,
+        () = mode_changed => {
+            let message = "the cluster's access mode has changed, so the forwarded call must be made again";
+            ServiceError::new(reason::CLUSTER_UNREACHABLE, message)
+        }
+    }
+}
+
+/// Converts the reason why a call was cut short into its error. Only a unary call needs an "outcome unknown" error,
+/// because it may have been executed. The client of a session tracks its unacknowledged requests itself.
+fn interrupted(why: ServiceError, is_session: bool) -> ServiceError {
+    if is_session {
+        return why;
+    }
+    let message = format!("the response was interrupted: {}", why.message);
+    ServiceError::new(reason::OUTCOME_UNKNOWN, message)
+}
+
+async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) -> Result<Response, ServiceError> {
+    let Forwarder { gateway, service } = forwarder;
+    // A client that has reached the wrong cluster must not receive an error about its key.
+    if let Some(expected) = request.headers().get(CLUSTER_ID_HEADER) {
+        service.check_cluster_id(expected.as_bytes())?;
+    }
+    let credentials = Credentials::from_http(request.headers(), request.extensions());
+    let context = service.authenticate(credentials).await?;
+    context.hold(Permission::Connect)?;
     let Some(link) = gateway.links.get(cluster) else {
         let known = gateway.links.names();
         let known = if known.is_empty() {
@@ -58,21 +156,32 @@ async fn forward_to(gateway: &Gateway, cluster: &str, mut request: Request) -> R
     let method = request.uri().path().rsplit('/').next();
     let is_bulk = matches!(method, Some("ReadSession" | "ConsumeSession"));
     let (mut channel, wide_window) = link.channel_for(is_bulk).map_err(|LinkDown(why)| unreachable(why))?;
+    let mode = context.mode();
+    let caller = identify(&context, mode, &link, cluster)?;
     metrics::counter!(names::GATEWAY_FORWARDED_REQUESTS_TOTAL).increment(1);
-    let is_session = request.uri().path().ends_with("Session");
+    let is_session = is_session(request.uri().path());
     let headers = request.headers_mut();
     headers.remove(CLUSTER_HEADER);
     // The header holds this cluster's id, which the other cluster would reject.
     headers.remove(CLUSTER_ID_HEADER);
-    let own = HeaderValue::from_str(&gateway.local.cluster_name).unwrap_or(HeaderValue::from_static("?"));
-    headers.insert(PASSED_ON_HEADER, own);
+    headers.remove(AUTHORIZATION);
+    headers.remove(COOKIE);
+    caller::write(headers, &gateway.local.cluster_name, &caller);
     let channel = channel
         .ready()
         .await
         .map_err(|error| unreachable(error_chain(&error)))?;
+    let changes = gateway.local.control.view().watch_access();
+    let revoked = access_ended(context, mode, is_session, changes).boxed().shared();
     let over = CancellationToken::new();
     let ends_request = over.clone().drop_guard();
-    let response = channel.call(request.map(|body| RequestBody::until(over, body))).await;
+    // The request also ends on revocation, because the response is not polled while the client is not reading it.
+    let request_ended = over.run_until_cancelled_owned(revoked.clone()).map(drop);
+    let response = tokio::select! {
+        biased;
+        why = revoked.clone() => return Err(interrupted(why, is_session)),
+        response = channel.call(request.map(|body| RequestBody::until(request_ended, body))) => response,
+    };
     // A connect error proves that the request was not sent.
     let response = response.map_err(|error| {
         if cause::<tonic::ConnectError>(&error).is_some() {
@@ -85,23 +194,15 @@ async fn forward_to(gateway: &Gateway, cluster: &str, mut request: Request) -> R
     })?;
     let (name, ended, mut draining) = (cluster.to_owned(), link.ended.clone(), gateway.draining.clone());
     let end = async move {
-        let refusal = tokio::select! {
+        let why = tokio::select! {
+            why = revoked => why,
             () = ended.cancelled() => {
                 let message = format!("the link to cluster {name:?} was paused, changed or removed");
                 ServiceError::new(reason::CLUSTER_UNREACHABLE, message)
             }
             () = drained(&mut draining) => ServiceError::stopping(),
         };
-        // Only a unary call needs an "outcome unknown" error, because it has already been executed once its response
-        // has started. The client of a session tracks its unacknowledged requests itself.
-        if is_session {
-            refusal
-        } else {
-            ServiceError::new(
-                reason::OUTCOME_UNKNOWN,
-                format!("the response was interrupted: {}", refusal.message),
-            )
-        }
+        interrupted(why, is_session)
     };
-    Ok(response.map(|body| ResponseBody::until(end, (permit, wide_window, ends_request), body)))
+    Ok(response.map(|body| ResponseBody::until(end, is_session, (permit, wide_window, ends_request), body)))
 }

@@ -7,17 +7,19 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response as HttpResponse;
 use futures_util::stream::BoxStream;
+use http::header::AUTHORIZATION;
 use tonic::{Request as Call, Response, Status};
 
 use super::access::{AccessError, CertifiedNames};
-use super::body::ResponseBody;
-use super::{Gateway, feed};
+use super::body::{ResponseBody, is_session};
+use super::{Gateway, caller, feed};
 use crate::base::{Principal, reason};
 use crate::service::ServiceError;
 use crate::wire::internal::gateway_server;
 use crate::wire::v1::RemoteRight;
 use crate::wire::{CLUSTER_HEADER, PASSED_ON_HEADER, internal as pb, v1};
 
+const INTERNAL_PATH_PREFIX: &str = "/mainstem.internal.";
 const HELLO_PATH: &str = "/mainstem.internal.v1.Gateway/Hello";
 
 /// Returns the right that a gRPC method requires.
@@ -26,7 +28,7 @@ fn required_right(path: &str) -> RemoteRight {
     let (service, method) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     match (service.rsplit('.').next().unwrap_or_default(), method) {
         ("PublishService", _) => RemoteRight::Publish,
-        ("Gateway", "ListNames") => RemoteRight::Read,
+        ("Gateway", "ListNames") | ("AccessService", "WhoAmI") => RemoteRight::Read,
         ("Gateway", "Follow" | "CompareCopies") => RemoteRight::Mirror,
         ("Gateway", "HandOver") => RemoteRight::TakeOver,
         ("ConsumerService", "Consume" | "ConsumeSession" | "GetConsumer" | "ListConsumers") => RemoteRight::Read,
@@ -35,20 +37,21 @@ fn required_right(path: &str) -> RemoteRight {
     }
 }
 
-/// Middleware that rejects calls for which the calling cluster does not have the right.
+/// Middleware that rejects calls for which the calling cluster does not have the right, and sets the principal. The
+/// service then checks the grants of the forwarded user, so the link's rights are an upper bound.
 pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, next: Next) -> HttpResponse {
     let certified = CertifiedNames::from_principal(request.extensions().get::<Principal>());
     if request.uri().path() == HELLO_PATH {
         request.extensions_mut().insert(certified);
         return next.run(request).await;
     }
-    let caller = request.headers().get(PASSED_ON_HEADER);
-    let caller = caller.map(|caller| String::from_utf8_lossy(caller.as_bytes()).into_owned());
+    let cluster = request.headers().get(PASSED_ON_HEADER);
+    let cluster = cluster.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
     let reject = {
-        let (gateway, caller) = (gateway.clone(), caller.clone());
+        let (gateway, cluster) = (gateway.clone(), cluster.clone());
         // A pause is temporary, so report a paused link as unreachable, which is an error that clients retry.
         move |error: AccessError| {
-            let is_paused = |remote: &v1::Remote| remote.paused && Some(&remote.name) == caller.as_ref();
+            let is_paused = |remote: &v1::Remote| remote.paused && Some(&remote.name) == cluster.as_ref();
             if gateway.local.record().remotes.iter().any(is_paused) {
                 ServiceError::new(reason::CLUSTER_UNREACHABLE, error.to_string())
             } else {
@@ -56,35 +59,34 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
             }
         }
     };
-    let admitted = match caller {
-        None => Err(AccessError::NotACluster),
-        Some(caller) => certified
-            .check(&caller)
-            .and_then(|()| gateway.access.authorize(&caller, required_right(request.uri().path()))),
-    };
-    let revoked = match admitted {
-        Ok(revoked) => revoked,
+    let path = request.uri().path();
+    let (right, is_session) = (required_right(path), is_session(path));
+    let admitted = cluster.ok_or(AccessError::NotACluster).and_then(|name| {
+        certified.check(&name)?;
+        let revoked = gateway.access.authorize(&name, right)?;
+        let caller = caller::read(request.headers(), path.starts_with(INTERNAL_PATH_PREFIX))?;
+        Ok((Principal::Cluster { name, caller }, revoked))
+    });
+    let (principal, revoked) = match admitted {
+        Ok(admitted) => admitted,
         Err(error) => return reject(error).into_status().into_http(),
     };
-    let uses_messages = matches!(
-        required_right(request.uri().path()),
-        RemoteRight::Publish | RemoteRight::Read
-    );
+    let uses_messages = matches!(right, RemoteRight::Publish | RemoteRight::Read);
     if uses_messages && !gateway.startup_check_done.load(Ordering::Acquire) {
         let why = "this node has just started and is checking whether its streams have failed over";
         return ServiceError::new(reason::NOT_READY, why).into_status().into_http();
     }
-    if let Some(caller) = request.headers().get(PASSED_ON_HEADER) {
-        let name = String::from_utf8_lossy(caller.as_bytes()).into_owned();
-        request.extensions_mut().insert(Principal::Cluster { name });
-    }
+    request.extensions_mut().insert(principal);
     // Remove the routing header, so that a request is never forwarded twice.
     request.headers_mut().remove(CLUSTER_HEADER);
+    // Earlier releases forward their clients' keys, which are not credentials in this cluster.
+    request.headers_mut().remove(AUTHORIZATION);
     let end = async move {
         revoked.cancelled().await;
         reject(AccessError::Revoked)
     };
-    next.run(request).await.map(|body| ResponseBody::until(end, (), body))
+    let response = next.run(request).await;
+    response.map(|body| ResponseBody::until(end, is_session, (), body))
 }
 
 /// The internal gRPC service that nodes of other clusters call.
@@ -129,7 +131,7 @@ impl gateway_server::Gateway for LinkService {
 
 /// Returns the name of the calling cluster, which [`admit`] has authorised.
 fn caller_of<T>(request: &Call<T>) -> Result<String, Status> {
-    let Some(Principal::Cluster { name }) = request.extensions().get() else {
+    let Some(Principal::Cluster { name, .. }) = request.extensions().get() else {
         let message = "the request does not identify the calling cluster";
         return Err(ServiceError::new(reason::REMOTE_DENIED, message).into());
     };
@@ -150,6 +152,8 @@ mod tests {
             ("/mainstem.v1.StreamService/DeleteStream", RemoteRight::Admin),
             ("/mainstem.v1.ClusterService/RemoveNode", RemoteRight::Admin),
             ("/mainstem.v1.GatewayService/SetRemote", RemoteRight::Admin),
+            ("/mainstem.v1.AccessService/WhoAmI", RemoteRight::Read),
+            ("/mainstem.v1.AccessService/CreateUser", RemoteRight::Admin),
             ("/mainstem.internal.v1.Gateway/Follow", RemoteRight::Mirror),
             ("/mainstem.internal.v1.Gateway/HandOver", RemoteRight::TakeOver),
             ("/mainstem.internal.v1.Gateway/something", RemoteRight::Admin),

@@ -2,19 +2,28 @@
 
 use std::sync::Arc;
 
+use http::{Extensions, HeaderMap};
 use tonic::Request;
+use tonic::metadata::MetadataMap;
 
+use super::caller;
 use crate::base::clock::Clock;
-use crate::base::reason;
+use crate::base::{ForwardedCaller, reason};
 use crate::broker::error::ReadError;
 use crate::broker::{Broker, Consistency, ShardAccess};
 use crate::control::Control;
 use crate::control::view::StreamView;
 use crate::machine::Epochs;
 use crate::model::StreamId;
+use crate::model::access::SYSTEM_NAMESPACE;
 use crate::raft::Positions;
 use crate::service::ServiceError;
-use crate::wire::{PASSED_ON_HEADER, internal as pb, v1};
+use crate::wire::{internal as pb, v1};
+
+/// Returns true if other clusters may discover and copy a stream. A link's rights do not extend to the audit stream.
+pub(super) fn is_shared(stream: &StreamView) -> bool {
+    stream.state == v1::StreamState::Active && stream.spec.namespace != SYSTEM_NAMESPACE
+}
 
 /// This node's identity, and its access to the local catalog and shards.
 pub(super) struct LocalCluster {
@@ -31,8 +40,8 @@ impl LocalCluster {
         self.control.view().cluster().unwrap_or_default()
     }
 
-    /// Returns an active local stream by id. If the stream is not found, the lookup is repeated after a read barrier on
-    /// the catalog.
+    /// Returns an active local stream by id, for another cluster. If the stream is not found, the lookup is repeated
+    /// after a read barrier on the catalog.
     pub(super) async fn active_stream(&self, id: &str) -> Result<Arc<StreamView>, ServiceError> {
         let view = self.control.view();
         let find = || view.stream_by_id(StreamId::parse(id)?);
@@ -43,8 +52,7 @@ impl LocalCluster {
                 find()
             }
         };
-        let is_active = |stream: &Arc<StreamView>| stream.state == v1::StreamState::Active;
-        found.filter(is_active).ok_or_else(|| {
+        found.filter(|stream| is_shared(stream)).ok_or_else(|| {
             let message = format!("cluster {:?} has no active stream with id {id}", self.cluster_name);
             ServiceError::new(reason::STREAM_NOT_FOUND, message)
         })
@@ -60,10 +68,8 @@ impl LocalCluster {
 
     /// Wraps a protobuf message in a gRPC request that identifies this cluster as the caller.
     pub(super) fn as_cluster<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        if let Ok(name) = self.cluster_name.parse() {
-            request.metadata_mut().insert(PASSED_ON_HEADER, name);
-        }
-        request
+        let mut headers = HeaderMap::new();
+        caller::write(&mut headers, &self.cluster_name, &ForwardedCaller::Link);
+        Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), message)
     }
 }

@@ -6,6 +6,7 @@
 
 mod access;
 mod body;
+mod caller;
 mod error;
 mod failover;
 mod feed;
@@ -35,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::access::AccessControl;
 pub use self::access::CLUSTER_URI;
-pub use self::forward::forward;
+pub use self::forward::{Forwarder, forward};
 pub use self::inbound::{LinkService, admit};
 use self::link::LinkSet;
 use self::local::LocalCluster;

@@ -10,8 +10,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::in_flight::InFlightCalls;
 use super::link::LinkSet;
-use super::local::LocalCluster;
-use crate::wire::{internal as pb, v1};
+use super::local::{LocalCluster, is_shared};
+use crate::wire::internal as pb;
 
 /// Interval at which linked clusters are polled for changes to their stream names.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -88,10 +88,9 @@ impl StreamNames {
     /// already has the current list.
     pub(super) fn own_names(&self, request: &pb::ListNamesRequest) -> pb::ListNamesResponse {
         let streams = self.local.control.view().all_streams();
-        let is_ours = |stream: &v1::StreamState| *stream == v1::StreamState::Active;
         let mut names: Vec<_> = streams
             .iter()
-            .filter(|stream| is_ours(&stream.state) && stream.written_elsewhere().is_none())
+            .filter(|stream| is_shared(stream) && stream.written_elsewhere().is_none())
             .map(|stream| stream.key())
             .collect();
         names.sort_unstable();

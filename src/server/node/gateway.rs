@@ -24,9 +24,10 @@ use crate::control::Control;
 use crate::control::operations::Links as _;
 use crate::control::view::{StreamView, View};
 use crate::frontend::http::{CopyReport, LinkReport};
-use crate::gateway::{CLUSTER_URI, Dial, Gateway, LinkService, admit, forward};
+use crate::gateway::{CLUSTER_URI, Dial, Forwarder, Gateway, LinkService, admit, forward};
 use crate::model::StreamId;
 use crate::raft::transport::PeerStream;
+use crate::service::Service;
 use crate::wire::internal::CopyRole;
 use crate::wire::internal::gateway_server::GatewayServer;
 use crate::wire::{DESCRIPTOR_SET, v1};
@@ -194,8 +195,9 @@ pub async fn add_configured_links(control: Arc<Control>, remotes: Vec<v1::Remote
 }
 
 /// Wraps the client listener's services so that calls addressed to other clusters are forwarded.
-pub fn with_other_clusters(routes: Routes, gateway: Arc<Gateway>) -> Routes {
-    Routes::from(routes.into_axum_router().layer(from_fn_with_state(gateway, forward)))
+pub fn with_other_clusters(routes: Routes, gateway: Arc<Gateway>, service: Arc<Service>) -> Routes {
+    let forwarding = from_fn_with_state(Forwarder { gateway, service }, forward);
+    Routes::from(routes.into_axum_router().layer(forwarding))
 }
 
 /// Returns the lag of the node's mirrors and sources, for the monitoring endpoints. A mirror's lag is the lag of its

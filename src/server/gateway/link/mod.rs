@@ -8,7 +8,7 @@ use std::error::Error;
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::TryFutureExt as _;
@@ -139,6 +139,8 @@ pub(super) struct Link {
     pub(super) call_permits: Arc<Semaphore>,
     wide_sessions: Arc<Semaphore>,
     calls: AtomicU64,
+    /// Set once the other cluster has reported that it checks the grants of forwarded users.
+    enforces_users: AtomicBool,
     /// The last time that any mirrored shard on this link received more data than a heartbeat.
     last_bulk: LastReceived,
 }
@@ -162,6 +164,7 @@ impl Link {
             call_permits: Arc::new(Semaphore::new(CALLS_MAX)),
             wide_sessions: Arc::new(Semaphore::new(WIDE_SESSIONS_MAX)),
             calls: AtomicU64::new(0),
+            enforces_users: AtomicBool::new(false),
             last_bulk: LastReceived::default(),
         })
     }
@@ -185,6 +188,12 @@ impl Link {
     /// Reports that a call failed to connect although the link appeared to be up. The link then reconnects.
     pub(super) fn report_broken(&self) {
         self.broken.notify_one();
+    }
+
+    /// Returns true if the other cluster checks the grants of forwarded users. Otherwise it allows every request within
+    /// the link's rights.
+    pub(super) fn enforces_users(&self) -> bool {
+        self.enforces_users.load(Ordering::Acquire)
     }
 
     fn end(&self) {
@@ -525,6 +534,7 @@ impl Link {
         } else if !pin.addresses.is_empty() && pin.addresses != self.recorded(&own) {
             let _ = tokio::time::timeout(RECORD_ADDRESSES_TIMEOUT, links.local.control.remotes().pin(pin)).await;
         }
+        self.enforces_users.fetch_or(answer.enforces_users, Ordering::AcqRel);
         Ok(Welcome {
             round_trip,
             addresses: answer.addresses,

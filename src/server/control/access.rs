@@ -1,0 +1,170 @@
+//! Changes users, roles, quotas and the access mode, and collects the access state of all nodes.
+//!
+//! Each node enforces access from its own copy of the catalog, so a committed change is not yet in force everywhere.
+//! After a change, [`AccessAdmin`] therefore asks every node to confirm it, and names the nodes that do not.
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, join_all};
+use prost::Message;
+
+use super::catalog::Catalog;
+use super::local::LocalNode;
+use super::{AdminError, Origin, unexpected_response};
+use crate::base::RetryClass;
+use crate::machine::MetaOutcome;
+use crate::model::{NodeId, micros};
+use crate::raft::transport::{CallFailure, PeerMethod, PeerService};
+use crate::wire::internal::meta_command::Op;
+use crate::wire::{internal as pb, v1};
+
+/// Maximum time that a node takes to apply a change before it counts as unconfirmed.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that a call to another node may take in addition to `CONFIRM_TIMEOUT`. A call to a node whose connection is
+/// down fails immediately.
+const TRANSIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the denials that this node has counted.
+type DenialSource = Box<dyn Fn() -> pb::NodeDenials + Send + Sync>;
+
+/// Administers access control through the catalog.
+pub struct AccessAdmin {
+    local: Arc<LocalNode>,
+    catalog: Arc<Catalog>,
+    denials: OnceLock<DenialSource>,
+}
+
+impl AccessAdmin {
+    /// Creates the API. In a cluster, also serves the access calls of other nodes.
+    pub(super) fn new(local: Arc<LocalNode>, catalog: Arc<Catalog>) -> Arc<Self> {
+        let admin = Arc::new(Self {
+            local,
+            catalog,
+            denials: OnceLock::new(),
+        });
+        if let Some(peers) = &admin.local.peers {
+            peers.serve_calls([PeerMethod::Access], Arc::new(AccessService(Arc::downgrade(&admin))));
+        }
+        admin
+    }
+
+    /// Registers this node's denial table, which belongs to a higher layer. Only the first call has an effect.
+    pub fn set_denial_source(&self, source: impl Fn() -> pb::NodeDenials + Send + Sync + 'static) {
+        self.denials.get_or_init(|| Box::new(source));
+    }
+
+    /// Commits an access command, and waits until every node has confirmed it or has failed to respond.
+    pub async fn change(&self, origin: Origin, op: Op) -> Result<(pb::AccessChange, v1::Propagation), AdminError> {
+        let MetaOutcome::AccessChanged(change) = self.propose(origin, op).await? else {
+            return Err(unexpected_response());
+        };
+        let revision = change.revision;
+        let call = pb::AccessCall {
+            revision,
+            wait_us: micros(CONFIRM_TIMEOUT),
+            denials: false,
+        };
+        let mut states = self.call_all(call).await;
+        states.retain(|(_, state)| state.as_ref().is_none_or(|state| state.revision < revision));
+        let propagation = v1::Propagation {
+            revision,
+            unconfirmed_nodes: states.into_iter().map(|(name, _)| name).collect(),
+        };
+        Ok((Arc::unwrap_or_clone(change), propagation))
+    }
+
+    /// Adds an event to the catalog's audit queue.
+    pub async fn record_audit(&self, origin: Origin, event: pb::AuditEvent) -> Result<(), AdminError> {
+        let op = Op::RecordAudit(pb::RecordAudit { events: vec![event] });
+        self.propose(origin, op).await.map(drop)
+    }
+
+    /// Removes the events up to and including `id` from the catalog's audit queue.
+    pub async fn trim_audit(&self, id: u64) -> Result<(), AdminError> {
+        self.propose(Origin::default(), Op::TrimAudit(id)).await.map(drop)
+    }
+
+    async fn propose(&self, origin: Origin, op: Op) -> Result<MetaOutcome, AdminError> {
+        let outcome = self.catalog.propose_as(origin, op).await?;
+        if let MetaOutcome::Rejected(refusal) = outcome {
+            return Err(AdminError::Refused(refusal));
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the denial tables of the nodes that respond, and the names of the other nodes.
+    pub async fn collect_denials(&self) -> (Vec<pb::NodeDenials>, Vec<String>) {
+        // A node omits the denials that its grants allow, so it must first catch up with this node.
+        let call = pb::AccessCall {
+            revision: self.local.view.access().revision(),
+            wait_us: micros(CONFIRM_TIMEOUT),
+            denials: true,
+        };
+        let (mut tables, mut silent) = (Vec::new(), Vec::new());
+        for (name, state) in self.call_all(call).await {
+            match state {
+                Some(state) => tables.extend(state.denials),
+                None => silent.push(name),
+            }
+        }
+        (tables, silent)
+    }
+
+    /// Calls all nodes concurrently. Returns each node's name and response, sorted by name.
+    async fn call_all(&self, call: pb::AccessCall) -> Vec<(String, Option<pb::AccessState>)> {
+        let mut nodes = self.local.view.nodes();
+        nodes.retain(|node| node.state() != pb::NodeState::Removed);
+        nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        let calls = nodes.into_iter().map(|node| async move {
+            let state = self.call(NodeId::new(node.node_id), call).await;
+            (node.name, state)
+        });
+        join_all(calls).await
+    }
+
+    async fn call(&self, node: NodeId, call: pb::AccessCall) -> Option<pb::AccessState> {
+        let Some(peers) = self.local.peers_for(node) else {
+            return Some(self.state(call).await);
+        };
+        let (payload, timeout) = (call.encode_to_vec().into(), CONFIRM_TIMEOUT + TRANSIT_TIMEOUT);
+        let response = peers.call(node, PeerMethod::Access, payload, timeout).await;
+        pb::AccessState::decode(response.ok()?).ok()
+    }
+
+    /// Responds to a call with the state of this node.
+    async fn state(&self, call: pb::AccessCall) -> pb::AccessState {
+        let timeout = Duration::from_micros(call.wait_us).min(CONFIRM_TIMEOUT);
+        let is_confirmed = self.local.confirm_access(call.revision, timeout).await;
+        let mut state = pb::AccessState::default();
+        if is_confirmed {
+            state.revision = call.revision;
+        }
+        if call.denials {
+            state.denials = self.denials.get().map(|source| source());
+        }
+        state
+    }
+}
+
+struct AccessService(Weak<AccessAdmin>);
+
+impl PeerService for AccessService {
+    fn call(&self, _: NodeId, _: PeerMethod, payload: Bytes) -> BoxFuture<'static, Result<Bytes, CallFailure>> {
+        let admin = self.0.upgrade();
+        async move {
+            let admin = admin.ok_or_else(|| CallFailure {
+                message: AdminError::Stopping.to_string(),
+                retry: RetryClass::DidNotHappen,
+            })?;
+            let call = pb::AccessCall::decode(payload).map_err(|error| CallFailure {
+                message: format!("cannot decode the request: {error}"),
+                retry: RetryClass::CannotWork,
+            })?;
+            Ok(admin.state(call).await.encode_to_vec().into())
+        }
+        .boxed()
+    }
+}
