@@ -250,9 +250,12 @@ impl Bucket {
         };
         let purged = self.client.purge_stream(&self.stream, purge).await;
         // Report a failed purge as possibly applied, because the key itself has already been deleted.
-        purged
-            .map(drop)
-            .map_err(|error| Idempotency::ById.final_error(self.explain(error), true))
+        purged.map(drop).map_err(|mut error| {
+            if error.is_access_denied() {
+                error.message = format!("the key was deleted, but not its history: {}", error.message);
+            }
+            Idempotency::ById.final_error(self.explain(error), true)
+        })
     }
 
     async fn write(&self, key: &str, message: Message, revision: Option<u64>) -> Result<u64, ClientError> {
