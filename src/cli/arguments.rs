@@ -6,7 +6,8 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::failure::Failure;
-use super::{nats_hints, suggest};
+use super::{api_key, nats_hints, suggest};
+use crate::client::model::access::contains_key;
 
 /// IDs of the arguments that accept an empty string, either as a valid value or because other code validates them.
 const MAY_BE_EMPTY: &[&str] = &[
@@ -20,6 +21,9 @@ const MAY_BE_EMPTY: &[&str] = &[
     "server",
     "global_server",
 ];
+
+/// IDs of the arguments that carry the user's own data, which may be anything.
+const MAY_HOLD_KEY: &[&str] = &["message", "value", "command", "exec"];
 
 /// Adds `--json` as a shorthand to every command that has `--format`.
 pub fn with_shorthands(command: Command) -> Command {
@@ -67,7 +71,39 @@ pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
             error.remove(ContextKind::Usage);
         }
     }
+    let text = error.to_string();
+    if api_key::redact(&text) != text {
+        let text = text.strip_prefix("error: ").unwrap_or(&text);
+        return Failure::usage(text.trim_end()).report();
+    }
     error.exit()
+}
+
+/// Rejects an API key in an argument. It would be stored or logged as a name, or as the message key of `pub --key`.
+pub(super) fn reject_keys(command: &Command, matches: &ArgMatches) -> Result<(), Failure> {
+    for arg in command.get_arguments() {
+        let id = arg.get_id().as_str();
+        let mut values = matches.try_get_raw(id).ok().flatten().into_iter().flatten();
+        if !MAY_HOLD_KEY.contains(&id) && values.any(|value| contains_key(&value.to_string_lossy())) {
+            let hint = match (command.get_name(), id) {
+                ("revoke", "id") => "pass only the key's ID, which is the 6 characters after `mst_`",
+                _ => "to authenticate, save the key to a file and pass --key-file FILE, or set MAINSTEM_KEY",
+            };
+            return Err(Failure::usage(format!("{} must not contain an API key", name_of(arg))).hint(hint));
+        }
+    }
+    let subcommand = matches.subcommand();
+    match subcommand.and_then(|(name, matches)| Some((command.find_subcommand(name)?, matches))) {
+        Some((command, matches)) => reject_keys(command, matches),
+        None => Ok(()),
+    }
+}
+
+fn name_of(arg: &Arg) -> String {
+    match arg.get_long() {
+        Some(long) => format!("--{long}"),
+        None => arg.get_id().as_str().to_uppercase(),
+    }
 }
 
 /// Rejects empty values. In the protocol, an empty string often means "all" or "any", so an unset shell variable would
@@ -81,9 +117,7 @@ pub(super) fn reject_empty(command: &Command, matches: &ArgMatches) -> Result<()
         }
         let is_given = matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine);
         if is_given && matches.get_raw(id).into_iter().flatten().any(|value| value.is_empty()) {
-            let name = arg
-                .get_long()
-                .map_or_else(|| id.to_uppercase(), |long| format!("--{long}"));
+            let name = name_of(arg);
             let hint = if arg.is_required_set() {
                 "check for an unset shell variable"
             } else {

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 
+use super::api_key;
 use super::context::{self, Context};
 use super::failure::Failure;
 use super::output::shell_word;
 use super::units;
-use crate::client::{Client, ClientConfig, DEFAULT_ADDRESS, TlsConfig};
+use crate::client::{ApiKey, Client, ClientConfig, DEFAULT_ADDRESS, TlsConfig};
 
 /// Upper bound for `--timeout`. A longer timeout does not fit in the `grpc-timeout` header.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
@@ -30,14 +31,18 @@ pub struct Globals {
     /// Context to use
     #[arg(id = "global_context", long = "context", value_name = "NAME")]
     context: Option<String>,
+
+    /// File that contains an API key
+    #[arg(id = "global_key_file", long = "key-file", value_name = "FILE")]
+    pub(super) key_file: Option<PathBuf>,
 }
 
 impl Globals {
-    /// Returns `--server` or `--context` if that flag preceded the subcommand. Commands that run a node use this to
-    /// reject both flags.
+    /// Returns a global flag that preceded the subcommand, if any. Commands that run a node use this to reject them.
     pub fn given(&self) -> Option<&'static str> {
         if self.server.is_empty() {
-            self.context.as_ref().map(|_| "--context")
+            let context = self.context.as_ref().map(|_| "--context");
+            context.or(self.key_file.as_ref().map(|_| "--key-file"))
         } else {
             Some("--server")
         }
@@ -48,14 +53,24 @@ impl Globals {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection")]
 pub(super) struct Connect {
-    /// Addresses of any of the cluster's nodes, separated by commas. A context's TLS settings apply only if the context
-    /// lists these addresses or is named with --context [env: MAINSTEM_SERVER] [default: 127.0.0.1:7411]
+    /// Addresses of any of the cluster's nodes, separated by commas. A context's key and TLS settings apply only if
+    /// the context lists these addresses or is named with --context [env: MAINSTEM_SERVER] [default: 127.0.0.1:7411]
     #[arg(long, short = 's', value_name = "HOST:PORT", value_delimiter = ',', global = true)]
     server: Vec<String>,
 
     /// Context to use; see `mainstem context` [env: MAINSTEM_CONTEXT]
     #[arg(long, value_name = "NAME", global = true)]
     context: Option<String>,
+
+    /// Authenticate with the API key in this file. Without the flag, the key comes from MAINSTEM_KEY, MAINSTEM_KEY_FILE
+    /// or the context, in that order
+    #[arg(long, value_name = "FILE", global = true)]
+    key_file: Option<PathBuf>,
+
+    /// Send the API key without TLS even to other hosts, so that anyone on the network can read it [env:
+    /// MAINSTEM_INSECURE_KEY]
+    #[arg(long, global = true)]
+    insecure_key: bool,
 
     /// Forward the command to this linked cluster; see `mainstem gateway`
     #[arg(long, value_name = "NAME", global = true)]
@@ -113,19 +128,105 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     std::fs::read(path).map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))
 }
 
+/// Reads the key that MAINSTEM_KEY or MAINSTEM_KEY_FILE provides. An empty value is an error, because the command would
+/// otherwise run as another user.
+fn key_from_env() -> Result<Option<ApiKey>, Failure> {
+    for name in ["MAINSTEM_KEY", "MAINSTEM_KEY_FILE"] {
+        let Some(value) = std::env::var_os(name) else { continue };
+        return if value.is_empty() {
+            Err(Failure::usage(format!("{name} is set but empty")).hint(format!("set it, or run `unset {name}`")))
+        } else if name == "MAINSTEM_KEY" {
+            api_key::parse(&value.to_string_lossy(), "invalid MAINSTEM_KEY").map(Some)
+        } else {
+            api_key::read(Path::new(&value)).map(Some).map_err(|e| e.context(name))
+        };
+    }
+    Ok(None)
+}
+
+fn insecure_key_from_env() -> Result<bool, Failure> {
+    match env("MAINSTEM_INSECURE_KEY").as_deref() {
+        None | Some("0" | "false") => Ok(false),
+        Some("1" | "true") => Ok(true),
+        Some(_) => Err(Failure::usage("MAINSTEM_INSECURE_KEY must be 1, true, 0 or false")),
+    }
+}
+
 impl Connect {
     pub(super) fn client(&self, globals: &Globals) -> Result<Client, Failure> {
-        let client = Client::new(self.merged_with(globals).config(env)?)?;
+        self.merged_with(globals).open()
+    }
+
+    /// Returns a client for a fixed namespace, regardless of the flags and the context.
+    pub(super) fn client_in(&self, globals: &Globals, namespace: &str) -> Result<Client, Failure> {
+        let mut connect = self.merged_with(globals);
+        connect.namespace = Some(namespace.to_owned());
+        connect.open()
+    }
+
+    fn open(&self) -> Result<Client, Failure> {
+        let (config, context) = self.config(env)?;
+        let mut client = Client::new(config)?;
+        if let Some(key) = self.key(&context)? {
+            client = if self.insecure_key || context.insecure_key || insecure_key_from_env()? {
+                client.with_insecure_key(key)?
+            } else {
+                client.with_key(key)?
+            };
+        }
         match &self.cluster {
             Some(cluster) => Ok(client.of_cluster(cluster)?),
             None => Ok(client),
         }
     }
 
+    fn key(&self, context: &Context) -> Result<Option<ApiKey>, Failure> {
+        if let Some(file) = &self.key_file {
+            return api_key::read(file).map(Some);
+        }
+        // Like its addresses, the key of an explicitly requested context takes precedence over the environment.
+        if (self.context.is_none() || context.key.is_none())
+            && let Some(key) = key_from_env()?
+        {
+            return Ok(Some(key));
+        }
+        Ok(context.key.clone())
+    }
+
     /// Returns the effective namespace.
     pub(super) fn namespace(&self, globals: &Globals) -> Result<String, Failure> {
-        let named = self.merged_with(globals).config(env)?.namespace;
+        let named = self.merged_with(globals).config(env)?.0.namespace;
         Ok(if named.is_empty() { "default".to_owned() } else { named })
+    }
+
+    pub(super) fn has_namespace_flag(&self) -> bool {
+        self.namespace.is_some()
+    }
+
+    /// Returns the effective namespace for a grant. An empty flag is rejected, because an unset shell variable would
+    /// otherwise give a user access to the default namespace.
+    pub(super) fn grant_namespace(&self, globals: &Globals) -> Result<String, Failure> {
+        if self.namespace.as_deref() == Some("") {
+            return Err(Failure::usage("--namespace must not be empty").hint("check for an unset shell variable"));
+        }
+        self.namespace(globals)
+    }
+
+    fn without_namespace(&self) -> Self {
+        Connect {
+            namespace: None,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the namespace that applies to a command without --namespace.
+    pub(super) fn inherited_namespace(&self, globals: &Globals) -> Result<String, Failure> {
+        self.without_namespace().namespace(globals)
+    }
+
+    /// Like [`flags`](Self::flags), for a suggested command that selects its own namespace.
+    pub(super) fn flags_without_namespace(&self, globals: &Globals) -> String {
+        self.without_namespace().flags(globals)
     }
 
     /// Formats the connection flags in use, each with a leading space, so that a suggested command reaches the same
@@ -136,6 +237,7 @@ impl Connect {
         let flags = [
             ("server", Some(connect.server.join(",")).filter(|list| !list.is_empty())),
             ("context", connect.context),
+            ("key-file", path(connect.key_file)),
             ("cluster", connect.cluster),
             ("namespace", connect.namespace),
             ("tls-ca", path(connect.tls_ca)),
@@ -147,21 +249,24 @@ impl Connect {
             .into_iter()
             .filter_map(|(name, value)| Some(format!(" --{name} {}", shell_word(&value?))));
         given
+            .chain(connect.insecure_key.then(|| " --insecure-key".to_owned()))
             .chain(connect.no_learn.then(|| " --no-learn".to_owned()))
             .collect()
     }
 
-    /// Returns a copy in which the global `--server` and `--context` apply, unless the subcommand has its own.
+    /// Returns a copy in which the global flags apply, unless the subcommand has its own.
     fn merged_with(&self, globals: &Globals) -> Self {
         let mut connect = self.clone();
         if connect.server.is_empty() {
             connect.server.clone_from(&globals.server);
         }
         connect.context = connect.context.or_else(|| globals.context.clone());
+        connect.key_file = connect.key_file.or_else(|| globals.key_file.clone());
         connect
     }
 
-    fn config(&self, env: impl Fn(&str) -> Option<String>) -> Result<ClientConfig, Failure> {
+    /// Returns the client's settings, and the context. The context has a key only if that key is meant for the servers.
+    fn config(&self, env: impl Fn(&str) -> Option<String>) -> Result<(ClientConfig, Context), Failure> {
         // An explicitly requested context takes precedence over an address from the environment.
         let from_env = if self.context.is_none() {
             env("MAINSTEM_SERVER")
@@ -187,17 +292,17 @@ impl Connect {
             }
             context.servers.clone()
         };
-        // A context's certificates are meant for its own servers. They are used for other servers only if the user
+        // A context's credentials are meant for its own servers. They are used for other servers only if the user
         // named the context with `--context`.
         if self.context.is_none() && !addresses.iter().all(|a| context.has_server(a)) {
-            context.tls = None;
+            (context.tls, context.key, context.insecure_key) = (None, None, false);
         }
         let mut config = ClientConfig::new(addresses.iter().map(|a| a.trim()).filter(|a| !a.is_empty()));
         config.namespace = self
             .namespace
             .clone()
             .or_else(|| env("MAINSTEM_NAMESPACE"))
-            .or(context.namespace)
+            .or(context.namespace.take())
             .unwrap_or_default();
         config.call_timeout = match self.timeout {
             Duration::ZERO => TIMEOUT_MAX,
@@ -206,7 +311,7 @@ impl Connect {
         config.connect_timeout = config.connect_timeout.min(config.call_timeout);
         config.retry_for = self.connect_for;
         config.learn_nodes = !self.no_learn;
-        let given = context.tls.unwrap_or_default();
+        let given = context.tls.take().unwrap_or_default();
         let ca = self.tls_ca.clone().or(given.ca);
         let cert = self.tls_cert.clone().or(given.cert);
         let key = self.tls_key.clone().or(given.key);
@@ -226,6 +331,6 @@ impl Connect {
                 server_name,
             });
         }
-        Ok(config)
+        Ok((config, context))
     }
 }

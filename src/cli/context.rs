@@ -7,9 +7,12 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 
-use super::connect::env;
+use super::api_key;
+use super::confirm::confirm;
+use super::connect::{Globals, env};
 use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg};
+use crate::client::ApiKey;
 
 /// The contents of a context file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -21,11 +24,30 @@ pub(super) struct Context {
     pub(super) servers: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) namespace: Option<String>,
+    /// The API key. It is never serialized, so that no listing can show it; [`Context::to_toml`] adds it to the file.
+    #[serde(default, skip_serializing, deserialize_with = "deserialize_key")]
+    pub(super) key: Option<ApiKey>,
+    /// Whether a key may be sent to the context's servers without TLS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) insecure_key: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) tls: Option<Tls>,
 }
 
+fn deserialize_key<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<ApiKey>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    ApiKey::parse(&text).map(Some).map_err(serde::de::Error::custom)
+}
+
 impl Context {
+    fn to_toml(&self) -> String {
+        let settings = toml::to_string(self).expect("a context serializes to TOML");
+        match &self.key {
+            Some(key) => format!("key = \"{}\"\n{settings}", key.expose()),
+            None => settings,
+        }
+    }
+
     /// Returns whether `address` is one of the context's servers.
     pub(super) fn has_server(&self, address: &str) -> bool {
         let bare = |address: &str| {
@@ -73,6 +95,12 @@ enum ContextCommand {
         /// Namespace of the streams
         #[arg(long)]
         namespace: Option<String>,
+        /// Copy the API key in this file into the context, whose file then gets mode 0600
+        #[arg(long, value_name = "FILE")]
+        key_file: Option<PathBuf>,
+        /// Send the API key to these servers even without TLS
+        #[arg(long)]
+        insecure_key: bool,
         /// Connect with TLS and trust the CA certificates in this PEM file
         #[arg(long, value_name = "FILE")]
         tls_ca: Option<PathBuf>,
@@ -88,6 +116,9 @@ enum ContextCommand {
         /// Also make it the current context
         #[arg(long = "use")]
         select: bool,
+        /// Do not ask for confirmation before dropping the key of an existing context
+        #[arg(long, short = 'y')]
+        yes: bool,
     },
     /// List contexts
     #[command(visible_alias = "list")]
@@ -103,6 +134,9 @@ enum ContextCommand {
     Rm {
         /// Context name
         name: String,
+        /// Do not ask for confirmation if the context holds a key
+        #[arg(long, short = 'y')]
+        yes: bool,
     },
 }
 
@@ -170,11 +204,14 @@ fn load_in(home: &Path, name: &str) -> Result<Context, Failure> {
             "`mainstem context ls` lists the contexts; `mainstem context add NAME --server HOST:PORT` creates one",
         )
     })?;
-    toml::from_str(&text).map_err(|e| {
+    toml::from_str(&text).map_err(|e: toml::de::Error| {
+        // Give only the line number, because the full error quotes the line, which may hold the key.
+        let before = e.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         Failure::usage(format!(
-            "invalid context file {}: {}",
+            "invalid context file {}, line {}: {}",
             path.display(),
-            e.to_string().trim()
+            before.matches('\n').count() + 1,
+            e.message().trim()
         ))
     })
 }
@@ -196,18 +233,38 @@ fn names_in(home: &Path) -> Result<Vec<String>, Failure> {
 
 /// Replaces a file atomically, so that readers see either the old or the new one.
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
+    replace(path, |new| std::fs::write(new, text))
+}
+
+fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), Failure> {
     let folder = path.parent().expect("the path has a parent directory");
     let put = || {
         std::fs::create_dir_all(folder)?;
         let new = path.with_extension("new");
-        std::fs::write(&new, text)?;
+        // A leftover file would keep its permissions.
+        let _ = std::fs::remove_file(&new);
+        create(&new)?;
         std::fs::rename(&new, path)
     };
     put().map_err(|e| Failure::from(e).context(format!("cannot write {}", path.display())))
 }
 
+/// Asks for confirmation if the context holds a key, which may be the only copy.
+fn confirm_dropping_key(home: &Path, name: &str, yes: bool, action: &str) -> Result<(), Failure> {
+    match load_in(home, name).ok().and_then(|context| context.key) {
+        Some(key) => confirm(
+            yes,
+            &format!("{action} context {name}, and drop its copy of key {}?", key.id()),
+        ),
+        None => Ok(()),
+    }
+}
+
 impl ContextArgs {
-    pub(super) fn run(self) -> Result<(), Failure> {
+    pub(super) fn run(mut self, globals: &Globals) -> Result<(), Failure> {
+        if let ContextCommand::Add { key_file, .. } = &mut self.command {
+            *key_file = key_file.take().or_else(|| globals.key_file.clone());
+        }
         self.run_in(&config_dir()?)
     }
 
@@ -218,11 +275,14 @@ impl ContextArgs {
                 server,
                 description,
                 namespace,
+                key_file,
+                insecure_key,
                 tls_ca,
                 tls_cert,
                 tls_key,
                 tls_server_name,
                 select,
+                yes,
             } => {
                 let absolute = |p: Option<PathBuf>| p.map(std::path::absolute).transpose();
                 let tls = Tls {
@@ -242,12 +302,19 @@ impl ContextArgs {
                     description,
                     servers: server,
                     namespace,
+                    key: key_file.as_deref().map(api_key::read).transpose()?,
+                    insecure_key,
                     tls,
                 };
                 // Reject malformed addresses now rather than at first use.
                 crate::client::ClientConfig::new(context.servers.clone()).check()?;
                 let path = path_of(home, &name)?;
-                write(&path, &toml::to_string(&context).expect("a context serializes to TOML"))?;
+                if context.key.is_some() {
+                    replace(&path, |new| api_key::create_private(new, &context.to_toml()))?;
+                } else {
+                    confirm_dropping_key(home, &name, yes, "Replace")?;
+                    write(&path, &context.to_toml())?;
+                }
                 output::status(format!("saved context {name} to {}", path.display()));
                 if select || names_in(home)?.len() == 1 {
                     write(&home.join("current-context"), &name)?;
@@ -270,7 +337,7 @@ impl ContextArgs {
                 print_current(&name, &context);
                 Ok(())
             }
-            ContextCommand::Rm { name } => {
+            ContextCommand::Rm { name, yes } => {
                 load_in(home, &name).or_else(|e| {
                     if e.exit == Exit::NotFound {
                         Err(e)
@@ -278,6 +345,7 @@ impl ContextArgs {
                         Ok(Context::default())
                     }
                 })?;
+                confirm_dropping_key(home, &name, yes, "Remove")?;
                 std::fs::remove_file(path_of(home, &name)?)?;
                 if current_in(home)?.as_deref() == Some(name.as_str()) {
                     write(&home.join("current-context"), "")?;
@@ -290,7 +358,7 @@ impl ContextArgs {
 }
 
 fn print_current(name: &str, context: &Context) {
-    match override_notice(name, context, env) {
+    match override_notice(name, context, env).or_else(|| key_override_notice(context)) {
         None => output::status(format!("the current context is now {name}")),
         Some(why) => output::status(format!("the current context is now {name}, but {why}")),
     }
@@ -315,23 +383,36 @@ fn override_notice(name: &str, context: &Context, env: impl Fn(&str) -> Option<S
     ))
 }
 
+/// Returns an explanation if an environment variable overrides the context's key.
+fn key_override_notice(context: &Context) -> Option<String> {
+    context.key.as_ref()?;
+    let name = ["MAINSTEM_KEY", "MAINSTEM_KEY_FILE"]
+        .into_iter()
+        .find(|name| env(name).is_some())?;
+    Some(format!("{name} overrides the context's key; run `unset {name}`"))
+}
+
 /// A context in the JSON output of `context ls`.
 #[derive(Debug, Serialize)]
 struct ListedContext {
     name: String,
     current: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_id: Option<String>,
     context: Context,
 }
 
 fn list(home: &Path, format: Format) -> Result<(), Failure> {
     let current = current_in(home)?;
-    let mut table = output::table(&["", "name", "servers", "namespace", "tls", "description"]);
+    let mut table = output::table(&["", "name", "servers", "namespace", "tls", "key id", "description"]);
     let mut all = Vec::new();
     for name in names_in(home)? {
         let context = load_in(home, &name)?;
         let used = current.as_ref() == Some(&name);
+        let key_id = context.key.as_ref().map(|key| key.id().to_owned());
         all.push(ListedContext {
             name: name.clone(),
+            key_id: key_id.clone(),
             current: used,
             context: context.clone(),
         });
@@ -341,6 +422,7 @@ fn list(home: &Path, format: Format) -> Result<(), Failure> {
             context.servers.join(", "),
             context.namespace.unwrap_or_default(),
             if context.tls.is_some() { "yes" } else { "no" }.to_owned(),
+            key_id.unwrap_or_default(),
             context.description.unwrap_or_default(),
         ]);
     }

@@ -6,6 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitCode;
 
+use crate::api_key::redact;
 use crate::client::{ClientError, RetryClass, reason};
 
 /// The exit code of a command that did not succeed.
@@ -22,6 +23,8 @@ pub enum Exit {
     Unavailable = 4,
     /// An `--expect-…` condition failed.
     Expectation = 5,
+    /// The server rejected the credential, or the user lacks a grant.
+    Denied = 7,
     /// The cluster is unhealthy, or an operation needs operator intervention.
     Unhealthy = 10,
     /// Stopped by SIGINT (128 + 2, as in shells).
@@ -29,6 +32,13 @@ pub enum Exit {
     /// Stopped by SIGTERM.
     Terminated = 143,
 }
+
+/// The reasons that exit with [`Exit::Denied`].
+const DENIALS: [&str; 3] = [
+    reason::AUTHENTICATION_REQUIRED,
+    reason::BAD_CREDENTIAL,
+    reason::PERMISSION_DENIED,
+];
 
 /// The error of a failed command.
 #[derive(Debug)]
@@ -103,12 +113,12 @@ impl Failure {
         }
         let mut err = io::stderr().lock();
         // If standard error is closed too, there is nowhere to report that.
-        let _ = writeln!(err, "error: {}", self.message);
+        let _ = writeln!(err, "error: {}", redact(&self.message));
         if !self.outcome.is_empty() {
             let _ = writeln!(err, "  outcome: {}", self.outcome);
         }
         if let Some(hint) = &self.hint {
-            let _ = writeln!(err, "  next: {hint}");
+            let _ = writeln!(err, "  next: {}", redact(hint));
         }
         ExitCode::from(self.code.unwrap_or(self.exit as u8))
     }
@@ -118,6 +128,8 @@ impl From<ClientError> for Failure {
     fn from(e: ClientError) -> Self {
         let exit = if e.is_expectation_failed() {
             Exit::Expectation
+        } else if DENIALS.contains(&e.reason.as_str()) {
+            Exit::Denied
         } else if e.is_not_found() || e.reason == "NOT_RETAINED" {
             Exit::NotFound
         } else if e.is_unavailable() || e.code == tonic::Code::ResourceExhausted {
@@ -240,6 +252,34 @@ fn hint(e: &ClientError) -> Option<String> {
              (`mainstem stream edit NAME --duplicate-window 30s`), or raise the limit (`--duplicate-ids 8000000`)"
         }
         "DISK_LOW" => "free disk space on the node, or purge streams; reads are not affected",
+        reason::AUTHENTICATION_REQUIRED => {
+            "pass an API key with --key-file FILE, MAINSTEM_KEY or MAINSTEM_KEY_FILE. A context's key is used only for \
+             the context's own servers, or with --context NAME"
+        }
+        reason::BAD_CREDENTIAL => {
+            "the key comes from --key-file, MAINSTEM_KEY, MAINSTEM_KEY_FILE or the context, in that order; an \
+             administrator can create a new key with `mainstem key create USER`"
+        }
+        reason::PERMISSION_DENIED => "`mainstem user whoami` shows your grants",
+        reason::INSECURE_KEY => {
+            "connect with TLS (--tls-ca FILE, or an https:// address), or pass --insecure-key if you trust the network"
+        }
+        "USER_NOT_FOUND" => "`mainstem user ls` lists the users; `mainstem user create NAME` creates one",
+        "USER_DIFFERS" => {
+            "`mainstem key create NAME` gives the existing user another key; `mainstem grant` and `mainstem user edit` \
+             change its rights"
+        }
+        "ROLE_NOT_FOUND" => "`mainstem role ls` lists the roles; `mainstem role create NAME` creates one",
+        "ROLE_DIFFERS" => "change the role with `mainstem grant role:NAME` and `mainstem revoke role:NAME`",
+        "ROLE_IN_USE" => "first run `mainstem user edit USER --remove-role ROLE` for each of its users",
+        "NOT_GRANTED" => "`mainstem user info NAME` and `mainstem role info NAME` show the current grants",
+        "CREDENTIAL_NOT_FOUND" | "CREDENTIAL_TAKEN" => "`mainstem key ls` lists the keys and certificates",
+        "LAST_ADMINISTRATOR" => {
+            "first run `mainstem key create USER` for an administrator, or `mainstem user create NAME --role admin`"
+        }
+        "QUOTA_EXCEEDED" => "an administrator can raise the quota with `mainstem quota set` or `mainstem user edit`",
+        "AUDIT_BACKLOG" => "`mainstem cluster health` shows why the audit stream is unavailable",
+        "UPGRADE_BLOCKED" => "`mainstem cluster upgrade` shows the active cluster version and each node's version",
         reason::BAD_CONFIG | reason::BAD_MESSAGE => return None,
         _ if e.is_not_found() => "`mainstem stream ls` lists the streams",
         _ => match e.retry {

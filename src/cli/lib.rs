@@ -1,6 +1,8 @@
 //! The command line. Depends only on the client; `main.rs` adds the commands that run a server.
 
+mod access;
 mod annotations;
+mod api_key;
 mod arguments;
 mod bench;
 mod certs;
@@ -19,6 +21,7 @@ mod info;
 mod input;
 mod kv;
 mod lock;
+mod man;
 mod markdown;
 mod mirror;
 mod nats_hints;
@@ -34,6 +37,7 @@ mod suggest;
 mod table;
 mod units;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
@@ -73,6 +77,25 @@ pub enum Command {
     Gateway(gateway::GatewayArgs),
     /// Mirror streams from other clusters, and fail over between regions
     Mirror(mirror::MirrorArgs),
+    /// Create, inspect, edit and remove users
+    User(access::UserArgs),
+    /// Create, inspect and remove roles, which are named sets of grants
+    Role(access::RoleArgs),
+    /// Allow a user or role to perform actions on streams
+    Grant(access::GrantArgs),
+    /// Remove a grant and end the sessions that need it; exits with 10 if a node does not confirm the change
+    Revoke(access::GrantArgs),
+    /// Create, list and revoke API keys
+    Key(access::KeyArgs),
+    /// Turn access control on or off, and show denied requests and the audit log
+    ///
+    /// A cluster is open, watched or closed. Only a closed cluster enforces grants. To close a cluster, run `mainstem
+    /// user create NAME --role admin --key-out admin.key`, then `export MAINSTEM_KEY_FILE=$PWD/admin.key`, and then
+    /// `mainstem access close`. If applications already use the cluster, run `mainstem access watch` first, and check
+    /// `mainstem access report` for the grants that they need.
+    Access(access::AccessArgs),
+    /// Limit the streams and bytes of a namespace
+    Quota(access::QuotaArgs),
     /// Generate TLS certificates for testing gateways
     Certs(certs::CertsArgs),
     /// Measure publish and read performance
@@ -90,6 +113,12 @@ pub enum Command {
     /// Print the command-line reference as Markdown
     #[command(hide = true)]
     HelpMarkdown,
+    /// Write the man pages to a directory
+    #[command(hide = true)]
+    HelpMan {
+        /// Output directory; created if it does not exist
+        directory: PathBuf,
+    },
 }
 
 /// Returns whether a context or the environment selects a server other than the default one of `mainstem dev`.
@@ -100,7 +129,8 @@ pub fn default_server_is_overridden() -> bool {
 /// Runs a command to completion. `globals` are the flags before the command, `tree` is the definition of the whole
 /// command line, and `matches` is the result of parsing with it.
 pub fn run(command: Command, globals: &Globals, tree: clap::Command, matches: &clap::ArgMatches) -> ExitCode {
-    match arguments::reject_empty(&tree, matches).and_then(|()| execute(command, globals, tree)) {
+    let checked = arguments::reject_empty(&tree, matches).and_then(|()| arguments::reject_keys(&tree, matches));
+    match checked.and_then(|()| execute(command, globals, tree)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
@@ -114,7 +144,8 @@ fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Resu
             output::data(&script)
         }
         Command::HelpMarkdown => output::data(markdown::reference(&mut tree).as_bytes()),
-        Command::Context(args) => args.run(),
+        Command::HelpMan { directory } => man::write_pages(tree, &directory),
+        Command::Context(args) => args.run(globals),
         Command::Certs(args) => args.run(),
         Command::Stream(args) => block_on(args.run(globals)),
         Command::Pub(args) => block_on(args.run(globals)),
@@ -130,6 +161,13 @@ fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Resu
         Command::Node(args) => block_on(args.run(globals)),
         Command::Gateway(args) => block_on(args.run(globals)),
         Command::Mirror(args) => block_on(args.run(globals)),
+        Command::User(args) => block_on(args.run(globals)),
+        Command::Role(args) => block_on(args.run(globals)),
+        Command::Grant(args) => block_on(args.grant(globals)),
+        Command::Revoke(args) => block_on(args.revoke(globals)),
+        Command::Key(args) => block_on(args.run(globals)),
+        Command::Access(args) => block_on(args.run(globals)),
+        Command::Quota(args) => block_on(args.run(globals)),
         Command::Info(args) => block_on(args.run(globals)),
     }
 }

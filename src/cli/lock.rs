@@ -123,7 +123,10 @@ impl LockArgs {
             () = lock.lost() => {
                 terminate(&mut child, self.grace.min(self.lease / 4)).await?;
                 let message = format!("lost lock {}, so the command was stopped", self.name);
-                return Err(Failure::new(Exit::Unavailable, message));
+                return Err(match lock.renewal_error() {
+                    Some(error) if error.is_access_denied() => Failure::new(Exit::Denied, format!("{message}: {error}")),
+                    Some(_) | None => Failure::new(Exit::Unavailable, message),
+                });
             }
             ask = signals.next() => {
                 terminate(&mut child, self.grace).await?;
@@ -141,18 +144,29 @@ impl LockArgs {
 
     /// Acquires the lock, first creating its bucket if necessary. Returns `None` if `--wait` elapses.
     async fn acquire(&self, client: &Client) -> Result<Option<Lock>, Failure> {
+        let mut creation_denial = None;
         if !client.buckets().await?.contains(&self.bucket) {
-            let nodes = u32::try_from(client.nodes(false).await?.len()).unwrap_or(REPLICAS_MAX);
+            let nodes = u32::try_from(client.server_info().await?.nodes.len()).unwrap_or(REPLICAS_MAX);
             let settings = BucketSettings {
                 replicas: nodes.clamp(1, REPLICAS_MAX),
                 ..BucketSettings::default()
             };
-            client.create_bucket(&self.bucket, settings).await?;
+            match client.create_bucket(&self.bucket, settings).await {
+                // The bucket may exist but be hidden from this user, who then needs other grants than `manage`.
+                Err(error) if error.is_access_denied() => creation_denial = Some(error),
+                created => created?,
+            }
         }
         let bucket = client.bucket(&self.bucket);
-        Ok(match self.wait {
-            None => Some(bucket.lock(&self.name, self.lease).await?),
-            Some(wait) => bucket.try_lock(&self.name, self.lease, wait).await?,
+        let lock = match self.wait {
+            None => bucket.lock(&self.name, self.lease).await.map(Some),
+            Some(wait) => bucket.try_lock(&self.name, self.lease, wait).await,
+        };
+        lock.map_err(|error| match creation_denial {
+            Some(denial) if error.is_not_found() => {
+                Failure::from(denial).context(format!("bucket {} does not exist", self.bucket))
+            }
+            Some(_) | None => error.into(),
         })
     }
 }

@@ -26,7 +26,9 @@ Destructive commands ask for confirmation. Without a terminal they fail unless y
 | 4 | Unavailable: no server responded, or the server cannot handle the request now |
 | 5 | An `--expect-…` condition failed, or another client holds the lock (`mainstem lock`) |
 | 6 | The server found damaged data |
-| 10 | The cluster is unhealthy (`mainstem cluster health`), or a drain is blocked (`mainstem node drain`) |
+| 7 | Access denied: the credential is missing or invalid, or the user lacks a grant |
+| 10 | The cluster is unhealthy (`mainstem cluster health`), a drain is blocked (`mainstem node drain`), or a node has \
+not confirmed a change that restricts access |
 | 130, 143 | SIGINT (Ctrl-C) or SIGTERM stopped the command; `mainstem pub` first reports which records are stored |
 
 ## Value formats
@@ -75,8 +77,8 @@ pub(super) fn reference(tree: &mut Command) -> String {
     tree.build();
     let tree = &*tree;
     let mut page = String::from(INTRODUCTION);
-    page += "\n## Connection flags\n\nEvery command that contacts a server accepts these flags. `--server` and `--context` \
-             may also precede the command.\n";
+    page += "\n## Connection flags\n\nEvery command that contacts a server accepts these flags. `--server`, `--context` \
+             and `--key-file` may also precede the command.\n";
     page += &table(&shared_flags(tree, Shared::Connection));
     page += "\n## Output format\n\nCommands that print a listing or a report accept this flag.\n";
     page += &table(&shared_flags(tree, Shared::Format));

@@ -15,8 +15,15 @@ const EQUIVALENTS: &[(&str, &[&str], &str)] = &[
     ),
     (
         "",
-        &["--creds", "--user", "--password", "--token", "--nkey"],
-        "clients authenticate with certificates: use --tls-cert and --tls-key",
+        &["--creds", "--user", "--password", "--token", "--nkey", "--api-key"],
+        "authenticate with an API key (--key-file FILE or MAINSTEM_KEY), or with a certificate (--tls-cert and \
+         --tls-key)",
+    ),
+    ("", &["whoami"], "use `mainstem user whoami`"),
+    (
+        "",
+        &["auth"],
+        "use `mainstem user`, `mainstem grant` and `mainstem access`",
     ),
     (
         "",
@@ -36,7 +43,7 @@ const EQUIVALENTS: &[(&str, &[&str], &str)] = &[
     (
         "",
         &["account"],
-        "`mainstem info --limits` shows the limits, and --namespace separates tenants",
+        "`mainstem info --limits` shows the limits; --namespace, `mainstem grant` and `mainstem quota` separate tenants",
     ),
     ("", &["events"], "use `mainstem cluster events`"),
     (

@@ -83,12 +83,16 @@ pub(crate) struct ScheduledJson {
 }
 
 impl Scheduled {
-    /// Scans a stream for scheduled messages. Returns `None` if the stream does not allow schedules.
+    /// Scans a stream for scheduled messages. Returns `None` if the stream does not allow schedules, or if the user may
+    /// not read it.
     pub(super) async fn find(client: &Client, stream: &Stream) -> Option<Self> {
         let spec = stream.spec.as_ref().filter(|spec| spec.allow_schedules)?;
         let mut found = Scheduled::default();
         if stream.shards.iter().all(|shard| shard.leader_node.is_some()) {
             let scan = tokio::time::timeout(SCAN_TIMEOUT, found.scan(client, &spec.name, stream)).await;
+            if matches!(&scan, Ok(Err(error)) if error.is_access_denied()) {
+                return None;
+            }
             found.is_complete = matches!(scan, Ok(Ok(true)));
         }
         Some(found)

@@ -45,6 +45,25 @@ fn completions_are_generated_for_each_shell() {
     }
 }
 
+#[test]
+fn man_pages_cover_the_visible_commands() {
+    let dir = tempfile::tempdir().unwrap();
+    let out = Command::new(env!("CARGO_BIN_EXE_mainstem"))
+        .arg("help-man")
+        .arg(dir.path().join("man1"))
+        .env("SOURCE_DATE_EPOCH", "86400")
+        .output()
+        .unwrap();
+    assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+    let page = |name: &str| std::fs::read_to_string(dir.path().join(format!("man1/{name}.1")));
+    for name in ["mainstem", "mainstem-server", "mainstem-shard-leader-step-down"] {
+        let title = format!(".TH {} 1 1970-01-02", name.to_uppercase());
+        assert!(page(name).unwrap().contains(&title), "{name}");
+    }
+    assert!(page("mainstem-user-create").unwrap().contains(r"\-\-key\-file"));
+    assert!(page("mainstem-help-man").is_err() && page("mainstem-help").is_err());
+}
+
 /// Invalid arguments are rejected before any request is sent.
 #[test]
 fn invalid_arguments_exit_with_2() {

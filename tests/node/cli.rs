@@ -1,5 +1,6 @@
 //! Tests of the command line against a real server.
 
+mod access;
 pub(super) mod arguments;
 pub(super) mod consume;
 mod consume_safety;

@@ -1,5 +1,6 @@
 //! The Rust client against a real server that is killed, drained and disconnected.
 
+mod access;
 mod buckets;
 mod calls;
 pub(super) mod python_example;

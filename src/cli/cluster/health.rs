@@ -9,7 +9,7 @@ use crate::client::proto::{GetReportResponse, Problem, ProblemKind};
 use crate::client::{Client, ClientError};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
-use crate::units;
+use crate::{access, units};
 
 /// Hints for an unhealthy cluster, for mirror problems, and for a cluster that does not respond.
 const HINT_REPORT: &str = "`mainstem cluster report --problems` shows the affected shards";
@@ -53,9 +53,13 @@ impl HealthArgs {
         let waits = self.exit_when_healthy || (self.within.is_some() && !self.watch);
         let repeats = self.watch || waits;
         let mut last_text = String::new();
+        let mut has_checked_access = false;
         loop {
             let (healthy, text, next) = match client.cluster_health().await {
                 Ok(mut report) => {
+                    if !std::mem::replace(&mut has_checked_access, true) {
+                        access::warn_if_exposed(client).await;
+                    }
                     if self.ignore_mirrors {
                         report.problems.retain(|problem| !is_about_mirrors(problem));
                     }

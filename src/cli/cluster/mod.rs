@@ -8,6 +8,7 @@ mod nodes;
 mod report;
 mod settings;
 mod show;
+mod upgrade;
 
 use clap::{Args, Subcommand};
 
@@ -57,6 +58,7 @@ enum ClusterCommand {
     Settings(settings::SettingsArgs),
     /// Change cluster-wide settings
     Set(settings::SetArgs),
+    Upgrade(upgrade::UpgradeArgs),
 }
 
 /// Returns whether a failed request may succeed later or on another server. Commands that watch the cluster retry after
@@ -93,6 +95,7 @@ impl ClusterArgs {
             }
             ClusterCommand::Settings(args) => args.run(&client).await,
             ClusterCommand::Set(args) => args.run(&client).await,
+            ClusterCommand::Upgrade(args) => args.run(&client).await,
         }
     }
 }

@@ -433,7 +433,10 @@ fn held_back(c: &GetClusterResponse) -> String {
     }
     let nodes: Vec<_> = c.held_back_by.iter().map(|id| name(c, *id)).collect();
     match nodes.as_slice() {
-        [] => format!("; {} is being activated", c.cluster_version_known),
+        [] => format!(
+            "; all nodes support {}: see `mainstem cluster upgrade`",
+            c.cluster_version_known
+        ),
         nodes => format!(
             "; {} is held back by {}: upgrade or remove them",
             c.cluster_version_known,

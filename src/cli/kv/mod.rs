@@ -253,7 +253,11 @@ async fn remove_key(client: &Client, which: KeyRef, purge: bool) -> Result<(), F
         // A key that was removed earlier may still have a history.
         bucket.purge(key).await.map_err(failed)?;
     } else {
-        bucket.get(key).await.map_err(failed)?.ok_or_else(|| no_value(&which))?;
+        match bucket.get(key).await {
+            // A user who may write but not read cannot check that the key exists.
+            Err(error) if error.is_access_denied() => {}
+            found => drop(found.map_err(failed)?.ok_or_else(|| no_value(&which))?),
+        }
         bucket.delete(key, None).await.map_err(failed)?;
     }
     output::line(format!("{key} is removed"))

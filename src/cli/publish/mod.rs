@@ -254,6 +254,7 @@ impl PubArgs {
                 Some(stream) => format!("`mainstem stream info {stream}` shows the subjects of stream {stream}"),
                 None => format!("`mainstem stream create {prefix} --subjects '{prefix}.>'` creates a stream for it"),
             };
+            let hint = crate::access::hidden_streams_note(client).await.unwrap_or(hint);
             let mut failure = Failure::new(Exit::NotFound, message).hint(hint);
             failure.outcome = "nothing was changed".into();
             return Err(failure);

@@ -145,7 +145,7 @@ impl PubArgs {
         let has_start = self.timed.every.is_some() && (self.timed.at.is_some() || self.timed.delay.is_some());
         if has_start && client.server_info().await?.cluster_version < 3 {
             let failure = Failure::new(Exit::Failed, "--every with --at or --delay requires cluster version 3");
-            return Err(failure.hint("upgrade every node; `mainstem cluster info` shows the version"));
+            return Err(failure.hint("upgrade every node; `mainstem cluster upgrade` shows the active version"));
         }
         Ok(())
     }

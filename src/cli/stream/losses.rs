@@ -13,6 +13,8 @@ pub(super) struct Losses {
     /// The stream at the time of the estimate.
     pub(super) counted: Stream,
     removed: u64,
+    /// Whether `removed` is only an upper bound, because the user may not read the messages' times.
+    is_upper_bound: bool,
     /// Number of messages in the stream before the edit.
     messages: u64,
 }
@@ -33,12 +35,18 @@ impl Losses {
             }
             _ => None,
         };
-        let mut gone = 0;
+        let (mut gone, mut is_upper_bound) = (0, false);
         for shard in &stream.shards {
             let excess =
                 Some(excess_messages(shard, &after)).filter(|excess| *excess > excess_messages(shard, &before));
             let expired = match younger_than {
-                Some(time_us) => expired(client, &edit.spec.name, shard, time_us).await.ok()?,
+                Some(time_us) => match expired(client, &edit.spec.name, shard, time_us).await {
+                    Err(error) if error.is_access_denied() => {
+                        is_upper_bound = true;
+                        shard.messages
+                    }
+                    count => count.ok()?,
+                },
                 None => 0,
             };
             gone += excess.unwrap_or(0).max(expired);
@@ -46,6 +54,7 @@ impl Losses {
         (gone > 0).then(|| Losses {
             stream: edit.spec.name.clone(),
             removed: gone,
+            is_upper_bound,
             messages: stream.shards.iter().map(|shard| shard.messages).sum(),
             counted: stream,
         })
@@ -53,7 +62,8 @@ impl Losses {
 
     fn count(&self) -> String {
         format!(
-            "about {} of {} messages",
+            "{} {} of {} messages",
+            if self.is_upper_bound { "up to" } else { "about" },
             show_count(self.removed),
             show_count(self.messages)
         )

@@ -25,6 +25,7 @@ use self::json::{info_json, listed_json, stream_json};
 use self::losses::Losses;
 use self::roles::Roles;
 use self::spec::{CreateArgs, EditArgs};
+use super::access;
 use super::confirm::{can_ask, confirm};
 use super::connect::{Connect, Globals};
 use super::failure::Failure;
@@ -193,6 +194,10 @@ impl StreamArgs {
                     ),
                     Format::Table if streams.is_empty() => {
                         let namespace = self.connect.namespace(globals)?;
+                        if let Some(note) = access::hidden_streams_note(&client).await {
+                            output::status(format!("no matching streams in namespace {namespace}; {note}"));
+                            return Ok(());
+                        }
                         output::status(match prefix.as_str() {
                             "" => {
                                 format!(
@@ -221,8 +226,10 @@ impl StreamArgs {
                     (stream, report) = fetch(&client).await;
                 }
                 let stream = stream?;
-                if let Err(e) = &report {
-                    output::status(format!("cannot get the quorum state: {}", e.message));
+                match &report {
+                    Err(e) if e.is_access_denied() => output::status("the quorum state needs the grant `observe`"),
+                    Err(e) => output::status(format!("cannot get the quorum state: {}", e.message)),
+                    Ok(_) => {}
                 }
                 // Show the other fields even if the report is unavailable.
                 let report = report.unwrap_or_default();

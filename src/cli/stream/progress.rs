@@ -138,6 +138,13 @@ pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) 
                 waits: vec![format!("waiting for the cluster: {}", e.message)],
                 ..Progress::default()
             },
+            Err(e) if e.is_access_denied() => {
+                crate::output::warning(format!(
+                    "the replicas are still being changed, but this user cannot wait for that: {}",
+                    e.message
+                ));
+                return Ok(());
+            }
             Err(e) => return Err(e.into()),
         };
         if progress.leaderless.is_none() {
@@ -171,7 +178,11 @@ pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) 
 
 async fn fetch_progress(client: &Client, name: &str) -> Result<Progress, crate::client::ClientError> {
     let report = client.cluster_report(Some(name), Vec::new()).await?;
-    let plan = client.plan().await?;
+    let plan = match client.plan().await {
+        // The plan covers the whole cluster, and only explains why a change is waiting.
+        Err(error) if error.is_access_denied() => PlanResponse::default(),
+        plan => plan?,
+    };
     Ok(Progress::from_report(&report, &plan))
 }
 

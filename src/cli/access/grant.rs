@@ -1,0 +1,288 @@
+//! `mainstem grant` and `mainstem revoke`, and the grant flags of `user create` and `role create`.
+
+use clap::{Args, ValueEnum};
+use serde_json::json;
+
+use super::show::{self, RoleJson, UserJson};
+use super::{Change, check_propagation, mention_if_not_closed, unconfirmed_nodes};
+use crate::client::Client;
+use crate::client::model::access::{NamePattern, ROLE_ADMIN};
+use crate::client::model::subject::texts_overlap;
+use crate::client::proto::{Action, Grant, UpdateRoleRequest, UpdateUserRequest, User};
+use crate::connect::{Connect, Globals};
+use crate::failure::Failure;
+use crate::output::{self, Format, FormatArg};
+use crate::units::{self, Subjects};
+
+/// The prefix that selects a role instead of a user.
+const ROLE_PREFIX: &str = "role:";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum ActionArg {
+    /// Publish messages
+    Publish,
+    /// Get, fetch and follow messages without a consumer
+    Read,
+    /// Create consumers, and receive and acknowledge their messages
+    Consume,
+    /// View streams, consumers, reports and metrics, but no messages
+    Observe,
+    /// Create, edit, purge and remove streams and consumers
+    Manage,
+    /// Manage nodes, replicas, links, settings and upgrades; takes no stream
+    Operate,
+}
+
+impl ActionArg {
+    fn to_proto(self) -> Action {
+        match self {
+            ActionArg::Publish => Action::Publish,
+            ActionArg::Read => Action::Read,
+            ActionArg::Consume => Action::Consume,
+            ActionArg::Observe => Action::Observe,
+            ActionArg::Manage => Action::Manage,
+            ActionArg::Operate => Action::Operate,
+        }
+    }
+}
+
+/// Returns the listed subject filters, or the filter for all subjects if none is listed.
+fn subjects_or_all(subjects: &[Subjects]) -> Vec<String> {
+    if subjects.is_empty() {
+        vec![">".to_owned()]
+    } else {
+        subjects.concat()
+    }
+}
+
+/// The initial grants of a user or role.
+#[derive(Debug, Args)]
+pub(super) struct GrantFlags {
+    /// Allow publishing to these streams, separated by commas. A stream is a name, `PREFIX*` or `*`
+    #[arg(long, value_name = "STREAM", value_delimiter = ',')]
+    publish: Vec<String>,
+    /// Allow reading these streams without a consumer
+    #[arg(long, value_name = "STREAM", value_delimiter = ',')]
+    read: Vec<String>,
+    /// Allow creating and using consumers of these streams
+    #[arg(long, value_name = "STREAM", value_delimiter = ',')]
+    consume: Vec<String>,
+    /// Allow viewing the state of these streams, but not their messages
+    #[arg(long, value_name = "STREAM", value_delimiter = ',')]
+    observe: Vec<String>,
+    /// Allow creating, editing, purging and removing these streams and their consumers
+    #[arg(long, value_name = "STREAM", value_delimiter = ',')]
+    manage: Vec<String>,
+    /// Limit all these grants to matching subjects, separated by commas [default: all subjects]
+    #[arg(long, alias = "subjects", value_name = "FILTER", value_parser = units::subjects)]
+    subject: Vec<Subjects>,
+}
+
+impl GrantFlags {
+    /// Returns one grant for each stream.
+    pub(super) fn grants(&self, namespace: &str) -> Result<Vec<Grant>, Failure> {
+        let mut grants: Vec<Grant> = Vec::new();
+        for (action, streams) in [
+            (Action::Publish, &self.publish),
+            (Action::Read, &self.read),
+            (Action::Consume, &self.consume),
+            (Action::Observe, &self.observe),
+            (Action::Manage, &self.manage),
+        ] {
+            for stream in streams {
+                check_stream(stream)?;
+                match grants.iter_mut().find(|grant| grant.stream == *stream) {
+                    Some(grant) => grant.push_actions(action),
+                    None => grants.push(Grant {
+                        actions: vec![action.into()],
+                        namespace: namespace.to_owned(),
+                        stream: stream.clone(),
+                        subjects: subjects_or_all(&self.subject),
+                    }),
+                }
+            }
+        }
+        if grants.is_empty() && !self.subject.is_empty() {
+            return Err(Failure::usage(
+                "--subject needs a grant to limit, such as --publish STREAM; it does not limit roles",
+            ));
+        }
+        Ok(grants)
+    }
+}
+
+/// Validates a stream pattern. The server does too, but it cannot suggest the right flag.
+fn check_stream(stream: &str) -> Result<(), Failure> {
+    let Err(error) = NamePattern::parse(stream) else {
+        return Ok(());
+    };
+    let hint = if stream.contains('/') {
+        "give the namespace with --namespace"
+    } else if stream.contains(['.', '>']) {
+        "name the stream here, and give its subjects with --subject"
+    } else {
+        "use a stream name, 'PREFIX*' or '*'"
+    };
+    Err(Failure::usage(format!("invalid stream {stream:?}: {error}")).hint(hint))
+}
+
+/// The arguments of `grant` and `revoke`.
+#[derive(Debug, Args)]
+pub struct GrantArgs {
+    /// User name, or role:NAME
+    user: String,
+    /// Actions, separated by commas
+    #[arg(value_enum, value_name = "ACTION", value_delimiter = ',', required = true, num_args = 1, action = clap::ArgAction::Set)]
+    actions: Vec<ActionArg>,
+    /// Stream name, `PREFIX*` or `*`. --namespace accepts the same patterns
+    stream: Option<String>,
+    /// Only these subjects, separated by commas [default: all subjects]
+    #[arg(long, alias = "subjects", value_name = "FILTER", value_parser = units::subjects, conflicts_with = "bucket")]
+    subject: Vec<Subjects>,
+    /// A key-value bucket instead of a stream
+    #[arg(long, value_name = "NAME", conflicts_with = "stream")]
+    bucket: Option<String>,
+    /// Only these keys of the bucket, such as `shop.>`, separated by commas [default: all keys]
+    #[arg(long, value_name = "FILTER", value_parser = units::subjects, requires = "bucket", conflicts_with = "stream")]
+    keys: Vec<Subjects>,
+    #[command(flatten)]
+    format: FormatArg,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+impl GrantArgs {
+    pub(crate) async fn grant(self, globals: &Globals) -> Result<(), Failure> {
+        self.run(globals, Change::Allows).await
+    }
+
+    pub(crate) async fn revoke(self, globals: &Globals) -> Result<(), Failure> {
+        self.run(globals, Change::Restricts).await
+    }
+
+    fn to_grant(&self, globals: &Globals) -> Result<Grant, Failure> {
+        let mut grant = Grant {
+            actions: self.actions.iter().map(|action| action.to_proto().into()).collect(),
+            namespace: self.connect.grant_namespace(globals)?,
+            stream: self.stream.clone().unwrap_or_default(),
+            subjects: subjects_or_all(&self.subject),
+        };
+        if let Some(bucket) = &self.bucket {
+            check_stream(bucket).map_err(|_| Failure::usage(format!("invalid bucket name {bucket:?}")))?;
+            grant.stream = format!("KV_{bucket}");
+            let token = if bucket.ends_with('*') { "*" } else { bucket };
+            if !self.keys.is_empty() {
+                let keys = self.keys.iter().flatten();
+                grant.subjects = keys.map(|keys| format!("$KV.{token}.{keys}")).collect();
+            }
+        }
+        if self.actions == [ActionArg::Operate] && grant.stream.is_empty() {
+            grant.stream = "*".to_owned();
+            if !self.connect.has_namespace_flag() {
+                grant.namespace = "*".to_owned();
+            }
+        }
+        if self.actions.contains(&ActionArg::Operate) && (grant.namespace != "*" || grant.stream != "*") {
+            return Err(Failure::usage("`operate` applies to the whole cluster")
+                .hint("give it as the only action, without a stream or --namespace"));
+        }
+        if grant.stream.is_empty() {
+            return Err(Failure::usage("no stream was given")
+                .hint("name a stream, '*' for all streams of the namespace, or --bucket NAME"));
+        }
+        check_stream(&grant.stream)?;
+        Ok(grant)
+    }
+
+    async fn run(self, globals: &Globals, change: Change) -> Result<(), Failure> {
+        let grant = self.to_grant(globals)?;
+        let client = self.connect.client(globals)?;
+        let (add_grants, remove_grants) = match change {
+            Change::Allows => (vec![grant.clone()], Vec::new()),
+            Change::Restricts => (Vec::new(), vec![grant.clone()]),
+        };
+        // The grants and roles that the user or role has after the change.
+        let (holder, mut document, propagation, after) = match self.user.strip_prefix(ROLE_PREFIX) {
+            Some(name) => {
+                let request = UpdateRoleRequest {
+                    name: name.to_owned(),
+                    add_grants,
+                    remove_grants,
+                    ..UpdateRoleRequest::default()
+                };
+                let response = client.update_role(request).await?;
+                let role = response.role.unwrap_or_default();
+                let document = json!({ "role": RoleJson::new(&role) });
+                let after = User {
+                    grants: role.grants,
+                    ..User::default()
+                };
+                (format!("role {name}"), document, response.propagation, after)
+            }
+            None => {
+                let request = UpdateUserRequest {
+                    name: self.user.clone(),
+                    add_grants,
+                    remove_grants,
+                    ..UpdateUserRequest::default()
+                };
+                let response = client.update_user(request).await?;
+                let user = response.user.unwrap_or_default();
+                let document = json!({ "user": UserJson::new(&user) });
+                (format!("user {}", self.user), document, response.propagation, user)
+            }
+        };
+        if self.format.format == Format::Json {
+            document["unconfirmed_nodes"] = json!(unconfirmed_nodes(propagation.as_ref()));
+            output::json(&document)?;
+        }
+        if change == Change::Restricts {
+            for source in remaining_access(&client, &after, &grant).await {
+                output::warning(format!("{holder} still has {source}"));
+            }
+        }
+        check_propagation(propagation.as_ref(), change)?;
+        output::status(match change {
+            Change::Allows => format!("granted {} to {holder}", show::grant(&grant)),
+            Change::Restricts => format!("revoked {} from {holder}", show::grant(&grant)),
+        });
+        mention_if_not_closed(&client).await;
+        Ok(())
+    }
+}
+
+/// Returns whether some request is allowed by both grants.
+fn overlap(a: &Grant, b: &Grant) -> bool {
+    let names_overlap = |a: &str, b: &str| match (NamePattern::parse_namespace(a), NamePattern::parse_namespace(b)) {
+        (Ok(a), Ok(b)) => a.overlaps(&b),
+        _ => a == b,
+    };
+    let streams_overlap = match (NamePattern::parse(&a.stream), NamePattern::parse(&b.stream)) {
+        (Ok(a), Ok(b)) => a.overlaps(&b),
+        _ => false,
+    };
+    a.actions.iter().any(|action| b.actions.contains(action))
+        && names_overlap(&a.namespace, &b.namespace)
+        && streams_overlap
+        && (a.subjects.iter()).any(|a| b.subjects.iter().any(|b| texts_overlap(a, b)))
+}
+
+/// Describes the user's grants and roles that still allow some of what was revoked.
+async fn remaining_access(client: &Client, user: &User, revoked: &Grant) -> Vec<String> {
+    let own = user.grants.iter().filter(|grant| overlap(grant, revoked));
+    let mut found: Vec<String> = own.map(show::grant).collect();
+    if user.roles.is_empty() {
+        return found;
+    }
+    // The change is already committed, so a failure here only omits the warning.
+    let roles = client.list_roles().await.unwrap_or_default();
+    for role in roles.iter().filter(|role| user.roles.contains(&role.name)) {
+        if role.name == ROLE_ADMIN {
+            found.push(format!("every right through role {ROLE_ADMIN}"));
+            continue;
+        }
+        let grants = role.grants.iter().filter(|grant| overlap(grant, revoked));
+        found.extend(grants.map(|grant| format!("{} through role {}", show::grant(grant), role.name)));
+    }
+    found
+}

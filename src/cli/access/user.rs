@@ -1,0 +1,392 @@
+//! `mainstem user`.
+
+use std::path::Path;
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::grant::GrantFlags;
+use super::new_key::{NewKey, NewKeyFlags, credential};
+use super::show::{self, GrantJson, QuotaJson, UserJson, mode_name};
+use super::{Change, check_propagation, count_limit, mention_if_not_closed, size_limit, unconfirmed_nodes};
+use crate::api_key;
+use crate::client::model::access::{ANONYMOUS, split_user_name};
+use crate::client::proto::credential::Kind;
+use crate::client::proto::{CreateUserResponse, Credential, UpdateUserRequest, User, UserQuota, WhoAmIResponse};
+use crate::client::{ApiKey, Client};
+use crate::confirm::confirm;
+use crate::connect::{Connect, Globals};
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format, FormatArg, shell_word};
+use crate::units::show_time_s;
+
+/// Create, inspect, edit and remove users
+#[derive(Debug, Args)]
+pub struct UserArgs {
+    #[command(subcommand)]
+    command: UserCommand,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+#[derive(Debug, Subcommand)]
+enum UserCommand {
+    /// Create a user, and print its API key once
+    ///
+    /// The key is the only text on standard output. With --key-out or --no-key, the command can be repeated: it
+    /// succeeds if the user exists with the same settings and key.
+    #[command(visible_alias = "add")]
+    Create(Box<CreateArgs>),
+    /// List users
+    #[command(visible_alias = "list")]
+    Ls(FormatArg),
+    /// Show a user's roles, grants, credentials and quota
+    Info {
+        /// User name
+        name: String,
+        #[command(flatten)]
+        format: FormatArg,
+    },
+    /// Change a user's roles, certificates, quota or status; omitted settings stay unchanged
+    #[command(alias = "update")]
+    Edit(Box<EditArgs>),
+    /// Remove a user and revoke its keys; exits with 10 if a node does not confirm the change
+    #[command(visible_alias = "delete")]
+    Rm {
+        /// User name
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long, short = 'y')]
+        yes: bool,
+        #[command(flatten)]
+        format: FormatArg,
+    },
+    /// Show the user that this command runs as, and its effective grants
+    Whoami(FormatArg),
+}
+
+#[derive(Debug, Args)]
+struct CreateArgs {
+    /// User name; CLUSTER/NAME for a user of a linked cluster, or `anonymous` for requests without a credential
+    name: String,
+    /// Roles, separated by commas: admin, operator, observer, or one from `mainstem role create`
+    #[arg(long, value_name = "ROLE", value_delimiter = ',')]
+    role: Vec<String>,
+    #[command(flatten)]
+    grants: GrantFlags,
+    /// Accept client certificates with this common name or subject alternative name; implies --no-key unless --key-out
+    /// is given
+    #[arg(long, value_name = "NAME")]
+    certificate: Vec<String>,
+    /// Do not create a key
+    #[arg(long, conflicts_with = "key_out")]
+    no_key: bool,
+    #[command(flatten)]
+    key: NewKeyFlags,
+    #[command(flatten)]
+    format: FormatArg,
+}
+
+#[derive(Debug, Args)]
+struct EditArgs {
+    /// User name
+    name: String,
+    /// Roles to add, separated by commas
+    #[arg(long, value_name = "ROLE", value_delimiter = ',')]
+    add_role: Vec<String>,
+    /// Roles to remove, separated by commas
+    #[arg(long, value_name = "ROLE", value_delimiter = ',')]
+    remove_role: Vec<String>,
+    /// Reject the user's credentials and end its sessions
+    #[arg(long, conflicts_with = "enable")]
+    disable: bool,
+    /// Undo --disable
+    #[arg(long)]
+    enable: bool,
+    /// Accept client certificates with this common name or subject alternative name
+    #[arg(long, value_name = "NAME")]
+    add_certificate: Vec<String>,
+    /// Stop accepting client certificates with this name
+    #[arg(long, value_name = "NAME")]
+    remove_certificate: Vec<String>,
+    /// Maximum number of open sessions on each node, or `none`
+    #[arg(long, value_name = "N", value_parser = count_limit)]
+    max_sessions: Option<u32>,
+    /// Maximum bytes published per second on each node, or `none`
+    #[arg(long, value_name = "SIZE", value_parser = rate_limit)]
+    publish_rate: Option<u64>,
+    /// Maximum bytes read per second on each node, or `none`
+    #[arg(long, value_name = "SIZE", value_parser = rate_limit)]
+    read_rate: Option<u64>,
+    #[command(flatten)]
+    format: FormatArg,
+}
+
+fn rate_limit(text: &str) -> Result<u64, String> {
+    size_limit(text.strip_suffix("/s").unwrap_or(text))
+}
+
+impl UserArgs {
+    pub(crate) async fn run(self, globals: &Globals) -> Result<(), Failure> {
+        let client = self.connect.client(globals)?;
+        match self.command {
+            UserCommand::Create(args) => args.run(&client, &self.connect.grant_namespace(globals)?).await,
+            UserCommand::Ls(format) => list(&client.list_users().await?, format.format),
+            UserCommand::Info { name, format } => {
+                let user = client.get_user(&name).await?;
+                match format.format {
+                    Format::Json => output::json(&UserJson::new(&user)),
+                    Format::Table => describe(&user),
+                }
+            }
+            UserCommand::Edit(args) => args.run(&client).await,
+            UserCommand::Rm { name, yes, format } => {
+                client.get_user(&name).await?;
+                confirm(
+                    yes,
+                    &format!("Remove user {name} and revoke its keys? This cannot be undone."),
+                )?;
+                let propagation = client.delete_user(&name).await?;
+                if format.format == Format::Json {
+                    output::json(&json!({ "name": name, "unconfirmed_nodes": propagation.unconfirmed_nodes }))?;
+                }
+                check_propagation(Some(&propagation), Change::Restricts)?;
+                output::status(format!("user {name} is removed"));
+                Ok(())
+            }
+            UserCommand::Whoami(format) => describe_caller(&client.who_am_i().await?, format.format),
+        }
+    }
+}
+
+fn certificate(name: &str, template: &Credential) -> Credential {
+    Credential {
+        kind: Some(Kind::CertificateName(name.to_owned())),
+        ..template.clone()
+    }
+}
+
+fn has_key(user: &User, key: &ApiKey) -> bool {
+    user.credentials.iter().any(|credential| credential.id == key.id())
+}
+
+fn created_json(response: &CreateUserResponse) -> Value {
+    json!({
+        "existed": response.existed,
+        "user": response.user.as_ref().map(UserJson::new),
+        "key": null,
+        "key_id": null,
+        "key_file": null,
+        "unconfirmed_nodes": unconfirmed_nodes(response.propagation.as_ref()),
+    })
+}
+
+impl CreateArgs {
+    fn wants_key(&self) -> Result<bool, Failure> {
+        let can_have_key = self.name != ANONYMOUS && split_user_name(&self.name).0.is_none();
+        if self.key.key_out.is_some() && !can_have_key {
+            let message = format!("user {} cannot have a key in this cluster", self.name);
+            return Err(Failure::usage(message).hint("omit --key-out"));
+        }
+        let wants_key = can_have_key && !self.no_key && (self.certificate.is_empty() || self.key.key_out.is_some());
+        if !wants_key && self.certificate.is_empty() && (self.key.expires.is_some() || self.key.description.is_some()) {
+            return Err(Failure::usage(
+                "--expires and --description need a key or a certificate",
+            ));
+        }
+        Ok(wants_key)
+    }
+
+    /// Returns the key in the --key-out file if an earlier run registered it for this user, along with its expiry.
+    ///
+    /// Any other key in that file is never registered, because it may have been revoked.
+    async fn earlier_key(&self, client: &Client) -> Result<Option<(ApiKey, Option<u64>)>, Failure> {
+        let file = self.key.key_out.as_deref().filter(|file| file.is_file());
+        let Some(key) = file.and_then(|file| api_key::read(file).ok()) else {
+            return Ok(None);
+        };
+        let user = match client.get_user(&self.name).await {
+            Err(error) if error.is_not_found() => return Ok(None),
+            user => user?,
+        };
+        let registered = user.credentials.iter().find(|credential| credential.id == key.id());
+        Ok(registered.map(|credential| (key, credential.expires_us)))
+    }
+
+    async fn run(self, client: &Client, namespace: &str) -> Result<(), Failure> {
+        let (name, format) = (self.name.as_str(), self.format.format);
+        let wants_key = self.wants_key()?;
+        let grants = self.grants.grants(namespace)?;
+        let mut template = self.key.template(client).await?;
+        let earlier = self.earlier_key(client).await?;
+        if let Some((_, Some(expires_us))) = earlier
+            && template.expires_us.is_some()
+        {
+            // --expires is relative, so a repeated command would never describe the same user.
+            template.expires_us = Some(expires_us);
+        }
+        let user = |key: Option<&ApiKey>| {
+            let certificates = self.certificate.iter().map(|name| certificate(name, &template));
+            let key = key.map(|key| credential(key, &template));
+            User {
+                name: name.to_owned(),
+                roles: self.role.clone(),
+                grants: grants.clone(),
+                credentials: key.into_iter().chain(certificates).collect(),
+                ..User::default()
+            }
+        };
+        let response = if wants_key && earlier.is_none() {
+            let new = NewKey::generate(name, self.key.key_out.as_deref(), format)?;
+            let response = new.register(client.create_user(user(Some(&new.key)))).await?;
+            if !response.user.as_ref().is_some_and(|user| has_key(user, &new.key)) {
+                new.discard();
+                let message = format!("user {name} already exists, so no key was created");
+                let hint = format!("`mainstem key create {}` creates another key", shell_word(name));
+                return Err(Failure::new(Exit::Failed, message).hint(hint));
+            }
+            output::status(format!("user {name} is created"));
+            new.deliver(client, created_json(&response)).await?;
+            response
+        } else {
+            let key = earlier.as_ref().map(|(key, _)| key);
+            let response = client.create_user(user(key)).await?;
+            output::status(if response.existed {
+                format!("user {name} already exists with these settings")
+            } else {
+                format!("user {name} is created")
+            });
+            if format == Format::Json {
+                let mut document = created_json(&response);
+                document["key_id"] = json!(key.map(ApiKey::id));
+                document["key_file"] = json!(self.key.key_out.as_deref().map(Path::to_string_lossy));
+                output::json(&document)?;
+            }
+            response
+        };
+        if self.role.is_empty() && grants.is_empty() {
+            output::status(format!(
+                "the user has no rights yet; add them with `mainstem grant {} ACTION STREAM`",
+                shell_word(name)
+            ));
+        }
+        mention_if_not_closed(client).await;
+        check_propagation(response.propagation.as_ref(), Change::Allows)
+    }
+}
+
+impl EditArgs {
+    async fn run(self, client: &Client) -> Result<(), Failure> {
+        let changes_quota = self.max_sessions.is_some() || self.publish_rate.is_some() || self.read_rate.is_some();
+        let restricts = self.disable || !self.remove_role.is_empty() || !self.remove_certificate.is_empty();
+        let allows = self.enable || !self.add_role.is_empty() || !self.add_certificate.is_empty();
+        if !(changes_quota || restricts || allows) {
+            return Err(Failure::usage("no setting to change was given")
+                .hint("`--help` lists the settings; `mainstem grant` and `mainstem revoke` change the grants"));
+        }
+        let user = client.get_user(&self.name).await?;
+        let id_of = |name: &String| {
+            let found = user
+                .credentials
+                .iter()
+                .find(|c| show::certificate_name(c) == Some(name));
+            found.map(|credential| credential.id.clone()).ok_or_else(|| {
+                let message = format!("user {} has no certificate {name:?} [CREDENTIAL_NOT_FOUND]", user.name);
+                Failure::new(Exit::NotFound, message).hint("`mainstem key ls USER` lists the certificates")
+            })
+        };
+        let quota = user.quota.unwrap_or_default();
+        let request = UpdateUserRequest {
+            name: self.name.clone(),
+            add_roles: self.add_role,
+            remove_roles: self.remove_role,
+            add_credentials: (self.add_certificate.iter())
+                .map(|name| certificate(name, &Credential::default()))
+                .collect(),
+            remove_credentials: self.remove_certificate.iter().map(id_of).collect::<Result<_, _>>()?,
+            quota: changes_quota.then(|| UserQuota {
+                sessions: self.max_sessions.unwrap_or(quota.sessions),
+                publish_bytes_per_second: self.publish_rate.unwrap_or(quota.publish_bytes_per_second),
+                read_bytes_per_second: self.read_rate.unwrap_or(quota.read_bytes_per_second),
+            }),
+            disabled: (self.disable || self.enable).then_some(self.disable),
+            ..UpdateUserRequest::default()
+        };
+        let response = client.update_user(request).await?;
+        let (user, propagation) = (response.user.unwrap_or_default(), response.propagation.as_ref());
+        match self.format.format {
+            Format::Json => output::json(&json!({
+                "user": UserJson::new(&user),
+                "unconfirmed_nodes": unconfirmed_nodes(propagation),
+            }))?,
+            Format::Table => describe(&user)?,
+        }
+        check_propagation(propagation, if restricts { Change::Restricts } else { Change::Allows })
+    }
+}
+
+fn status(user: &User) -> &'static str {
+    if user.disabled { "disabled" } else { "enabled" }
+}
+
+fn list(users: &[User], format: Format) -> Result<(), Failure> {
+    if format == Format::Json {
+        return output::json(&users.iter().map(UserJson::new).collect::<Vec<_>>());
+    }
+    if users.is_empty() {
+        output::status("no users; create an administrator with `mainstem user create NAME --role admin`");
+        return Ok(());
+    }
+    let mut table = output::table(&["user", "status", "roles", ">?credentials", "grants"]);
+    for user in users {
+        table.add_row([
+            user.name.clone(),
+            status(user).to_owned(),
+            user.roles.join(", "),
+            user.credentials.len().to_string(),
+            user.grants.iter().map(show::grant).collect::<Vec<_>>().join("; "),
+        ]);
+    }
+    output::line(table)
+}
+
+fn describe(user: &User) -> Result<(), Failure> {
+    let pairs = [
+        ("user", user.name.clone()),
+        ("status", status(user).to_owned()),
+        ("roles", show::list(user.roles.clone(), ", ")),
+        ("grants", show::list(user.grants.iter().map(show::grant), "\n")),
+        (
+            "credentials",
+            show::list(user.credentials.iter().map(show::credential), "\n"),
+        ),
+        ("quota", show::quota(user.quota)),
+        ("created", show_time_s(user.created_us)),
+    ];
+    output::data(output::pairs(&pairs).as_bytes())
+}
+
+fn describe_caller(caller: &WhoAmIResponse, format: Format) -> Result<(), Failure> {
+    let credential_id = Some(caller.credential_id.clone()).filter(|id| !id.is_empty());
+    if format == Format::Json {
+        return output::json(&json!({
+            "user": caller.user,
+            "credential_id": credential_id,
+            "expires_us": caller.expires_us,
+            "roles": caller.roles,
+            "grants": caller.grants.iter().map(GrantJson::new).collect::<Vec<_>>(),
+            "quota": QuotaJson::new(caller.quota),
+            "access_mode": mode_name(caller.mode()),
+        }));
+    }
+    let expiry = caller.expires_us.map(|us| format!("expires {}", show_time_s(us)));
+    let pairs = [
+        ("user", caller.user.clone()),
+        ("credential", show::list(credential_id.into_iter().chain(expiry), ", ")),
+        ("roles", show::list(caller.roles.clone(), ", ")),
+        ("grants", show::list(caller.grants.iter().map(show::grant), "\n")),
+        ("quota", show::quota(caller.quota)),
+        ("access", mode_name(caller.mode()).to_owned()),
+    ];
+    output::data(output::pairs(&pairs).as_bytes())
+}
