@@ -164,8 +164,15 @@ class Terminal:
         return process, out, err
 
     def shell(self, script: str, location: str = "") -> str:
-        process, out, err = self.start("bash", "-euxo", "pipefail", "-c", to_script(script))
-        return self._finish(process, out, err, location)
+        """Runs a script. The variables that it exports stay set for later commands, as in an interactive shell."""
+        saved = self.home / ".exported"
+        names = re.findall(r"^export (\w+)=", script, re.MULTILINE)
+        save = f"\nprintenv -0 {' '.join(names)} > {shlex.quote(str(saved))}" if names else ""
+        process, out, err = self.start("bash", "-euxo", "pipefail", "-c", to_script(script) + save)
+        printed = self._finish(process, out, err, location)
+        if names:
+            self.env.update(zip(names, saved.read_text().split("\0")[:-1], strict=True))
+        return printed
 
     def python(self, source: str, block: Block) -> str:
         process, out, err = self.start(sys.executable, "-u", "-W", "error", "-c", source)
