@@ -146,7 +146,8 @@ fn quorum_advice(gathered: &NodeReports, group: &v1::GroupReport) -> &'static st
     let left = voters.filter(|r| is_known(NodeId::new(r.node_id))).count();
     if left < group.quorum_need as usize {
         "most of its replicas were on nodes that have been removed: export the surviving messages with `mainstem \
-             sub STREAM --consistency local`, then recreate the stream; see docs/operate/recovery.md"
+             sub STREAM --consistency local`, then remove the stream and create it again (the cluster recreates its \
+             audit stream automatically); see docs/operate/recovery.md"
     } else {
         "restart the nodes that host its other replicas"
     }
