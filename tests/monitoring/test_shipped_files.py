@@ -57,7 +57,8 @@ def test_metrics_and_labels_exist() -> None:
             assert set(used) <= labels[name], f"unknown label in {query}"
 
     for page in ["docs/operate/alerts.md", "docs/operate/monitoring.md"]:
-        assert set(re.findall(r"\bmainstem_[a-z_]+", (ROOT / page).read_text())) <= set(labels), page
+        for name in re.findall(r"\bmainstem_[a-z_]+", (ROOT / page).read_text()):
+            assert name in labels or f"{name}_bucket" in labels, page
 
 
 def test_dashboard_is_consistent() -> None:
