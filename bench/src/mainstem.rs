@@ -19,7 +19,7 @@ use crate::process::{Exit, Process, free_ports};
 
 /// The stream that most benchmarks use. By default it captures the subjects `s.0`, `s.1` and so on.
 pub const STREAM: &str = "s";
-const PUBLISHERS: usize = 2;
+pub const PUBLISHERS: usize = 2;
 /// Number of messages between yields to other tasks. Sending to the publisher rarely blocks.
 const YIELD_EVERY: u64 = 128;
 /// Time allowed for a cluster to become healthy.
@@ -479,7 +479,7 @@ impl System for Mainstem {
 }
 
 /// Publishes at full speed until the meter stops, then waits for all acks. Returns the number of messages sent.
-async fn publish(publisher: Publisher, payloads: Payloads, subjects: Subjects, meter: Meter) -> Result<u64> {
+pub async fn publish(publisher: Publisher, payloads: Payloads, subjects: Subjects, meter: Meter) -> Result<u64> {
     let mut number = 0;
     while !meter.stopped() {
         for _ in 0..YIELD_EVERY {

@@ -1,11 +1,13 @@
 //! The list of benchmarks and their targets.
 
+mod console;
 mod consume;
 mod create;
 mod deliver;
 mod disk;
 mod failover;
 mod filter;
+mod grants;
 mod idle_consumers;
 mod kv;
 mod many_streams;
@@ -179,6 +181,24 @@ pub const ALL: &[Benchmark] = &[
         about: "an interest stream with 2,000 filtered consumers. Target: at most 2 x the CPU time of 200",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(scaling::interest(lab, name)),
+    },
+    Benchmark {
+        name: "pub-grants",
+        about: "CPU time per published message with subject grants. Target: at most 1.05 x that of an open cluster",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(grants::publish_cost(lab, name)),
+    },
+    Benchmark {
+        name: "console-1000",
+        about: "load the console's list of 1,000 streams. Target: below 100 ms",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(console::stream_list(lab, name)),
+    },
+    Benchmark {
+        name: "console-open",
+        about: "ten open consoles on three nodes. Target: below 2 % of a core above idle",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(console::open_consoles(lab, name)),
     },
     Benchmark {
         name: "r3-consume-128",
