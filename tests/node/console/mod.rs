@@ -134,16 +134,20 @@ async fn create_bucket(api: &Api, name: &str) {
     api.create(spec).await.unwrap();
 }
 
-/// Creates a consumer, and turns the first `count` messages of a single-shard stream into its dead letters.
-async fn create_dead_letters(api: &Api, stream: &str, consumer: &str, count: u32, reason: &str) {
+async fn create_consumer(api: &Api, stream: &str, consumer: &str, description: &str) {
     let spec = v1::ConsumerSpec {
         stream: stream.into(),
         name: consumer.into(),
-        description: reason.into(),
+        description: description.into(),
         ..Default::default()
     };
     let request = v1::CreateConsumerRequest { spec: Some(spec) };
     api.consumers().create_consumer(request).await.unwrap();
+}
+
+/// Creates a consumer, and turns the first `count` messages of a single-shard stream into its dead letters.
+async fn create_dead_letters(api: &Api, stream: &str, consumer: &str, count: u32, reason: &str) {
+    create_consumer(api, stream, consumer, reason).await;
     let consume = |max_messages, acks| v1::ConsumeRequest {
         stream: stream.into(),
         consumer: consumer.into(),

@@ -3,7 +3,7 @@
 use mainstem::frontend::console::{ROUTES, Verb};
 use mainstem::wire::v1;
 
-use super::{Web, create_bucket, create_dead_letters, dead_letter_count, message};
+use super::{Web, create_bucket, create_consumer, create_dead_letters, dead_letter_count, message};
 use crate::harness::{Node, Options};
 
 const MARKUP: &str = "\"'></textarea><script>alert(1)</script>";
@@ -206,6 +206,10 @@ async fn lists_are_searched_sorted_and_paged() {
     });
     api.publish("KV_config", writes).await.unwrap();
 
+    for (stream, consumer) in [("KV_config", "second"), ("beta", "first")] {
+        create_consumer(&api, stream, consumer, "").await;
+    }
+
     // The first request collects a snapshot, which therefore includes everything above.
     for (query, expected) in [
         (
@@ -226,6 +230,12 @@ async fn lists_are_searched_sorted_and_paged() {
             "{query}"
         );
     }
+    let consumers = web.get("/consumers").await;
+    let expected = ["beta/consumers/first", "KV_config/consumers/second"];
+    assert_eq!(
+        consumers.between("class=\"name\" href=\"/streams/default/", "\""),
+        expected
+    );
     let keys = "/streams/default/KV_config/keys";
     assert_eq!(web.get("/buckets").await.link("config").as_deref(), Some(keys));
     let expected: Vec<_> = (1..70).map(|n| format!("k{n:02}")).collect();

@@ -58,8 +58,9 @@ fn searchable(
         "backlog" => consumers.sort_by_key(|(_, consumer)| Reverse(consumer.backlog)),
         "pending" => consumers.sort_by_key(|(_, consumer)| Reverse(consumer.pending)),
         "dead" => consumers.sort_by_key(|(_, consumer)| Reverse(consumer.dead_letters)),
-        "rate" => consumers.sort_by_key(|(_, consumer)| Reverse(consumer.ack_rate.latest().ceil() as u64)),
-        _ => {}
+        "rate" => consumers
+            .sort_by_key(|(_, consumer)| Reverse(consumer.ack_rate.recent_sum(chart::RATE_SAMPLES).ceil() as u64)),
+        _ => consumers.sort_by_key(|(_, consumer)| &consumer.name),
     }
     let (listed, pager) = paginate(call, &consumers)?;
     let head = html! {

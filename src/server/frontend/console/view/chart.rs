@@ -11,9 +11,11 @@ const WIDTH: f32 = 600.0;
 const HEIGHT: f32 = 100.0;
 /// A chart covers at least this many seconds. It grows with the history.
 const SPAN_MIN: f32 = 60.0;
-/// Samples that are further apart than this many seconds were interrupted because nobody viewed the console.
+/// Samples that are further apart than this many seconds have a period without viewers between them.
 const GAP_SECONDS: f32 = 10.0;
 const SPARKLINE_SAMPLES: usize = 30;
+/// A displayed rate is the mean of this many samples, so that it does not drop to zero between two large batches.
+pub const RATE_SAMPLES: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
@@ -22,12 +24,13 @@ pub enum Unit {
     Messages,
 }
 
-/// Formats the latest value of a rate, which is unknown until two samples exist.
+/// Formats the current value of a rate, which is unknown until the second collection.
 pub fn rate(timeline: &Timeline, series: &Series) -> String {
     if timeline.is_empty() {
         return format::NONE.to_owned();
     }
-    format!("{}/s", format::compact(series.latest()))
+    let samples = timeline.ages().take(RATE_SAMPLES).count();
+    format!("{}/s", format::compact(series.recent_sum(samples) / samples as f32))
 }
 
 /// Draws one or two named series over time.
