@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from selenium.webdriver.common.keys import Keys
+
 from support import PHONE, Browser, Node, until
 
 SCRIPT = "<script>window.hacked = 1</script><img src=x onerror='window.hacked = 1'>"

@@ -178,7 +178,7 @@ fn shard_row(shard: &ShardOverview) -> Markup {
     let retained = state.filter(|state| state.floor < state.tail);
     html! {
         tr data-key=(shard.index) {
-            td { strong { (shard.index) } @if let Some(group) = group { small { "group " (group.group_id) } } }
+            td { strong { (shard.index) } @if let Some(group) = group { small.nowrap { "group " (group.group_id) } } }
             td.wide { (streams::availability(shard.availability)) }
             td.leader { (leader.map_or("none", |leader| &leader.node_name)) }
             td { @if let Some(group) = group { (replicas(group)) } }

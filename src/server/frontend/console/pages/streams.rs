@@ -40,7 +40,9 @@ pub async fn list(call: &Call) -> Outcome {
         "state" => streams.sort_by_key(|stream| Reverse(stream.availability)),
         "messages" => streams.sort_by_key(|stream| Reverse(stream.messages)),
         "size" => streams.sort_by_key(|stream| Reverse(stream.bytes)),
-        "rate" => streams.sort_by_key(|stream| Reverse(stream.publish_rate.latest().ceil() as u64)),
+        "rate" => {
+            streams.sort_by_key(|stream| Reverse(stream.publish_rate.recent_sum(chart::RATE_SAMPLES).ceil() as u64))
+        }
         _ => {}
     }
     let (listed, pager) = paginate(call, &streams)?;
