@@ -292,3 +292,31 @@ async fn nobody_can_change_or_delete_audit_events() {
     assert_eq!(event(&admin, "access.mode").await, first);
     assert_eq!(audit_stream(&admin).await.unwrap().shards[0].floor, 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_wait_until_a_lost_audit_stream_is_replaced() {
+    // The first of two nodes is the catalog's only voter, so the catalog survives the loss of the second.
+    let mut cluster = two_nodes().await;
+    let caller = Caller::anonymous(&cluster[0]);
+    caller.run("access watch");
+    event(&caller, "access.mode").await;
+    until("the audit stream has two voters", async || {
+        let replicas = audit_stream(&caller).await.unwrap().shards.remove(0).replicas;
+        replicas.iter().filter(|replica| !replica.learner).count() == 2
+    })
+    .await;
+    cluster.kill(1).await;
+    caller.run("role create during-outage");
+    let remove = "stream rm audit --namespace mainstem.system --now --yes";
+    let refused = caller.try_run(remove).unwrap_err();
+    assert!(refused.contains("cannot be removed"), "the node may return: {refused}");
+
+    until("the node is removed", async || {
+        caller.try_run("node remove node-2 --force --accept-loss --yes").is_ok()
+    })
+    .await;
+    caller.run(remove);
+    assert_eq!(event(&caller, "stream.delete").await["target"], "mainstem.system/audit");
+    assert_eq!(event(&caller, "role.create").await["target"], "during-outage");
+    assert_eq!(event(&caller, "node.remove").await["target"], "node-2");
+}
