@@ -47,7 +47,7 @@ NODES = ("n1", "n2", "n3")
 # The clients' own test suites cover the programs on these pages.
 CLIENT_PAGES = {"docs/develop/python.md", "docs/develop/rust.md"}
 
-BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
+BLOCK = re.compile(r"^( *)```(\w*)[\w,]*\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 MARKER = re.compile(r"<!-- test: (.*?) -->")
 HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
 FOLLOWS = re.compile(r"mainstem (kv watch|cluster events|.* --follow)\b(?!.* --count)")
