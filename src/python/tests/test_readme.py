@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
-from .conftest import Server
+from .conftest import Server, until
 
 ADDRESS = "127.0.0.1:7411"
 PACKAGE = Path(__file__).resolve().parents[1]
+
+
+def handles_sigterm(pid: int) -> bool:
+    caught = Path(f"/proc/{pid}/status").read_text().partition("SigCgt:")[2].split()[0]
+    return bool(int(caught, 16) & 1 << (signal.SIGTERM - 1))
 
 
 def run(source: str) -> list[str]:
@@ -20,6 +26,8 @@ def run(source: str) -> list[str]:
         stderr=subprocess.PIPE,
         text=True,
     )
+    if "SIGTERM" in source:
+        until(lambda: program.poll() is not None or handles_sigterm(program.pid))
     try:
         printed, errors = program.communicate(timeout=2 if "SIGTERM" in source else 30)
     except subprocess.TimeoutExpired:
