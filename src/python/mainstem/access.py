@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import ipaddress
 import re
 from dataclasses import dataclass, field
@@ -42,7 +43,9 @@ class ApiKey:
                 content = file.read(_KEY_FILE_BYTES_MAX)
         except OSError as error:
             raise invalid(f"{origin} cannot be read: {error.strerror}") from error
-        return cls.parse(content.decode(errors="replace"), origin)
+        # Output redirection in Windows PowerShell writes UTF-16.
+        encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
+        return cls.parse(content.decode(encoding, errors="replace"), origin)
 
     @property
     def header(self) -> tuple[str, str]:

@@ -279,7 +279,11 @@ def test_invalid_settings_do_not_reveal_the_key(tmp_path: Path) -> None:
             Client(**settings)
         assert key[11:-1] not in "".join(traceback.format_exception(error.value))
 
-    (tmp_path / "windows").write_text(f"\ufeff{key}\r\n", encoding="utf-8")
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_key_file_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+    key = unknown_key()
+    (tmp_path / "windows").write_text(f"\ufeff{key}\r\n", encoding=encoding)
     config = Config.of("127.0.0.1:7411", key_file=tmp_path / "windows")
     assert config.key and config.key.header == ("authorization", f"Bearer {key}")
     assert key[11:] not in repr(config)
