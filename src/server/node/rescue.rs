@@ -129,8 +129,8 @@ pub fn rescue(args: &RescueArgs) -> Exit {
     if !args.yes {
         print_line(format_args!(
             "{found}.\nRun this command on every surviving node. Then repeat it with --yes on the node with the \
-             highest term; break ties by leader, then by entry. Later changes to streams and replicas are lost from \
-             the catalog; messages are not modified.\nNothing was changed."
+             highest term; break ties by leader, then by entry. Later changes to streams, replicas and access are lost \
+             from the catalog; messages are not modified.\nNothing was changed."
         ));
         return Exit::Done;
     }
@@ -146,7 +146,9 @@ pub fn rescue(args: &RescueArgs) -> Exit {
     }
     print_line(format_args!(
         "{found}, and is now the cluster's catalog. A backup of the log is in {kept}.\nStart this node, then the \
-         other surviving nodes. Then remove each lost node with `mainstem node remove NODE --force --accept-loss`."
+         other surviving nodes. Then remove each lost node with `mainstem node remove NODE --force --accept-loss`.\n\
+         If the cluster uses access control, recent revocations may be lost: check `mainstem access status` and \
+         `mainstem key ls`, and repeat them."
     ));
     Exit::Done
 }
