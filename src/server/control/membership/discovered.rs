@@ -217,7 +217,10 @@ impl Joining {
                     .into()
             };
             if status != *logged {
-                tracing::warn!("cannot join the cluster yet; retrying: {}", status.escape_debug());
+                tracing::warn!(
+                    "cannot join the cluster yet; retrying: {}",
+                    status.replace(char::is_control, " ")
+                );
                 *logged = status;
             }
             tokio::time::sleep(delay).await;
