@@ -141,14 +141,26 @@ async fn other_sites_cannot_use_the_console_or_grpc() {
         let connection = TcpStream::connect(node.client_addr()).await.unwrap();
         publish_over_http2(connection, &origin, headers).await.status.as_u16()
     };
-    assert_eq!(over_http2(&[grpc, ("origin", &origin)]).await, 415);
-    assert_eq!(over_http2(&[grpc, ("sec-fetch-site", "same-origin")]).await, 415);
+    assert_eq!(over_http2(&[("origin", &origin)]).await, 404);
+    assert_eq!(over_http2(&[("sec-fetch-site", "cross-site")]).await, 403);
+    // Another site can send only a few content types without a preflight.
+    let disguised = ("content-type", "text/plain; application/grpc");
+    assert_eq!(over_http2(&[disguised, ("origin", "http://other.invalid")]).await, 403);
+    let preflight = web.with("origin", "http://other.invalid");
+    let preflight = preflight.send("OPTIONS", PUBLISH, &[]).await;
+    assert!(preflight.status == 403 && !preflight.head.contains("access-control"));
     assert_eq!(
         over_http2(&[("content-type", "text/plain"), ("origin", "null")]).await,
         403
     );
     assert!(api.read_all("orders").await.unwrap().is_empty());
-    assert_eq!(over_http2(&[grpc, ("origin", "billing")]).await, 200);
+    // A gRPC-Web proxy forwards the browser's headers.
+    let forwarded = [
+        grpc,
+        ("origin", "https://app.invalid"),
+        ("sec-fetch-site", "cross-site"),
+    ];
+    assert_eq!(over_http2(&forwarded).await, 200);
     assert_eq!(api.read_all("orders").await.unwrap().len(), 1);
 }
 

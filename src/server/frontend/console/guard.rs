@@ -40,7 +40,7 @@ pub(super) struct Channel {
 /// The reason why a request was rejected before it reached its handler.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Rejection {
-    #[error("gRPC requires HTTP/2 and is not available to browsers")]
+    #[error("gRPC requires HTTP/2")]
     Grpc,
     #[error("the request has no valid Host header")]
     NoHost,

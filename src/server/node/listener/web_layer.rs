@@ -35,16 +35,19 @@ pub(super) struct WebService<S> {
 
 /// Returns true if the gRPC services may receive the request.
 ///
-/// The services accept any content type, so a web page could call them with a plain form or `fetch`. They therefore get
-/// no request from a browser, and none over HTTP/1.
+/// The services accept any content type, so a web page could call them with a plain form or `fetch`. A request from a
+/// browser must therefore have gRPC's content type, as it does when a gRPC-Web proxy forwards it. Another site cannot
+/// send that type itself: it would need a CORS preflight, which the router rejects, and DNS rebinding does not work
+/// because browsers use HTTP/2 only with TLS.
 fn is_grpc(request: &Request<Body>) -> bool {
-    if request.version() != Version::HTTP_2 || is_from_browser(request.headers()) {
-        return false;
-    }
     let content_type = request.headers().get(header::CONTENT_TYPE);
     let has_type = |prefix: &[u8]| content_type.is_some_and(|value| value.as_bytes().starts_with(prefix));
-    has_type(b"application/grpc")
-        || (request.method() == Method::POST && !has_type(b"application/x-www-form-urlencoded"))
+    let is_web = || {
+        request.method() != Method::POST
+            || has_type(b"application/x-www-form-urlencoded")
+            || is_from_browser(request.headers())
+    };
+    request.version() == Version::HTTP_2 && (has_type(b"application/grpc") || !is_web())
 }
 
 impl<S, B> Service<Request<Body>> for WebService<S>
