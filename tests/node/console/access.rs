@@ -150,6 +150,19 @@ async fn every_route_enforces_the_callers_rights() {
         access.contains("Closed") && access.contains("mainstem grant watcher read"),
         "{access}"
     );
+
+    // Opening pages never makes the report suggest the role `admin` or a grant on all streams.
+    api.set_mode(v1::AccessMode::Watched).await;
+    let visitor = new_session(&node, &api, "visitor", &[]).await;
+    for mode in [v1::AccessMode::Watched, v1::AccessMode::Closed] {
+        api.set_mode(mode).await;
+        for path in ["/", "/nodes", "/regions", "/access", "/streams"] {
+            visitor.get(path).await;
+        }
+    }
+    let report = api.access().get_access_report(v1::GetAccessReportRequest {}).await;
+    let denials = report.unwrap().into_inner().denials;
+    assert!(denials.iter().all(|denial| denial.user != "visitor"), "{denials:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

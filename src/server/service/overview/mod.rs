@@ -145,7 +145,12 @@ impl Overview {
 
     /// Returns the nodes, problems and links.
     pub fn cluster(&self) -> Result<&ClusterOverview, ServiceError> {
-        self.context.require(Permission::OBSERVE_CLUSTER)?;
+        // Opening a page is not counted as a denial, or the access report would suggest a grant on all streams.
+        if !self.context.allows(Permission::OBSERVE_CLUSTER) {
+            let user = self.context.user();
+            let message = format!("user {user:?} may not observe the cluster; that needs the role `observer`");
+            return Err(ServiceError::new(reason::PERMISSION_DENIED, message));
+        }
         Ok(&self.snapshot.cluster)
     }
 
@@ -161,7 +166,11 @@ impl Overview {
 
     /// Returns one stream. A stream that was created after the snapshot is returned without statistics.
     pub fn stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamOverview>, ServiceError> {
-        self.context.require(Permission::visible(namespace, name))?;
+        // Check first, so that the updates of an open page are not counted as denials in a watched cluster.
+        let permission = Permission::visible(namespace, name);
+        if !self.context.allows(permission) {
+            self.context.require(permission)?;
+        }
         let Some(view) = self.view.stream(namespace, name) else {
             let message = format!("namespace {namespace:?} has no stream {name:?}");
             return Err(ServiceError::new(reason::STREAM_NOT_FOUND, message));

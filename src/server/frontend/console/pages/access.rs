@@ -8,6 +8,8 @@ use super::super::view::layout::{Page, Section};
 use super::super::view::list::pager;
 use super::super::view::ui::{self, Icon};
 use super::super::view::{Tone, format};
+use crate::base::reason;
+use crate::service::ServiceError;
 use crate::wire::v1::{self, AccessMode, credential::Kind};
 
 /// Number of users, roles and denials on a page.
@@ -17,6 +19,11 @@ const GRANTS_SHOWN: usize = 8;
 
 pub async fn show(call: &Call) -> Outcome {
     let (access, context) = (&call.service().access, &call.context);
+    // The requests below would be counted as denials, and the report would suggest making the visitor an administrator.
+    if context.mode() != AccessMode::Open && !context.is_admin() {
+        let message = "this page needs the role `admin`";
+        return Err(ServiceError::new(reason::PERMISSION_DENIED, message));
+    }
     let users = v1::ListUsersRequest {
         page_size: ROWS_MAX,
         page_token: call.query.get("users").to_owned(),
@@ -151,7 +158,12 @@ fn denials(report: &v1::GetAccessReportResponse, now_us: u64) -> Markup {
                 td { strong { (denial.user) } }
                 td.number { (format::count(denial.count)) }
                 td.wide { (format::ago(denial.last_us, now_us)) }
-                td { code { (denial.command) } }
+                td {
+                    code { (denial.command) }
+                    @if denial.grant.as_ref().is_none_or(|grant| grant.stream == "*") {
+                        " " (ui::badge(Tone::Warn, "privileged"))
+                    }
+                }
             }
         }
     };
