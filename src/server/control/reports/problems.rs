@@ -11,6 +11,9 @@ use crate::wire::v1::{self, ProblemKind, ReplicaState};
 pub(in crate::control) const PROBLEMS_MAX: usize = 200;
 /// Maximum number of shards or groups listed in one problem.
 const NAMED_MAX: usize = 3;
+/// The advice for a group that has no quorum although none of its nodes is offline.
+const RESPONSIVE_NODES_ADVICE: &str =
+    "its nodes are responding; check their logs, their load and the network between them";
 
 /// Returns true if a group is leaderless, under-replicated or without a quorum.
 pub(in crate::control) fn is_unhealthy(group: &v1::GroupReport) -> bool {
@@ -74,7 +77,7 @@ pub(in crate::control) fn problems(
         if group.shards == 0 && !is_meta {
             // A group that is still forming is expected to have no leader.
             if group.formed {
-                spare.add(group);
+                spare.add(gathered, group, in_maintenance);
             }
             continue;
         }
@@ -106,23 +109,7 @@ pub(in crate::control) fn problems(
                 .iter()
                 .filter(|r| r.voter && r.state() == ReplicaState::Current)
                 .count();
-            let is_waited_for = |r: &v1::ReplicaReport| {
-                r.state() == ReplicaState::Offline && in_maintenance.contains(&NodeId::new(r.node_id))
-            };
-            let next = match &group.change {
-                Some(change) if change.waiting_for.is_empty() => {
-                    "a replica change is in progress; wait for it to finish"
-                }
-                Some(_) => "a replica change is in progress; `mainstem cluster report` shows what it is waiting for",
-                None if group.replicas.iter().any(is_waited_for) => {
-                    "a replica is on a node in maintenance: restart that node; the replica is not rebuilt elsewhere \
-                     until the node is undrained"
-                }
-                None => {
-                    "restart the offline nodes; replicas that are offline for longer than `replace_after` are \
-                    rebuilt elsewhere"
-                }
-            };
+            let next = replication_advice(gathered, group, in_maintenance);
             add(
                 ProblemKind::UnderReplicated,
                 None,
@@ -148,53 +135,88 @@ fn quorum_advice(gathered: &NodeReports, group: &v1::GroupReport) -> &'static st
         "most of its replicas were on nodes that have been removed: export the surviving messages with `mainstem \
              sub STREAM --consistency local`, then remove the stream and create it again (the cluster recreates its \
              audit stream automatically); see docs/operate/recovery.md"
-    } else {
+    } else if has_unresponsive_node(gathered, group) {
         "restart the nodes that host its other replicas"
+    } else {
+        RESPONSIVE_NODES_ADVICE
+    }
+}
+
+fn has_unresponsive_node(gathered: &NodeReports, group: &v1::GroupReport) -> bool {
+    let mut nodes = group.replicas.iter().map(|replica| NodeId::new(replica.node_id));
+    nodes.any(|node| gathered.unresponsive.contains_key(&node))
+}
+
+/// Returns the action that is recommended to the operator for an under-replicated group.
+fn replication_advice(
+    gathered: &NodeReports,
+    group: &v1::GroupReport,
+    in_maintenance: &BTreeSet<NodeId>,
+) -> &'static str {
+    let has = |state: ReplicaState| group.replicas.iter().any(|replica| replica.state() == state);
+    let is_waited_for = |replica: &v1::ReplicaReport| {
+        replica.state() == ReplicaState::Offline && in_maintenance.contains(&NodeId::new(replica.node_id))
+    };
+    match &group.change {
+        Some(change) if change.waiting_for.is_empty() => "a replica change is in progress; wait for it to finish",
+        Some(_) => "a replica change is in progress; `mainstem cluster report` shows what it is waiting for",
+        None if group.replicas.iter().any(is_waited_for) => {
+            "a replica is on a node in maintenance: restart that node; the replica is not rebuilt elsewhere until the \
+             node is undrained"
+        }
+        None if has_unresponsive_node(gathered, group) => {
+            "restart the offline nodes; replicas that are offline for longer than `replace_after` are rebuilt elsewhere"
+        }
+        None if has(ReplicaState::Damaged) => "a replica is damaged; check its node's log to follow the rebuild",
+        // The node of an offline replica is not unresponsive here, so it has been removed.
+        None if has(ReplicaState::Offline) || (group.replicas.len() as u32) < group.replicas_wanted => {
+            "a replica is missing, for example because its node was removed; `mainstem cluster plan` shows where it \
+             will be rebuilt, or that another node is needed"
+        }
+        None => "a replica is catching up; if this lasts, check the load, disk and network of its node",
     }
 }
 
 /// Unhealthy groups that have no shards. No client depends on them, but new streams may be placed in them.
 #[derive(Default)]
 struct EmptyGroups {
-    unavailable: Vec<GroupId>,
-    under_replicated: Vec<GroupId>,
+    /// The groups by their recommended next step.
+    unavailable: BTreeMap<&'static str, Vec<GroupId>>,
+    under_replicated: BTreeMap<&'static str, Vec<GroupId>>,
 }
 
 impl EmptyGroups {
-    fn add(&mut self, group: &v1::GroupReport) {
+    fn add(&mut self, gathered: &NodeReports, group: &v1::GroupReport, in_maintenance: &BTreeSet<NodeId>) {
         let id = GroupId::new(group.group_id);
         if group.leaderless || group.quorum_have < group.quorum_need {
-            self.unavailable.push(id);
+            let next = if has_unresponsive_node(gathered, group) {
+                "restart the nodes that host their other replicas"
+            } else {
+                "they hold no messages; if this lasts, check `mainstem cluster plan` and the logs of their nodes"
+            };
+            self.unavailable.entry(next).or_default().push(id);
         } else if group.under_replicated {
-            self.under_replicated.push(id);
+            let next = replication_advice(gathered, group, in_maintenance);
+            self.under_replicated.entry(next).or_default().push(id);
         }
     }
 
-    /// Returns one problem for each kind of problem rather than for each group, because there may be many empty groups.
+    /// Returns one problem for each cause rather than for each group, because there may be many empty groups.
     fn problems(&self) -> Vec<(ProblemKind, String, &'static str)> {
-        let mut found = Vec::new();
-        if !self.unavailable.is_empty() {
-            let (count, groups) = (
-                self.unavailable.len(),
-                abbreviate_list(self.unavailable.iter(), NAMED_MAX),
-            );
-            found.push((
-                ProblemKind::NoQuorum,
-                format!("{count} groups without shards have no leader or no quorum: {groups}"),
-                "restart the nodes that host their other replicas",
-            ));
-        }
-        if !self.under_replicated.is_empty() {
-            let (count, groups) = (
-                self.under_replicated.len(),
-                abbreviate_list(self.under_replicated.iter(), NAMED_MAX),
-            );
-            found.push((
+        let kinds = [
+            (ProblemKind::NoQuorum, &self.unavailable, "have no leader or no quorum"),
+            (
                 ProblemKind::UnderReplicated,
-                format!("{count} groups without shards are under-replicated: {groups}"),
-                "restart the offline nodes; replicas that are offline for longer than `replace_after` are rebuilt \
-                 elsewhere",
-            ));
+                &self.under_replicated,
+                "are under-replicated",
+            ),
+        ];
+        let mut found = Vec::new();
+        for (kind, causes, state) in kinds {
+            for (next, groups) in causes {
+                let (count, groups) = (groups.len(), abbreviate_list(groups.iter(), NAMED_MAX));
+                found.push((kind, format!("{count} groups without shards {state}: {groups}"), *next));
+            }
         }
         found
     }
@@ -208,5 +230,57 @@ fn describe(group: &v1::GroupReport, shards: Option<&Vec<String>>, is_meta: bool
     match shards {
         None => id.to_string(),
         Some(names) => format!("{id} ({})", abbreviate_list(names.iter(), NAMED_MAX)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::internal as pb;
+
+    /// Returns the next step for a group on nodes 1 to 3 whose last replicas have `states`. The nodes of offline
+    /// replicas are unresponsive, or removed if `is_removed` is set.
+    fn next_step(states: &[ReplicaState], is_removed: bool, quorum_have: u32, shards: u32) -> String {
+        let mut reports = NodeReports::default();
+        let mut group = v1::GroupReport {
+            group_id: 7,
+            shards,
+            formed: true,
+            under_replicated: true,
+            replicas_wanted: 3,
+            quorum_need: 2,
+            quorum_have,
+            ..v1::GroupReport::default()
+        };
+        let current = std::iter::repeat_n(&ReplicaState::Current, 3 - states.len());
+        for (node_id, state) in (1..).zip(current.chain(states)) {
+            if *state != ReplicaState::Offline {
+                reports.reports.insert(NodeId::new(node_id), pb::NodeReport::default());
+            } else if !is_removed {
+                reports.unresponsive.insert(NodeId::new(node_id), "down".into());
+            }
+            group.replicas.push(v1::ReplicaReport {
+                node_id,
+                voter: true,
+                state: (*state).into(),
+                ..v1::ReplicaReport::default()
+            });
+        }
+        let name = |node: NodeId| node.to_string();
+        let mut found = problems(&reports, &[&group], &BTreeMap::new(), &BTreeSet::new(), &name);
+        found.pop().expect("a problem").next
+    }
+
+    #[test]
+    fn next_step_fits_the_cause() {
+        use ReplicaState::{Damaged, Lagging, Offline};
+        for shards in [0, 1] {
+            assert!(next_step(&[Offline], false, 2, shards).starts_with("restart the offline nodes"));
+            assert!(next_step(&[Offline], true, 2, shards).starts_with("a replica is missing"));
+            assert!(next_step(&[Lagging], false, 3, shards).starts_with("a replica is catching up"));
+            assert!(next_step(&[Damaged], false, 2, shards).starts_with("a replica is damaged"));
+            assert!(next_step(&[Offline, Offline], false, 1, shards).starts_with("restart the nodes"));
+            assert!(!next_step(&[Lagging, Lagging], false, 1, shards).contains("restart"));
+        }
     }
 }
