@@ -170,8 +170,8 @@ fn replication_advice(
         None if has(ReplicaState::Damaged) => "a replica is damaged; check its node's log to follow the rebuild",
         // The node of an offline replica is not unresponsive here, so it has been removed.
         None if has(ReplicaState::Offline) || (group.replicas.len() as u32) < group.replicas_wanted => {
-            "a replica is missing, for example because its node was removed; `mainstem cluster plan` shows where it \
-             will be rebuilt, or that another node is needed"
+            "a replica is missing, for example because its node was removed; `mainstem cluster balance --dry-run` \
+             shows where it will be rebuilt, or that another node is needed"
         }
         None => "a replica is catching up; if this lasts, check the load, disk and network of its node",
     }
@@ -192,7 +192,7 @@ impl EmptyGroups {
             let next = if has_unresponsive_node(gathered, group) {
                 "restart the nodes that host their other replicas"
             } else {
-                "they hold no messages; if this lasts, check `mainstem cluster plan` and the logs of their nodes"
+                "they hold no messages; if this lasts, check the logs of their nodes"
             };
             self.unavailable.entry(next).or_default().push(id);
         } else if group.under_replicated {
