@@ -4,7 +4,7 @@ use mainstem::frontend::console::{ROUTES, Verb};
 use mainstem::wire::v1;
 
 use super::{Web, create_bucket, create_consumer, create_dead_letters, dead_letter_count, message};
-use crate::harness::{Node, Options};
+use crate::harness::{Node, Options, until};
 
 const MARKUP: &str = "\"'></textarea><script>alert(1)</script>";
 
@@ -179,6 +179,16 @@ async fn forms_publish_and_replay_exactly_what_they_name() {
     let replayed = web.post(replay, &[("shard", "0"), ("sequence", "2")]).await;
     assert_eq!(replayed.header("location"), "/streams/default/s/consumers/c?replayed=1");
     assert_eq!(dead_letter_count(&api, "s", "c").await, 1);
+
+    // The replayed message counts only as backlog. The statistics are backlog, unacknowledged, rate and dead letters.
+    let consumer = "/streams/default/s/consumers/c";
+    until("the replayed message is in the backlog", async || {
+        let page = web.get(consumer).await;
+        let values = page.between("<dd class=\"value\">", "</dd>");
+        matches!(values[..], ["1", "0", _, "1"])
+    })
+    .await;
+    assert!(web.get(consumer).await.body.contains("Ack wait</dt><dd>30s"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -31,7 +31,8 @@ impl ReportBudget {
                 filters: status.filters().to_vec(),
                 backlog,
                 backlog_is_upper_bound,
-                pending: status.pending,
+                // Messages that are queued for their first delivery are part of the backlog.
+                pending: status.pending.saturating_sub(status.new_messages),
                 acknowledged: status.acknowledged,
                 dead_letters: status.dead,
                 sessions: u32::try_from(status.sessions.len()).unwrap_or(u32::MAX),

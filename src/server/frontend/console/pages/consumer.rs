@@ -12,6 +12,7 @@ use super::super::view::{Tone, format};
 use super::stream::Selected;
 use super::{consumers, messages, settings};
 use crate::base::RetryClass;
+use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::service::{Availability, ConsumerOverview, ServiceError};
 use crate::wire::v1::{self, Action};
 
@@ -251,12 +252,12 @@ fn settings_card(consumer: &v1::Consumer) -> Markup {
             (property("Sharing", format::words(spec.sharing().as_str_name(), "CONSUMER_SHARING_", "shared")))
             @if !holder.is_empty() { (property("Active client", holder)) }
             (property("Ack policy", format::words(spec.ack().as_str_name(), "ACK_POLICY_", "explicit")))
-            (property("Ack wait", format::optional(spec.ack_wait_us, format::exact_duration)))
+            (property("Ack wait", format::exact_duration(spec.ack_wait_us.unwrap_or(ACK_WAIT_DEFAULT_US))))
             @if !spec.backoff_us.is_empty() {
                 (property("Backoff", ui::codes(spec.backoff_us.iter().copied().map(format::exact_duration))))
             }
             (property("Delivery limit", settings::limit(positive(spec.max_deliver.into()), format::count)))
-            (property("Unacknowledged limit", format::optional(positive(spec.max_ack_pending.into()), format::count)))
+            (property("Unacknowledged limit", format::count(positive(spec.max_ack_pending.into()).unwrap_or(ACK_PENDING_DEFAULT))))
             @if let Some(rate) = positive(spec.bytes_per_second) {
                 (property("Rate limit", format::bytes(rate) + "/s"))
             }
