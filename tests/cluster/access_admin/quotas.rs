@@ -62,4 +62,25 @@ async fn full_namespace_rejects_publishes_and_can_free_space() {
     publishes_become(&two, "QUOTA_EXCEEDED").await;
     two.run("stream purge orders --namespace shop --yes");
     publishes_become(&two, "OK").await;
+
+    // In a closed cluster, a user sees the quota of a namespace only if it may see all of its streams.
+    one.run("quota set default --streams 10");
+    let admin = one.create_user("anna --role admin");
+    let tenant = one.create_user("tenant --manage * --namespace shop");
+    let worker = one.create_user("worker --observe orders --publish * --namespace shop");
+    admin.run("access close --yes");
+    for (caller, expected) in [
+        (admin, vec!["default", "shop"]),
+        (tenant, vec!["shop"]),
+        (worker, vec![]),
+    ] {
+        let request = caller.request(v1::ListNamespaceQuotasRequest {});
+        let listed = caller.access().await.list_namespace_quotas(request).await.unwrap();
+        let quotas = listed
+            .into_inner()
+            .namespaces
+            .into_iter()
+            .filter_map(|usage| usage.quota);
+        assert_eq!(quotas.map(|quota| quota.namespace).collect::<Vec<_>>(), expected);
+    }
 }

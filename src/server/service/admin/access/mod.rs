@@ -22,6 +22,8 @@ use crate::wire::{internal as pb, v1};
 
 /// Maximum time that a change of the mode waits for the audit stream to be created.
 const AUDIT_STREAM_TIMEOUT: Duration = Duration::from_secs(3);
+/// Either action on all streams of a namespace allows viewing its quota.
+const VIEW_QUOTA_ACTIONS: &[v1::Action] = &[v1::Action::Observe, v1::Action::Manage];
 
 fn required<T>(field: Option<T>, name: &str) -> Result<T, ServiceError> {
     field.ok_or_else(|| ServiceError::new(reason::BAD_REQUEST, format!("the request has no `{name}`")))
@@ -290,10 +292,15 @@ impl AccessHandler {
         context: &RequestContext,
         _: v1::ListNamespaceQuotasRequest,
     ) -> Result<v1::ListNamespaceQuotasResponse, ServiceError> {
-        let access = self.read(context)?;
-        let names: Vec<&str> = access.quotas().map(|quota| quota.namespace.as_str()).collect();
+        self.admission.ensure_member(context, Permission::Connect)?;
+        let access = self.control.view().access();
+        // Only a grant whose stream pattern is `*` matches this name, so the caller may see every stream in the usage.
+        let is_visible =
+            |quota: &&v1::NamespaceQuota| context.allows(Permission::any_of(VIEW_QUOTA_ACTIONS, &quota.namespace, "*"));
+        let quotas: Vec<&v1::NamespaceQuota> = access.quotas().filter(is_visible).collect();
+        let names: Vec<&str> = quotas.iter().map(|quota| quota.namespace.as_str()).collect();
         let usage = self.namespace_quota.usage(&names).await;
-        let namespaces = access.quotas().zip(usage).map(|(quota, usage)| v1::NamespaceUsage {
+        let namespaces = quotas.into_iter().zip(usage).map(|(quota, usage)| v1::NamespaceUsage {
             quota: Some(quota.clone()),
             streams: usage.streams,
             bytes: usage.bytes,
