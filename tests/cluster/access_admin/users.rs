@@ -129,7 +129,11 @@ async fn commands_in_the_report_allow_the_denied_requests() {
     }
     let remaining = admin.report().await.denials;
     let commands: Vec<&str> = remaining.iter().map(|row| row.command.as_str()).collect();
-    assert_eq!(commands, ["mainstem key create orders-app", &roles[0].command]);
+    let [advice, role] = commands[..] else {
+        panic!("{commands:?}")
+    };
+    assert!(advice.starts_with("# configure the program with the key of user orders-app"));
+    assert_eq!(role, roles[0].command);
 
     admin.run("access close --yes");
     billing.publish("orders", subjects).await.unwrap();
@@ -149,4 +153,9 @@ async fn commands_in_the_report_allow_the_denied_requests() {
     assert_eq!(reason(create_user(&billing, "mallory").await), "PERMISSION_DENIED");
     admin.paste(&roles[0].command);
     create_user(&billing, "shop").await.unwrap();
+
+    // Disabling a user does not bring back the denials that its grants have resolved.
+    admin.run("user edit billing --disable");
+    let denials = admin.report().await.denials;
+    assert!(denials.iter().all(|row| row.user == "anonymous"), "{denials:?}");
 }

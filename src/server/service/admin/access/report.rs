@@ -16,18 +16,27 @@ const ROWS_MAX: usize = 1_000;
 /// Returns the rows of the report, most frequent first, and the number of denials that have no row.
 pub(super) fn merge(access: &AccessView, tables: Vec<pb::NodeDenials>) -> (Vec<v1::Denial>, u64) {
     let mut unlisted: u64 = tables.iter().map(|table| table.unlisted).sum();
-    // The credentials of a deleted user are gone, so its requests cannot recur.
-    let can_recur = |row: &v1::Denial| {
-        row.user == ANONYMOUS || split_user_name(&row.user).0.is_some() || access.user(&row.user).is_some()
+    // A deleted or disabled user cannot authenticate, so no grant would change the outcome of its requests.
+    let can_recur = |row: &v1::Denial| match access.user(&row.user) {
+        _ if row.user == ANONYMOUS => true,
+        Some(user) => !user.record.disabled,
+        None => split_user_name(&row.user).0.is_some(),
     };
     let mut rows = merge_rows(tables.into_iter().flat_map(|table| table.rows).filter(can_recur));
     unlisted += rows.iter().skip(ROWS_MAX).map(|row| row.count).sum::<u64>();
     rows.truncate(ROWS_MAX);
     let mut created = HashSet::new();
-    for row in &mut rows {
+    // Operators run privileged commands separately, if at all, so the other commands must not depend on them.
+    let (privileged, ordinary): (Vec<_>, Vec<_>) = rows.iter_mut().partition(|row| is_privileged(row));
+    for row in ordinary.into_iter().chain(privileged) {
         row.command = command(access, row, &mut created);
     }
     (rows, unlisted)
+}
+
+/// Returns whether a row needs the role `admin`, or a grant on all streams.
+fn is_privileged(row: &v1::Denial) -> bool {
+    row.grant.as_ref().is_none_or(|grant| grant.stream == "*")
 }
 
 /// Combines the rows for the same user, actions and stream.
@@ -80,9 +89,15 @@ fn command(access: &AccessView, row: &v1::Denial, created: &mut HashSet<String>)
         row.user.clone()
     };
     let user = access.user(&name);
-    if row.user == ANONYMOUS && user.is_some_and(|user| allows(access, user, grant)) {
-        // Only the key is missing from the program.
-        return format!("mainstem key create {name}");
+    if row.user == ANONYMOUS
+        && let Some(user) = user.filter(|user| allows(access, user, grant))
+    {
+        // Only the program's key is missing. A shell comment keeps a pasted report from creating more keys.
+        let create = format!("mainstem key create {name}");
+        if user.record.credentials.is_empty() {
+            return create;
+        }
+        return format!("# configure the program with the key of user {name}, or create another with: {create}");
     }
     let exists = user.is_some() || !created.insert(name.clone());
     match grant {
