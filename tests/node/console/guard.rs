@@ -108,6 +108,7 @@ async fn other_sites_cannot_use_the_console_or_grpc() {
     assert!(page.header("content-security-policy").starts_with("default-src 'none'"));
     let too_large = web.post("/login", &[("key", &"k".repeat(5_000))]).await;
     assert_eq!(too_large.status, 413);
+    assert_eq!(node.metric("mainstem_console_requests_total{code=\"413\"}").await, 1.0);
 
     // A key is accepted through a proxy only if the browser uses TLS.
     let key = api.create_user(user("anna", &[])).await;

@@ -28,6 +28,7 @@ pub use self::routes::{Audience, ROUTES, Route, Verb};
 use self::call::{Call, Fields, Reply};
 use self::guard::Rejection;
 use super::http::Monitor;
+use crate::base::metric_names as names;
 use crate::base::reason::{self, Code};
 use crate::service::{Credentials, Permission, Service, ServiceError};
 
@@ -103,11 +104,14 @@ pub fn router(service: Arc<Service>, monitor: Monitor, settings: Settings) -> Ro
     });
     router
         .fallback(not_found)
-        .layer(axum::middleware::map_response(add_security_headers))
+        .layer(axum::middleware::map_response(finish_response))
         .with_state(console)
 }
 
-async fn add_security_headers(mut response: Response) -> Response {
+/// Counts a response and adds the security headers.
+async fn finish_response(mut response: Response) -> Response {
+    let code = response.status().as_str().to_owned();
+    metrics::counter!(names::CONSOLE_REQUESTS_TOTAL, "code" => code).increment(1);
     for (name, value) in SECURITY_HEADERS {
         let header = response.headers_mut().entry(name);
         header.or_insert(HeaderValue::from_static(value));
