@@ -132,6 +132,15 @@ async fn every_route_enforces_the_callers_rights() {
         );
         assert!(route.path.contains("{consumer}") || !body.contains("secret-consumer"));
     }
+    for tab in ["messages", "keys"] {
+        let page = partial.get(&format!("/streams/default/KV_payroll/{tab}")).await;
+        assert!(
+            page.status == 200 && page.body.contains("<code>$KV.payroll.public"),
+            "{page:?}"
+        );
+    }
+    let too_wide = partial.get("/streams/default/KV_payroll/messages?filter=%3E").await;
+    assert_eq!(too_wide.status, 403);
     let allowed = partial.get("/streams/default/KV_payroll/keys?filter=public").await;
     assert_eq!(allowed.status, 200, "{}", allowed.body);
     assert_eq!(api.read_all(STREAM).await.unwrap().len(), 1);

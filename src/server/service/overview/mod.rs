@@ -6,6 +6,7 @@
 mod series;
 mod snapshot;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ pub use self::snapshot::{Availability, ClusterOverview, ConsumerOverview, Replic
 
 use self::snapshot::Snapshot;
 use super::admission::{Admission, unless_drained};
-use super::{Permission, RequestContext, ServiceError};
+use super::{Permission, RequestContext, ServiceError, Subjects};
 use crate::base::reason;
 use crate::control::operations::Operations;
 use crate::control::view::View;
@@ -192,6 +193,31 @@ impl Overview {
     /// Returns the progress of a stream's mirroring and sources, if the caller may observe the stream.
     pub fn replication<'a>(&self, stream: &'a StreamOverview) -> Option<&'a Replication> {
         self.allows(Action::Observe, stream).then_some(&stream.replication)
+    }
+
+    /// Returns the filters to which the caller's grants limit `action` on a stream. The list is empty if the caller is
+    /// not limited to some subjects, or has no grant on any of them.
+    pub fn subject_limits(&self, action: Action, stream: &StreamOverview) -> Vec<String> {
+        let (namespace, name) = (stream.view.spec.namespace.as_str(), stream.view.spec.name.as_str());
+        let is_unlimited = self
+            .context
+            .allows(Permission::on(action, namespace, name, Subjects::All));
+        let access = self.view.access();
+        let Some(user) = access.user(self.context.user()).filter(|_| !is_unlimited) else {
+            return Vec::new();
+        };
+        let mut limits = BTreeSet::new();
+        for grant in access.grants_of(user) {
+            if grant.actions.contains(action) && grant.applies_to(namespace, name) {
+                let own = stream.view.subjects.filters();
+                let relevant = grant
+                    .subjects
+                    .iter()
+                    .filter(|granted| own.iter().any(|own| own.overlaps(granted)));
+                limits.extend(relevant.map(|granted| granted.as_str().to_owned()));
+            }
+        }
+        limits.into_iter().collect()
     }
 
     /// Returns true if the caller may perform `action` on at least one subject of the stream.

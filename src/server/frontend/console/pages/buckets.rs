@@ -86,14 +86,20 @@ pub async fn keys(call: &Call) -> Outcome {
     let selected = Selected::of(call).await?;
     let bucket = name_of(&selected.stream).ok_or_else(|| bad_request("this stream is not a bucket"))?;
     let prefix = format!("$KV.{bucket}.");
+    let example = selected
+        .readable
+        .first()
+        .and_then(|filter| filter.strip_prefix(&prefix));
     let found = values(call, &selected, &prefix).await;
     let body = html! {
         (selected.staleness_notice())
+        (selected.limit_notice(call))
         section.card {
             form.toolbar {
                 label.search {
                     (Icon::SEARCH)
-                    input name="filter" value=(call.query.get("filter")) placeholder="Key or pattern, such as app.>"
+                    input name="filter" value=(call.query.get("filter"))
+                        placeholder={ "Key or pattern, such as " (example.unwrap_or("app.>")) }
                         aria-label="Key or pattern" autocomplete="off" autocapitalize="none" spellcheck="false";
                 }
                 button { "Apply" }
@@ -114,7 +120,7 @@ async fn values(call: &Call, selected: &Selected, prefix: &str) -> Result<(Vec<P
     let request = v1::ListSubjectsRequest {
         namespace: spec.namespace.clone(),
         stream: spec.name.clone(),
-        filters: Vec::from_iter((!filter.is_empty()).then(|| format!("{prefix}{filter}"))),
+        filters: selected.filters((!filter.is_empty()).then(|| format!("{prefix}{filter}"))),
         after: call.query.get("after").to_owned(),
         page_size: KEYS_SHOWN,
         consistency,

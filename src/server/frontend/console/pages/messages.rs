@@ -35,6 +35,7 @@ pub async fn list(call: &Call) -> Outcome {
     let messages = html! {
         (published_notice(call, &selected))
         (selected.staleness_notice())
+        (selected.limit_notice(call))
         section.card {
             (filter_form(call, &selected, shard))
             @match &found {
@@ -65,7 +66,7 @@ async fn search(call: &Call, selected: &Selected, shard: Option<u32>) -> Result<
         call,
         stream: &selected.stream,
         shards: if reachable.is_empty() { shards } else { reachable },
-        filters: Vec::from_iter((!filter.is_empty()).then(|| filter.to_owned())),
+        filters: selected.filters((!filter.is_empty()).then(|| filter.to_owned())),
         consistency: selected.consistency(),
     };
     if call.query.has("before") {
@@ -100,7 +101,7 @@ fn arrivals(call: &Call, selected: &Selected, shard: Option<u32>, since: Option<
         div #arrivals {
             @if count > 0 {
                 a.button.primary href=(first_page(call)) {
-                    @if call.query.has("filter") { "Search " } @else { "Show " }
+                    @if call.query.has("filter") || !selected.readable.is_empty() { "Search " } @else { "Show " }
                     (format::plural(count, "new message"))
                 }
             }
@@ -129,7 +130,8 @@ fn published_notice(call: &Call, selected: &Selected) -> Markup {
 }
 
 fn filter_form(call: &Call, selected: &Selected, shard: Option<u32>) -> Markup {
-    let example = selected.spec().subjects.last().map_or(">", String::as_str);
+    let example = selected.readable.first().or(selected.spec().subjects.last());
+    let example = example.map_or(">", String::as_str);
     html! {
         form.toolbar action=(call.path) {
             label.search {

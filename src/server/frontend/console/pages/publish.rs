@@ -10,7 +10,7 @@ use super::super::view::{Tone, ui};
 use super::stream::{Selected, Tab};
 use crate::base::RetryClass;
 use crate::model::partition::Partitioning;
-use crate::service::ServiceError;
+use crate::service::{Permission, ServiceError, Subjects};
 use crate::wire::v1::{self, Action};
 
 pub async fn form(call: &Call) -> Outcome {
@@ -23,8 +23,10 @@ pub async fn form(call: &Call) -> Outcome {
 pub async fn submit(call: &Call) -> Outcome {
     let selected = Selected::of(call).await?;
     let published = publish(call, &selected).await;
+    let (spec, subject) = (selected.spec(), Subjects::One(call.form.get("subject").trim()));
+    let read_back = Permission::on(Action::Read, &spec.namespace, &spec.name, subject);
     let notice = match &published {
-        Ok(ack) if ack.sequence > 0 && selected.allows(Action::Read) => {
+        Ok(ack) if ack.sequence > 0 && call.context.allows(read_back) => {
             let position = format!("{}-{}", ack.shard, ack.sequence);
             let result = [
                 ("published", position.as_str()),
@@ -109,6 +111,12 @@ fn message_of(form: &Fields) -> Result<v1::Message, ServiceError> {
 
 /// Renders the form with the values of an earlier attempt.
 fn fields(selected: &Selected, values: &Fields) -> Markup {
+    let limits = selected.overview.subject_limits(Action::Publish, &selected.stream);
+    let subjects = if limits.is_empty() {
+        &selected.spec().subjects
+    } else {
+        &limits
+    };
     let needs_key = matches!(selected.stream.view.partitioning, Partitioning::Key);
     let form = html! {
         form.stack.padded method="post" action={
@@ -117,7 +125,7 @@ fn fields(selected: &Selected, values: &Fields) -> Markup {
             label {
                 "Subject"
                 input.mono name="subject" value=(values.get("subject")) required autofocus;
-                small { "Must match " (ui::codes(&selected.spec().subjects)) }
+                small { "Must match " (ui::codes(subjects)) }
             }
             label {
                 "Payload"

@@ -10,6 +10,7 @@ use super::super::view::layout::{Page, Section};
 use super::super::view::list::paginate;
 use super::super::view::{Tone, format, ui};
 use super::{buckets, regions, streams};
+use crate::model::limits::READ_FILTERS_MAX;
 use crate::service::{Availability, Overview, Series, ServiceError, ShardOverview, StreamOverview};
 use crate::wire::v1::{self, Action, ReplicaState};
 
@@ -28,6 +29,8 @@ pub struct Selected {
     pub overview: Overview,
     pub stream: Arc<StreamOverview>,
     pub url: String,
+    /// The subjects that the caller may read. Empty if its grants do not limit them.
+    pub readable: Vec<String>,
 }
 
 impl Selected {
@@ -36,6 +39,7 @@ impl Selected {
         let stream = overview.stream(call.params.get("namespace"), call.params.get("stream"))?;
         Ok(Self {
             url: streams::url(&stream),
+            readable: overview.subject_limits(Action::Read, &stream),
             overview,
             stream,
         })
@@ -47,6 +51,21 @@ impl Selected {
 
     pub fn allows(&self, action: Action) -> bool {
         self.overview.allows(action, &self.stream)
+    }
+
+    /// Returns the filters for a read: the one that the user entered, or else the subjects that the user may read.
+    pub fn filters(&self, entered: Option<String>) -> Vec<String> {
+        let readable = || self.readable.iter().take(READ_FILTERS_MAX).cloned().collect();
+        entered.map_or_else(readable, |filter| vec![filter])
+    }
+
+    /// Names the subjects that a list without a filter is limited to, if it is limited.
+    pub fn limit_notice(&self, call: &Call) -> Markup {
+        html! {
+            @if !self.readable.is_empty() && call.query.get("filter").trim().is_empty() {
+                (ui::notice(Tone::Info, html! { "Your grants limit this list to " (ui::codes(self.filters(None))) }))
+            }
+        }
     }
 
     /// Returns the consistency for reading messages. A linearizable read needs a quorum and an up-to-date copy.
