@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::Serialize;
 
+use super::access::{self, Traffic};
 use super::annotations;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
@@ -230,6 +231,9 @@ impl SubArgs {
         }
         let mut reader = builder.open().await?;
         self.check_start(&start, &reader)?;
+        if !self.quiet {
+            access::mention_rate_quota(&client, Traffic::Read).await;
+        }
         let filters: Vec<_> = self.filter.iter().flatten().cloned().collect();
         if self.follow && !self.quiet {
             // Warn about a filter that can never match, because the command would otherwise wait forever without

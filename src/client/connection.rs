@@ -29,7 +29,7 @@ use self::liveness::with_liveness_check;
 use super::config::ClientConfig;
 use super::error::{ClientError, RetryClass, reason};
 use crate::backoff::Backoff;
-pub(crate) use crate::idempotency::{Idempotency, should_retry};
+pub(crate) use crate::idempotency::{Idempotency, OpenRetries, should_retry};
 use crate::wire::v1;
 use crate::wire::v1::server_service_client::ServerServiceClient;
 

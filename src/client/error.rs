@@ -68,6 +68,8 @@ pub mod reason {
     pub const BAD_CREDENTIAL: &str = "BAD_CREDENTIAL";
     /// The user has no grant that allows the request.
     pub const PERMISSION_DENIED: &str = "PERMISSION_DENIED";
+    /// The user or the namespace has reached a quota.
+    pub const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
     /// The client did not send its API key, because the connection to another host does not use TLS.
     pub const INSECURE_KEY: &str = "INSECURE_KEY";
 }

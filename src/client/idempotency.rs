@@ -1,5 +1,7 @@
 //! Decides which failed calls are retried, and how the final error is classified.
 
+use std::time::{Duration, Instant};
+
 use tonic::Code;
 
 use super::error::{ClientError, RetryClass, reason};
@@ -38,6 +40,41 @@ impl Idempotency {
         } else {
             error
         }
+    }
+}
+
+/// How long the first opening of a session is retried at the user's session quota. The delay only lets the server
+/// notice that an earlier session has ended.
+const SESSION_QUOTA_GRACE: Duration = Duration::from_secs(1);
+
+/// Decides which errors are retried while a session is being opened.
+#[derive(Debug)]
+pub(crate) struct OpenRetries {
+    started: Instant,
+    is_reconnect: bool,
+    has_warned: bool,
+}
+
+impl OpenRetries {
+    pub(crate) fn new(is_reconnect: bool) -> Self {
+        OpenRetries {
+            started: Instant::now(),
+            is_reconnect,
+            has_warned: false,
+        }
+    }
+
+    /// Like [`should_retry`], except at the session quota. A new session then fails promptly. A reconnect keeps
+    /// trying, because the server may still count the broken session.
+    pub(crate) fn should_retry(&mut self, error: &ClientError) -> bool {
+        let is_retryable = should_retry(error, Idempotency::Safe);
+        if !is_retryable || error.reason != reason::QUOTA_EXCEEDED {
+            return is_retryable;
+        }
+        if self.is_reconnect && !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(%error, "cannot reopen the session yet; retrying");
+        }
+        self.is_reconnect || self.started.elapsed() < SESSION_QUOTA_GRACE
     }
 }
 

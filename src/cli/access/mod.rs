@@ -23,6 +23,7 @@ pub(super) use user::UserArgs;
 
 use super::failure::{Exit, Failure};
 use super::output;
+use super::units::show_size;
 use crate::client::Client;
 use crate::client::model::access::ROLE_ADMIN;
 use crate::client::proto::{AccessMode, Propagation, WhoAmIResponse};
@@ -80,6 +81,30 @@ pub(super) async fn hidden_streams_note(client: &Client) -> Option<String> {
             caller.user
         )
     })
+}
+
+/// The direction of a session's traffic.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Traffic {
+    Publish,
+    Read,
+}
+
+/// Mentions the user's rate quota, because the server slows a session down without reporting why.
+pub(super) async fn mention_rate_quota(client: &Client, traffic: Traffic) {
+    let Some(caller) = caller(client).await else { return };
+    let quota = caller.quota.unwrap_or_default();
+    let (verb, rate) = match traffic {
+        Traffic::Publish => ("publish", quota.publish_bytes_per_second),
+        Traffic::Read => ("read", quota.read_bytes_per_second),
+    };
+    if rate > 0 {
+        output::status(format!(
+            "user {} may {verb} {}/s on each node; the server delays the rest",
+            caller.user,
+            show_size(rate)
+        ));
+    }
 }
 
 /// Points out that grants have no effect yet, unless the cluster is closed.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 
+use super::access::{self, Traffic};
 use super::annotations;
 use super::connect::{Connect, Globals};
 use super::consumer::{Backlog, skipped_note};
@@ -114,6 +115,7 @@ impl ConsumeArgs {
         self.check(&spec)?;
         if !self.quiet {
             self.warn_at_start(&consumer, &spec);
+            access::mention_rate_quota(&client, Traffic::Read).await;
         }
         let left = self.count.unwrap_or(u64::MAX);
         let page = if self.exec.is_some() { 1 } else { PAGE };

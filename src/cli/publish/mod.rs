@@ -23,6 +23,7 @@ use tokio::task::spawn_blocking;
 use self::checks::{Checks, schedule_replaced_by};
 use self::ledger::{AckLine, Ledger};
 use self::stop::StopWatcher;
+use super::access::{self, Traffic};
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::input::encoding::Input;
@@ -254,7 +255,7 @@ impl PubArgs {
                 Some(stream) => format!("`mainstem stream info {stream}` shows the subjects of stream {stream}"),
                 None => format!("`mainstem stream create {prefix} --subjects '{prefix}.>'` creates a stream for it"),
             };
-            let hint = crate::access::hidden_streams_note(client).await.unwrap_or(hint);
+            let hint = access::hidden_streams_note(client).await.unwrap_or(hint);
             let mut failure = Failure::new(Exit::NotFound, message).hint(hint);
             failure.outcome = "nothing was changed".into();
             return Err(failure);
@@ -376,6 +377,9 @@ impl PubArgs {
             .open()
             .await?;
         let publisher = Arc::new(publisher);
+        if !self.quiet {
+            access::mention_rate_quota(client, Traffic::Publish).await;
+        }
         let mut stops = StopWatcher::watch(self.retry_for)?;
         let started = Instant::now();
         let records = Records::new(input, separator);

@@ -16,7 +16,7 @@ use super::transport::{SentAcks, Transport, request};
 use super::{Delivered, DeliveryOptions};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
-use crate::connection::{Connection, Idempotency, Inbox, retry_backoff, should_retry};
+use crate::connection::{Connection, Idempotency, Inbox, OpenRetries, retry_backoff, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::reader::MessageBatch;
@@ -152,13 +152,14 @@ impl Session {
         let started = Instant::now();
         let mut backoff = retry_backoff();
         let mut tried = 0;
+        let mut retries = OpenRetries::new(self.consumer_id != 0);
         loop {
             let error = match self.open_once(outbox).await {
                 Ok(()) => return Ok(()),
                 Err(error) => error,
             };
             tried += 1;
-            if !should_retry(&error, Idempotency::Safe) || started.elapsed() >= self.retry_for {
+            if !retries.should_retry(&error) || started.elapsed() >= self.retry_for {
                 return Err(error);
             }
             if tried >= self.connection.address_count() {

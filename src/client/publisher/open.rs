@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::session::Producer;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
-use crate::connection::{Connection, Idempotency, Inbox, retry_backoff, should_retry};
+use crate::connection::{Connection, Inbox, OpenRetries, retry_backoff};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};
@@ -120,13 +120,14 @@ pub(super) async fn open_retrying(
     let mut backoff = retry_backoff();
     let before = *tried;
     let mut earlier = None;
+    let mut retries = OpenRetries::new(false);
     loop {
         let error = match open(connection, stream, producer, false).await {
             Ok(opened) => return Ok(opened),
             Err(e) => e,
         };
         *tried += 1;
-        if !should_retry(&error, Idempotency::Safe) {
+        if !retries.should_retry(&error) {
             return Err(error);
         }
         let error = error.merge_earlier(earlier.take());

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::session::Session;
-use crate::error::ClientError;
+use crate::error::{ClientError, reason};
 use crate::model::limits::DUPLICATE_WINDOW_DEFAULT_US;
 use crate::wire::v1;
 
@@ -12,7 +12,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Minimum time between two reports of the same reason.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Error reasons that are known to last a long time, so a stall with one of them is reported immediately.
-const LASTING_REASONS: [&str; 4] = [IDS_FULL, "DISK_LOW", "QUOTA_EXCEEDED", "TOO_MANY_PRODUCERS"];
+const LASTING_REASONS: [&str; 4] = [IDS_FULL, "DISK_LOW", reason::QUOTA_EXCEEDED, "TOO_MANY_PRODUCERS"];
 const IDS_FULL: &str = "MESSAGE_IDS_FULL";
 /// Margin added to the deduplication window when waiting for message IDs to expire.
 const ID_EXPIRY_MARGIN: Duration = Duration::from_secs(30);
@@ -57,6 +57,10 @@ impl Session {
                 return Ok(());
             }
         };
+        let is_at_quota = |error: &ClientError| error.reason == reason::QUOTA_EXCEEDED;
+        if is_at_quota(&error) && !self.last_error.as_ref().is_some_and(is_at_quota) {
+            tracing::warn!(%error, "cannot reopen the session yet; retrying");
+        }
         // The last attempt may have been cut short, so prefer a more informative earlier error.
         let error = error.merge_earlier(self.last_error.take());
         let timeout = self.timeout(Some(&error));

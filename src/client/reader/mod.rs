@@ -24,7 +24,7 @@ use partial::PartialBatch;
 use settings::ReaderConfig;
 
 use super::config::GRPC_MESSAGE_BYTES_MAX;
-use super::connection::{Connection, Idempotency, Inbox, retry_backoff, should_retry};
+use super::connection::{Connection, Idempotency, Inbox, OpenRetries, retry_backoff, should_retry};
 use super::error::{ClientError, RetryClass, reason};
 use super::message::StoredMessage;
 use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
@@ -404,6 +404,7 @@ impl Reader {
         let mut backoff = retry_backoff();
         let mut tried = 0;
         let mut earlier = None;
+        let mut retries = OpenRetries::new(self.identity.is_some());
         loop {
             let error = match self.open_once().await {
                 Ok(()) => return Ok(()),
@@ -417,7 +418,7 @@ impl Reader {
                 self.connection = other;
                 continue;
             }
-            if !should_retry(&error, Idempotency::Safe) {
+            if !retries.should_retry(&error) {
                 return Err(error);
             }
             let error = error.merge_earlier(earlier.take());

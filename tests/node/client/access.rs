@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use mainstem::client::proto::{AccessMode, Action, Credential, Grant, UpdateUserRequest, User};
+use mainstem::client::proto::{
+    AccessMode, Action, Credential, Grant, NamespaceQuota, UpdateUserRequest, User, UserQuota,
+};
 use mainstem::client::{
     ApiKey, BucketSettings, Client, ClientConfig, ClientError, ConsumerConfig, Message, RetryClass, Start,
     StreamConfig, reason,
@@ -112,6 +114,54 @@ async fn denials_are_final_for_every_kind_of_call() {
             assert_eq!(error.retry, RetryClass::CannotWork, "{error}");
         }
     }
+}
+
+#[tokio::test]
+async fn quotas_fail_instead_of_waiting() {
+    async fn exceeds<T>(operation: impl Future<Output = Result<T, ClientError>>) {
+        let result = tokio::time::timeout(TIMEOUT, operation).await.expect("no long retries");
+        assert_eq!(result.err().unwrap().reason, reason::QUOTA_EXCEEDED);
+    }
+
+    let node = Node::start(Options::plain()).await;
+    let admin = close(&node).await;
+    admin.create_stream(StreamConfig::new("s").build()).await.unwrap();
+    admin
+        .create_consumer("s", ConsumerConfig::new("c").build())
+        .await
+        .unwrap();
+    let app = admin.with_key(create_app(&admin, ">").await).unwrap();
+    let request = UpdateUserRequest {
+        name: "app".into(),
+        quota: Some(UserQuota {
+            sessions: 1,
+            ..UserQuota::default()
+        }),
+        ..UpdateUserRequest::default()
+    };
+    admin.update_user(request).await.unwrap();
+
+    let forever = TIMEOUT * 10;
+    let publisher = app.publisher("s").retry_for(forever).open().await.unwrap();
+    tokio::join!(
+        exceeds(app.reader("s").retry_for(forever).open()),
+        exceeds(app.consumer("s", "c").retry_for(forever).open()),
+        exceeds(app.publisher("s").open()),
+    );
+
+    let quota = NamespaceQuota {
+        bytes: 1,
+        ..NamespaceQuota::default()
+    };
+    admin.set_namespace_quota(quota).await.unwrap();
+    exceeds::<()>(async {
+        // Usage is sampled, so the first messages are accepted.
+        loop {
+            publisher.publish(&Message::new("s", "x")).await?.await?;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
