@@ -75,10 +75,6 @@ pub(super) fn about_bucket(bucket: &str, mut error: ClientError) -> ClientError 
         "STREAM_NOT_FOUND" if error.cluster().is_none() => error.message = format!("bucket {bucket:?} was not found"),
         "STREAM_REMOVED" => error.message = format!("bucket {bucket:?} was removed"),
         "STREAM_DIFFERS" => error.message = error.message.replace("max_per_subject", "history"),
-        _ if error.is_access_denied() => {
-            let flag = format!(" --filter '{}", prefix_of(bucket));
-            error.message = (error.message.replacen(&flag, " the key filter '", 1)).replace(&flag, " or '");
-        }
         _ => {}
     }
     error
