@@ -17,7 +17,7 @@ const DEFAULT_NAMESPACE: &str = "default";
 
 #[derive(Debug, Args)]
 pub(super) struct ReportArgs {
-    /// Print only the commands, one per line
+    /// Print only the commands, one per line; those that give rights on the whole cluster are commented out
     #[arg(long, conflicts_with = "format")]
     commands: bool,
     #[command(flatten)]
@@ -51,15 +51,32 @@ impl ReportArgs {
             });
             return Ok(());
         }
+        let (privileged, ordinary): (Vec<_>, Vec<_>) = report.denials.iter().partition(|denial| is_privileged(denial));
         if !self.commands {
             print_table(&report.denials)?;
-            output::line("\nThese commands allow the requests. Run only those for requests that you expect:")?;
+            if !ordinary.is_empty() {
+                output::line("\nThese commands allow the requests. Run only those for requests that you expect:")?;
+            }
         }
-        let mut printed = HashSet::new();
-        let commands = report.denials.iter().map(|denial| denial.command.as_str());
-        let mut commands = commands.filter(|command| !command.is_empty() && printed.insert(*command));
-        commands.try_for_each(|command| output::line(show::escaped(command)))
+        print_commands(&ordinary, "")?;
+        if !privileged.is_empty() {
+            output::line("\n# These requests need rights on the whole cluster. Allow them only for operators:")?;
+        }
+        // Printed as comments, so that pasting the whole output cannot create an administrator.
+        print_commands(&privileged, "# ")
     }
+}
+
+/// Returns whether a request needs the role `admin` or a grant on all streams.
+fn is_privileged(denial: &Denial) -> bool {
+    denial.grant.as_ref().is_none_or(|grant| grant.stream == "*")
+}
+
+fn print_commands(denials: &[&Denial], prefix: &str) -> Result<(), Failure> {
+    let mut printed = HashSet::new();
+    let commands = denials.iter().map(|denial| denial.command.as_str());
+    let mut commands = commands.filter(|command| !command.is_empty() && printed.insert(*command));
+    commands.try_for_each(|command| output::line(format_args!("{prefix}{}", show::escaped(command))))
 }
 
 /// Adds flags to each command of a line. Names and subjects contain no spaces, so the separators are unambiguous.
@@ -92,7 +109,10 @@ fn print_table(denials: &[Denial]) -> Result<(), Failure> {
             show::escaped(&denial.user),
             grant.map_or_else(|| "admin".to_owned(), |grant| show::action_names(grant).join(",")),
             grant.map_or_else(String::new, |g| show::escaped(&format!("{}/{}", g.namespace, g.stream))),
-            grant.map(show::subjects).unwrap_or_default(),
+            match grant.map(show::subjects) {
+                Some(subjects) if subjects.is_empty() => "all".to_owned(),
+                subjects => subjects.unwrap_or_default(),
+            },
             show_count(denial.count),
             show_time_s(denial.last_us),
         ]);
@@ -108,6 +128,7 @@ fn print_json(report: &GetAccessReportResponse) -> Result<(), Failure> {
             "count": denial.count,
             "last_us": denial.last_us,
             "command": denial.command,
+            "privileged": is_privileged(denial),
         })
     };
     output::json(&json!({
