@@ -12,6 +12,7 @@ use crate::client::proto::{Action, Grant, UpdateRoleRequest, UpdateUserRequest, 
 use crate::connect::{Connect, Globals};
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
+use crate::suggest;
 use crate::units::{self, Subjects};
 
 /// The prefix that selects a role instead of a user.
@@ -246,9 +247,62 @@ impl GrantArgs {
             Change::Allows => format!("granted {} to {holder}", show::grant(&grant)),
             Change::Restricts => format!("revoked {} from {holder}", show::grant(&grant)),
         });
+        if change == Change::Allows {
+            warn_about_unmatched(&client, &[grant]).await;
+        }
         mention_if_not_closed(&client).await;
         Ok(())
     }
+}
+
+/// Warns about grants that match nothing, which usually means a typo. They are valid, because the stream may be created
+/// later. `client` must use the namespace of the grants.
+pub(super) async fn warn_about_unmatched(client: &Client, grants: &[Grant]) {
+    let is_exact = |grant: &&Grant| !grant.namespace.ends_with('*') && !grant.stream.ends_with('*');
+    for grant in grants.iter().filter(is_exact) {
+        match client.get_stream(&grant.stream).await {
+            Ok(stream) => {
+                let subjects = stream.spec.unwrap_or_default().subjects;
+                let is_unmatched = |filter: &&String| !subjects.iter().any(|subject| texts_overlap(subject, filter));
+                // A stream without subjects of its own, such as a mirror, can hold messages with any subject.
+                for filter in grant
+                    .subjects
+                    .iter()
+                    .filter(is_unmatched)
+                    .filter(|_| !subjects.is_empty())
+                {
+                    output::warning(format!(
+                        "{filter} matches none of the subjects of stream {}: {}",
+                        grant.stream,
+                        subjects.join(", ")
+                    ));
+                }
+            }
+            // A user with `manage` can create the stream.
+            Err(error) if error.is_not_found() && !grant.actions().any(|action| action == Action::Manage) => {
+                output::warning(explain_missing_stream(client, grant).await);
+            }
+            // The change is already committed, so a failure here only omits the warning.
+            Err(_) => {}
+        }
+    }
+}
+
+async fn explain_missing_stream(client: &Client, grant: &Grant) -> String {
+    let (name, streams) = (&grant.stream, client.list_streams("").await.unwrap_or_default());
+    let missing = match name.strip_prefix("KV_") {
+        Some(bucket) => format!("bucket {bucket}"),
+        None => format!("stream {name}"),
+    };
+    let mut specs = streams.iter().filter_map(|stream| stream.spec.as_ref());
+    let advice = if specs.any(|spec| spec.name.strip_prefix("KV_") == Some(name.as_str())) {
+        format!("; for the bucket, use `mainstem grant USER ACTION --bucket {name}`")
+    } else if let Some(similar) = suggest::similar_stream(&streams, name) {
+        format!("; did you mean {}?", similar.strip_prefix("KV_").unwrap_or(similar))
+    } else {
+        String::new()
+    };
+    format!("{missing} does not exist in namespace {}{advice}", grant.namespace)
 }
 
 /// Returns whether some request is allowed by both grants.

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::grant::GrantFlags;
+use super::grant::{GrantFlags, warn_about_unmatched};
 use super::show::{self, RoleJson};
 use super::{Change, check_propagation, unconfirmed_nodes};
 use crate::client::Client;
@@ -64,9 +64,10 @@ impl RoleArgs {
         let client = self.connect.client(globals)?;
         match self.command {
             RoleCommand::Create { name, grants, format } => {
+                let grants = grants.grants(&self.connect.grant_namespace(globals)?)?;
                 let role = Role {
                     name: name.clone(),
-                    grants: grants.grants(&self.connect.grant_namespace(globals)?)?,
+                    grants: grants.clone(),
                     ..Role::default()
                 };
                 let response = client.create_role(role).await?;
@@ -76,6 +77,7 @@ impl RoleArgs {
                 } else {
                     format!("role {name} is created")
                 });
+                warn_about_unmatched(&client, &grants).await;
                 if format.format == Format::Json {
                     output::json(&json!({
                         "existed": response.existed,

@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::grant::GrantFlags;
+use super::grant::{GrantFlags, warn_about_unmatched};
 use super::new_key::{NewKey, NewKeyFlags, credential};
 use super::show::{self, GrantJson, QuotaJson, UserJson, mode_name};
 use super::{Change, check_propagation, count_limit, mention_if_not_closed, size_limit, unconfirmed_nodes};
@@ -270,6 +270,7 @@ impl CreateArgs {
                 shell_word(name)
             ));
         }
+        warn_about_unmatched(client, &grants).await;
         mention_if_not_closed(client).await;
         check_propagation(response.propagation.as_ref(), Change::Allows)
     }
