@@ -1,11 +1,13 @@
 //! `mainstem access audit`.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use serde_json::Value;
 
 use super::show::escaped;
 use crate::client::model::access::AUDIT_STREAM;
-use crate::client::{Client, Start, reason};
+use crate::client::{Client, ClientError, Reader, Start, StoredMessage, reason};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
 use crate::units::{self, Begin, show_count, show_time_s};
@@ -15,7 +17,7 @@ pub(super) struct AuditArgs {
     /// Where to start: beginning, new, last-N, a time, or a duration ago [default: last-100, or beginning with --user]
     #[arg(long, alias = "since", value_name = "WHERE", value_parser = units::begin)]
     from: Option<Begin>,
-    /// Keep waiting for new events
+    /// Keep waiting for new events, and print them as they are stored; counts arrive up to a minute late
     #[arg(long, short = 'f')]
     follow: bool,
     /// Show only the actions of this user
@@ -27,20 +29,19 @@ pub(super) struct AuditArgs {
 
 /// Number of events that are shown by default.
 const RECENT_EVENTS: u64 = 100;
+/// Number of events that are buffered for sorting.
+const SORT_WINDOW: usize = 10_000;
 
 impl AuditArgs {
     /// Prints one line per event. `client` must use the system namespace.
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let start = match self.from {
+        let start = match self.from.clone() {
             Some(begin) => begin.start(client).await?,
             None if self.user.is_some() => Start::Beginning,
             None => Start::Last(RECENT_EVENTS),
         };
-        let mut builder = client.reader(AUDIT_STREAM).from(start);
-        if !self.follow {
-            builder = builder.stop_at_tail();
-        }
-        let mut reader = builder.open().await.map_err(|error| {
+        let opened = client.reader(AUDIT_STREAM).from(start).stop_at_tail().open().await;
+        let mut reader = opened.map_err(|error| {
             if error.is_not_found() {
                 Failure::new(Exit::NotFound, "the cluster has no audit log yet")
                     .hint("the log starts with `mainstem access watch` or `mainstem access close`")
@@ -48,17 +49,22 @@ impl AuditArgs {
                 error.into()
             }
         })?;
-        let mut is_empty = true;
-        loop {
-            let message = match reader.next().await {
-                Ok(Some(message)) => message,
-                Ok(None) => break,
-                Err(error) if error.reason == reason::TRUNCATED => {
-                    output::warning(error.message);
-                    continue;
-                }
-                Err(error) => return Err(error.into()),
-            };
+        let printed = self.print_events(&mut reader, SORT_WINDOW).await?;
+        if self.follow {
+            let start = reader.cursor().cloned().map_or(Start::New, Start::Cursor);
+            let mut reader = client.reader(AUDIT_STREAM).from(start).open().await?;
+            self.print_events(&mut reader, 0).await?;
+        } else if printed == 0 {
+            output::status("no matching events");
+        }
+        Ok(())
+    }
+
+    /// Prints the reader's events, and returns their number. Up to `window` events are held back to sort them by time,
+    /// because counts of denials are stored up to a minute after the requests.
+    async fn print_events(&self, reader: &mut Reader, window: usize) -> Result<u64, Failure> {
+        let (mut held, mut count) = (BTreeMap::new(), 0);
+        while let Some(message) = next_retained(reader).await? {
             let event: Value = serde_json::from_slice(&message.payload).map_err(|error| {
                 let text = format!("audit event {} is not valid JSON: {error}", message.sequence);
                 Failure::new(Exit::Failed, text)
@@ -66,25 +72,40 @@ impl AuditArgs {
             if self.user.as_deref().is_some_and(|user| event["user"] != user) {
                 continue;
             }
-            is_empty = false;
-            match self.format.format {
-                Format::Json => output::json_line(&event)?,
-                Format::Table => output::line(describe(&event, message.append_time_us))?,
+            let time_us = event["time_us"].as_u64().unwrap_or(message.append_time_us);
+            let line = match self.format.format {
+                Format::Json => event.to_string(),
+                Format::Table => describe(&event, time_us),
+            };
+            count += 1;
+            held.insert((time_us, message.sequence), line);
+            if held.len() > window
+                && let Some((_, line)) = held.pop_first()
+            {
+                output::line(line)?;
             }
         }
-        if is_empty {
-            output::status("no matching events");
+        held.into_values().try_for_each(output::line)?;
+        Ok(count)
+    }
+}
+
+/// Returns the next message, and warns about any that expired before they were read.
+async fn next_retained(reader: &mut Reader) -> Result<Option<StoredMessage>, ClientError> {
+    loop {
+        match reader.next().await {
+            Err(error) if error.reason == reason::TRUNCATED => output::warning(error.message),
+            next => return next,
         }
-        Ok(())
     }
 }
 
 /// Formats an event as `TIME USER ACTION TARGET: OUTCOME, N times (DETAIL)`.
-fn describe(event: &Value, stored_us: u64) -> String {
+fn describe(event: &Value, time_us: u64) -> String {
     let field = |name: &str| event[name].as_str().filter(|text| !text.is_empty());
     let mut text = format!(
         "{} {} {}",
-        show_time_s(event["time_us"].as_u64().unwrap_or(stored_us)),
+        show_time_s(time_us),
         field("user").or(field("address")).unwrap_or("-"),
         field("action").unwrap_or("-"),
     );
