@@ -57,7 +57,10 @@ impl PurgeArgs {
             confirm(false, &prompt(&self.name, &purge, count))?;
         }
         let purged = client.meaning(&stream).purge_stream(&self.name, purge).await?;
-        output::status(format!("{} messages are removed", show_count(purged)));
+        output::status(match purged {
+            1 => "1 message is removed".to_owned(),
+            _ => format!("{} messages are removed", show_count(purged)),
+        });
         Ok(())
     }
 }
