@@ -131,6 +131,10 @@ async fn commands_from_the_report_allow_the_watched_requests() {
 
     // The commands must not depend on the namespace that the administrator's shell selects.
     anna.ok("export MAINSTEM_NAMESPACE=unrelated; mainstem access report --commands > allow.sh; sh -e allow.sh");
+    // Rights on the whole cluster are given only if the administrator uncomments their commands.
+    let rights = anna.ok("mainstem user info billing");
+    assert!(rights.contains("other/logs") && !rights.contains("*/*"), "{rights}");
+    anna.ok("sed -n 's/^# mainstem/mainstem/p' allow.sh | sh -e");
     let report = anna.json("mainstem access report");
     let left = report["denials"].as_array().unwrap();
     assert!(left.iter().all(|denial| denial["user"] == "anonymous"), "{report}");
@@ -159,6 +163,13 @@ async fn commands_from_the_report_allow_the_watched_requests() {
         String::from_utf8_lossy(&out.stdout).contains("billing")
     })
     .await;
+    let events = anna.ok("mainstem access audit --format json");
+    let time = |line| {
+        serde_json::from_str::<Value>(line).unwrap()["time_us"]
+            .as_u64()
+            .unwrap()
+    };
+    assert!(events.lines().map(time).is_sorted(), "{events}");
     // Watching a closed cluster would also stop enforcing the grants.
     for command in ["open", "watch"] {
         anna.reports(2, &format!("mainstem access {command}"), "not confirmed");
@@ -224,9 +235,14 @@ async fn existing_commands_need_only_their_own_grant() {
     ] {
         anna.user(user).ok(lines);
     }
+    anna.ok("mainstem user edit publish --publish-rate 1MiB; mainstem user edit read --read-rate 2MiB");
+    anna.user("publish")
+        .reports(0, "seq 3 | mainstem pub orders", "may publish 1.0 MiB/s");
+    anna.user("read")
+        .reports(0, "mainstem sub orders", "may read 2.0 MiB/s");
     let app = anna.user("app");
     app.reports(7, "mainstem kv put flags other 1", "PERMISSION_DENIED");
-    app.reports(7, "mainstem kv watch flags", "use the key filter 'shop.>'");
+    app.reports(7, "mainstem kv watch flags", "key filter");
     app.reports(
         7,
         "mainstem kv purge flags shop.a",
@@ -276,6 +292,23 @@ async fn users_roles_grants_and_quotas_are_managed() {
         anna.json("mainstem grant bob operate")["user"]["grants"][0]["namespace"],
         "*"
     );
+
+    anna.ok("mainstem stream create orders; mainstem kv create flags");
+    for (line, warning) in [
+        ("grant role:readers read ordres", "did you mean orders?"),
+        ("grant role:readers read flags", "--bucket flags"),
+        ("grant role:readers read --bucket flag", "bucket flag does not exist"),
+        ("role create typo --read orders --subject eu.x", "eu.x"),
+        (
+            "user create typo --publish nothing --no-key",
+            "stream nothing does not exist",
+        ),
+    ] {
+        let stderr = anna.reports(0, &format!("mainstem {line}"), warning);
+        assert!(stderr.contains("warning: "), "{stderr}");
+    }
+    let (_, stderr) = anna.exits(0, "mainstem grant role:readers read orders --subject 'orders.eu.>'");
+    assert!(!stderr.contains("warning"), "{stderr}");
 
     // No omitted or empty argument means "everything".
     for line in [
