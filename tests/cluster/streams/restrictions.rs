@@ -165,7 +165,7 @@ async fn removal_and_sealing_from_the_command_line() {
     assert!(says("stream edit s --discard old").contains("the oldest messages are discarded"));
     says("stream edit s --deny-delete");
     assert!(says("stream rmm s 2 --yes").contains("REMOVAL_DENIED"));
-    assert!(says("stream purge s --filter s.b --yes").contains("1 messages are removed"));
+    assert!(says("stream purge s --filter s.b --yes").contains("1 message is removed"));
     let said = says("stream edit s --deny-purge");
     assert!(said.contains("not allowed"), "{said}");
     assert!(says("stream purge s --yes").contains("REMOVAL_DENIED"));
