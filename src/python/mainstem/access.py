@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import codecs
 import ipaddress
+import json
 import re
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -43,8 +43,8 @@ class ApiKey:
                 content = file.read(_KEY_FILE_BYTES_MAX)
         except OSError as error:
             raise invalid(f"{origin} cannot be read: {error.strerror}") from error
-        # Output redirection in Windows PowerShell writes UTF-16.
-        encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
+        # Output redirection in Windows PowerShell writes UTF-16. A key starts with ASCII, as JSON does.
+        encoding = json.detect_encoding(content)
         return cls.parse(content.decode(encoding, errors="replace"), origin)
 
     @property
