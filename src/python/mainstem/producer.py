@@ -38,6 +38,8 @@ _LATE_OPEN_LIMIT = 30.0
 _NO_LEADER_TIMEOUT = 3.0
 _NO_LEADER_REASONS = {"NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"}
 _ID_CAP_WARNING_INTERVAL = 60.0
+# How long a batch may go unanswered before a warning, and the minimum time between such warnings.
+_SLOW_WARNING_DELAY, _SLOW_WARNING_INTERVAL = 10.0, 60.0
 # Errors that describe the current state, and so do not reveal whether an earlier attempt was stored.
 _CURRENT_STATE_ERRORS = {
     "DAMAGED",
@@ -114,7 +116,7 @@ class Producer(Live):
         self.before_end: Callable[[], Awaitable[None]] | None = None
         """Waits until the blocking wrapper has handed over all of its queued messages."""
         self._has_sent = False
-        self._id_cap_warning_at = 0.0
+        self._id_cap_warning_at = self._slow_warning_at = 0.0
         self._cluster = connection.config.cluster
         connection.lasting.add(self)
 
@@ -152,7 +154,9 @@ class Producer(Live):
                 )
             )
 
-        session, response = await self._connection.open(rpc.PUBLISH_SESSION, first, self.stream, retry_for)
+        session, response = await self._connection.open(
+            rpc.PUBLISH_SESSION, first, self.stream, retry_for, is_reconnect=again
+        )
         for lane in self._lanes:
             lane.has_moved = lane.has_moved or session.cluster != self._cluster
         self._cluster = session.cluster
@@ -254,7 +258,7 @@ class Producer(Live):
         writer = asyncio.create_task(self._write(session))
         try:
             while True:
-                response = await session.receive(4.0, lambda: self._in_flight > 0)
+                response = await session.receive(4.0, self._check_unanswered)
                 if response is None:
                     if self._closing and self._is_idle:
                         return
@@ -265,6 +269,20 @@ class Producer(Live):
             raise self._leaving or error from None
         finally:
             writer.cancel()
+
+    def _check_unanswered(self) -> bool:
+        """Returns whether a batch is awaiting a response, and logs a warning if it has waited for long."""
+        now = time.monotonic()
+        since = min((lane.progress_at for lane in self._lanes if lane.unanswered), default=now)
+        if self._in_flight and now - since >= _SLOW_WARNING_DELAY and now >= self._slow_warning_at:
+            self._slow_warning_at = now + _SLOW_WARNING_INTERVAL
+            _log.warning(
+                "the publisher of %s has waited %.0f s for an ack: the server is slow, or is enforcing the user's "
+                "publish rate",
+                self.stream,
+                now - since,
+            )
+        return self._in_flight > 0
 
     async def _write(self, session: _PublishSession) -> None:
         while not session.is_over:
