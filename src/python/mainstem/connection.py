@@ -35,6 +35,9 @@ _log = logging.getLogger(__name__)
 _DISCOVERY_INTERVAL = 60.0
 _PROBE_TIMEOUT = 2.0
 _ADDRESSES_MAX = 256
+# How long a first session waits at the user's quota. The server may still count a session that was just closed.
+_QUOTA_GRACE = 1.0
+_QUOTA_WARNING_INTERVAL = 60.0
 # Reasons that mean that the server is unreachable, unresponsive or shutting down.
 _CONNECTION_FAILURES = {"UNREACHABLE", "CONNECTION_LOST", "TIMED_OUT", "STOPPING", "GO_AWAY", "NOT_THIS_CLUSTER"}
 _RETRY_IF_NO_EFFECT = {StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED}
@@ -76,6 +79,7 @@ class Connection(Live):
         self._discovered_at = -_DISCOVERY_INTERVAL
         self._has_version_2 = False
         self._has_skipped_address = False
+        self._quota_warning_at = 0.0
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self.lasting: Known[Lasting] = Known()
@@ -435,9 +439,18 @@ class Connection(Live):
                 return answer
 
     async def open(
-        self, method: rpc.Streaming[Q, A], first: Callable[[], Q], stream: str, retry_for: float
+        self,
+        method: rpc.Streaming[Q, A],
+        first: Callable[[], Q],
+        stream: str,
+        retry_for: float,
+        *,
+        is_reconnect: bool = False,
     ) -> tuple[Session[Q, A], A]:
-        """Opens a session, retrying after retryable errors. Returns the session and its first frame, `opened`."""
+        """Opens a session, retrying after retryable errors. Returns the session and its first frame, `opened`.
+
+        Only a reconnect waits at the user's session quota, because its previous session may still count.
+        """
         started, backoff, tried = time.monotonic(), Backoff(), 0
         while True:
             tried += 1
@@ -445,13 +458,19 @@ class Connection(Live):
                 return await self._open_once(method, first(), stream)
             except MainstemError as error:
                 if linked := self._redirect_target(error, method.path):
-                    return await linked.open(method, first, stream, retry_for)
+                    return await linked.open(method, first, stream, retry_for, is_reconnect=is_reconnect)
                 if not may_repeat(error):
                     raise
+                limit = retry_for
+                if error.reason == "QUOTA_EXCEEDED" and not is_reconnect:
+                    limit = min(retry_for, _QUOTA_GRACE)
+                elif error.reason == "QUOTA_EXCEEDED" and time.monotonic() >= self._quota_warning_at:
+                    self._quota_warning_at = time.monotonic() + _QUOTA_WARNING_INTERVAL
+                    _log.warning("a session of %s is waiting to reconnect: %s", stream, error)
                 if tried < len(self.servers) or error.reason == "CONNECTION_FULL":
                     continue
                 pause = backoff.next()
-                if time.monotonic() - started + pause >= retry_for:
+                if time.monotonic() - started + pause >= limit:
                     raise
                 await asyncio.sleep(pause)
 

@@ -158,7 +158,11 @@ class Feed(Generic[D]):
             client=options.client_name,
         )
         session, response = await self._connection.open(
-            rpc.CONSUME_SESSION, lambda: wire.ConsumeSessionRequest(open=opening), options.stream, options.retry_for
+            rpc.CONSUME_SESSION,
+            lambda: wire.ConsumeSessionRequest(open=opening),
+            options.stream,
+            options.retry_for,
+            is_reconnect=self._consumer_id != 0,
         )
         consumer = response.opened.consumer
         if self._consumer_id not in (0, consumer.id):

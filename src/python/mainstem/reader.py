@@ -289,7 +289,9 @@ class Reader(Sequential[StoredMessage]):
 
         if self._cursor:
             self._open.start.cursor = self._cursor
-        session, response = await self._connection.open(rpc.READ_SESSION, first, self.stream, self._retry_for)
+        session, response = await self._connection.open(
+            rpc.READ_SESSION, first, self.stream, self._retry_for, is_reconnect=self._identity is not None
+        )
         opened = response.opened
         identity = (opened.stream_id, opened.epoch)
         if self._identity not in (None, identity):

@@ -15,12 +15,23 @@ from typing import Any
 
 import pytest
 
-from mainstem import AccessDenied, Client, Grant, InvalidArgument, PermissionDenied, Retry, Unauthenticated, aio
+from mainstem import (
+    AccessDenied,
+    Client,
+    Grant,
+    InvalidArgument,
+    MainstemError,
+    PermissionDenied,
+    Retry,
+    Unauthenticated,
+    aio,
+)
 from mainstem.config import Config
 from mainstem.connection import Connection
 from mainstem.v1.types_pb2 import ServerNode
 
 from .conftest import Server, cli, program, until
+from .proxy import Proxy
 
 # A call that is retried by mistake exceeds every timeout of these tests.
 FOREVER = 3_600
@@ -236,6 +247,73 @@ def test_a_forbidden_subject_fails_only_its_own_message(closed: ClosedCluster, s
     assert [message.subject for message in closed.admin.read(stream)] == [f"{stream}.allowed"] * 6
 
 
+def test_a_first_session_fails_at_the_session_quota(closed: ClosedCluster, stream: str) -> None:
+    create_resources(closed.admin, stream)
+    key_file = closed.create_user(stream, "--publish", "*", "--read", "*", "--consume", "*")
+    closed.run("user", "edit", stream, "--max-sessions", "1")
+
+    async def main() -> None:
+        async with aio.Client(closed.address, key_file=key_file, retry_for=FOREVER) as client:
+            await client.read(stream, follow=True).open()
+            opening = asyncio.gather(
+                client.read(stream, follow=True, retry_for=FOREVER).next(),
+                client.consumer(stream, "c", retry_for=FOREVER).next(),
+                client.publisher(stream).open(),
+                client.bucket(stream).watch().open(),
+                return_exceptions=True,
+            )
+            errors = await asyncio.wait_for(opening, 30)
+            assert [getattr(error, "reason", error) for error in errors] == ["QUOTA_EXCEEDED"] * 4
+
+    asyncio.run(main())
+
+
+def test_a_reconnect_waits_at_the_session_quota(
+    closed: ClosedCluster, stream: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mainstem.connection._QUOTA_GRACE", 0.0)
+    closed.admin.create_stream(stream)
+    key_file = closed.create_user(stream, "--read", stream)
+    closed.run("user", "edit", stream, "--max-sessions", "2")
+    with (
+        Proxy(closed.address) as proxy,
+        Client(proxy.address, key_file=key_file, learn=False) as client,
+        client.read(stream, follow=True, retry_for=FOREVER) as reader,
+    ):
+        with closed.client(key_file) as other, other.read(stream, follow=True):
+            closed.run("user", "edit", stream, "--max-sessions", "1")
+            proxy.cut()
+            until(lambda: reader.next(timeout=0.05) is None and "waiting to reconnect" in caplog.text)
+        closed.admin.publish(stream, "after")
+        message = reader.next(timeout=30)
+        assert message and message.payload == b"after"
+
+
+def test_a_publisher_fails_at_the_byte_quota(closed: ClosedCluster, stream: str) -> None:
+    with Client(closed.address, key_file=closed.admin_key_file, namespace=stream, retry_for=FOREVER) as client:
+        client.create_stream(stream)
+        closed.run("quota", "set", stream, "--bytes", "1KiB")
+        with client.publisher(stream, retry_for=FOREVER) as publisher:
+            for publish in (publisher.publish, client.publish):
+                with pytest.raises(MainstemError, match="QUOTA_EXCEEDED"):
+                    until(lambda publish=publish: not publish(stream, bytes(2_048), timeout=30))  # type: ignore[misc]
+
+
+def test_a_throttled_publisher_warns(
+    closed: ClosedCluster, stream: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mainstem.producer._SLOW_WARNING_DELAY", 0.0)
+    closed.admin.create_stream(stream)
+    key_file = closed.create_user(stream, "--publish", stream)
+    closed.run("user", "edit", stream, "--publish-rate", "1KiB")
+    with closed.client(key_file) as client, client.publisher(stream) as publisher:
+        for _ in range(3):
+            publisher.send(stream, bytes(256 << 10))
+        until(lambda: "publish rate" in caplog.text)
+        closed.run("user", "edit", stream, "--publish-rate", "none")
+    assert len(list(closed.admin.read(stream))) == 3
+
+
 @pytest.mark.parametrize("host", ["n1.example", "192.0.2.1", "[2001:db8::1]", "127.0.0.1.example", "localhost.example"])
 def test_a_key_needs_tls_beyond_loopback(host: str) -> None:
     """Creating a client does not connect."""
@@ -281,9 +359,10 @@ def test_invalid_settings_do_not_reveal_the_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
-def test_a_key_file_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+def test_key_file_encodings(tmp_path: Path, encoding: str, mark: str) -> None:
     key = unknown_key()
-    (tmp_path / "windows").write_text(f"\ufeff{key}\r\n", encoding=encoding)
+    (tmp_path / "windows").write_text(f"{mark}{key}\r\n", encoding=encoding)
     config = Config.of("127.0.0.1:7411", key_file=tmp_path / "windows")
     assert config.key and config.key.header == ("authorization", f"Bearer {key}")
     assert key[11:] not in repr(config)
