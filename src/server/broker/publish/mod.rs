@@ -5,6 +5,7 @@ pub mod counters;
 mod forward;
 pub mod ingest;
 pub mod instructions;
+pub mod restriction;
 pub(super) mod resume;
 mod rollup;
 mod schedules;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::counters::{check_increment, check_size_with_totals};
 use super::instructions::InstructionsBuilder;
+use super::restriction::Restriction;
 use super::transform::{check_stored_subject, slot_of};
 use crate::base::abbreviate_list;
 use crate::base::clock::Clock;
@@ -12,9 +13,7 @@ use crate::control::view::StreamView;
 use crate::model::batch::{BatchError, BatchHeader, BatchView, RecordError, RecordView};
 use crate::model::limits::{MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
 use crate::model::partition::Partitioning;
-use crate::model::rollup::{ROLLUP, Rollup};
-use crate::model::schedule::{TARGET, value_of};
-use crate::model::subject::{Filter, SubjectError, validate_subject};
+use crate::model::subject::{SubjectError, validate_subject};
 use crate::wire::{internal as pb, v1};
 
 /// Maximum number of subjects listed in an error message.
@@ -65,41 +64,6 @@ impl From<PublishError> for BatchFault {
     }
 }
 
-/// Limits a publisher to some of a stream's subjects.
-#[derive(Clone, Copy)]
-pub struct Restriction<'a> {
-    /// The subjects that belong to the stream and are granted to the publisher. Validation matches these filters
-    /// instead of the stream's, so a restriction adds no work for an allowed message.
-    pub allowed: &'a [Filter],
-    /// Decides about a message outside `allowed`. The argument is the affected subject, or `None` if the message
-    /// affects every subject of the stream.
-    pub decide: &'a (dyn Fn(Option<&str>) -> Result<(), PublishError> + Sync),
-}
-
-impl Restriction<'_> {
-    fn check_subject(&self, stream: &StreamView, subject: &str) -> Result<(), PublishError> {
-        if self.allowed.iter().any(|filter| filter.matches(subject)) {
-            return validate_subject(subject).map_err(|e| PublishError::BadMessage(e.to_string()));
-        }
-        check_subject(stream, subject)?;
-        (self.decide)(Some(subject))
-    }
-
-    /// Checks the valid headers with which a message affects other subjects than its own.
-    fn check_headers(&self, stream: &StreamView, record: &RecordView<'_>) -> Result<(), PublishError> {
-        let text = |name| value_of(record.headers, name).and_then(|value| std::str::from_utf8(value).ok());
-        if stream.spec.allow_rollup && matches!(text(ROLLUP).and_then(Rollup::parse), Some(Rollup::All)) {
-            (self.decide)(None)?;
-        }
-        if stream.spec.allow_schedules
-            && let Some(target) = text(TARGET)
-        {
-            self.check_subject(stream, target)?;
-        }
-        Ok(())
-    }
-}
-
 /// Validates every record of a batch for the given shard, and returns the TTLs, schedules and rollups parsed from the
 /// headers.
 pub fn validate_batch(
@@ -108,7 +72,7 @@ pub fn validate_batch(
     map_epoch: u64,
     batch: &Bytes,
     clock: &Clock,
-    restriction: Option<Restriction<'_>>,
+    mut restriction: Option<Restriction<'_>>,
 ) -> Result<Option<pb::Instructions>, BatchFault> {
     if map_epoch != stream.map.epoch() {
         return Err(BatchFault::from(PublishError::MapChanged {
@@ -119,15 +83,18 @@ pub fn validate_batch(
     let view = BatchView::parse(batch.clone()).map_err(|e| map_parse_error(batch, e))?;
     let sharded = stream.shards.len() > 1;
     let max = message_bytes_max(stream);
+    let has_indirect_subjects = stream.spec.allow_rollup || stream.spec.allow_schedules;
     // Consecutive records usually share a subject, which needs to be checked only once.
     let mut checked = "";
     let mut wrong: Option<BatchFault> = None;
     let mut instructions = InstructionsBuilder::default();
     for record in view.records() {
         let record = record.map_err(|e| map_parse_error(batch, e))?;
-        let valid = check_record(stream, &record, max, checked, restriction)
-            .and_then(|()| instructions.add(stream, &record, clock))
-            .and_then(|()| restriction.map_or(Ok(()), |restriction| restriction.check_headers(stream, &record)));
+        let mut valid = check_record(stream, &record, max, checked, restriction.as_mut())
+            .and_then(|()| instructions.add(stream, &record, clock));
+        if has_indirect_subjects && let Some(restriction) = &mut restriction {
+            valid = valid.and_then(|()| restriction.check_headers(stream, &record));
+        }
         match valid {
             Ok(()) => checked = record.subject,
             Err(error) => {
@@ -159,7 +126,7 @@ fn check_record(
     record: &RecordView<'_>,
     max: u64,
     checked: &str,
-    restriction: Option<Restriction<'_>>,
+    restriction: Option<&mut Restriction<'_>>,
 ) -> Result<(), PublishError> {
     let size = u64::from(record.size);
     if size > max {

@@ -4,10 +4,10 @@ use bytes::Bytes;
 
 use crate::base::clock::Clock;
 use crate::broker::error::PublishError;
-use crate::broker::publish::validate::{BatchFault, Restriction, validate_batch};
+use crate::broker::publish::restriction::{PrefixFilter, Restriction};
+use crate::broker::publish::validate::{BatchFault, validate_batch};
 use crate::control::view::StreamView;
 use crate::model::Revision;
-use crate::model::subject::Filter;
 use crate::service::{Permission, RequestContext, ServiceError, Subjects};
 use crate::wire::v1::Action;
 use crate::wire::{internal as pb, v1};
@@ -17,7 +17,7 @@ pub(super) struct PublishRights {
     /// The revisions of the access state and of the stream from which `allowed` was computed.
     revisions: (u64, Revision),
     /// `None` if the caller may publish to all subjects of the stream.
-    allowed: Option<Vec<Filter>>,
+    allowed: Option<Vec<PrefixFilter>>,
 }
 
 fn permission<'a>(action: Action, stream: &'a StreamView, subjects: Subjects<'a>) -> Permission<'a> {
@@ -29,6 +29,7 @@ impl PublishRights {
         // Read the revision first, so that a concurrent change causes another compilation.
         let revisions = (context.access_revision(), stream.revision);
         let allowed = context.publishable_subjects(stream)?;
+        let allowed = allowed.map(|filters| filters.into_iter().map(PrefixFilter::from).collect());
         Ok(Self { revisions, allowed })
     }
 
@@ -57,10 +58,10 @@ impl PublishRights {
                 message: error.message,
             })
         };
-        let restriction = self.allowed.as_deref().map(|allowed| Restriction {
-            allowed,
-            decide: &decide,
-        });
+        let restriction = self
+            .allowed
+            .as_deref()
+            .map(|allowed| Restriction::new(allowed, &decide));
         validate_batch(stream, shard, map_epoch, batch, clock, restriction)
     }
 
