@@ -122,12 +122,15 @@ async fn create_orders(admin: &Api) {
 async fn partial_reader_sees_only_its_subjects() {
     let (_cluster, admin) = closed().await;
     create_orders(&admin).await;
-    let eu = admin.as_new_user("eu", &["read orders orders.eu.>"]).await;
+    let eu = admin.as_new_user("eu", &["read orders orders.eu.> refunds.>"]).await;
     assert_eq!(fetch(&eu, "orders", &["orders.eu.*"]).await.unwrap(), ["orders.eu.1"]);
     for filters in [&[][..], &[">"], &["orders.*.1"], &["orders.eu.1", "orders.us.1"]] {
         let denial = failure(fetch(&eu, "orders", filters).await);
         assert_eq!(denial.reason, DENIED);
-        assert!(denial.message.contains("use --filter 'orders.eu.>'"), "{denial:?}");
+        assert!(
+            denial.message.contains("use the subject filter 'orders.eu.>';"),
+            "{denial:?}"
+        );
         let subjects = v1::ListSubjectsRequest {
             stream: "orders".into(),
             filters: strings(filters),
@@ -291,7 +294,8 @@ async fn buckets_and_locks_follow_subject_grants() {
     assert!(bucket.put("us.rate", "4").await.unwrap_err().is_access_denied());
     assert!(bucket.delete("us.rate", None).await.unwrap_err().is_access_denied());
     assert_eq!(bucket.keys_matching("eu.>").await.unwrap(), ["eu.rate"]);
-    assert!(bucket.keys().await.unwrap_err().is_access_denied());
+    let denial = bucket.keys().await.unwrap_err().to_string();
+    assert!(denial.contains("use the key filter 'eu.>'"), "{denial}");
     let lease = Duration::from_secs(30);
     bucket.lock("eu.leader", lease).await.unwrap().release().await.unwrap();
     assert!(bucket.lock("us.leader", lease).await.unwrap_err().is_access_denied());

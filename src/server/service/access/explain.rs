@@ -1,11 +1,14 @@
 //! The errors for denied requests. Each one says what the user may not do, and how an administrator can allow it.
 
+use std::collections::BTreeSet;
+
 use super::context::Identity;
 use super::failures::CredentialError;
-use super::rights::{Rights, granted_filters};
+use super::rights::{Rights, granted_filters, intersection};
 use super::{Gate, Permission, RequestContext, Subjects};
 use crate::base::abbreviate_list;
 use crate::base::reason::{self, Reason};
+use crate::control::view::StreamView;
 use crate::model::access::{NamePattern, ROLE_ADMIN, contains_key};
 use crate::model::subject::Filter;
 use crate::service::ServiceError;
@@ -104,7 +107,7 @@ pub(super) fn denial(
         message += &format!(" in cluster {:?}", cluster_name(gate));
         administrator += " of that cluster";
     }
-    message += &partial_grants(rights, permission).unwrap_or_default();
+    message += &partial_grants(gate, rights, permission).unwrap_or_default();
     if context.is_anonymous() {
         message += "; send an API key";
         if permission == Permission::Admin {
@@ -148,26 +151,43 @@ fn describe(permission: Permission<'_>) -> String {
 }
 
 /// If the user has the action on other subjects of the stream, names those subjects.
-fn partial_grants(rights: &Rights, permission: Permission<'_>) -> Option<String> {
-    let (action, user) = (permission.action()?, rights.user.as_ref()?);
-    let granted = granted_filters(&rights.access, user, action, permission.stream_name()?);
-    let granted: Vec<_> = granted.map(Filter::as_str).collect();
+fn partial_grants(gate: &Gate, rights: &Rights, permission: Permission<'_>) -> Option<String> {
+    let (action, user, (namespace, name)) = (permission.action()?, rights.user.as_ref()?, permission.stream_name()?);
+    let granted: Vec<_> = granted_filters(&rights.access, user, action, (namespace, name)).collect();
     if granted.is_empty() {
         return None;
     }
-    let list = abbreviate_list(granted.iter().map(|f| format!("{f:?}")), SUBJECTS_LISTED_MAX);
-    let takes_filters = matches!(action, Action::Read | Action::Consume);
-    if !takes_filters || !matches!(permission.subjects(), Subjects::Filters(_)) {
-        return Some(format!(", only {list}"));
-    }
-    let flags = granted.iter().take(SUBJECTS_LISTED_MAX);
-    let flags: Vec<_> = flags
-        .map(|f| format!("--filter '{}'", f.replace('\'', r"'\''")))
-        .collect();
-    let owner = if action == Action::Consume {
-        "a consumer with "
-    } else {
-        ""
+    let list = abbreviate_list(granted.iter().map(|f| format!("{:?}", f.as_str())), SUBJECTS_LISTED_MAX);
+    let takes_filters =
+        matches!(action, Action::Read | Action::Consume) && matches!(permission.subjects(), Subjects::Filters(_));
+    let stream = gate.control.view().stream(namespace, name);
+    let advice = match stream {
+        Some(stream) if takes_filters => suggest_filters(&stream, action, &granted),
+        Some(_) | None => None,
     };
-    Some(format!(", only {list}: use {owner}{}", flags.join(" ")))
+    Some(format!(", only {list}{}", advice.unwrap_or_default()))
+}
+
+/// Suggests the filters that select the granted subjects of a stream. For a bucket, they are filters on keys.
+fn suggest_filters(stream: &StreamView, action: Action, granted: &[&Filter]) -> Option<String> {
+    let accepted = stream.subjects.filters();
+    let usable = granted
+        .iter()
+        .flat_map(|granted| accepted.iter().filter_map(|own| intersection(granted, own)));
+    let usable: BTreeSet<Filter> = usable.collect();
+    let subjects: Vec<_> = usable.iter().take(SUBJECTS_LISTED_MAX).map(Filter::as_str).collect();
+    if subjects.is_empty() {
+        return None;
+    }
+    let keys = stream.spec.name.strip_prefix("KV_").and_then(|bucket| {
+        let prefix = format!("$KV.{bucket}.");
+        let keys = subjects.iter().map(|subject| subject.strip_prefix(prefix.as_str()));
+        keys.collect::<Option<Vec<_>>>()
+    });
+    let (what, filters) = match keys {
+        _ if action == Action::Consume => ("a consumer with the subject filter", subjects),
+        Some(keys) => ("the key filter", keys),
+        None => ("the subject filter", subjects),
+    };
+    Some(format!(": use {what} '{}'", filters.join("' or '")))
 }
