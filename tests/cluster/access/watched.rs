@@ -29,9 +29,15 @@ async fn reported_grants_allow_the_workload_after_closing() {
             .await
             .unwrap();
         fetch(&billing, "orders", &["orders.us.>"]).await.unwrap();
-        create_consumer(&billing, consumer_spec("orders", "worker", &[]))
+        create_consumer(&billing, consumer_spec("orders", "worker", &["orders.eu.>"]))
             .await
             .unwrap();
+        let poll = v1::ConsumeRequest {
+            stream: "orders".into(),
+            consumer: "worker".into(),
+            ..Default::default()
+        };
+        billing.consumers().consume(poll).await.unwrap();
     };
     workload().await;
     let open = v1::ReadOpen {
@@ -51,7 +57,7 @@ async fn reported_grants_allow_the_workload_after_closing() {
         ("anonymous", "read orders", 1),
         ("billing", "publish orders orders.us.1", 2),
         ("billing", "read orders orders.us.>", 2),
-        ("billing", "consume orders", 2),
+        ("billing", "consume orders orders.eu.>", 4),
     ];
     let rows = report(&admin).await;
     assert_eq!(

@@ -8,6 +8,16 @@ use crate::service::ServiceError;
 use crate::wire::v1::{AccessMode, Action};
 
 impl RequestContext {
+    /// Returns the permission to require before a consumer is looked up. The handler must then require `consume` on
+    /// the consumer's filters. A watched cluster counts only that second check, so that it reports the narrower grant.
+    pub(in crate::service) fn consumer_lookup<'a>(&self, namespace: &'a str, stream: &'a str) -> Permission<'a> {
+        if self.mode() == AccessMode::Watched {
+            Permission::Connect
+        } else {
+            Permission::stream(Action::Consume, namespace, stream)
+        }
+    }
+
     /// Like [`require`](Self::require), for a request that has already required the same action on the stream as a
     /// whole. A watched cluster then does not count the request twice.
     pub(in crate::service) fn require_subjects(&self, permission: Permission<'_>) -> Result<(), ServiceError> {

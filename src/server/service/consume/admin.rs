@@ -13,7 +13,7 @@ use crate::model::limits::PAGE_SIZE_MAX;
 use crate::service::admission::Admission;
 use crate::service::consume::directory::ConsumerDirectory;
 use crate::service::resolver::StreamResolver;
-use crate::service::{AuditLog, Permission, RequestContext, ServiceError};
+use crate::service::{AuditLog, Permission, RequestContext, ServiceError, Subjects};
 use crate::wire::v1::{self, Action, ConsumerSharing};
 use crate::wire::{consumer_spec, internal as pb};
 use pb::SettledKind;
@@ -45,7 +45,12 @@ impl ConsumerHandler {
         request: v1::CreateConsumerRequest,
     ) -> Result<v1::CreateConsumerResponse, ServiceError> {
         let spec = request.spec.unwrap_or_default();
-        let permission = Permission::any_of(CREATE_ACTIONS, &spec.namespace, &spec.stream);
+        let mut permission = Permission::any_of(CREATE_ACTIONS, &spec.namespace, &spec.stream);
+        if !context.is_granted(permission) {
+            // Make the denial suggest the narrowest grant.
+            let subjects = Subjects::Filters(&spec.filters);
+            permission = Permission::on(Action::Consume, &spec.namespace, &spec.stream, subjects);
+        }
         self.admission.ensure_accepting_changes(context, permission)?;
         self.resolver.require_version_2("a consumer")?;
         let spec =

@@ -66,7 +66,7 @@ impl DeadLetterHandler {
         context: &RequestContext,
         request: v1::ListDeadLettersRequest,
     ) -> Result<v1::ListDeadLettersResponse, ServiceError> {
-        let permission = Permission::stream(Action::Consume, &request.namespace, &request.stream);
+        let permission = context.consumer_lookup(&request.namespace, &request.stream);
         self.admission.ensure_member(context, permission)?;
         context.check_rate(Rate::Read)?;
         let response = self.page_of_dead_letters(context, request).await?;
@@ -92,7 +92,7 @@ impl DeadLetterHandler {
             .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
-        context.require_subjects(resolved.consume_permission())?;
+        context.require(resolved.consume_permission())?;
         // A shard assigns ranges of sequences before the filters are applied, so a client can reject a message that
         // the consumer would never have delivered.
         let may_see = |subject: &str| {

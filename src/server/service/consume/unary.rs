@@ -20,7 +20,7 @@ use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::service::access::Rate;
 use crate::service::outgoing::RESPONSE_BYTES_MAX;
 use crate::service::read::message_of;
-use crate::service::{Permission, RequestContext, ServiceError, drained};
+use crate::service::{RequestContext, ServiceError, drained};
 use crate::wire::consumer_spec::retry_delay_us;
 use crate::wire::internal as pb;
 use crate::wire::settled::{CALL_WEIGHT_MAX, weight};
@@ -239,7 +239,7 @@ impl DeliveryHandler {
         context: &RequestContext,
         request: v1::ConsumeRequest,
     ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), ServiceError> {
-        let permission = Permission::stream(v1::Action::Consume, &request.namespace, &request.stream);
+        let permission = context.consumer_lookup(&request.namespace, &request.stream);
         self.admission.ensure_accepting(context, permission)?;
         if request.max_messages > MESSAGES_MAX {
             let what = format!("max_messages must be 0 to {MESSAGES_MAX}, not {}", request.max_messages);
@@ -249,7 +249,7 @@ impl DeliveryHandler {
             .directory
             .consumer(&request.namespace, &request.stream, &request.consumer)
             .await?;
-        context.require_subjects(resolved.consume_permission())?;
+        context.require(resolved.consume_permission())?;
         let spec = resolved.spec();
         let is_for_sessions = matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed);
         if request.max_messages > 0 && is_for_sessions {

@@ -3,7 +3,7 @@
 use super::DeliveryHandler;
 use super::{End, In, ResolvedConsumer};
 use crate::base::reason;
-use crate::service::{Input, OPEN_TIMEOUT, Permission, RequestContext, ServiceError};
+use crate::service::{Input, OPEN_TIMEOUT, RequestContext, ServiceError};
 use crate::wire::v1;
 
 /// Maximum length of the name that a client reports for itself.
@@ -20,7 +20,7 @@ pub(super) async fn open(
     let Some(In::Open(open)) = first.ok_or(End::Disconnected)?.frame else {
         return Err(no_open("a session's first frame must be `open`"));
     };
-    context.require(Permission::stream(v1::Action::Consume, &open.namespace, &open.stream))?;
+    context.require(context.consumer_lookup(&open.namespace, &open.stream))?;
     if open.client.len() > CLIENT_NAME_BYTES_MAX {
         let what = format!(
             "`client` has {} bytes; at most {CLIENT_NAME_BYTES_MAX} are allowed",
@@ -32,7 +32,7 @@ pub(super) async fn open(
         .directory
         .consumer(&open.namespace, &open.stream, &open.consumer)
         .await?;
-    context.require_subjects(resolved.consume_permission())?;
+    context.require(resolved.consume_permission())?;
     context.keep(resolved.consume_permission());
     handler.resolver.check_current(&resolved.stream)?;
     Ok((resolved, open))
