@@ -87,20 +87,9 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
     let by_sequence = v1::GetBySequence { shard: 0, sequence: 1 };
     let any_grant = "publish read consume observe manage operate";
     match method {
-        "WhoAmI" | "GetServerInfo" | "ListStreams" | "ListMirrors" => (EVERYONE, Vec::new()),
-        "SetAccessMode"
-        | "GetAccessReport"
-        | "CreateUser"
-        | "GetUser"
-        | "ListUsers"
-        | "UpdateUser"
-        | "DeleteUser"
-        | "CreateRole"
-        | "ListRoles"
-        | "UpdateRole"
-        | "DeleteRole"
-        | "SetNamespaceQuota"
-        | "ListNamespaceQuotas" => ("", Vec::new()),
+        "WhoAmI" | "GetServerInfo" | "ListStreams" | "ListMirrors" | "ListNamespaceQuotas" => (EVERYONE, Vec::new()),
+        "SetAccessMode" | "GetAccessReport" | "CreateUser" | "GetUser" | "ListUsers" | "UpdateUser" | "DeleteUser"
+        | "CreateRole" | "ListRoles" | "UpdateRole" | "DeleteRole" | "SetNamespaceQuota" => ("", Vec::new()),
         "GetCluster" | "ListNodes" | "WatchEvents" | "Plan" | "ListRemotes" | "GetUpgrade" => ("operate", Vec::new()),
         "StepDown" | "MoveReplica" | "DrainNode" | "UndrainNode" | "RemoveNode" | "UpdateSettings" | "SetRemote"
         | "RemoveRemote" | "UpdateUpgrade" => ("operate", Vec::new()),
