@@ -302,7 +302,7 @@ fn stream_quota_applies_to_creation_mirrors_and_undelete() {
             &mut catalog,
             Op::CreateStream(create),
             "QUOTA_EXCEEDED",
-            "quota of 1 streams",
+            "stream quota (1)",
         );
     }
     catalog.apply_ok(remove_stream("default", "a"));

@@ -233,7 +233,7 @@ pub enum MetaRejection {
     LastAdministrator { why: String },
     /// The namespace has as many streams as its quota allows.
     #[error(
-        "namespace {namespace:?} has reached its quota of {max} streams; remove a stream, or raise the quota with \
+        "namespace {namespace:?} has reached its stream quota ({max}); remove a stream, or raise the quota with \
          `mainstem quota set`"
     )]
     StreamQuota { namespace: String, max: u32 },

@@ -107,7 +107,7 @@ impl RequestContext {
         if max > 0 && usage.sessions >= max {
             metrics::counter!(QUOTA_REJECTIONS_TOTAL, "quota" => "sessions").increment(1);
             let message = format!(
-                "user {user:?} has reached its quota of {max} sessions on this node; close a session, or have an \
+                "user {user:?} has reached its session quota ({max}) on this node; close a session, or have an \
                  administrator raise the quota with `mainstem user edit {user} --max-sessions N`"
             );
             return Err(ServiceError {

@@ -49,11 +49,22 @@ fn credentials(credentials: &[v1::Credential]) -> String {
     }))
 }
 
+/// Formats a quota, in which 0 means that there is no limit.
+fn limit(value: u64) -> String {
+    if value == 0 {
+        "unlimited".to_owned()
+    } else {
+        value.to_string()
+    }
+}
+
 fn user_quota(quota: Option<v1::UserQuota>) -> String {
     list(quota.map(|quota| {
         format!(
             "sessions={} publish_bytes_per_second={} read_bytes_per_second={}",
-            quota.sessions, quota.publish_bytes_per_second, quota.read_bytes_per_second
+            limit(quota.sessions.into()),
+            limit(quota.publish_bytes_per_second),
+            limit(quota.read_bytes_per_second)
         )
     }))
 }
@@ -154,10 +165,7 @@ impl MetaMachine {
                 event("access.mode", "", "", details)
             }
             Op::SetNamespaceQuota(quota) => {
-                let details = [
-                    ("streams", quota.streams.to_string()),
-                    ("bytes", quota.bytes.to_string()),
-                ];
+                let details = [("streams", limit(quota.streams.into())), ("bytes", limit(quota.bytes))];
                 event("quota.set", &spec::namespace(&quota.namespace).ok()?, "", details)
             }
             Op::InitCluster(init) => {
