@@ -321,7 +321,7 @@ fn overlap(a: &Grant, b: &Grant) -> bool {
         && (a.subjects.iter()).any(|a| b.subjects.iter().any(|b| texts_overlap(a, b)))
 }
 
-/// Describes the user's grants and roles that still allow some of what was revoked.
+/// Describes the user's grants and roles that still allow part of the revoked grant.
 async fn remaining_access(client: &Client, user: &User, revoked: &Grant) -> Vec<String> {
     let own = user.grants.iter().filter(|grant| overlap(grant, revoked));
     let mut found: Vec<String> = own.map(show::grant).collect();

@@ -113,7 +113,7 @@ async fn client_certificate_identifies_a_registered_user() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_cluster_stays_closed_after_restarts_and_on_new_nodes() {
-    // The logs are purged at once, so that a new node receives the catalog as a snapshot.
+    // The logs are purged immediately, so that a new node receives the catalog as a snapshot.
     let options = Options::plain()
         .flag("--storage-flush-interval", "100ms")
         .flag("--raft-log-keep", "0")

@@ -34,7 +34,7 @@ const CONCURRENT_HANDSHAKES_MAX: usize = 16;
 /// Number of consecutive searches that must miss an announcement before it is forgotten.
 const MISSED_SEARCHES_MAX: u32 = 3;
 
-/// What a node with this cluster's name has announced.
+/// The announcement of a node with this cluster's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Announcement {
     /// `HOST:PORT` of the node's peer listener.

@@ -24,7 +24,7 @@ use crate::wire::v1::AccessMode;
 /// Minimum interval between two catalog read barriers that unknown keys cause.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of requests that wait for a read barrier. Further unknown keys are rejected at once.
+/// Maximum number of requests that wait for a read barrier. Further unknown keys are rejected immediately.
 const CATCH_UP_WAITERS_MAX: usize = 256;
 
 /// A user name, and the credential that identifies the user.

@@ -79,7 +79,7 @@ impl fmt::Debug for RequestContext {
     }
 }
 
-/// Returns `true` if nobody but the node itself has the permission, in any mode.
+/// Returns `true` if only the node itself has the permission, in any mode.
 fn is_reserved(permission: Permission<'_>) -> bool {
     matches!(
         permission,
