@@ -239,7 +239,8 @@ async fn assert_protected(caller: &Caller) {
             .await
     };
     outcomes.push(("publish session", reason(session.await)));
-    let changes: [(&str, fn(&mut v1::StreamSpec)); 10] = [
+    type Change = fn(&mut v1::StreamSpec);
+    let changes: [(&str, Change); 10] = [
         ("limits", |spec| limits(spec).max_age_us = Some(1_000_000)),
         ("limits", |spec| limits(spec).max_messages = Some(1)),
         ("limits", |spec| limits(spec).max_bytes = Some(1 << 20)),
