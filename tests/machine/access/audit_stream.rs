@@ -51,6 +51,8 @@ fn replica_count_follows_the_nodes() {
     assert_eq!(replicas(&mut catalog, &[3, 4]), 2);
     assert_eq!(replicas(&mut catalog, &[]), 3);
     assert_eq!(replicas(&mut catalog, &[2, 3, 4]), 3, "an outage does not lower it");
+    let lower = edit(&catalog, |spec| spec.replicas = 1);
+    assert_rejected(&mut catalog, lower, "STREAM_PROTECTED", "keeps three replicas");
     let drain = |node_id, leaders_only| Op::DrainNode(pb::DrainNode { node_id, leaders_only });
     catalog.apply_ok(drain(4, false));
     catalog.apply_ok(drain(3, true));

@@ -74,6 +74,11 @@ fn check_update(old: &StreamSpec, new: &StreamSpec) -> Result<(), MetaRejection>
     if max_age_us(new).unwrap_or(u64::MAX) < max_age_us(old).unwrap_or(u64::MAX) {
         return Err(protected("the retention of the audit stream cannot be shortened"));
     }
+    if new.replicas < old.replicas.min(REPLICAS) {
+        return Err(protected(
+            "the audit stream keeps three replicas, or one per node in a smaller cluster",
+        ));
+    }
     let allowed = StreamSpec {
         description: new.description.clone(),
         metadata: new.metadata.clone(),
