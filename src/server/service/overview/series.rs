@@ -26,7 +26,8 @@ impl Series {
 
     /// Returns the sum of the newest `samples` values.
     pub fn recent_sum(&self, samples: usize) -> f32 {
-        self.0.iter().rev().take(samples).sum()
+        // `sum` would return -0.0 for an idle series, which is displayed with its sign.
+        self.0.iter().rev().take(samples).fold(0.0, |sum, value| sum + value)
     }
 
     /// Adds up series sample by sample.
@@ -168,6 +169,11 @@ mod tests {
         let mut sampler = Sampler::new(time + Duration::from_secs(2), Some((time, &timeline)));
         let all: Vec<_> = (0..=HISTORIES_MAX).map(|_| sampler.rate(Some(&busy), 8)).collect();
         assert_eq!(all.last(), Some(&Series(vec![4.0])));
+    }
+
+    #[test]
+    fn idle_series_sums_to_positive_zero() {
+        assert_eq!(Series::default().recent_sum(3).to_string(), "0");
     }
 
     #[test]
