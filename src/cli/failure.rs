@@ -188,6 +188,9 @@ fn hint(e: &ClientError) -> Option<String> {
             "the server is reachable but its certificate is not trusted: pass its CA certificate with --tls-ca, or \
              the name in the certificate with --tls-server-name"
         }
+        reason::UNREACHABLE if e.message.contains("CertificateRequired") => {
+            "the server requires a client certificate: pass --tls-cert and --tls-key"
+        }
         reason::UNREACHABLE => {
             "start a server with `mainstem dev`, or select another with --server ADDRESS or `mainstem context use \
              NAME`"
@@ -280,6 +283,11 @@ fn hint(e: &ClientError) -> Option<String> {
         "QUOTA_EXCEEDED" => "an administrator can raise the quota with `mainstem quota set` or `mainstem user edit`",
         "AUDIT_BACKLOG" => "`mainstem cluster health` shows why the audit stream is unavailable",
         "UPGRADE_BLOCKED" => "`mainstem cluster upgrade` shows the active cluster version and each node's version",
+        // With TLS 1.3, a server rejects a client after the handshake, and the client often sees only the close.
+        reason::CONNECTION_LOST => {
+            "check the result before you retry; a publish with --msg-id is safe to retry with the same id. If a TLS \
+             server closes every connection, it may require a client certificate: pass --tls-cert and --tls-key"
+        }
         reason::BAD_CONFIG | reason::BAD_MESSAGE => return None,
         _ if e.is_not_found() => "`mainstem stream ls` lists the streams",
         _ => match e.retry {

@@ -578,10 +578,8 @@ async fn tls_by_flags_and_by_context() {
     let own = ["--tls-cert", &own_cert, "--tls-key", &own_key];
     cli.ok(&[&["stream", "create", "s"][..], &tls, &own].concat());
     cli.ok(&[&["pub", "s", "secret"][..], &tls, &own].concat());
-    assert!(
-        !cli.run(&[&["info"][..], &tls].concat()).status.success(),
-        "no certificate"
-    );
+    let rejected = cli.fails(4, &[&["info"][..], &tls].concat());
+    assert!(rejected.contains("--tls-cert"), "{rejected}");
     assert!(!cli.run(&["info"]).status.success(), "no TLS");
     let address = node.client_addr();
     cli.ok(&[&["context", "add", "safe", "--server", &address][..], &tls, &own].concat());
