@@ -67,7 +67,10 @@ stage() {
     install -D -m 644 -t "$share/mainstem/prometheus" deploy/prometheus/{prometheus,rules}.yml
     install -D -m 644 -t "$share/mainstem/grafana" deploy/grafana/mainstem.json
     mkdir -p "$share/doc/mainstem"
-    tar -c --exclude=__pycache__ --exclude='.*' --exclude=venv ./*.md LICENSE docs | tar -x --no-same-owner -C "$share/doc/mainstem"
+    # The manual, and the files that it links to.
+    tar -c --exclude=__pycache__ --exclude='.*' --exclude=venv -- *.md LICENSE docs proto/mainstem/v1 bench/README.md \
+        src/client/README.md deploy/{Dockerfile*,compose,grafana,kubernetes,prometheus,systemd} |
+        tar -x --no-same-owner -C "$share/doc/mainstem"
     chmod -R u=rwX,go=rX "$prefix"
 }
 

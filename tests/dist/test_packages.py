@@ -110,6 +110,13 @@ def test_tarball(prefix: Path, program: Path, tmp_path: Path) -> None:
     check_installation(prefix, program, tmp_path)
 
 
+def test_links_of_the_packaged_manual_resolve(prefix: Path) -> None:
+    pages = sorted((prefix / "share/doc/mainstem/docs").rglob("*.md"))
+    links = [(page, link) for page in pages for link in re.findall(r"\]\((\.\./[^)#]+)", page.read_text())]
+    assert links
+    assert [(page.name, link) for page, link in links if not (page.parent / link).exists()] == []
+
+
 def test_wheel(dist: Path, prefix: Path, tmp_path: Path) -> None:
     """Runs the first program of the packaged Python guide in a new virtual environment."""
     python = tmp_path / "venv/bin/python"
