@@ -296,7 +296,7 @@ groups:
           severity: warning
         annotations:
           summary: Clients of cluster {{ $labels.cluster }} fail to authenticate
-          description: '{{ $value | humanize }} requests per second fail, with the cause "{{ $labels.cause }}".'
+          description: '{{ $value | printf "%.2f" }} requests per second fail, with the cause "{{ $labels.cause }}".'
           runbook_url: docs/operate/alerts.md#mainstemauthenticationfailures
 
       - alert: MainstemAccessDenied
@@ -306,7 +306,7 @@ groups:
           severity: warning
         annotations:
           summary: Clients of cluster {{ $labels.cluster }} are denied access
-          description: '{{ $value | humanize }} requests per second lack the permission "{{ $labels.action }}".'
+          description: '{{ $value | printf "%.2f" }} requests per second lack the permission "{{ $labels.action }}".'
           runbook_url: docs/operate/alerts.md#mainstemaccessdenied
 
       - alert: MainstemQuotaExceeded
@@ -316,7 +316,7 @@ groups:
           severity: warning
         annotations:
           summary: A quota in cluster {{ $labels.cluster }} is rejecting requests
-          description: '{{ $value | humanize }} requests per second exceed a {{ $labels.quota }} quota.'
+          description: '{{ $value | printf "%.2f" }} requests per second exceed a {{ $labels.quota }} quota.'
           runbook_url: docs/operate/alerts.md#mainstemquotaexceeded
 
       - alert: MainstemAuditBacklog

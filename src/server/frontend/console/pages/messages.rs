@@ -194,7 +194,7 @@ fn results(call: &Call, selected: &Selected, found: &Found) -> Markup {
             (ui::empty(
                 Icon::MESSAGE,
                 "No messages",
-                "Nothing has been published here, or retention has deleted every message.",
+                "The stream is empty, or has no message that your grants allow you to read.",
                 None,
             ))
         }
