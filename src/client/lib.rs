@@ -28,6 +28,7 @@ mod admin;
 mod atomic;
 #[doc(hidden)]
 pub mod backoff;
+mod backup;
 mod cluster;
 mod coalescer;
 mod config;
@@ -59,6 +60,7 @@ use self::connection::Connection;
 
 pub use admin::Purge;
 pub use atomic::Expectations;
+pub use backup::ShardExport;
 pub use cluster::{ClusterEvents, Target};
 pub use config::{ClientConfig, DEFAULT_ADDRESS, TlsConfig};
 pub use consumer::{Consumer, ConsumerBuilder, Delivered};

@@ -183,6 +183,11 @@ impl StreamView {
         self.shards.iter().all(|place| place.updated >= self.copy_revision)
     }
 
+    /// Returns true if the stream is being restored from a backup, and so may be incomplete.
+    pub fn is_restoring(&self) -> bool {
+        self.copy.as_ref().is_some_and(|copy| copy.restoring)
+    }
+
     /// Returns the namespace and name.
     pub fn key(&self) -> (String, String) {
         (self.spec.namespace.clone(), self.spec.name.clone())

@@ -470,6 +470,7 @@ fn stream_of(
         removed_until_us: (stream.state == v1::StreamState::Removed).then(|| stream.removed_until.get()),
         map: Some(v1::ShardMap::from(&stream.map)),
         shards: shards.collect(),
+        restoring: stream.is_restoring(),
         written_in: stream
             .written_elsewhere()
             .map(|copy| copy.cluster.clone())

@@ -1,0 +1,221 @@
+//! The calls that export and restore streams and access rules. The caller stores the exported data.
+
+use bytes::Bytes;
+
+use super::Client;
+use super::admin::{request_id, required};
+use super::config::GRPC_MESSAGE_BYTES_MAX;
+use super::connection::{Channel, Idempotency};
+use super::error::ClientError;
+use crate::wire::v1;
+use crate::wire::v1::backup_service_client::BackupServiceClient;
+
+fn backup(channel: Channel) -> BackupServiceClient<Channel> {
+    BackupServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+}
+
+/// Returns the namespace and the name of a stream.
+fn name_of(stream: &v1::Stream) -> (String, String) {
+    let spec = stream.spec.as_ref();
+    spec.map(|spec| (spec.namespace.clone(), spec.name.clone()))
+        .unwrap_or_default()
+}
+
+/// An export of one shard, returned by [`Client::export_shard`].
+#[derive(Debug)]
+pub struct ShardExport {
+    client: Client,
+    /// The next request, or `None` after the last response.
+    request: Option<v1::ExportShardRequest>,
+}
+
+impl ShardExport {
+    /// Sets the preferred size of a piece. The default and the maximum are 4 MiB.
+    pub fn piece_bytes(mut self, bytes: u32) -> Self {
+        if let Some(request) = &mut self.request {
+            request.piece_bytes = bytes;
+        }
+        self
+    }
+
+    /// Returns the next response, or `None` after the response that has `done` set. It can be called again after an
+    /// error.
+    pub async fn next(&mut self) -> Result<Option<v1::ExportShardResponse>, ClientError> {
+        let Some(request) = &self.request else {
+            return Ok(None);
+        };
+        let client = &self.client;
+        let call = async |c| backup(c).export_shard(client.request(request.clone())).await;
+        let response = client.connection.call(Idempotency::Safe, call).await?;
+        if response.done.is_some() {
+            self.request = None;
+        } else if response.cursor.is_empty() {
+            return Err(ClientError::bad_response("the export ended without a result"));
+        } else if let Some(request) = &mut self.request {
+            request.cursor = Bytes::copy_from_slice(&response.cursor);
+        }
+        Ok(Some(response))
+    }
+}
+
+impl Client {
+    /// Starts an export of one shard. Pass the `continuation` of the previous export to get only the newer messages,
+    /// or an empty value to get all messages.
+    pub fn export_shard(&self, stream: &v1::Stream, shard: u32, continuation: Bytes) -> ShardExport {
+        let (namespace, name) = name_of(stream);
+        ShardExport {
+            client: self.clone(),
+            request: Some(v1::ExportShardRequest {
+                namespace,
+                name,
+                stream_id: stream.stream_id.clone(),
+                shard,
+                continuation,
+                ..v1::ExportShardRequest::default()
+            }),
+        }
+    }
+
+    /// Creates the stream that a backup is restored into, or returns the progress of an earlier attempt.
+    pub async fn begin_restore(
+        &self,
+        mut request: v1::BeginRestoreRequest,
+    ) -> Result<v1::BeginRestoreResponse, ClientError> {
+        if let Some(spec) = &mut request.spec
+            && spec.namespace.is_empty()
+        {
+            spec.namespace = self.namespace();
+        }
+        let call = async |c| backup(c).begin_restore(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
+    /// Stores exported pieces in a shard of the stream that [`begin_restore`](Self::begin_restore) returned. Batches
+    /// that were appended after `until_us` are left out.
+    pub async fn restore_shard(
+        &self,
+        stream: &v1::Stream,
+        shard: u32,
+        pieces: Vec<v1::BackupPiece>,
+        until_us: Option<u64>,
+    ) -> Result<v1::RestoreShardResponse, ClientError> {
+        let (namespace, name) = name_of(stream);
+        let request = v1::RestoreShardRequest {
+            namespace,
+            name,
+            stream_id: stream.stream_id.clone(),
+            shard,
+            pieces,
+            until_us,
+        };
+        let call = async |c| backup(c).restore_shard(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
+    /// Makes a restored stream available, provided that each of its shards is in the expected state.
+    pub async fn finish_restore(
+        &self,
+        stream: &v1::Stream,
+        shards: Vec<v1::RestoredShard>,
+    ) -> Result<v1::Stream, ClientError> {
+        let (namespace, name) = name_of(stream);
+        let request = v1::FinishRestoreRequest {
+            namespace,
+            name,
+            stream_id: stream.stream_id.clone(),
+            shards,
+        };
+        let call = async |c| backup(c).finish_restore(self.request(request.clone())).await;
+        required(self.connection.call(Idempotency::Safe, call).await?.stream)
+    }
+
+    /// Returns the users with the hashes of their keys, the roles and the namespace quotas. Needs the role `admin`.
+    pub async fn export_access(&self) -> Result<v1::AccessBackup, ClientError> {
+        let mut users = Vec::new();
+        let mut page_token = String::new();
+        loop {
+            let request = v1::ExportUsersRequest { page_token };
+            let call = async |c| backup(c).export_users(self.request(request.clone())).await;
+            let mut page = self.connection.call(Idempotency::Safe, call).await?;
+            users.append(&mut page.users);
+            if page.next_page_token.is_empty() {
+                break;
+            }
+            page_token = page.next_page_token;
+        }
+        let mut roles = self.list_roles().await?;
+        roles.retain(|role| !role.built_in);
+        let quotas = self.namespace_quotas().await?.into_iter();
+        Ok(v1::AccessBackup {
+            users,
+            roles,
+            quotas: quotas.filter_map(|usage| usage.quota).collect(),
+        })
+    }
+
+    /// Creates the roles, users and quotas that this cluster does not have. Existing ones are never changed.
+    ///
+    /// Returns the entries that were skipped, such as `user billing`: those that exist with other settings, and the
+    /// users that have a skipped role, because that role could grant them other rights.
+    pub async fn restore_access(&self, access: &v1::AccessBackup) -> Result<Vec<String>, ClientError> {
+        let mut skipped = Vec::new();
+        let mut skipped_roles = Vec::new();
+        for role in &access.roles {
+            match self.create_role(role.clone()).await {
+                Ok(_) => {}
+                Err(error) if error.reason == "ROLE_DIFFERS" => {
+                    skipped.push(format!("role {}", role.name));
+                    skipped_roles.push(&role.name);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        for user in &access.users {
+            if user.roles.iter().any(|role| skipped_roles.contains(&role)) {
+                skipped.push(format!("user {}", user.name));
+                continue;
+            }
+            match self.create_user(user.clone()).await {
+                Ok(_) => {}
+                Err(error) if error.code == tonic::Code::AlreadyExists => skipped.push(format!("user {}", user.name)),
+                Err(error) => return Err(error),
+            }
+        }
+        let existing = self.namespace_quotas().await?;
+        for quota in &access.quotas {
+            let mut quotas = existing.iter().filter_map(|usage| usage.quota.as_ref());
+            match quotas.find(|own| own.namespace == quota.namespace) {
+                None => drop(self.set_namespace_quota(quota.clone()).await?),
+                Some(own) if own == quota => {}
+                Some(_) => skipped.push(format!("quota {}", quota.namespace)),
+            }
+        }
+        Ok(skipped)
+    }
+
+    /// Records a successful run of a backup, so that the cluster can report when the next run is overdue.
+    pub async fn record_backup(&self, record: v1::BackupRecord) -> Result<(), ClientError> {
+        let request = v1::RecordBackupRequest {
+            backup: Some(record),
+            request_id: request_id(),
+        };
+        let call = async |c| backup(c).record_backup(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await.map(drop)
+    }
+
+    /// Lists the last successful run of each backup.
+    pub async fn backups(&self) -> Result<v1::ListBackupsResponse, ClientError> {
+        let call = async |c| backup(c).list_backups(self.request(v1::ListBackupsRequest {})).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
+    /// Deletes the cluster's record of a backup, so that it is no longer reported as overdue.
+    pub async fn forget_backup(&self, name: &str) -> Result<(), ClientError> {
+        let request = v1::ForgetBackupRequest {
+            name: name.to_owned(),
+            request_id: request_id(),
+        };
+        let call = async |c| backup(c).forget_backup(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await.map(drop)
+    }
+}
