@@ -8,6 +8,7 @@ mod identity;
 mod key;
 mod linked;
 pub(crate) mod liveness;
+pub(crate) mod redirect;
 mod version;
 
 use std::collections::HashMap;
@@ -124,7 +125,9 @@ impl Connection {
             learn_nodes: false,
             ..self.config.clone()
         };
-        Self::build(Some(cluster.parse().map_err(bad)?), self.bearer.clone(), config)
+        let linked = Self::build(Some(cluster.parse().map_err(bad)?), self.bearer.clone(), config)?;
+        linked.inherit_failures(self);
+        Ok(linked)
     }
 
     /// Creates a connection to the same cluster that authenticates with this key.

@@ -24,7 +24,9 @@ pub(super) enum Source<'a> {
 
 /// Fetches pages with unary calls until a call returns no messages.
 pub(super) struct Calls<'a> {
-    client: &'a Client,
+    client: Client,
+    /// Whether a call has succeeded. Later calls stay in that cluster, because their acks refer to its messages.
+    has_fetched: bool,
     stream: &'a str,
     name: &'a str,
     /// Maximum number of messages per call.
@@ -62,7 +64,8 @@ fn ack(message: &StoredMessage, attempt: u32, kind: AckKind, delay: Duration) ->
 impl<'a> Source<'a> {
     pub(super) fn calls(client: &'a Client, (stream, name): (&'a str, &'a str), page_max: u32) -> Self {
         Source::Calls(Calls {
-            client,
+            client: client.clone(),
+            has_fetched: false,
             stream,
             name,
             page_max,
@@ -83,7 +86,7 @@ impl<'a> Source<'a> {
             Source::Calls(calls) => {
                 if calls.page.len() == 0 {
                     let max = u32::try_from(left).unwrap_or(u32::MAX).min(calls.page_max);
-                    let page = calls.call(calls.acks.clone(), max).await?;
+                    let page = calls.fetch(max).await?;
                     calls.acks.clear();
                     calls.page = page.into_iter();
                 }
@@ -153,6 +156,22 @@ impl<'a> Source<'a> {
 }
 
 impl Calls<'_> {
+    /// Sends the pending acks and fetches a page. The first call follows a redirect from a mirror to the stream's writer.
+    async fn fetch(&mut self, max: u32) -> Result<Vec<Delivery>, Failure> {
+        let acks = self.acks.clone();
+        let page = self.client.consume(self.stream, self.name, acks, max, Duration::ZERO);
+        let page = page.await;
+        if !std::mem::replace(&mut self.has_fetched, true)
+            && let Err(error) = &page
+            && error.reason == "STREAM_IS_MIRROR"
+            && let Some(writer) = error.cluster()
+        {
+            self.client = self.client.of_cluster(writer)?;
+            return self.call(Vec::new(), max).await;
+        }
+        Ok(page?)
+    }
+
     async fn call(&self, acks: Vec<Ack>, max: u32) -> Result<Vec<Delivery>, Failure> {
         let wait = Duration::ZERO;
         Ok(self.client.consume(self.stream, self.name, acks, max, wait).await?)

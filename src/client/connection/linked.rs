@@ -21,10 +21,9 @@ impl Connection {
             return Ok(());
         }
         let channel = InterceptedService::new(self.channel(&address.name)?, self.destination(index).direct());
-        let info = ServerServiceClient::new(channel)
-            .get_server_info(v1::GetServerInfoRequest {})
-            .await
-            .map_err(ClientError::from)?;
+        let mut server = ServerServiceClient::new(channel.clone());
+        let request = async { Ok(server.get_server_info(v1::GetServerInfoRequest {}).await?) };
+        let info = self.unless_unresponsive(channel, request).await?;
         if !info.get_ref().features.iter().any(|feature| feature == LINKED_CLUSTERS) {
             let message = format!(
                 "the server at {} (version {}) is too old to forward calls to other clusters",

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tonic::{Response, Status, Streaming};
+use tonic::{Code, Response, Status, Streaming};
 
-use super::Channel;
+use super::{Channel, Connection};
+use crate::error::{ClientError, reason};
 use crate::wire::v1;
 use crate::wire::v1::server_service_client::ServerServiceClient;
 
@@ -67,6 +68,34 @@ pub(super) async fn with_liveness_check<T>(
         }
         // The server is alive, so the call is merely slow.
         (timeout, time) = (BUSY_PROBE_DELAY, BUSY_PROBE_TIMEOUT);
+    }
+}
+
+impl Connection {
+    /// Runs a step of opening a session. If there are other addresses to try, fails as soon as the server fails a probe,
+    /// so that the nodes of a lost region do not each cost a call timeout.
+    pub(crate) async fn unless_unresponsive<T>(
+        &self,
+        channel: Channel,
+        opening: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        if self.address_count() == 1 {
+            return opening.await;
+        }
+        let unresponsive = async {
+            tokio::time::sleep(CALL_PROBE_DELAY).await;
+            while is_responsive(channel.clone(), BUSY_PROBE_TIMEOUT).await {
+                tokio::time::sleep(BUSY_PROBE_DELAY).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            opened = opening => opened,
+            () = unresponsive => {
+                let message = format!("the server did not respond within {BUSY_PROBE_TIMEOUT:?}");
+                Err(ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, message))
+            }
+        }
     }
 }
 

@@ -183,6 +183,10 @@ impl Client {
     ///
     /// This suits programs that poll occasionally. A [`Consumer`](crate::Consumer) has higher throughput. If the
     /// response is lost, its messages are redelivered after the ack wait.
+    ///
+    /// Unlike a `Consumer`, this call does not follow a region failover. At a mirror it fails with `STREAM_IS_MIRROR`,
+    /// and [`ClientError::cluster`] names the writer. Do not send `acks` to another cluster than the one that delivered
+    /// their messages, because a forced promotion reuses sequences.
     pub async fn consume(
         &self,
         stream: &str,
@@ -199,6 +203,7 @@ impl Client {
             max_messages,
             max_bytes: 0,
             wait_us: micros(wait),
+            resume_token: None,
         };
         let call = async |c| {
             let mut call = tonic::Request::new(request.clone());

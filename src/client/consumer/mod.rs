@@ -2,6 +2,7 @@
 
 mod admin;
 mod buffer;
+mod failover;
 mod keys;
 mod outbox;
 mod session;
@@ -13,6 +14,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures_util::Stream;
+use parking_lot::MutexGuard;
 use tokio::sync::oneshot;
 
 use super::connection::Connection;
@@ -23,7 +25,7 @@ use crate::model::micros;
 use crate::wire::v1::{Ack, AckKind, ReadCredit};
 
 use buffer::{KeyGuard, PrefetchBuffer};
-use outbox::{Command, Outbox};
+use outbox::{Command, History, Outbox};
 use session::Session;
 
 /// A builder for a [`Consumer`], created by [`Client::consumer`](crate::Client::consumer).
@@ -34,7 +36,7 @@ pub struct ConsumerBuilder {
     stream: String,
     name: String,
     credit: ReadCredit,
-    retry_for: Duration,
+    retry_for: Option<Duration>,
     options: DeliveryOptions,
     one_per_key: bool,
 }
@@ -72,7 +74,7 @@ impl ConsumerBuilder {
                 messages: 1_000,
                 bytes: 16 << 20,
             },
-            retry_for: Duration::from_secs(60),
+            retry_for: None,
             one_per_key: false,
             options: DeliveryOptions {
                 client: default_client_name(),
@@ -91,9 +93,12 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how long to keep reconnecting before [`Consumer::next`] fails. The default is 60 s.
+    /// Sets how long to keep reconnecting before [`Consumer::next`] fails.
+    ///
+    /// The default is 60 s, except while a reachable mirror has the consumer and the stream's writer is unreachable. An
+    /// open consumer then waits until the writer returns or the mirror is promoted.
     pub fn retry_for(mut self, time: Duration) -> Self {
-        self.retry_for = time;
+        self.retry_for = Some(time);
         self
     }
 
@@ -168,7 +173,8 @@ impl ConsumerBuilder {
 /// A client of a durable consumer, with at-least-once delivery.
 ///
 /// A message that is not acknowledged within the ack wait is redelivered, to this client or another. If the connection
-/// breaks, the client reconnects and resends any unconfirmed acks.
+/// breaks, the client reconnects and resends any unconfirmed acks. After a region failover, it continues in the cluster
+/// that writes the stream.
 ///
 /// ```no_run
 /// use mainstem_client::{Client, ClientError};
@@ -215,17 +221,24 @@ impl Consumer {
                 self.outbox.push(Command::Ack(message.unused_ack(), None));
                 continue;
             }
-            let ack = if self.outbox.was_settled(message.position()) {
+            if self.outbox.was_settled(message.position()) {
                 // This is a redelivery of an acknowledged message, and the first ack may have been lost.
-                message.build_ack(AckKind::Done, Duration::ZERO)
-            } else if !message.is_before_deadline() && !self.buffer.keeps_order() {
+                if let Some(_held) = message.if_valid() {
+                    let ack = message.build_ack(AckKind::Done, Duration::ZERO);
+                    self.outbox.push(Command::Ack(ack, None));
+                }
+                continue;
+            }
+            let ack = if !message.is_before_deadline() && !self.buffer.keeps_order() {
                 // The ack wait has expired, so another client may have the message, and the application must not
                 // receive it. If no other client has it, the `Unused` ack keeps this delivery from counting as an
                 // attempt. Ordered consumers skip this check, because the buffer has just checked the deadline, and
                 // skipping the message now would let the next one overtake it.
                 message.unused_ack()
             } else {
-                self.outbox.record_taken(message.position(), message.ack_deadline);
+                if let Some(_held) = message.if_valid() {
+                    self.outbox.record_taken(message.position(), message.ack_deadline);
+                }
                 return next;
             };
             self.outbox.push(Command::Ack(ack, None));
@@ -276,12 +289,13 @@ pub struct Delivered {
     size: u64,
     /// The time after which the message may be redelivered to another client. `None` means never.
     ack_deadline: Option<Instant>,
-    /// For an exclusive consumer, how many times the client had reconnected when this message was delivered. The server
-    /// redelivers messages from earlier sessions.
+    /// The client's generation when this message was delivered. The server redelivers messages from earlier generations.
     generation: u64,
     /// How many times the client had seen the consumer reset when this message was delivered. An ack is dropped if the
     /// count has changed since.
     resets: u64,
+    /// How many region failovers the client had followed when this message was delivered.
+    failovers: u64,
     /// The server's ID of the session that delivered the message.
     session_id: u64,
     /// If the message is still in the prefetch buffer at this time, the client returns it to the server or asks for
@@ -349,10 +363,14 @@ impl Delivered {
         }
     }
 
+    fn if_valid(&self) -> Option<MutexGuard<'_, History>> {
+        self.outbox.if_valid(self.resets, self.failovers, self.position())
+    }
+
     /// Queues an ack. It is dropped if the consumer was reset after the delivery, since the message will be
-    /// redelivered.
+    /// redelivered. It is also dropped if a forced failover lost the message, since its sequence is reused.
     fn send(&self, ack: Ack, confirmed: Option<oneshot::Sender<()>>) {
-        let Some(_held) = self.outbox.unless_reset(self.resets) else {
+        let Some(_held) = self.if_valid() else {
             return;
         };
         let kind = ack.kind();
@@ -402,7 +420,7 @@ impl Delivered {
 
     /// Acknowledges the message and waits until the ack is durable, after which the message is never redelivered.
     ///
-    /// Fails if the consumer was reset after the message was delivered.
+    /// Fails if the consumer was reset after the message was delivered, or if a forced region failover lost the message.
     pub async fn ack_confirmed(self) -> Result<(), ClientError> {
         let (confirmed, confirmation) = oneshot::channel();
         self.send(self.build_ack(AckKind::Done, Duration::ZERO), Some(confirmed));

@@ -9,8 +9,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tonic::Code;
 
+use super::failover::{Failovers, keeps, trim};
 use crate::error::{ClientError, RetryClass, reason};
-use crate::wire::v1::{Ack, AckKind};
+use crate::wire::v1::{Ack, AckKind, ConsumeFailover};
 
 /// Queue length at which in-progress acks are dropped.
 const BUSY_QUEUE_LEN: usize = 100_000;
@@ -57,8 +58,8 @@ struct State {
     has_ended: bool,
     /// The error that ended the session.
     error: Option<ClientError>,
-    /// For an exclusive consumer, how many times the client has reconnected. The server redelivers messages from
-    /// earlier sessions.
+    /// How many times the client has followed a region failover or, for an exclusive consumer, has reconnected. The
+    /// server redelivers messages from earlier sessions.
     generation: u64,
     /// For a keyed consumer, the number of naks per shard that the server has not confirmed yet. While a shard has any,
     /// its messages are withheld from the application, because they may have the same key as a nak'd message and would
@@ -103,8 +104,15 @@ impl LateAcks {
 pub(super) struct Outbox {
     state: Mutex<State>,
     more: Notify,
+    history: Mutex<History>,
+}
+
+/// The events that can invalidate earlier deliveries.
+#[derive(Default)]
+pub(super) struct History {
     /// How many times the client has seen the consumer reset.
-    resets: Mutex<u64>,
+    resets: u64,
+    failovers: Failovers,
 }
 
 impl std::fmt::Debug for Outbox {
@@ -163,8 +171,7 @@ impl Outbox {
         }
     }
 
-    /// Counts a reconnect of an exclusive consumer, whose unacknowledged messages are redelivered in the new session.
-    /// Returns the new count.
+    /// Counts a reconnect after which the unacknowledged messages are redelivered. Returns the new count.
     pub fn next_generation(&self) -> u64 {
         let mut state = self.state.lock();
         state.generation += 1;
@@ -292,20 +299,47 @@ impl Outbox {
     /// Handles a consumer reset, after which acknowledged messages are redelivered. Discards all state about earlier
     /// deliveries and returns the new reset count.
     pub fn reset(&self) -> u64 {
-        let mut resets = self.resets.lock();
-        *resets += 1;
+        let mut history = self.history.lock();
+        history.resets += 1;
         let mut state = self.state.lock();
         state.waiting.retain(|command| !matches!(command, Command::Ack(..)));
         state.late.noted.clear();
         state.taken.iter_mut().for_each(BTreeMap::clear);
         state.returning.iter_mut().for_each(HashMap::clear);
-        *resets
+        history.resets
     }
 
-    /// Returns a guard that blocks the processing of a consumer reset while the caller queues an ack. Returns `None` if
-    /// the reset count is no longer `since`.
-    pub fn unless_reset(&self, since: u64) -> Option<MutexGuard<'_, u64>> {
-        Some(self.resets.lock()).filter(|resets| **resets == since)
+    /// Handles a region failover. Discards all state about the messages that the new writer does not have, and returns
+    /// the new failover count.
+    pub fn follow_failover(&self, failover: &ConsumeFailover) -> u64 {
+        let mut history = self.history.lock();
+        let mut dropped_naks = Vec::new();
+        {
+            let mut state = self.state.lock();
+            state.waiting.retain_mut(|command| {
+                let Command::Ack(ack, _) = command else { return true };
+                if !trim(failover, ack) && ack.kind() == AckKind::Return {
+                    dropped_naks.push(ack.shard);
+                }
+                ack.count > 0
+            });
+            state.late.noted.retain(|place, _| keeps(failover, *place));
+            if let Some(taken) = &mut state.taken {
+                taken.retain(|place, _| keeps(failover, *place));
+            }
+        }
+        for shard in dropped_naks {
+            self.end_return(shard);
+        }
+        history.failovers.push(failover.clone())
+    }
+
+    /// Returns a guard that blocks the processing of a consumer reset or a region failover while the caller queues an
+    /// ack. Returns `None` if one of them has invalidated the delivery at `place`. `resets` and `failovers` are the
+    /// counts at the time of that delivery.
+    pub fn if_valid(&self, resets: u64, failovers: u64, place: (u32, u64)) -> Option<MutexGuard<'_, History>> {
+        let history = self.history.lock();
+        (history.resets == resets && history.failovers.has_kept(failovers, place)).then_some(history)
     }
 
     /// Returns whether a delivered message has already been acknowledged.
@@ -326,8 +360,8 @@ impl Outbox {
             Some(error) if error.is_access_denied() => error.with_retry(RetryClass::MayHaveHappened),
             Some(error) => error,
             None => {
-                let message = "an ack may not have been stored: the consumer was closed or reset, or a shard was unavailable for \
-                     too long";
+                let message = "an ack may not have been stored: the consumer was closed or reset, a shard was unavailable for \
+                     too long, or the message was lost in a forced region failover";
                 ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, message)
                     .with_retry(RetryClass::MayHaveHappened)
             }

@@ -1,11 +1,13 @@
 //! The background task of a consumer. It reopens sessions as needed and tracks unconfirmed acks.
 
 mod acks;
+mod failover;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
@@ -16,7 +18,8 @@ use super::transport::{SentAcks, Transport, request};
 use super::{Delivered, DeliveryOptions};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
-use crate::connection::{Connection, Idempotency, Inbox, OpenRetries, retry_backoff, should_retry};
+use crate::connection::redirect::{Redirects, STREAM_IS_MIRROR};
+use crate::connection::{Connection, Idempotency, Inbox, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::reader::MessageBatch;
@@ -34,12 +37,18 @@ const ACK_FLUSH_INTERVAL: Duration = Duration::from_millis(10);
 const ACK_LINGER_WINDOW_MIN: u64 = 256;
 
 pub(super) struct Session {
+    /// The connection to the cluster that serves the consumer.
     connection: Arc<Connection>,
+    redirects: Redirects,
+    /// The token of the last session, with which the server detects a region failover.
+    resume_token: Bytes,
+    /// How many region failovers the client has followed.
+    failovers: u64,
     stream: String,
     name: String,
     credit: v1::ReadCredit,
     options: DeliveryOptions,
-    retry_for: Duration,
+    retry_for: Option<Duration>,
     /// The client's conservative estimate of the ack wait, after which a message may go to another client.
     ack_wait: Duration,
     /// Whether delivery is ordered, so that returning a buffered message would let later ones overtake it.
@@ -56,7 +65,7 @@ pub(super) struct Session {
     reset_revision: u64,
     /// How many times the client has seen the consumer reset.
     resets: u64,
-    /// For an exclusive consumer, how many times the client has reconnected.
+    /// How many times the client has followed a region failover or, for an exclusive consumer, has reconnected.
     generation: u64,
     /// The server's ID of the current session.
     session_id: u64,
@@ -104,10 +113,13 @@ impl Session {
         (stream, name): (String, String),
         credit: v1::ReadCredit,
         options: DeliveryOptions,
-        retry_for: Duration,
+        retry_for: Option<Duration>,
         buffer: Arc<PrefetchBuffer>,
     ) -> Self {
         Self {
+            redirects: Redirects::new(Arc::clone(&connection)),
+            resume_token: Bytes::new(),
+            failovers: 0,
             connection,
             stream,
             name,
@@ -147,27 +159,6 @@ impl Session {
         self.credit.messages == 1
     }
 
-    /// Opens a session, retrying after retryable errors.
-    pub(super) async fn open(&mut self, outbox: &Outbox) -> Result<(), ClientError> {
-        let started = Instant::now();
-        let mut backoff = retry_backoff();
-        let mut tried = 0;
-        let mut retries = OpenRetries::new(self.consumer_id != 0);
-        loop {
-            let error = match self.open_once(outbox).await {
-                Ok(()) => return Ok(()),
-                Err(error) => error,
-            };
-            tried += 1;
-            if !retries.should_retry(&error) || started.elapsed() >= self.retry_for {
-                return Err(error);
-            }
-            if tried >= self.connection.address_count() {
-                tokio::time::sleep(backoff.next_delay()).await;
-            }
-        }
-    }
-
     async fn open_once(&mut self, outbox: &Outbox) -> Result<(), ClientError> {
         let connection = Arc::clone(&self.connection);
         let (address, channel) = connection.session_channel(&self.stream).await?;
@@ -180,6 +171,7 @@ impl Session {
             min_behind: self.options.min_behind,
             min_ack_pending: self.options.min_ack_pending,
             client: self.options.client.clone(),
+            resume_token: self.resume_token.clone(),
             credit: Some(v1::ReadCredit {
                 messages: if self.is_on_demand() {
                     u64::from(self.has_requested)
@@ -204,7 +196,7 @@ impl Session {
                         frames,
                         address,
                     };
-                    Ok((transport, opened.session, opened.consumer.unwrap_or_default()))
+                    Ok((transport, opened))
                 }
                 Some(_) => Err(ClientError::bad_response(
                     "the first frame of the session was not `opened`",
@@ -212,11 +204,12 @@ impl Session {
                 None => Err(connection_lost("the server closed the session before opening it")),
             }
         };
+        let opening = connection.unless_unresponsive(probe_channel.clone(), opening);
         let opened = match tokio::time::timeout(connection.config.call_timeout, opening).await {
             Ok(opened) => opened,
             Err(_) => Err(connection_lost("timed out while opening the session")),
         };
-        let (transport, session_id, consumer) = match connection.verify_session(address, &probe_channel, opened).await {
+        let (transport, opened) = match connection.verify_session(address, &probe_channel, opened).await {
             Ok(opened) => opened,
             Err(error) => {
                 connection.discover_and_fail_over(address, probe_channel, &error).await;
@@ -225,9 +218,14 @@ impl Session {
         };
         connection.mark_reachable(address);
         connection.discover_nodes(address, probe_channel).await;
+        let consumer = opened.consumer.unwrap_or_default();
         if self.consumer_id != 0 && consumer.id != self.consumer_id {
             return Err(replaced(&self.name));
         }
+        if let Some(failover) = &opened.failover {
+            self.follow_failover(failover, outbox);
+        }
+        self.resume_token = opened.resume_token;
         // Messages may be redelivered before the server receives the acks that were queued while disconnected.
         outbox.note_waiting_late();
         if self.consumer_id != 0 && consumer.reset_revision > self.reset_revision {
@@ -268,7 +266,7 @@ impl Session {
         self.may_hold_acks = !self.is_keyed && pending_max.min(self.credit.messages) >= ACK_LINGER_WINDOW_MIN;
         self.used = v1::ReadCredit::default();
         outbox.set_cumulative_acks(spec.ack() == v1::AckPolicy::All);
-        self.session_id = session_id;
+        self.session_id = opened.session;
         // Resend unconfirmed acks. This is safe because acks are idempotent, and a repeated nak does not take a message
         // away from the client that has received it since.
         self.abandon_old_acks(outbox);
@@ -310,7 +308,7 @@ impl Session {
         match (self.closing.take(), ended) {
             (Some(closing), ended) => drop(closing.send(ended)),
             (None, Err(error)) => {
-                self.discard_if_deleted(&error);
+                self.discard_if_deleted(&error, &outbox);
                 self.discard_if_denied(&error);
                 outbox.end(Some(error.clone()));
                 return self.buffer.end(Some(error));
@@ -454,7 +452,11 @@ impl Session {
             Err(status) => {
                 let error = ClientError::from(status);
                 self.connection.fail_over(address, &error);
-                self.discard_if_deleted(&error);
+                self.discard_if_deleted(&error, outbox);
+                if [STREAM_IS_MIRROR, "HANDING_OVER"].contains(&error.reason.as_str()) {
+                    // The next writer redelivers these messages, possibly to other clients.
+                    self.return_prefetched(outbox);
+                }
                 self.transport = None;
                 if !should_retry(&error, Idempotency::Safe) {
                     // Reopening the session shows whether the error is permanent.
@@ -558,6 +560,7 @@ impl Session {
                 ack_deadline: None,
                 generation: self.generation,
                 resets: self.resets,
+                failovers: self.failovers,
                 session_id: self.session_id,
                 stale_at: None,
                 outbox: outbox.clone(),

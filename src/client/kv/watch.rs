@@ -6,10 +6,11 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use parking_lot::Mutex;
+use tonic::Code;
 
 use super::compact::is_compaction_marker;
 use super::{Bucket, Entry, names};
-use crate::error::{ClientError, reason};
+use crate::error::{ClientError, RetryClass, reason};
 use crate::message::StoredMessage;
 use crate::reader::{ReadEvent, Reader, Start};
 
@@ -65,6 +66,9 @@ pub enum WatchEvent {
 /// differences, the watch keeps the names of the watched keys in memory. A watch [from now](WatchFrom::Now) cannot
 /// compute them. It returns one error with the reason [`WATCH_EXPIRED`](reason::WATCH_EXPIRED) instead, and continues
 /// with new changes.
+///
+/// A watch follows a region failover. If a forced failover lost changes that the watch had delivered, it reloads in the
+/// same way, and delivers every current value again. The revision of a key can then decrease.
 pub struct Watch {
     /// The mutex is never locked: it only makes the type `Sync`.
     events: Mutex<BoxStream<'static, Result<WatchEvent, ClientError>>>,
@@ -178,9 +182,44 @@ impl Watcher {
                 Ok(Some(ReadEvent::CaughtUp { .. } | ReadEvent::Heartbeat { .. } | ReadEvent::Truncated { .. })) => {}
                 Ok(None) => return Ok(None),
                 Err(error) if error.reason == reason::WATCH_EXPIRED => self.expired = Some(error),
+                Err(error) if ["STREAM_REPLACED", "STREAM_REMOVED"].contains(&error.reason.as_str()) => {
+                    self.restart_after_failover(error).await?;
+                }
                 Err(error) => return Err(self.bucket.explain(error)),
             }
         }
+    }
+
+    /// Reloads the values if the reader failed because a forced failover lost messages that it had read. Returns `error`
+    /// if the bucket was removed or replaced instead.
+    async fn restart_after_failover(&mut self, error: ClientError) -> Result<(), ClientError> {
+        if error.reason == "STREAM_REMOVED" {
+            // A new reader would be redirected to a mirror of a removed bucket, so check that the bucket still exists.
+            let stream = self.bucket.client.get_stream(&self.bucket.stream).await;
+            if stream.is_err_and(|error| error.is_not_found()) {
+                return Err(self.bucket.explain(error));
+            }
+        }
+        let from = match self.from {
+            WatchFrom::CurrentValues | WatchFrom::History => WatchFrom::CurrentValues,
+            WatchFrom::Now => WatchFrom::Now,
+        };
+        match open_reader(&self.bucket, &self.keys, from, self.stop_at_tail).await {
+            Ok(reader) if reader.stream_id() == self.reader.stream_id() => self.reader = reader,
+            Err(other) if other.retry != RetryClass::CannotWork => return Err(other),
+            Ok(_) | Err(_) => return Err(self.bucket.explain(error)),
+        }
+        self.from = from;
+        if from == WatchFrom::Now {
+            let message = "a forced region failover lost changes that this watch had delivered: reload the values";
+            return Err(ClientError::local(Code::OutOfRange, reason::WATCH_EXPIRED, message));
+        }
+        self.unconfirmed.extend(self.live.drain());
+        // The new writer reuses revisions, so an equal revision does not imply an equal value.
+        self.unconfirmed.values_mut().for_each(|revision| *revision = 0);
+        self.replayed.clear();
+        self.is_caught_up = false;
+        Ok(())
     }
 
     /// Opens a new reader after the previous one fell so far behind that it may have missed a delete marker.

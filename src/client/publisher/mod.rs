@@ -36,6 +36,7 @@ use self::session::{Identity, Producer, Session};
 use self::stall::StallState;
 use super::config::FOREVER;
 use super::connection::Connection;
+use super::connection::redirect::Redirects;
 use super::error::{ClientError, RetryClass, reason};
 use super::message::{Expect, Message};
 use crate::model::Codec;
@@ -252,9 +253,9 @@ impl PublisherBuilder {
         leaders.opened(&opened);
         let session = Session {
             leaders,
-            home,
+            redirects: Redirects::new(home),
             connection: self.connection,
-            link_failures: 0,
+            copy_id: opened.copy_id.clone(),
             late_open_deadline: (failed > 0 && self.producer.is_some()).then(|| Instant::now() + LATE_OPEN_LIMIT),
             config: self.config,
             queue: Arc::clone(&queue),

@@ -87,6 +87,7 @@ pub(super) async fn open(
             None => Err(connection_lost("the server closed the session before opening it")),
         }
     };
+    let opening = connection.unless_unresponsive(probe_channel.clone(), opening);
     let opened = match tokio::time::timeout(connection.config.call_timeout, opening).await {
         Ok(opened) => opened,
         Err(_) => Err(ClientError::local(

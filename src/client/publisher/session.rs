@@ -17,6 +17,7 @@ use super::stall::StallState;
 use super::ticket::BatchReceipt;
 use super::{BatchReport, PublisherConfig};
 use crate::connection::liveness::BUSY_PROBE_DELAY;
+use crate::connection::redirect::Redirects;
 use crate::connection::{Connection, Idempotency, retry_backoff, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::Codec;
@@ -45,13 +46,12 @@ pub(super) struct Identity {
 }
 
 pub(super) struct Session {
-    /// The connection to the client's own cluster.
-    pub(super) home: Arc<Connection>,
     /// The connection to the cluster that writes the stream. If that is a linked cluster, the client's own cluster
     /// forwards the calls.
     pub(super) connection: Arc<Connection>,
-    /// Number of nodes in the client's own cluster that have failed to reach the linked cluster.
-    pub(super) link_failures: usize,
+    pub(super) redirects: Redirects,
+    /// The copy of the stream that the last session wrote to. Empty if the server does not report it.
+    pub(super) copy_id: String,
     /// Until this time, an earlier failed request to open the session may still reach the server and replace the
     /// current session. `SESSION_REPLACED` then causes a reconnect instead of an error.
     pub(super) late_open_deadline: Option<Instant>,
@@ -194,7 +194,12 @@ impl Session {
                 ),
             )));
         }
-        self.link_failures = 0;
+        self.redirects.reset();
+        // The addresses may include nodes of several regions, so the cluster can change without a redirect.
+        if !opened.copy_id.is_empty() && !self.copy_id.is_empty() && opened.copy_id != self.copy_id {
+            self.flight.cluster_changed();
+        }
+        self.copy_id.clone_from(&opened.copy_id);
         self.leaders.opened(&opened);
         self.apply_map(opened.map.as_ref())?;
         let last: &BTreeMap<u32, u64> = &opened.last_producer_sequence;
@@ -366,22 +371,9 @@ impl Session {
     /// Switches to another cluster if the error indicates that the stream has failed over, and returns whether it
     /// switched. Resending is safe, because the new cluster deduplicates mirrored batches by their producer sequences.
     fn follow_redirect(&mut self, error: &ClientError) -> bool {
-        let is_lost = error.reason == "CLUSTER_UNREACHABLE" && !Arc::ptr_eq(&self.connection, &self.home);
-        if is_lost {
-            self.link_failures += 1;
-            // Another node of the client's own cluster may reach the linked cluster.
-            if self.link_failures < self.connection.address_count() {
-                return false;
-            }
-        }
-        self.link_failures = 0;
-        let other = if is_lost {
-            // Ask the client's own cluster, which knows whether a region failover has happened.
-            Some(Arc::clone(&self.home))
-        } else {
-            self.connection.redirect_target(error)
+        let Some(other) = self.redirects.next(&self.connection, error) else {
+            return false;
         };
-        let Some(other) = other else { return false };
         self.connection = other;
         self.flight.cluster_changed();
         true

@@ -28,6 +28,7 @@ use super::connection::{Connection, Idempotency, Inbox, OpenRetries, retry_backo
 use super::error::{ClientError, RetryClass, reason};
 use super::message::StoredMessage;
 use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
+use crate::connection::redirect::{PROMPT_REDIRECTS_MAX, Redirects, STREAM_IS_MIRROR};
 use crate::wire::v1::read_service_client::ReadServiceClient;
 use crate::wire::v1::{self, read_session_request as request, read_session_response as response};
 
@@ -105,6 +106,7 @@ pub enum ReadEvent {
 #[derive(Debug)]
 pub struct Reader {
     connection: Arc<Connection>,
+    redirects: Redirects,
     config: ReaderConfig,
     transport: Option<Transport>,
     /// The stream's ID and epoch, once known.
@@ -126,9 +128,6 @@ pub struct Reader {
     /// Number of consecutive sessions that ended without a frame.
     empty_sessions: u32,
 }
-
-/// Maximum number of attempts that may follow a redirect to a linked cluster.
-const REDIRECTS_MAX: usize = 3;
 
 /// Default time for which a read is retried.
 const DEFAULT_RETRY_LIMIT: Duration = Duration::from_secs(60);
@@ -276,7 +275,12 @@ impl Reader {
                     self.transport = None;
                     let error = ClientError::from(status);
                     self.connection.fail_over(address, &error);
-                    if !should_retry(&error, Idempotency::Safe) {
+                    if error.reason == "STREAM_REMOVED" {
+                        // A rejoin may have replaced a diverged copy with a new mirror of the same stream.
+                        if self.open_once().await.is_err_and(|e| e.retry == RetryClass::CannotWork) {
+                            return Err(error);
+                        }
+                    } else if error.reason != STREAM_IS_MIRROR && !should_retry(&error, Idempotency::Safe) {
                         return Err(error);
                     }
                     continue;
@@ -402,23 +406,29 @@ impl Reader {
     async fn reopen(&mut self, unreachable_limit: Duration) -> Result<(), ClientError> {
         let started = Instant::now();
         let mut backoff = retry_backoff();
-        let mut tried = 0;
+        let (mut tried, mut redirects) = (0, 0);
         let mut earlier = None;
         let mut retries = OpenRetries::new(self.identity.is_some());
         loop {
             let error = match self.open_once().await {
-                Ok(()) => return Ok(()),
+                Ok(()) => {
+                    self.redirects.reset();
+                    return Ok(());
+                }
                 Err(e) => e,
             };
             tried += 1;
             // The stream may live in a linked cluster.
-            if tried < REDIRECTS_MAX
-                && let Some(other) = self.connection.redirect_target(&error)
-            {
+            let mut is_redirect = false;
+            if let Some(other) = self.redirects.next(&self.connection, &error) {
                 self.connection = other;
-                continue;
+                redirects += 1;
+                if redirects <= PROMPT_REDIRECTS_MAX {
+                    continue;
+                }
+                is_redirect = error.reason == STREAM_IS_MIRROR;
             }
-            if !retries.should_retry(&error) {
+            if !is_redirect && !retries.should_retry(&error) {
                 return Err(error);
             }
             let error = error.merge_earlier(earlier.take());
@@ -495,6 +505,7 @@ impl Reader {
                 None => Err(connection_lost("the server closed the session before opening it")),
             }
         };
+        let opening = connection.unless_unresponsive(probe_channel.clone(), opening);
         let opened = match tokio::time::timeout(connection.config.call_timeout, opening).await {
             Ok(opened) => opened,
             Err(_) => Err(connection_lost("timed out while opening the session")),

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::Reader;
 use crate::connection::Connection;
+use crate::connection::redirect::Redirects;
 use crate::error::ClientError;
 use crate::wire::v1::{self, start_position::At};
 
@@ -142,6 +143,7 @@ impl ReaderBuilder {
     /// Connects and starts reading.
     pub async fn open(self) -> Result<Reader, ClientError> {
         let mut reader = Reader {
+            redirects: Redirects::new(Arc::clone(&self.connection)),
             connection: self.connection,
             config: self.config,
             transport: None,

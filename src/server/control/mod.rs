@@ -7,12 +7,14 @@
 
 pub mod access;
 mod audit_stream;
+mod backups;
 mod catalog;
 mod clocks;
 mod current_rules;
 mod error;
 mod eviction;
 mod executor;
+mod existing_mirror;
 pub mod failover;
 mod hints;
 mod leader_log;
@@ -23,7 +25,9 @@ pub mod operations;
 mod origin;
 mod peer_service;
 pub mod placement;
+pub mod quarantine;
 mod reconcile;
+pub mod region;
 mod remotes;
 pub mod reports;
 mod rescue;

@@ -143,11 +143,16 @@ impl StreamAdmin {
                 origin,
                 pb::meta_command::Op::CreateStream(pb::CreateStream {
                     stream_id: uuid::Uuid::now_v7().simple().to_string(),
-                    spec: Some(spec),
+                    spec: Some(spec.clone()),
                     ..pb::CreateStream::default()
                 }),
             )
             .await?;
+        if matches!(outcome, MetaOutcome::Rejected(MetaRejection::NameTaken { .. }))
+            && let Some(mirror) = self.existing_mirror(&spec)?
+        {
+            return Ok((mirror, true));
+        }
         let existed = matches!(outcome, MetaOutcome::StreamExisted(_));
         let stream = self
             .wait_for_outcome(&namespace, &name, outcome, |s| s.state != v1::StreamState::Creating)
@@ -432,6 +437,8 @@ impl StreamAdmin {
         stream_id: Option<String>,
         origin: Origin,
     ) -> Result<Arc<StreamView>, AdminError> {
+        self.check_not_quarantined(namespace, name, stream_id.as_deref())
+            .await?;
         let outcome = self
             .catalog
             .propose_as(

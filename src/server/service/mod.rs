@@ -10,6 +10,7 @@ mod admin;
 mod admission;
 mod audit;
 mod consume;
+mod copy_id;
 mod error;
 mod input;
 mod namespace_quota;
@@ -44,8 +45,10 @@ pub use self::access::{
     AuthenticationFailure, Credentials, DenialCounts, Denials, Permission, RequestContext, SESSION_LIFETIME, Subjects,
 };
 pub use self::admin::access::AccessHandler;
+pub use self::admin::backup::BackupHandler;
 pub use self::admin::cluster::ClusterHandler;
 pub use self::admin::mirrors::MirrorHandler;
+pub use self::admin::quarantine::QuarantineHandler;
 pub use self::admin::remotes::LinkHandler;
 pub use self::admin::streams::StreamHandler;
 pub use self::admin::upgrade::UpgradeHandler;
@@ -85,7 +88,9 @@ pub struct Service {
     pub links: Arc<LinkHandler>,
     pub mirrors: Arc<MirrorHandler>,
     pub access: Arc<AccessHandler>,
+    pub backups: Arc<BackupHandler>,
     pub upgrades: Arc<UpgradeHandler>,
+    pub quarantine: Arc<QuarantineHandler>,
     pub overview: Arc<OverviewHandler>,
     pub stream_metrics: Arc<StreamMetricsHandler>,
     /// The node must run this and the next two components as background tasks.
@@ -194,6 +199,7 @@ impl Service {
                 admission: admission.clone(),
             }),
             mirrors: Arc::new(MirrorHandler {
+                replication: admin::replication::SharedStatus::default(),
                 broker: broker.clone(),
                 control: control.clone(),
                 operations: operations.clone(),
@@ -208,6 +214,18 @@ impl Service {
                 directory: directory.clone(),
             }),
             access: AccessHandler::new(control.clone(), admission.clone(), namespace_quota.clone(), &denials),
+            quarantine: Arc::new(QuarantineHandler {
+                control: control.clone(),
+                admission: admission.clone(),
+            }),
+            backups: Arc::new(BackupHandler {
+                broker: broker.clone(),
+                control: control.clone(),
+                admission: admission.clone(),
+                streams: streams.clone(),
+                directory: directory.clone(),
+                namespace_quota: namespace_quota.clone(),
+            }),
             upgrades: Arc::new(UpgradeHandler {
                 upgrades,
                 admission: admission.clone(),

@@ -70,9 +70,12 @@ impl Session {
     }
 
     /// Drops the prefetched messages if the consumer or its stream no longer exists.
-    pub(super) fn discard_if_deleted(&self, error: &ClientError) {
+    pub(super) fn discard_if_deleted(&self, error: &ClientError, outbox: &Outbox) {
         if error.code == tonic::Code::NotFound {
-            self.buffer.remove(|_| true);
+            // Release their credit, because the session reopens if a rejoin has only replaced the stream's local copy.
+            for message in self.buffer.remove(|_| true) {
+                outbox.push(Command::Taken(message.size));
+            }
         }
     }
 

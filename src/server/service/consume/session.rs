@@ -6,6 +6,7 @@
 mod deliver;
 mod isolation;
 mod open;
+pub(super) mod resume;
 mod serve;
 mod shard_state;
 
@@ -83,6 +84,8 @@ struct Session {
     consumer: ResolvedConsumer,
     spec: v1::ConsumerSpec,
     id: u64,
+    /// The resume token of the client's previous session. Empty if there was none.
+    previous_token: bytes::Bytes,
     output: Output,
     /// The session's priority and load thresholds, which are sent to the leaders. The client's credit is filled in for
     /// each request.
@@ -141,6 +144,7 @@ async fn run(
     };
     let session = Session {
         id: rand::random_range(1..=u64::MAX),
+        previous_token: open.resume_token.clone(),
         spec: resolved.spec(),
         standing: pb::Standing {
             priority: open.priority,
@@ -342,7 +346,7 @@ impl Session {
                             .into();
                     }
                     // Acks are idempotent, so they can be retried here or in the client's next session.
-                    Err(error) if error.retry_class() == RetryClass::DidNotHappen => {
+                    Err(error) if error.retry_class() == RetryClass::DidNotHappen && !error.is_standby() => {
                         failed_calls += 1;
                         if failed_calls >= FAILED_CALLS_MAX && !self.other_addresses().is_empty() {
                             self.go_away.send_replace(Some(OUT_OF_REACH));

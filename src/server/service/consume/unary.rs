@@ -237,7 +237,7 @@ impl DeliveryHandler {
     pub async fn consume(
         &self,
         context: &RequestContext,
-        request: v1::ConsumeRequest,
+        mut request: v1::ConsumeRequest,
     ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), ServiceError> {
         let permission = context.consumer_lookup(&request.namespace, &request.stream);
         self.admission.ensure_accepting(context, permission)?;
@@ -245,10 +245,7 @@ impl DeliveryHandler {
             let what = format!("max_messages must be 0 to {MESSAGES_MAX}, not {}", request.max_messages);
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
-        let resolved = self
-            .directory
-            .consumer(&request.namespace, &request.stream, &request.consumer)
-            .await?;
+        let resolved = super::session::resume::resolve_call(self, &request).await?;
         context.require(resolved.consume_permission())?;
         let spec = resolved.spec();
         let is_for_sessions = matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed);
@@ -259,9 +256,10 @@ impl DeliveryHandler {
         if request.max_messages > 0 {
             self.resolver.check_current(&resolved.stream)?;
         }
+        let resumed = super::session::resume::prepare_call(self, &resolved, &mut request).await;
         self.commit_acks(&resolved, request.acks).await?;
         if request.max_messages == 0 {
-            return Ok((v1::ConsumeResponse::default(), None));
+            return Ok((resumed, None));
         }
         context.check_rate(Rate::Read)?;
         let shards = resolved.shards.len();
@@ -339,7 +337,7 @@ impl DeliveryHandler {
         }
         if page.claimed_at.is_some_and(|at| at.elapsed() >= ack_wait) {
             // The ack wait has expired, so another client may have received and acknowledged these messages.
-            return Ok((v1::ConsumeResponse::default(), None));
+            return Ok((resumed, None));
         }
         let response = v1::ConsumeResponse {
             behind: claimers
@@ -347,6 +345,7 @@ impl DeliveryHandler {
                 .map(|claimer| claimer.last_response.tail.saturating_sub(claimer.last_response.next))
                 .sum(),
             deliveries: page.deliveries,
+            ..resumed
         };
         if let Some(memory) = &mut memory {
             let bytes = response.encoded_len();

@@ -28,12 +28,10 @@ pub(super) async fn open(
         );
         return Err(End::Rejected(ServiceError::new(reason::BAD_REQUEST, what)));
     }
-    let resolved = handler
-        .directory
-        .consumer(&open.namespace, &open.stream, &open.consumer)
-        .await?;
+    let resolved = super::resume::resolve(handler, &open).await?;
     context.require(resolved.consume_permission())?;
     context.keep(resolved.consume_permission());
     handler.resolver.check_current(&resolved.stream)?;
+    handler.directory.check_active(&resolved)?;
     Ok((resolved, open))
 }

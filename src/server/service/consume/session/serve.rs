@@ -56,7 +56,11 @@ impl Session {
 
     /// Serves the client. Returns `None` if the client disconnected before the session contacted the shard leaders.
     async fn serve(&self, input: &mut Input<v1::ConsumeSessionRequest>, claimers: &[Mutex<Claimer>]) -> Option<End> {
+        let (resume_token, failover) =
+            super::resume::exchange(&self.handler, &self.consumer, &self.previous_token).await;
         let opened = v1::ConsumeOpened {
+            resume_token,
+            failover,
             stream_id: self.consumer.stream.id.to_string(),
             consumer: Some(self.handler.directory.report_consumer(&self.consumer, false).await),
             session: self.id,
@@ -103,7 +107,7 @@ impl Session {
         }
     }
 
-    /// Returns when the consumer is changed or deleted. Watches only the stream's first shard, which is authoritative.
+    /// Returns when the consumer is changed, deleted or put on standby. Watches only the stream's first shard, which is authoritative.
     async fn watch_consumer(&self) -> End {
         let look = pb::RelayConsumerLook {
             ids: vec![self.consumer.record.id],
@@ -122,6 +126,7 @@ impl Session {
             {
                 Ok(ConsumerResponse::Consumers(found)) if found.missing.is_empty() => return End::GoAway(CHANGED),
                 Ok(ConsumerResponse::NoConsumer(_)) => return self.consumer.claim_error(ClaimError::NoConsumer).into(),
+                Err(error) if error.is_standby() => return End::Rejected(error.into()),
                 Ok(_) | Err(_) => tokio::time::sleep_until(next_poll).await,
             }
         }

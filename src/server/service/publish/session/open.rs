@@ -9,6 +9,7 @@ use super::{In, Session, WINDOW_BATCHES, WINDOW_BYTES};
 use crate::base::reason;
 use crate::broker::UsedSequences;
 use crate::model::limits::BATCH_BYTES_MAX;
+use crate::service::copy_id::copy_id;
 use crate::service::publish::producer_usage::ProducerUsage;
 use crate::service::publish::rights::PublishRights;
 use crate::service::{Input, OPEN_TIMEOUT, Permission, RequestContext, ServiceError};
@@ -99,6 +100,7 @@ pub(super) async fn open(
     let opened = v1::PublishOpened {
         node_id: handler.topology.node_info.node_id,
         stream_id: stream.id.to_string(),
+        copy_id: copy_id(&handler.broker, &stream),
         epoch: stream.epoch.get(),
         spec: Some(stream.spec.clone()),
         map: Some(v1::ShardMap::from(&stream.map)),

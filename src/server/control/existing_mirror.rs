@@ -1,0 +1,44 @@
+//! Makes the creation of a stream idempotent in a cluster that mirrors the stream, so that a program which creates its
+//! streams at startup can run in either region.
+
+use std::sync::Arc;
+
+use super::AdminError;
+use super::mirrors::localize_sources;
+use super::streams::StreamAdmin;
+use super::view::StreamView;
+use crate::machine::MetaRejection;
+use crate::wire::{internal as pb, spec, v1};
+
+impl StreamAdmin {
+    /// Returns the mirror that has the name of the normalised spec `requested`, if there is one. Fails if its settings
+    /// differ, except for those that each cluster chooses itself.
+    pub(super) fn existing_mirror(&self, requested: &v1::StreamSpec) -> Result<Option<Arc<StreamView>>, AdminError> {
+        let Some(stream) = self.local.view.stream(&requested.namespace, &requested.name) else {
+            return Ok(None);
+        };
+        let is_mirror = |copy: &&pb::StreamCopy| copy.role() == pb::CopyRole::Mirror && !copy.cluster.is_empty();
+        let Some(copy) = stream.copy.as_ref().filter(is_mirror) else {
+            return Ok(None);
+        };
+        let current = &stream.spec;
+        let mut comparable = v1::StreamSpec {
+            replicas: current.replicas,
+            placement: current.placement.clone(),
+            dedicated: current.dedicated,
+            ..spec::keeping_ids_max(requested, current)
+        };
+        if comparable.sources != current.sources {
+            // The program may name its sources as seen from the writer.
+            let own = self.local.view.cluster().unwrap_or_default().cluster_name;
+            comparable.sources = localize_sources(requested, (&copy.cluster, &own));
+        }
+        match spec::difference(current, &comparable) {
+            None => Ok(Some(stream)),
+            Some(difference) => Err(AdminError::Refused(MetaRejection::Differs {
+                name: requested.name.clone(),
+                difference,
+            })),
+        }
+    }
+}

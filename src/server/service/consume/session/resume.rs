@@ -1,0 +1,209 @@
+//! Resume tokens, which tell a reconnecting client whether its unconfirmed acks are still valid.
+//!
+//! A token records the consumer, the copy of the stream, and each shard's latest writer epochs. If the next session
+//! opens in another copy, the epochs show up to which sequence both copies have the same messages. A token affects only
+//! the acks of the client that sends it, so it is not authenticated.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use prost::Message;
+
+use super::{DeliveryHandler, ResolvedConsumer};
+use crate::base::reason;
+use crate::broker::ShardAccess;
+use crate::machine::Epochs;
+use crate::model::Sequence;
+use crate::service::ServiceError;
+use crate::service::copy_id::copy_id;
+use crate::wire::internal::EpochStart;
+use crate::wire::v1;
+
+/// Maximum number of writer epochs per shard in a token.
+const EPOCHS_MAX: usize = 8;
+/// Time limit for reading a shard's writer epochs. An unavailable shard must not keep the session from opening.
+const EPOCHS_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, PartialEq, Message)]
+struct Token {
+    #[prost(fixed64, tag = "1")]
+    consumer: u64,
+    #[prost(string, tag = "2")]
+    copy: String,
+    /// By shard index. Empty if the stream has never failed over.
+    #[prost(message, repeated, tag = "3")]
+    shards: Vec<ShardEpochs>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ShardEpochs {
+    #[prost(message, repeated, tag = "1")]
+    epochs: Vec<EpochStart>,
+}
+
+fn decode(token: &Bytes) -> Result<Option<Token>, ServiceError> {
+    if token.is_empty() {
+        return Ok(None);
+    }
+    let bad = |_| ServiceError::new(reason::BAD_REQUEST, "`resume_token` is not a token from a server");
+    Token::decode(token.clone()).map(Some).map_err(bad)
+}
+
+/// Looks up the consumer of a new session.
+pub(super) async fn resolve(
+    handler: &DeliveryHandler,
+    open: &v1::ConsumeOpen,
+) -> Result<ResolvedConsumer, ServiceError> {
+    find(
+        handler,
+        (&open.namespace, &open.stream, &open.consumer),
+        &open.resume_token,
+    )
+    .await
+}
+
+/// Looks up the consumer of a unary request.
+pub(in crate::service::consume) async fn resolve_call(
+    handler: &DeliveryHandler,
+    request: &v1::ConsumeRequest,
+) -> Result<ResolvedConsumer, ServiceError> {
+    let token = request.resume_token.clone().unwrap_or_default();
+    find(
+        handler,
+        (&request.namespace, &request.stream, &request.consumer),
+        &token,
+    )
+    .await
+}
+
+/// Drops the acks of a unary request whose messages were lost in a failover. Returns the fields of the response that
+/// concern failovers.
+pub(in crate::service::consume) async fn prepare_call(
+    handler: &DeliveryHandler,
+    consumer: &ResolvedConsumer,
+    request: &mut v1::ConsumeRequest,
+) -> v1::ConsumeResponse {
+    let Some(previous) = &request.resume_token else {
+        return v1::ConsumeResponse::default();
+    };
+    let (resume_token, failover) = exchange(handler, consumer, previous).await;
+    if let Some(failover) = &failover {
+        request.acks.retain_mut(|ack| {
+            // An ack for an unknown shard is kept, so that the request is rejected.
+            let Some(common_below) = failover.common_below.get(ack.shard as usize) else {
+                return true;
+            };
+            ack.count = ack.count.max(1).min(common_below.saturating_sub(ack.sequence));
+            ack.count > 0
+        });
+    }
+    v1::ConsumeResponse {
+        resume_token,
+        failover,
+        ..v1::ConsumeResponse::default()
+    }
+}
+
+/// Looks up a consumer. A client that comes from another copy of the stream gets only the consumer that it used there.
+async fn find(
+    handler: &DeliveryHandler,
+    (namespace, stream_name, name): (&str, &str, &str),
+    token: &Bytes,
+) -> Result<ResolvedConsumer, ServiceError> {
+    let previous = decode(token)?;
+    let found = handler.directory.consumer(namespace, stream_name, name).await;
+    let Some(previous) = previous else { return found };
+    let stream = match &found {
+        Ok(found) if found.record.id != previous.consumer => found.stream.clone(),
+        Err(error) if error.reason == reason::CONSUMER_NOT_FOUND => {
+            handler.resolver.stream(namespace, stream_name).await?
+        }
+        Ok(_) | Err(_) => return found,
+    };
+    if previous.copy == copy_id(&handler.broker, &stream) {
+        return found;
+    }
+    // A mirror may not have received the consumer yet, or may have a consumer of its own with that name.
+    handler.resolver.check_writes(&stream)?;
+    found?;
+    let message = format!(
+        "consumer {name:?} of stream {stream_name:?} in this cluster is not the consumer that the client used before"
+    );
+    Err(ServiceError::new(reason::CONSUMER_NOT_FOUND, message))
+}
+
+/// Returns the token of a new session. If the client's previous session used another copy of the stream, also returns
+/// the sequences that both copies have in common.
+pub(super) async fn exchange(
+    handler: &DeliveryHandler,
+    consumer: &ResolvedConsumer,
+    previous: &Bytes,
+) -> (Bytes, Option<v1::ConsumeFailover>) {
+    let copy = copy_id(&handler.broker, &consumer.stream);
+    let previous = decode(previous).ok().flatten().filter(|token| token.copy != copy);
+    let epoch = consumer.stream.copy.as_ref().and_then(|copy| copy.epoch.as_ref());
+    let mark = epoch.map_or(0, |epoch| epoch.mark);
+    let histories = if mark == 0 && previous.is_none() {
+        Vec::new()
+    } else {
+        join_all(consumer.shards.iter().map(|access| History::read(handler, access))).await
+    };
+    let failover = previous.map(|previous| {
+        let common = histories.iter().enumerate().map(|(index, history)| {
+            let theirs = previous.shards.get(index).map(|shard| shard.epochs.clone());
+            let theirs = Epochs::of(theirs.unwrap_or_default());
+            history.as_ref().map_or(0, |history| history.common_below(&theirs))
+        });
+        v1::ConsumeFailover {
+            common_below: common.collect(),
+        }
+    });
+    let shards = histories.iter().map(|history| ShardEpochs {
+        epochs: match history {
+            Some(history) => history.latest(mark),
+            None => vec![EpochStart { mark, start: 1 }],
+        },
+    });
+    let token = Token {
+        consumer: consumer.record.id,
+        copy,
+        shards: shards.collect(),
+    };
+    (token.encode_to_vec().into(), failover)
+}
+
+/// A shard's writer epochs, as known to a replica that may lag.
+struct History {
+    epochs: Epochs,
+    /// Read before `epochs`, which therefore cover every sequence below it.
+    tail: Sequence,
+}
+
+impl History {
+    async fn read(handler: &DeliveryHandler, access: &ShardAccess) -> Option<Self> {
+        let tail = access.positions().tail;
+        let epochs = tokio::time::timeout(EPOCHS_TIMEOUT, handler.broker.mirroring().epochs_of(access)).await;
+        let epochs = epochs.ok()?.ok()?;
+        Some(Self { epochs, tail })
+    }
+
+    /// Returns the latest epochs, including the catalog's epoch `mark` if the replica has not applied it yet.
+    fn latest(&self, mark: u64) -> Vec<EpochStart> {
+        let mut epochs = self.epochs.starts();
+        if epochs.iter().all(|epoch| epoch.mark != mark) {
+            let start = self.tail.max(self.epochs.newest_start()).get();
+            epochs.push(EpochStart { mark, start });
+        }
+        epochs.split_off(epochs.len().saturating_sub(EPOCHS_MAX))
+    }
+
+    /// Returns the sequence below which a copy with the epochs `theirs` has the same messages.
+    fn common_below(&self, theirs: &Epochs) -> u64 {
+        let unbounded = Sequence::new(u64::MAX);
+        // If the replica has not applied the promotion yet, the shared epoch may end anywhere from its tail on.
+        let may_lag = theirs.starts().iter().any(|epoch| epoch.mark == self.epochs.newest());
+        let tail = if may_lag { self.tail } else { unbounded };
+        self.epochs.common(tail, theirs, unbounded).map_or(0, Sequence::get)
+    }
+}
