@@ -38,6 +38,9 @@ pub enum GroupOutcome {
     /// The consumer does not exist in this shard.
     NoConsumer,
     Consumed(Consumed),
+    /// The consumer is a standby consumer. Nothing was changed.
+    Standby,
+    ConsumersImported(pb::ConsumersImported),
     /// The outcome of storing data mirrored from another cluster.
     Mirrored(MirrorOutcome),
     /// The outcome of a catalog command.
@@ -197,11 +200,17 @@ impl GroupMachine {
                 Ok(shard) => GroupOutcome::Mirrored(shard.apply_mirror(view, sink, level, mirror)?),
                 Err(outcome) => outcome,
             },
+            Op::ImportConsumers(import) => match self.open_shard(import.shard_id) {
+                Ok(shard) => GroupOutcome::ConsumersImported(shard.apply_import_consumers(sink, import)),
+                Err(outcome) => outcome,
+            },
             Op::SetConsumer(set) => match self.open_shard(set.shard_id) {
+                Ok(shard) if shard.changes_standby(set) => GroupOutcome::Standby,
                 Ok(shard) => GroupOutcome::ConsumerSet(shard.apply_set_consumer(view, sink, set)?),
                 Err(outcome) => outcome,
             },
             Op::RemoveConsumer(remove) => match self.open_shard(remove.shard_id) {
+                Ok(shard) if shard.is_standby(remove.consumer) => GroupOutcome::Standby,
                 Ok(shard) => GroupOutcome::ConsumerRemoved {
                     existed: shard.apply_remove_consumer(view, sink, remove.consumer)?,
                 },
@@ -209,6 +218,7 @@ impl GroupMachine {
             },
             Op::Consume(consume) => match self.open_shard(consume.shard_id) {
                 Ok(shard) if shard.is_closed() => GroupOutcome::NoShard,
+                Ok(shard) if shard.is_standby(consume.consumer) => GroupOutcome::Standby,
                 Ok(shard) => match shard.apply_consume(view, sink, level, consume)? {
                     Some(consumed) => GroupOutcome::Consumed(consumed),
                     None => GroupOutcome::NoConsumer,
@@ -351,6 +361,7 @@ fn with_catalog_role(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::Sha
         closed: catalog.closed,
         publish_revision: catalog.publish_revision,
         follows: catalog.follows,
+        consumers_follow: catalog.consumers_follow,
         epoch_mark: catalog.epoch_mark,
         ..own.clone()
     }

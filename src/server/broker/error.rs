@@ -277,6 +277,12 @@ pub enum ReadError {
         "the shard cannot be read from this node now: its replica was removed from this node or is lagging; try again"
     )]
     ReplicaUnavailable,
+    /// The consumer is on standby. `writer` is the cluster in which it is active.
+    #[error("the consumer is on standby, because {}", describe_writer(stream, writer.as_deref()))]
+    Standby { stream: String, writer: Option<String> },
+    /// The consumer is on standby until a promotion has finished.
+    #[error("stream {stream:?} is failing over, and its consumers are on standby; try again")]
+    HandingOver { stream: String },
     #[error("the stream was removed while it was being read")]
     Removed,
     #[error("the node is stopping")]
@@ -301,7 +307,19 @@ pub enum ReadError {
     Storage(String),
 }
 
+fn describe_writer(stream: &str, writer: Option<&str>) -> String {
+    match writer {
+        Some(writer) => format!("cluster {writer:?} writes stream {stream:?}; use the consumer there"),
+        None => format!("stream {stream:?} accepts no publishes in this cluster"),
+    }
+}
+
 impl ReadError {
+    /// Returns whether the request was rejected because its consumer is on standby.
+    pub fn is_standby(&self) -> bool {
+        matches!(self, ReadError::Standby { .. } | ReadError::HandingOver { .. })
+    }
+
     pub fn reason(&self) -> Reason {
         match self {
             ReadError::Stream(e) => e.reason(),
@@ -315,6 +333,8 @@ impl ReadError {
             ReadError::Unreachable(_) | ReadError::ReplicaUnavailable => reason::NOT_LEADER,
             ReadError::Unknown(_) => reason::OUTCOME_UNKNOWN,
             ReadError::Removed => reason::STREAM_REMOVED,
+            ReadError::Standby { .. } => reason::STREAM_IS_MIRROR,
+            ReadError::HandingOver { .. } => reason::HANDING_OVER,
             ReadError::Stopping => reason::STOPPING,
             ReadError::Overloaded { .. } | ReadError::NoMemory | ReadError::NotReading { .. } => reason::OVERLOADED,
             ReadError::Damaged(_) | ReadError::DamagedEverywhere(_) => reason::DAMAGED,

@@ -151,6 +151,11 @@ impl From<ReadError> for ServiceError {
     fn from(e: ReadError) -> Self {
         Self {
             retry: e.retry_class(),
+            cluster: if let ReadError::Standby { writer, .. } = &e {
+                writer.as_deref().map(Into::into)
+            } else {
+                None
+            },
             leader: if let ReadError::Stream(stream) = &e {
                 stream.leader().map(Into::into)
             } else {

@@ -6,6 +6,7 @@ mod fairness;
 mod filters;
 mod ownership;
 mod pacing;
+mod standby;
 
 use std::collections::BTreeMap;
 

@@ -92,6 +92,30 @@ impl Deferred {
         self.retained_from = self.retained_from.map(|from| from.max(floor));
     }
 
+    /// Widens the spans so that they also cover those of `other`.
+    pub fn merge(&mut self, other: &Self) {
+        for (key, theirs) in &other.spans {
+            let span = self.spans.entry(*key).or_insert(*theirs);
+            span.first = span.first.min(theirs.first);
+            span.last = span.last.max(theirs.last);
+            span.count = span.count.max(theirs.count);
+        }
+        self.retained_from = self.retained_from.into_iter().chain(other.retained_from).min();
+    }
+
+    /// Forgets the messages from `next` on, which the consumer has yet to read.
+    pub fn cap(&mut self, next: u64) {
+        self.spans.retain(|_, span| {
+            if span.last >= next {
+                span.last = next - 1;
+                span.count = span.count.min(next.saturating_sub(span.first));
+            }
+            span.first <= span.last
+        });
+        let retained_from = self.retained_from.into_iter().chain(self.first()).min();
+        self.retained_from = retained_from.filter(|from| *from < next);
+    }
+
     /// Returns whether [`release`](Self::release) can advance `retained_from` further.
     pub fn has_unreleased(&self) -> bool {
         self.retained_from.is_some() && self.retained_from != self.first()
@@ -164,7 +188,10 @@ impl ConsumerState {
             if is_tracked {
                 span.first = sequence + 1;
                 span.count = span.count.saturating_sub(1);
-                self.runs.add(sequence..sequence + 1, Run { key, ..Run::NEW });
+                // After an interrupted import, a span can include messages that are already tracked.
+                if self.runs.at(sequence).is_none() {
+                    self.runs.add(sequence..sequence + 1, Run { key, ..Run::NEW });
+                }
             } else {
                 span.first = sequence;
                 open.remove(&key);

@@ -6,6 +6,7 @@
 //! rather than stored, so it cannot disagree with them.
 
 mod ack_times;
+mod checkpoint;
 mod claim;
 mod deferred;
 mod keys;
@@ -29,11 +30,13 @@ use crate::model::{Filter, Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{ConsumerSharing, ConsumerSpec};
 
+use checkpoint::ImportProgress;
 use deferred::Deferred;
 use reasons::Reasons;
 use runs::{Run, RunState, Runs};
 
 pub use ack_times::AckTimes;
+pub use checkpoint::{BadCheckpoint, CheckpointPart};
 pub use status::ConsumerStatus;
 
 /// The number of a consumer's main storage record. A consumer is stored as several numbered records, and the main
@@ -159,6 +162,9 @@ pub struct ConsumerState {
     /// Whether new messages are currently served before redeliveries. See [`pass_turn`](Self::pass_turn).
     new_first: bool,
     deferred: Deferred,
+    standby: bool,
+    imported: ImportProgress,
+    shadowed: Option<pb::ShadowedConsumer>,
 }
 
 /// Parses a consumer's filters. An empty list matches all messages.
@@ -187,6 +193,9 @@ impl ConsumerState {
             level: 0,
             new_first: false,
             deferred: Deferred::default(),
+            standby: false,
+            imported: ImportProgress::default(),
+            shadowed: None,
         }
     }
 
@@ -233,6 +242,12 @@ impl ConsumerState {
                 level: state.level,
                 new_first: state.new_first,
                 deferred: Deferred::load(&state.deferred, state.retained_from),
+                standby: state.standby,
+                imported: ImportProgress {
+                    digest: state.import_digest,
+                    upto: state.import_upto,
+                },
+                shadowed: state.shadowed,
             });
         }
         let loaded = loaded.ok_or_else(|| fail("its state is missing".into()))?;
@@ -275,6 +290,10 @@ impl ConsumerState {
             new_first: self.new_first,
             deferred: self.deferred.to_numbers(),
             retained_from: self.deferred.retained_from().unwrap_or(0),
+            standby: self.standby,
+            import_digest: self.imported.digest,
+            import_upto: self.imported.upto,
+            shadowed: self.shadowed,
         }
     }
 
@@ -350,6 +369,8 @@ impl ConsumerState {
             time: self.time,
             advanced: self.advanced,
             has_capacity: self.can_read_more(),
+            standby: self.standby,
+            shadowed: self.shadowed,
         }
     }
 
@@ -434,8 +455,17 @@ impl ConsumerState {
     pub fn reset(&mut self, consumer: pb::ConsumerRecord, next: Sequence) {
         *self = Self {
             generation: self.generation,
+            shadowed: self.shadowed,
             ..Self::new(consumer, next)
         };
+    }
+
+    /// Returns an empty state into which a reset of this consumer is imported. Keeps `generation`, as a reset does.
+    pub fn successor(&self, consumer: pb::ConsumerRecord) -> Self {
+        Self {
+            generation: self.generation,
+            ..Self::new(consumer, Sequence::FIRST)
+        }
     }
 
     /// Queues the messages listed in `set.earlier`, which precede the consumer's start position, for delivery.

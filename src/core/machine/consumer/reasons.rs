@@ -51,6 +51,17 @@ impl Reasons {
         }
     }
 
+    /// Replaces all reasons.
+    pub fn replace(&mut self, reasons: &BTreeMap<u64, String>) {
+        self.retain(|sequence| reasons.contains_key(&sequence));
+        for (sequence, reason) in reasons {
+            if self.all.get(sequence).is_none_or(|known| **known != **reason) {
+                Arc::make_mut(&mut self.all).insert(*sequence, reason.as_str().into());
+                self.changed.insert(*sequence);
+            }
+        }
+    }
+
     /// Deletes the reasons of messages that are no longer dead letters.
     pub fn retain(&mut self, is_dead: impl Fn(u64) -> bool) {
         let gone: Vec<u64> = self.all.keys().copied().filter(|at| !is_dead(*at)).collect();

@@ -13,7 +13,7 @@ use crate::wire::internal::v1 as pb;
 
 /// Number of consecutive sequences whose state is stored in one record. No message range crosses a multiple of this
 /// size.
-const CHUNK: u64 = 1_024;
+pub(super) const CHUNK: u64 = 1_024;
 /// Number of integers that encode one [`Run`] in storage.
 const FIELDS_PER_RUN: usize = 6;
 /// A [`Run`] stores its state and key in one integer, as `state + KINDS * key`.
@@ -384,6 +384,26 @@ impl Runs {
             put.extend(part(to..end));
         }
         for (first, run) in put {
+            self.put(first, run);
+        }
+    }
+
+    /// Replaces the runs in `range` with `runs`, none of which may cross a multiple of [`CHUNK`]. Only the stored records
+    /// whose runs differ are rewritten.
+    pub fn replace(&mut self, range: Range<u64>, mut runs: BTreeMap<u64, Run>) {
+        let old = self.before(range.start).into_iter().chain(self.from(range.start));
+        let mut stale = Vec::new();
+        for (first, run) in old.take_while(|(first, _)| *first < range.end) {
+            if runs.get(&first) == Some(&run) {
+                runs.remove(&first);
+            } else {
+                stale.push(first.max(range.start)..range.end.min(first + run.count));
+            }
+        }
+        for range in stale {
+            self.change(range, |_, _| None);
+        }
+        for (first, run) in runs {
             self.put(first, run);
         }
     }

@@ -279,7 +279,7 @@ fn unseen_run(run: Run) -> Run {
 }
 
 /// Requeues messages whose session was lost. The delivery counts as an attempt, unless it was the last one allowed.
-fn requeued(run: Run, from: TimeUs, max_deliver: u32) -> Run {
+pub(super) fn requeued(run: Run, from: TimeUs, max_deliver: u32) -> Run {
     if max_deliver > 0 && run.attempt >= max_deliver {
         return unseen_run(run);
     }

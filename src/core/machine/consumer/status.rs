@@ -48,6 +48,10 @@ pub struct ConsumerStatus {
     pub advanced: TimeUs,
     /// Whether the consumer's limits allow it to take new messages.
     pub has_capacity: bool,
+    /// Whether the consumer only follows a consumer in another cluster, and serves no clients.
+    pub standby: bool,
+    /// The origin's consumer that is not imported because it has the same name as this local consumer.
+    pub shadowed: Option<pb::ShadowedConsumer>,
 }
 
 impl ConsumerStatus {

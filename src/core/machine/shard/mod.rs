@@ -30,7 +30,7 @@ use crate::model::{Epoch, GroupId, Revision, Sequence, ShardId, StoredBatch, Str
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{DiscardPolicy, Limits};
 
-pub use consumers::ConsumerConflict;
+pub use consumers::{ConsumerConflict, IMPORT_PARTS_MAX};
 pub use epochs::Epochs;
 pub use ids::mirrored::{PurgesSent, known_ids};
 pub use lookup::history::{last_of_subject_now, messages_of_subject};
@@ -443,6 +443,7 @@ impl ShardMachine {
         let did_follow = std::mem::replace(&mut self.config, config).follows;
         self.init_first_sequence();
         self.begin_epoch(did_follow);
+        self.switch_consumers(sink, level, did_follow);
         if did_follow && !self.config.follows {
             self.schedules.take_over(self.clock);
         }
@@ -450,8 +451,10 @@ impl ShardMachine {
         // otherwise bring them back.
         self.forget_ids(sink);
         let mut work = WorkBudget::of(level, &self.config);
+        let is_promoted = did_follow && !self.config.follows;
+        let is_scheduled = is_promoted && self.schedule_inherited_scan(level);
         self.trim(view, sink, Rule::Limits, &mut work)?;
-        if did_follow && !self.config.follows && !self.consumers.is_empty() {
+        if is_promoted && !is_scheduled && !self.consumers.is_empty() {
             // As a mirror, the shard had to keep messages that local consumers had acknowledged. Delete them now. If
             // there are no local consumers, keep all messages, because consumers in the previous writer cluster may
             // still need them.

@@ -45,15 +45,17 @@ impl Changes {
             return;
         };
         let (mut changed, mut leader) = (self.subscribe(id), group.watch_leader());
+        let mut standby = shared.watch_standby();
         if shared
             .consumer(id)
-            .is_none_or(|status| status.consumer.revision >= revision)
+            .is_none_or(|status| status.standby || status.consumer.revision >= revision)
         {
             return;
         }
         tokio::select! {
             _ = changed.changed() => {}
             _ = leader.changed() => {}
+            _ = standby.changed() => {}
             () = stop.cancelled() => {}
             () = tokio::time::sleep(Duration::from_micros(look.wait_us)) => {}
         }

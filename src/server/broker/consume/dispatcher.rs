@@ -47,6 +47,8 @@ pub(super) enum CallOutcome {
     Consumed(pb::RelayConsumed),
     /// The shard does not have the consumer.
     NoConsumer,
+    /// The consumer is a standby consumer.
+    Standby,
     /// This node is not the leader, or the shard has moved.
     NotLeader,
     /// The request may or may not have been applied.
@@ -136,8 +138,16 @@ impl Dispatcher {
                 return;
             }
             let status = self.shared.consumer(self.consumer);
-            let (Some(status), false) = (status, self.shared.positions().closed) else {
-                respond_all(std::mem::take(&mut waiting), || CallOutcome::NoConsumer);
+            let is_standby = status.as_ref().is_some_and(|status| status.standby);
+            let (Some(status), false) = (status, is_standby || self.shared.positions().closed) else {
+                let outcome = || {
+                    if is_standby {
+                        CallOutcome::Standby
+                    } else {
+                        CallOutcome::NoConsumer
+                    }
+                };
+                respond_all(std::mem::take(&mut waiting), outcome);
                 if !proposed.is_empty() {
                     let (calls, outcome) = next_outcome(&mut proposed).await;
                     self.finish(calls, outcome, &mut waiting);
@@ -507,6 +517,7 @@ impl Dispatcher {
         let answer: fn() -> CallOutcome = match outcome {
             Ok(Applied::Command(GroupOutcome::Consumed(consumed))) => return self.respond(calls, consumed, waiting),
             Ok(Applied::Command(GroupOutcome::NoConsumer)) => || CallOutcome::NoConsumer,
+            Ok(Applied::Command(GroupOutcome::Standby)) => || CallOutcome::Standby,
             Ok(Applied::Command(_)) | Err(ProposeError::NotLeader { .. }) => || CallOutcome::NotLeader,
             Ok(Applied::Done) | Err(_) => || CallOutcome::Unknown,
         };

@@ -51,9 +51,9 @@ impl Consumers {
                 let mut used = self.last_used.lock();
                 // A newly seen consumer counts as used.
                 let last = used.entry(id).or_insert_with(Instant::now);
-                if shared.positions().closed || !has_quorum {
-                    // Clients cannot use a consumer while its stream is removed or has no quorum, so that time does not
-                    // count.
+                if shared.positions().closed || !has_quorum || status.standby {
+                    // Clients cannot use a consumer while it is on standby, or while its stream is removed or has no
+                    // quorum, so that time does not count.
                     *last = Instant::now();
                 }
                 drop(used);
@@ -76,10 +76,10 @@ impl Consumers {
         shards
     }
 
-    /// Returns the consumers of a shard, or nothing if this node is not its leader.
+    /// Returns the active consumers of a shard, or nothing if this node is not its leader.
     pub fn consumers_of(&self, shard: ShardId) -> Vec<pb::ConsumerRecord> {
         let consumers = self.confirmed_local_leader(shard).map(|shared| shared.consumers());
-        let consumers = consumers.into_iter().flatten();
+        let consumers = consumers.into_iter().flatten().filter(|status| !status.standby);
         consumers.map(|status| status.consumer.clone()).collect()
     }
 

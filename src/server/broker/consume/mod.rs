@@ -3,6 +3,7 @@
 
 mod backlog;
 mod changes;
+mod checkpoints;
 mod dead_letters;
 mod dispatcher;
 mod inactivity;
@@ -26,6 +27,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
+pub use self::checkpoints::PendingImport;
 pub use self::keys::key_of;
 pub use self::liveness::silence_timeout;
 pub use self::shard_backlogs::{CountedBacklog, Reach, ShardBacklogs};
@@ -111,18 +113,19 @@ impl Consumers {
         let wait = match &request {
             What::Consume(consume) => Duration::from_micros(consume.wait_us),
             What::Look(look) => Duration::from_micros(look.wait_us),
-            What::Set(_) | What::Remove(_) => Duration::ZERO,
+            What::Export(export) => Duration::from_micros(export.wait_us),
+            What::Set(_) | What::Remove(_) | What::Summary(_) | What::Import(_) => Duration::ZERO,
         };
         let started = Instant::now();
         let shard = access.place.shard;
         // If an attempt to make a change fails, the change may still have been committed.
         let is_change = match &request {
-            What::Set(_) | What::Remove(_) => true,
+            What::Set(_) | What::Remove(_) | What::Import(_) => true,
             What::Consume(consume) => consume.settled.iter().any(|settled| {
                 use pb::SettledKind::{Dropped, Ended, Revived};
                 matches!(settled.kind(), Dropped | Ended | Revived)
             }),
-            What::Look(_) => false,
+            What::Look(_) | What::Export(_) | What::Summary(_) => false,
         };
         let mut may_have_applied = false;
         let failed = |error: ReadError, may_have_applied: bool| {
@@ -175,6 +178,7 @@ impl Consumers {
                 {
                     return Err(ReadError::Unknown("the leader's first response was lost".into()));
                 }
+                Ok(ConsumerResponse::Standby(_)) => return Err(failed(self.standby_error(shard), may_have_applied)),
                 Ok(answer) => return Ok(answer),
             }
         }
@@ -230,6 +234,7 @@ impl Consumers {
                 Ok(()) if look.wait_us > 0 && look.ids.iter().any(|id| shared.consumer(*id).is_none()) => {
                     Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {}))
                 }
+                Ok(()) if look.wait_us > 0 && look.ids.iter().any(|id| shared.is_standby(*id)) => Ok(standby()),
                 Ok(()) => {
                     let mut found = consumer_reports(&shared, &look);
                     dead_letters::load(&self.groups, &shared, &look, &mut found).await?;
@@ -246,6 +251,38 @@ impl Consumers {
                 }
                 Err(_) => return elsewhere(),
             },
+            What::Export(request) => {
+                let export = self.serve_export(&group, &shared, request).await;
+                return self.checkpoint_response(
+                    id,
+                    export.map(|export| pb::RelayCheckpoints {
+                        export: Some(export),
+                        ..pb::RelayCheckpoints::default()
+                    }),
+                );
+            }
+            What::Summary(request) => {
+                let summary = self.serve_summary(&group, &shared, request.with_digest).await;
+                return self.checkpoint_response(
+                    id,
+                    summary.map(|summary| pb::RelayCheckpoints {
+                        summary: Some(summary),
+                        ..pb::RelayCheckpoints::default()
+                    }),
+                );
+            }
+            What::Import(_) if self.view.feature_level() < 3 => {
+                return Err(rejected("the shard's leader has not activated cluster version 3 yet"));
+            }
+            What::Import(import) => {
+                let imported = async { self.propose_import(&group, import).await?.outcome().await };
+                imported.await.map(|imported| {
+                    ConsumerResponse::Checkpoints(pb::RelayCheckpoints {
+                        imported: Some(imported),
+                        ..pb::RelayCheckpoints::default()
+                    })
+                })
+            }
             What::Set(set) => {
                 let consumer = set.consumer.as_ref().map_or(0, |consumer| consumer.id);
                 // Creating, editing and resetting a consumer all count as use.
@@ -265,6 +302,19 @@ impl Consumers {
                 message: error.to_string(),
                 retry: error.retry_class(),
             }),
+        }
+    }
+
+    fn checkpoint_response(
+        &self,
+        group: GroupId,
+        result: Result<pb::RelayCheckpoints, ReadError>,
+    ) -> Result<ConsumerResponse, CallFailure> {
+        match result {
+            Ok(response) => Ok(ConsumerResponse::Checkpoints(response)),
+            Err(ReadError::Removed) => Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {})),
+            Err(ReadError::ReplicaUnavailable) => Ok(ConsumerResponse::Elsewhere(self.router.redirect(group))),
+            Err(error) => Err(rejected(error.to_string())),
         }
     }
 
@@ -288,6 +338,7 @@ impl Consumers {
                 Ok(ConsumerResponse::Removed(pb::RelayConsumerRemoved { existed }))
             }
             Applied::Command(GroupOutcome::NoShard) => Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {})),
+            Applied::Command(GroupOutcome::Standby) => Ok(standby()),
             // The shard has moved.
             Applied::Command(_) | Applied::Done => Err(not_here),
         }
@@ -315,6 +366,7 @@ impl Consumers {
         match answer.await {
             Ok(CallOutcome::Consumed(consumed)) => Ok(ConsumerResponse::Consumed(consumed)),
             Ok(CallOutcome::NoConsumer) => Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {})),
+            Ok(CallOutcome::Standby) => Ok(standby()),
             Ok(CallOutcome::NotLeader) | Err(_) => Err(not_here()),
             Ok(CallOutcome::Unknown) => Err(ProposeError::Unknown { group: id }),
         }
@@ -369,6 +421,10 @@ pub(super) async fn serve(consumers: Arc<Consumers>, payload: Bytes) -> CallResu
             RetryClass::DidNotHappen | RetryClass::CannotWork => failure,
         })?;
     encoded(&pb::RelayConsumerAnswer { result: Some(response) })
+}
+
+fn standby() -> ConsumerResponse {
+    ConsumerResponse::Standby(pb::RelayStandby {})
 }
 
 /// Returns the number of dead letters that a request drops or replays.

@@ -91,5 +91,6 @@ fn consumer_report(
             ..v1::ConsumerShard::default()
         }),
         unused_us: 0,
+        standby: status.standby,
     }
 }

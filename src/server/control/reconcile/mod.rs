@@ -7,6 +7,7 @@
 //! Every step is idempotent and derived from the current state, so the reconciler can be interrupted at any point.
 
 mod create;
+mod dropped;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-use self::create::{ViewFreshness, create};
+use self::create::{CreationChecks, create};
+use self::dropped::delete_dropped_shards;
 use super::Control;
 use super::catalog::QUORUM_TIMEOUT;
 use super::local::LocalNode;
@@ -45,7 +47,7 @@ struct WorkQueue {
     streams: BTreeSet<StreamId>,
     /// Time of the next scan of all streams.
     next_full_scan: Instant,
-    terms: ViewFreshness,
+    checks: CreationChecks,
 }
 
 impl WorkQueue {
@@ -85,7 +87,7 @@ pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
     let mut queue = WorkQueue {
         streams: BTreeSet::new(),
         next_full_scan: Instant::now(),
-        terms: ViewFreshness::default(),
+        checks: CreationChecks::default(),
     };
     loop {
         changes.borrow_and_update();
@@ -112,7 +114,7 @@ pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
 async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, ProposeError> {
     let begun = Instant::now();
     let all = queue.refill(control);
-    queue.terms.begin_round(control, all);
+    queue.checks.begin_round(control, all);
     control.ensure_catalog_replica().await;
     let mut done = delete_removed_replicas(control).await;
     if control.local.peers.is_some() {
@@ -129,7 +131,7 @@ async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, Pro
             continue;
         };
         let result = match stream.state {
-            v1::StreamState::Creating => create(control, &stream, &mut queue.terms).await.map(|created| {
+            v1::StreamState::Creating => create(control, &stream, &mut queue.checks).await.map(|created| {
                 if created == Progress::Pending {
                     done = created;
                 }
@@ -150,6 +152,7 @@ async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, Pro
     if all {
         report_unknown_shards(control);
         queue.schedule_full_scan(begun.elapsed());
+        delete_dropped_shards(control).await;
     }
     Ok(done)
 }
@@ -178,6 +181,7 @@ fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardConfig {
         publish_revision,
         follows: !accepts_publishes(stream.copy.as_ref()),
         epoch_mark: epoch_mark(stream.copy.as_ref()),
+        consumers_follow: stream.copy.as_ref().is_some_and(|copy| copy.consumers_follow),
         ..shard_config(&stream.spec, &stream.id.to_string(), stream.epoch.get(), place.index)
     }
 }
@@ -426,8 +430,10 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
 /// If `among` is set, only the streams in that set are checked.
 async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<StreamId>>) {
     let directory = control.local.groups.directory();
-    let left =
-        |handle: &ShardHandle| handle.target().is_some() && is_moved_or_deleted(control, handle.shard, handle.group());
+    let left = |handle: &ShardHandle| {
+        let target = handle.target();
+        target.is_some_and(|target| is_moved_or_deleted(control, handle.shard, handle.group(), target))
+    };
     let handles = match among {
         None => directory.all(),
         Some(streams) => {
@@ -478,16 +484,17 @@ async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<Stream
     }
 }
 
-/// Returns true if a local shard that was closed for a move now lives only on other nodes, or was permanently deleted.
-/// Shard ids are assigned in ascending order and never reused, so a shard was deleted if its id has been assigned but
-/// is not in the catalog.
-fn is_moved_or_deleted(control: &Control, shard: ShardId, group: GroupId) -> bool {
+/// Returns true if a local shard that was closed for a move to `target` now lives only on other nodes, or was
+/// permanently deleted. The target is a dedicated group, so it gets a tombstone when the shard's stream is deleted.
+fn is_moved_or_deleted(control: &Control, shard: ShardId, group: GroupId, target: GroupId) -> bool {
     let view = &control.local.view;
-    let given = |cluster: pb::ClusterRecord| {
-        shard.get() < cluster.next_shard_id && !cluster.is_skipped(shard.get(), |ids| ids.shard_id)
+    let is_deleted = |cluster: pb::ClusterRecord| {
+        let is_assigned = shard.get() < cluster.next_shard_id && !cluster.is_skipped(shard.get(), |ids| ids.shard_id);
+        let has_tombstone = cluster.tombstones.is_none() || cluster.has_deleted_group(target);
+        (is_assigned && has_tombstone) || cluster.dropped_shards().any(|dropped| dropped == (shard, group))
     };
     match view.owner_of(shard) {
-        None => view.cluster().is_some_and(given),
+        None => view.cluster().is_some_and(is_deleted),
         Some(owner) => {
             let here = |record: Arc<pb::GroupRecord>| record.replicas.iter().any(|replica| is_local(control, replica));
             owner != group
@@ -504,14 +511,20 @@ fn is_local(control: &Control, replica: &pb::ReplicaRecord) -> bool {
 
 /// Returns true if this node's copy of the catalog shows that the replica was removed from its group.
 ///
-/// Replica ids are assigned in ascending order and never reused. A replica must therefore have been removed if its id
-/// has been assigned but is absent from the group's record.
+/// A group that the catalog does not list needs a tombstone. In a listed group, a replica was removed if its id has been
+/// assigned but is absent from the group's record. That does not hold for replicas from before a rescue, so the caller
+/// keeps them until a majority of the listed replicas is up to date.
 fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bool {
+    // This is the common case, and it needs no copy of the cluster record.
+    if let Some(owner) = owner.filter(|owner| is_member(&control.local, group, *owner)) {
+        let record = control.local.view.group_record(group);
+        return record.is_some_and(|record| is_being_replaced_locally(control, &record, owner));
+    }
     let Some(cluster) = control.local.view.cluster() else {
         return false;
     };
     let Some(record) = control.local.view.group_record(group) else {
-        return group.get() < cluster.next_group_id && !control.local.holds_forgotten(group);
+        return cluster.has_deleted_group(group) && !control.local.holds_forgotten(group);
     };
     match owner {
         // The replica has failed permanently and is being replaced on this node.
@@ -591,11 +604,14 @@ fn report_unknown_shards(control: &Control) {
         unknown.retain(|shard| !forgotten.contains(&shard.get()));
     }
     // Groups missing from the catalog are not running, so their shards must be read from disk.
-    let forgotten = control.local.forgotten_shards().unwrap_or_default();
+    let stored = if control.local.may_have_stopped_shards() {
+        control.local.quarantined_shards().unwrap_or_default()
+    } else {
+        Vec::new()
+    };
     let unknown: BTreeSet<ShardId> = unknown
         .into_iter()
-        .chain(forgotten.into_iter().map(|(shard, _)| shard))
-        .chain(control.local.shards_of_forgotten_replicas().unwrap_or_default())
+        .chain(stored.iter().map(|shard| ShardId::new(shard.shard_id)))
         .collect();
     if unknown.is_empty() {
         control.local.alarms.clear(crate::base::alarms::AlarmKind::Quarantine);
@@ -603,7 +619,7 @@ fn report_unknown_shards(control: &Control) {
         control.local.alarms.raise(
             crate::base::alarms::AlarmKind::Quarantine,
             format!(
-                "shards that belong to no stream are quarantined: {}",
+                "shards that belong to no stream are quarantined: {}; see `mainstem quarantine ls`",
                 unknown.iter().map(ShardId::to_string).collect::<Vec<_>>().join(", ")
             ),
         );

@@ -1,32 +1,71 @@
-//! The latest applied status of each of a shard's consumers, indexed by ID and by name.
+//! The latest applied status of each of a shard's consumers, indexed by ID, by name and by the order of their changes.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use tokio::sync::watch;
+
+use super::ShardHandle;
 use crate::machine::{ConsumerStatus, ShardMachine};
+use crate::wire::internal as pb;
 
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerStatuses {
-    by_id: BTreeMap<u64, Arc<ConsumerStatus>>,
+    /// Each consumer's status, and the position of its last change.
+    by_id: BTreeMap<u64, (Arc<ConsumerStatus>, u64)>,
     ids: BTreeMap<String, u64>,
+    /// Consumer IDs by the position of their last change.
+    by_change: BTreeMap<u64, u64>,
+    /// The position of the latest change. Its `history` is 0 until the statuses have been loaded from the machine.
+    cursor: pb::ConsumerCursor,
+    /// The position of the latest removal.
+    last_removal: u64,
+    /// Whether the shard rejects publishes, and the revision of its settings.
+    role: (bool, u64),
+}
+
+/// The consumers that have changed since a cursor.
+pub struct ChangedConsumers {
+    /// The position of the last change and the ID of each consumer, in the order of the changes.
+    pub consumers: Vec<(u64, u64)>,
+    /// The IDs of all consumers, if any consumer may have been removed.
+    pub existing: Option<Vec<u64>>,
+    pub cursor: pb::ConsumerCursor,
+    /// Whether there are changes after `cursor`.
+    pub more: bool,
+}
+
+fn role_of(machine: &ShardMachine) -> (bool, u64) {
+    (machine.follows(), machine.revision().get())
 }
 
 impl ConsumerStatuses {
-    pub fn of(machine: &ShardMachine) -> Self {
-        let mut statuses = Self::default();
-        machine
-            .consumers()
-            .for_each(|(_, state)| statuses.insert(state.status()));
+    fn of(machine: &ShardMachine) -> Self {
+        let mut statuses = Self {
+            cursor: pb::ConsumerCursor {
+                history: rand::random_range(1..=u64::MAX),
+                position: 0,
+            },
+            role: role_of(machine),
+            ..Self::default()
+        };
+        for (_, state) in machine.consumers() {
+            statuses.insert(state.status());
+        }
         statuses
     }
 
+    fn is_loaded(&self) -> bool {
+        self.cursor.history != 0
+    }
+
     pub fn get(&self, id: u64) -> Option<Arc<ConsumerStatus>> {
-        self.by_id.get(&id).cloned()
+        self.by_id.get(&id).map(|(status, _)| status.clone())
     }
 
     pub fn all(&self) -> Vec<Arc<ConsumerStatus>> {
-        self.by_id.values().cloned().collect()
+        self.by_id.values().map(|(status, _)| status.clone()).collect()
     }
 
     pub fn by_name(&self, from: Bound<&str>, max: usize) -> Vec<Arc<ConsumerStatus>> {
@@ -34,30 +73,162 @@ impl ConsumerStatuses {
         ids.filter_map(|(_, id)| self.get(*id)).take(max).collect()
     }
 
-    /// Refreshes the status of the consumers that were created, changed or removed by a log entry.
-    pub fn update(&mut self, machine: &ShardMachine, changed: &[u64]) {
+    /// Returns whether the shard's mirrors follow this consumer. They do not follow the local consumers of a mirror.
+    fn is_followed(&self, status: &ConsumerStatus) -> bool {
+        status.standby || !self.role.0
+    }
+
+    /// Refreshes the status of the consumers that were created, changed or removed by a log entry. Returns whether an
+    /// active consumer became a standby consumer.
+    fn update(&mut self, machine: &ShardMachine, changed: &[u64]) -> bool {
+        self.role = role_of(machine);
+        let mut is_deactivated = false;
         for id in changed {
             match machine.consumer(*id) {
-                Some(state) => self.insert(state.status()),
+                Some(state) => {
+                    let old = self.insert(state.status());
+                    is_deactivated |= state.is_standby() && old.is_some_and(|old| !old.standby);
+                }
                 None => self.remove(*id),
             }
         }
+        is_deactivated
     }
 
-    fn insert(&mut self, status: ConsumerStatus) {
-        let id = status.consumer.id;
-        if !self.by_id.contains_key(&id) {
-            self.ids.insert(status.name().to_owned(), id);
+    /// Stores a status and returns the previous one.
+    fn insert(&mut self, status: ConsumerStatus) -> Option<Arc<ConsumerStatus>> {
+        let (id, status) = (status.consumer.id, Arc::new(status));
+        self.cursor.position += 1;
+        self.by_change.insert(self.cursor.position, id);
+        let old = self.by_id.insert(id, (status.clone(), self.cursor.position));
+        if let Some((old, position)) = &old {
+            self.by_change.remove(position);
+            if old.name() == status.name() {
+                return Some(old.clone());
+            }
+            self.release_name(old);
         }
-        self.by_id.insert(id, Arc::new(status));
+        self.ids.insert(status.name().to_owned(), id);
+        old.map(|(old, _)| old)
     }
 
     fn remove(&mut self, id: u64) {
+        if let Some((status, position)) = self.by_id.remove(&id) {
+            self.by_change.remove(&position);
+            self.release_name(&status);
+            self.cursor.position += 1;
+            self.last_removal = self.cursor.position;
+        }
+    }
+
+    fn release_name(&mut self, status: &ConsumerStatus) {
         // The same entry may have given the name to a new consumer.
-        if let Some(status) = self.by_id.remove(&id)
-            && self.ids.get(status.name()) == Some(&id)
-        {
+        if self.ids.get(status.name()) == Some(&status.consumer.id) {
             self.ids.remove(status.name());
         }
+    }
+
+    fn changed_since(&self, since: pb::ConsumerCursor, max: usize) -> ChangedConsumers {
+        let is_known = since.history == self.cursor.history;
+        let after = if is_known { since.position } else { 0 };
+        let changes = self.by_change.range((Bound::Excluded(after), Bound::Unbounded));
+        let mut followed = changes
+            .filter(|(_, id)| self.by_id.get(*id).is_some_and(|(status, _)| self.is_followed(status)))
+            .map(|(position, id)| (*position, *id));
+        let consumers = followed.by_ref().take(max).collect();
+        let omitted = followed.next();
+        ChangedConsumers {
+            consumers,
+            existing: (!is_known || self.last_removal > after).then(|| self.by_id.keys().copied().collect()),
+            cursor: pb::ConsumerCursor {
+                position: omitted.map_or(self.cursor.position, |(position, _)| position - 1),
+                ..self.cursor
+            },
+            more: omitted.is_some(),
+        }
+    }
+}
+
+impl ShardHandle {
+    /// Makes the status of the `changed` consumers visible to readers.
+    pub(in crate::raft) fn publish_consumers(&self, machine: &ShardMachine, changed: &[u64]) {
+        let (is_loaded, role) = {
+            let statuses = self.consumers.read();
+            (statuses.is_loaded(), statuses.role)
+        };
+        if !is_loaded {
+            return self.publish_all_consumers(machine);
+        }
+        if changed.is_empty() && role == role_of(machine) {
+            return;
+        }
+        let is_deactivated = self.consumers.write().update(machine, changed);
+        self.consumer_changes.send_replace(());
+        if is_deactivated {
+            self.standby_changes.send_replace(());
+        }
+    }
+
+    /// Makes the status of every consumer visible to readers.
+    pub(in crate::raft) fn publish_all_consumers(&self, machine: &ShardMachine) {
+        *self.consumers.write() = ConsumerStatuses::of(machine);
+        self.consumer_changes.send_replace(());
+        self.standby_changes.send_replace(());
+    }
+
+    /// Returns a receiver that is notified when any consumer changes.
+    pub fn watch_consumers(&self) -> watch::Receiver<()> {
+        self.consumer_changes.subscribe()
+    }
+
+    /// Returns a receiver that is notified when an active consumer may have become a standby consumer.
+    pub fn watch_standby(&self) -> watch::Receiver<()> {
+        self.standby_changes.subscribe()
+    }
+
+    /// Returns whether the shard has a standby consumer with this ID.
+    pub fn is_standby(&self, consumer: u64) -> bool {
+        self.consumer(consumer).is_some_and(|status| status.standby)
+    }
+
+    /// Returns the position of the latest change to a consumer.
+    pub fn consumer_cursor(&self) -> pb::ConsumerCursor {
+        self.consumers.read().cursor
+    }
+
+    /// Returns up to `max` followed consumers that have changed since the cursor, or `None` if the consumers are not
+    /// loaded yet.
+    pub fn changed_consumers(&self, since: pb::ConsumerCursor, max: usize) -> Option<ChangedConsumers> {
+        let statuses = self.consumers.read();
+        statuses.is_loaded().then(|| statuses.changed_since(since, max))
+    }
+
+    /// Returns up to `max` consumer IDs above `after` in ascending order, or `None` if the consumers are not loaded
+    /// yet.
+    pub fn consumer_ids_after(&self, after: u64, max: usize) -> Option<Vec<u64>> {
+        let statuses = self.consumers.read();
+        let later = statuses.by_id.range((Bound::Excluded(after), Bound::Unbounded));
+        statuses
+            .is_loaded()
+            .then(|| later.take(max).map(|(id, _)| *id).collect())
+    }
+
+    /// Returns a summary whose digest covers only the name conflicts, and the IDs of the followed consumers. Returns
+    /// `None` if the consumers are not loaded yet.
+    pub fn consumer_summary(&self) -> Option<(pb::ConsumerSummary, Vec<u64>)> {
+        let statuses = self.consumers.read();
+        let (mut summary, mut followed) = (pb::ConsumerSummary::default(), Vec::new());
+        (summary.follows, summary.revision) = statuses.role;
+        for (id, (status, _)) in &statuses.by_id {
+            if statuses.is_followed(status) {
+                summary.consumers += 1;
+                followed.push(*id);
+            } else if let Some(shadowed) = status.shadowed {
+                summary.conflicts.push(status.name().to_owned());
+                summary.digest = summary.digest.wrapping_add(shadowed.digest);
+            }
+        }
+        summary.conflicts.sort_unstable();
+        statuses.is_loaded().then_some((summary, followed))
     }
 }

@@ -177,6 +177,8 @@ pub struct ShardHandle {
     /// stream's writer.
     epochs: Mutex<Epochs>,
     consumers: RwLock<ConsumerStatuses>,
+    consumer_changes: watch::Sender<()>,
+    standby_changes: watch::Sender<()>,
     /// How far each source stream has been copied into this shard. Never ahead of the messages that readers can see.
     source_positions: Mutex<Arc<[SourceStamp]>>,
     recent: Mutex<RecentBatches>,
@@ -197,6 +199,8 @@ impl ShardHandle {
             positions: watch::Sender::new(Positions::initial()),
             epochs: Mutex::default(),
             consumers: RwLock::default(),
+            consumer_changes: watch::Sender::new(()),
+            standby_changes: watch::Sender::new(()),
             source_positions: Mutex::new(Arc::default()),
             recent: Mutex::default(),
             budget,
@@ -338,19 +342,6 @@ impl ShardHandle {
     /// Returns all consumers in ID order.
     pub fn consumers(&self) -> Vec<Arc<ConsumerStatus>> {
         self.consumers.read().all()
-    }
-
-    /// Makes the status of the `changed` consumers visible to readers.
-    pub(super) fn publish_consumers(&self, machine: &ShardMachine, changed: &[u64]) {
-        if changed.is_empty() {
-            return;
-        }
-        self.consumers.write().update(machine, changed);
-    }
-
-    /// Makes the status of every consumer visible to readers.
-    pub(super) fn publish_all_consumers(&self, machine: &ShardMachine) {
-        *self.consumers.write() = ConsumerStatuses::of(machine);
     }
 
     /// Caches a batch that has just been written.

@@ -20,6 +20,7 @@ pub(crate) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
         Op::SetConsumer(c) => c.shard_id,
         Op::RemoveConsumer(c) => c.shard_id,
         Op::Consume(c) => c.shard_id,
+        Op::ImportConsumers(c) => c.shard_id,
         Op::SealShard(c) => c.shard_id,
         Op::UnsealShard(c) => c.shard_id,
         Op::AdoptShard(c) => c.shard_id,
@@ -86,7 +87,7 @@ impl ShardSink for RecordingSink<'_> {
         self.inner.drop_producer(shard, producer);
     }
     fn put_consumer(&mut self, shard: ShardId, consumer: u64, part: u64, record: Option<&[u8]>) {
-        if !self.consumers.contains(&consumer) {
+        if self.consumers.last() != Some(&consumer) {
             self.consumers.push(consumer);
         }
         self.inner.put_consumer(shard, consumer, part, record);

@@ -61,6 +61,12 @@ impl ConsumerHandler {
             .await?;
         context.require_consume_or_manage(&stream, &spec.filters)?;
         check_start(&stream, &spec, None)?;
+        let is_standby = found.first().is_some_and(|found| found.standby);
+        // A consumer that was created during a planned promotion would stay behind in this cluster.
+        let is_sealed = |copy: &pb::StreamCopy| copy.consumers_follow && copy.role() == pb::CopyRole::HandingOver;
+        if found.is_empty() && stream.copy.as_ref().is_some_and(is_sealed) {
+            self.resolver.check_writes(&stream)?;
+        }
         // Resolve the start position only for a new consumer.
         let mut found = found.into_iter().next().and_then(|found| found.consumer);
         let mut tries = 0..CREATE_RETRIES_MAX;
@@ -92,6 +98,9 @@ impl ConsumerHandler {
                 let message = format!("consumer {:?} exists, and differs in {difference}", existing_spec.name);
                 return Err(ServiceError::new(reason::CONSUMER_DIFFERS, message));
             }
+            if is_standby {
+                break (existing, true);
+            }
             // An earlier request to create this consumer may not have reached every shard.
             match self.directory.set_consumer(&shards, &existing).await? {
                 None => break (existing, true),
@@ -104,6 +113,7 @@ impl ConsumerHandler {
             stream,
             shards,
             record: consumer,
+            is_standby,
         };
         Ok(v1::CreateConsumerResponse {
             consumer: Some(self.directory.describe_consumer(&resolved).await),
@@ -220,6 +230,7 @@ impl ConsumerHandler {
             .consumer(&wanted.namespace, &wanted.stream, &wanted.name)
             .await?;
         context.require_manage(&resolved.stream, resolved.filters())?;
+        self.directory.check_active(&resolved)?;
         let now = resolved.record.revision;
         if request.expected_revision.is_some_and(|expected| expected != now) {
             return Err(conflict_error(Conflict::Revision(now)));
@@ -250,6 +261,7 @@ impl ConsumerHandler {
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         context.require_manage(&resolved.stream, resolved.filters())?;
+        self.directory.check_active(&resolved)?;
         let now = resolved.record.revision;
         if let Some(expected) = request.revision.filter(|meant| *meant != now) {
             let is_repeated = resolved.record.reset_revision == expected.saturating_add(1);
@@ -317,6 +329,7 @@ impl ConsumerHandler {
             resolved => resolved?,
         };
         context.require_manage(&resolved.stream, resolved.filters())?;
+        self.directory.check_active(&resolved)?;
         self.audit
             .record(context, "consumer.delete", resolved.audit_target(), String::new())
             .await?;
@@ -339,6 +352,7 @@ impl ConsumerHandler {
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         context.require_manage(&resolved.stream, resolved.filters())?;
+        self.directory.check_active(&resolved)?;
         if resolved.spec().sharing() != ConsumerSharing::Exclusive {
             let what = "the consumer is not exclusive, so there is nothing to release";
             return Err(ServiceError::new(reason::BAD_REQUEST, what));

@@ -201,6 +201,8 @@ impl Claimer {
             }
             ConsumerResponse::NoConsumer(_) => Err(ClaimError::NoConsumer),
             ConsumerResponse::Elsewhere(_)
+            | ConsumerResponse::Checkpoints(_)
+            | ConsumerResponse::Standby(_)
             | ConsumerResponse::Set(_)
             | ConsumerResponse::Removed(_)
             | ConsumerResponse::Consumers(_) => {

@@ -57,6 +57,8 @@ impl ConsumerDirectory {
             ConsumerResponse::Consumers(consumers) => Ok(consumers),
             ConsumerResponse::NoConsumer(_) => Err(ReadError::Removed.into()),
             ConsumerResponse::Elsewhere(_)
+            | ConsumerResponse::Checkpoints(_)
+            | ConsumerResponse::Standby(_)
             | ConsumerResponse::Consumed(_)
             | ConsumerResponse::Set(_)
             | ConsumerResponse::Removed(_) => Err(unexpected()),
@@ -104,13 +106,24 @@ impl ConsumerDirectory {
         if name.is_empty() {
             return Err(not_found(&stream, name));
         }
+        let is_standby = found.first().is_some_and(|found| found.standby);
         let found = found.into_iter().next().and_then(|found| found.consumer);
         let consumer = found.ok_or_else(|| not_found(&stream, name))?;
         Ok(ResolvedConsumer {
             stream,
             shards,
             record: consumer,
+            is_standby,
         })
+    }
+
+    /// Rejects a request that needs an active consumer. The error names the cluster in which a standby consumer is
+    /// active.
+    pub fn check_active(&self, resolved: &ResolvedConsumer) -> Result<(), ServiceError> {
+        match resolved.shards.first() {
+            Some(first) if resolved.is_standby => Err(self.broker.consumers().standby_error(first.place.shard).into()),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Writes a consumer's record to one shard.
@@ -151,6 +164,8 @@ impl ConsumerDirectory {
                 ConsumerResponse::Set(set) => set.conflict,
                 ConsumerResponse::NoConsumer(_) => return Err(ReadError::Removed.into()),
                 ConsumerResponse::Elsewhere(_)
+                | ConsumerResponse::Checkpoints(_)
+                | ConsumerResponse::Standby(_)
                 | ConsumerResponse::Consumed(_)
                 | ConsumerResponse::Removed(_)
                 | ConsumerResponse::Consumers(_) => {
@@ -348,6 +363,8 @@ impl ConsumerDirectory {
             ConsumerResponse::Removed(_) => Ok(()),
             ConsumerResponse::NoConsumer(_) => Err(ReadError::Removed.into()),
             ConsumerResponse::Elsewhere(_)
+            | ConsumerResponse::Checkpoints(_)
+            | ConsumerResponse::Standby(_)
             | ConsumerResponse::Consumed(_)
             | ConsumerResponse::Set(_)
             | ConsumerResponse::Consumers(_) => Err(unexpected()),

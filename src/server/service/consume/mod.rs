@@ -46,6 +46,8 @@ pub(super) struct ResolvedConsumer {
     stream: Arc<StreamView>,
     shards: Vec<ShardAccess>,
     record: pb::ConsumerRecord,
+    /// Whether the consumer was on standby in the first shard when it was looked up.
+    is_standby: bool,
 }
 
 impl ResolvedConsumer {

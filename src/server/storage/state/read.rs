@@ -302,6 +302,18 @@ impl StateDb {
         Ok(out)
     }
 
+    /// Returns the records of one consumer, keyed by part.
+    pub fn consumer(&self, shard: ShardId, consumer: u64) -> Result<Vec<(u64, Bytes)>, StorageError> {
+        let mut out = Vec::new();
+        self.scan(keys::parts_of_consumer(shard, consumer), |key, payload| {
+            if let Some(Key::Consumer(_, _, part)) = Key::decode(key) {
+                out.push((part, Bytes::copy_from_slice(payload)));
+            }
+            Ok(true)
+        })?;
+        Ok(out)
+    }
+
     /// Returns a shard's retained blocks of message IDs, in order.
     pub fn id_blocks(&self, shard: ShardId) -> Result<Vec<(Sequence, Bytes)>, StorageError> {
         let floor = self.0.floors.get(shard).ids;

@@ -3,6 +3,7 @@
 //! The first shard of a stream holds the authoritative list of the stream's consumers.
 
 mod cleanup;
+mod standby;
 pub(crate) mod table;
 
 use std::ops::Range;
@@ -19,6 +20,7 @@ use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::RetentionPolicy;
+pub use standby::IMPORT_PARTS_MAX;
 pub use table::ConsumerConflict;
 
 impl ShardMachine {

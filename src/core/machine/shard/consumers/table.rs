@@ -76,6 +76,13 @@ impl ConsumerTable {
         true
     }
 
+    /// Forgets that a consumer was removed. Returns whether its removal was known.
+    pub fn forget_removal(&mut self, id: u64) -> bool {
+        let was_removed = self.was_removed(id);
+        self.removed.retain(|removed| *removed != id);
+        was_removed
+    }
+
     pub fn len(&self) -> usize {
         self.states.len()
     }

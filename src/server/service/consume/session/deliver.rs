@@ -46,6 +46,7 @@ impl Session {
             self.grant_back(credit.messages);
             match end {
                 Ok(end) => return end,
+                Err(ClaimError::Read(error)) if error.is_standby() => return End::Rejected(error.into()),
                 Err(ClaimError::Read(_))
                     if claimer.failed_calls >= FAILED_CALLS_MAX && !self.other_addresses().is_empty() =>
                 {

@@ -1,0 +1,186 @@
+//! Imports consumers from another cluster or from a backup. They are *standby* consumers, which serve no clients, until
+//! the shard accepts publishes.
+
+use std::collections::HashSet;
+
+use crate::machine::consumer::{CheckpointPart, ConsumerState};
+use crate::machine::port::ShardSink;
+use crate::machine::shard::ShardMachine;
+use crate::model::Sequence;
+use crate::model::limits::CONSUMERS_MAX;
+use crate::wire::internal::v1::{self as pb, ImportStatus};
+
+/// Maximum number of checkpoint parts in one log entry.
+pub const IMPORT_PARTS_MAX: usize = 1_024;
+/// Maximum number of runs in one log entry.
+const IMPORT_RUNS_MAX: usize = 65_536;
+/// Maximum number of consumers after an import. A mirror can have as many local consumers as its origin.
+const CONSUMERS_WITH_STANDBY_MAX: usize = 2 * CONSUMERS_MAX;
+
+fn with_status(status: ImportStatus) -> pb::ConsumersImported {
+    pb::ConsumersImported {
+        status: status.into(),
+        ..pb::ConsumersImported::default()
+    }
+}
+
+fn invalid(reason: impl ToString) -> pb::ConsumersImported {
+    pb::ConsumersImported {
+        reason: reason.to_string(),
+        ..with_status(ImportStatus::Invalid)
+    }
+}
+
+/// Returns whether two records have the same name and filters, and the same last reset. Only then does the delivery
+/// state of one apply to the other.
+fn is_continuation(one: &pb::ConsumerRecord, other: &pb::ConsumerRecord) -> bool {
+    let specs = one.spec.as_ref().zip(other.spec.as_ref());
+    one.reset_revision == other.reset_revision
+        && specs.is_some_and(|(a, b)| a.name == b.name && a.filters == b.filters && a.sharing == b.sharing)
+}
+
+impl ShardMachine {
+    /// Returns whether the shard has a standby consumer with this ID.
+    pub fn is_standby(&self, consumer: u64) -> bool {
+        self.consumers.get(consumer).is_some_and(ConsumerState::is_standby)
+    }
+
+    /// Returns whether `set` would change a standby consumer. Repeating its current settings is not a change.
+    pub fn changes_standby(&self, set: &pb::SetConsumer) -> bool {
+        set.consumer.as_ref().is_some_and(|consumer| {
+            let known = self.consumers.get(consumer.id);
+            known.is_some_and(|known| known.is_standby() && known.consumer().revision < consumer.revision)
+        })
+    }
+
+    /// Activates the consumers when the shard starts to accept publishes, and puts them on standby when it stops.
+    pub(in crate::machine::shard) fn switch_consumers(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        did_follow: bool,
+    ) {
+        let follows = self.config.follows;
+        if follows == did_follow || (follows && !self.config.consumers_follow) {
+            return;
+        }
+        // At a promotion, local consumers are rewritten too, so that they are exported to the shard's mirrors.
+        let affected = self
+            .consumers()
+            .filter(|(_, state)| follows || level >= 3 || state.is_standby());
+        let ids: Vec<u64> = affected.map(|(id, _)| id).collect();
+        for id in ids {
+            if let Some(state) = self.consumers.get_mut(id) {
+                state.set_standby(follows);
+            }
+            self.write_consumer(sink, id);
+        }
+    }
+
+    /// Stores checkpoints as standby consumers, and removes the standby consumers that their origin no longer has.
+    pub fn apply_import_consumers(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        import: &pb::ImportConsumers,
+    ) -> pb::ConsumersImported {
+        let is_current = import.revision == 0 || import.revision == self.revision.get();
+        if !self.config.follows || self.config.closed || !is_current {
+            return with_status(ImportStatus::NotFollowing);
+        }
+        let mut outcome = with_status(ImportStatus::Stored);
+        let Some(changes) = &import.changes else {
+            return outcome;
+        };
+        let parts: Result<Vec<_>, _> = changes.checkpoints.iter().map(CheckpointPart::parse).collect();
+        let parts = match parts {
+            Ok(parts) => parts,
+            Err(error) => return invalid(error),
+        };
+        if parts.len() > IMPORT_PARTS_MAX
+            || parts.iter().map(CheckpointPart::run_count).sum::<usize>() > IMPORT_RUNS_MAX
+        {
+            return invalid("the consumer checkpoints are too large for one log entry");
+        }
+        if let Some(existing) = &changes.existing {
+            self.retain_standby(sink, &existing.ids.iter().copied().collect());
+        }
+        for part in &parts {
+            let known = self.consumers.get(part.consumer.id);
+            if known.is_none() && self.consumers.len() >= CONSUMERS_WITH_STANDBY_MAX {
+                return invalid("the shard has reached its limit of consumers");
+            }
+            match self.import_part(sink, part) {
+                Some(capped) => outcome.capped |= capped,
+                None => outcome.set_status(ImportStatus::OutOfOrder),
+            }
+        }
+        outcome
+    }
+
+    /// Removes the standby consumers and name conflicts whose IDs are not in `existing`.
+    fn retain_standby(&mut self, sink: &mut dyn ShardSink, existing: &HashSet<u64>) {
+        let (mut removed, mut resolved) = (Vec::new(), Vec::new());
+        for (id, state) in self.consumers() {
+            if state.is_standby() && !existing.contains(&id) {
+                removed.push(id);
+            } else if state.shadowed().is_some_and(|other| !existing.contains(&other.id)) {
+                resolved.push(id);
+            }
+        }
+        for id in removed {
+            self.drop_standby(sink, id);
+        }
+        for id in resolved {
+            self.set_shadowed(sink, id, None);
+        }
+    }
+
+    /// Deletes a consumer without remembering its removal, because a later import may bring it back.
+    fn drop_standby(&mut self, sink: &mut dyn ShardSink, id: u64) {
+        if self.consumers.remove(id) {
+            sink.drop_consumer(self.shard, id);
+        }
+    }
+
+    fn set_shadowed(&mut self, sink: &mut dyn ShardSink, id: u64, shadowed: Option<pb::ShadowedConsumer>) {
+        if let Some(state) = self.consumers.get_mut(id) {
+            state.set_shadowed(shadowed);
+        }
+        self.write_consumer(sink, id);
+    }
+
+    /// Imports one part. Returns whether the consumer's position was capped, or `None` if the part is out of order.
+    fn import_part(&mut self, sink: &mut dyn ShardSink, part: &CheckpointPart<'_>) -> Option<bool> {
+        let (id, digest) = (part.consumer.id, part.encoded.digest);
+        let namesake = self.consumers.same_name(part.consumer).map(|other| other.id);
+        if let Some(local) = namesake.filter(|other| !self.is_standby(*other)) {
+            self.set_shadowed(sink, local, Some(pb::ShadowedConsumer { id, digest }));
+            return Some(false);
+        }
+        let known = self.consumers.get(id);
+        let known = known.filter(|known| is_continuation(known.consumer(), part.consumer));
+        if !known.map_or(part.encoded.from == 0, |known| known.expects(part)) {
+            return None;
+        }
+        if known.is_none() {
+            if let Some(replaced) = namesake {
+                self.drop_standby(sink, replaced);
+            }
+            if let Some(state) = self.consumers.get(id) {
+                let successor = state.successor(part.consumer.clone());
+                self.drop_standby(sink, id);
+                self.consumers.insert(successor);
+            } else {
+                self.consumers
+                    .insert(ConsumerState::new(part.consumer.clone(), Sequence::FIRST));
+            }
+            // This cluster may have removed the consumer before a forced promotion discarded that removal.
+            if self.consumers.forget_removal(id) {
+                self.write(sink);
+            }
+        }
+        let capped = self.consumers.get_mut(id)?.import(part, self.tail);
+        self.write_consumer(sink, id);
+        Some(capped)
+    }
+}
