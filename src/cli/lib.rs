@@ -4,6 +4,7 @@ mod access;
 mod annotations;
 mod api_key;
 mod arguments;
+mod backup;
 mod bench;
 mod certs;
 mod cluster;
@@ -28,6 +29,8 @@ mod nats_hints;
 mod node;
 mod output;
 mod publish;
+mod quarantine;
+mod region;
 mod scheduled;
 mod shard;
 mod signals;
@@ -73,10 +76,15 @@ pub enum Command {
     Shard(shard::ShardArgs),
     /// List, drain and remove nodes
     Node(node::NodeArgs),
+    /// List, export and delete shards that a node stores but the catalog does not list
+    Quarantine(quarantine::QuarantineArgs),
     /// Manage links to other clusters
     Gateway(gateway::GatewayArgs),
     /// Mirror streams from other clusters, and fail over between regions
     Mirror(mirror::MirrorArgs),
+    Region(region::RegionArgs),
+    /// Back up streams to a directory or to S3, and restore them
+    Backup(backup::BackupArgs),
     /// Create, inspect, edit and remove users
     User(access::UserArgs),
     /// Create, inspect and remove roles, which are named sets of grants
@@ -159,8 +167,11 @@ fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Resu
         Command::Cluster(args) => block_on(args.run(globals)),
         Command::Shard(args) => block_on(args.run(globals)),
         Command::Node(args) => block_on(args.run(globals)),
+        Command::Quarantine(args) => block_on(args.run(globals)),
         Command::Gateway(args) => block_on(args.run(globals)),
         Command::Mirror(args) => block_on(args.run(globals)),
+        Command::Region(args) => block_on(args.run(globals)),
+        Command::Backup(args) => block_on(args.run(globals)),
         Command::User(args) => block_on(args.run(globals)),
         Command::Role(args) => block_on(args.run(globals)),
         Command::Grant(args) => block_on(args.grant(globals)),

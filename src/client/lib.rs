@@ -45,7 +45,9 @@ mod message;
 #[doc(hidden)]
 pub mod model;
 mod publisher;
+mod quarantine;
 mod reader;
+mod region;
 #[doc(hidden)]
 pub mod retry;
 mod settings;

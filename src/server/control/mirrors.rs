@@ -51,6 +51,10 @@ impl StreamAdmin {
             let what = "mirrors need cluster version 2; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()));
         }
+        let mut copy = copy;
+        if self.local.view.feature_level() >= 3 {
+            copy.first_origin = copy.cluster.clone();
+        }
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
         let create = pb::CreateStream {
             stream_id,

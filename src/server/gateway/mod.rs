@@ -10,6 +10,7 @@ mod caller;
 mod error;
 mod failover;
 mod feed;
+mod feed_consumers;
 mod forward;
 mod in_flight;
 mod inbound;
@@ -18,6 +19,7 @@ mod liveness;
 mod local;
 mod mirror;
 mod names;
+mod policy;
 mod retention;
 mod retry;
 mod source;
@@ -42,6 +44,7 @@ use self::link::LinkSet;
 use self::local::LocalCluster;
 use self::mirror::Mirrors;
 use self::names::StreamNames;
+use self::policy::Policies;
 use self::retention::RetentionCheck;
 use self::source::Sources;
 use crate::base::Tasks;
@@ -49,6 +52,7 @@ use crate::base::clock::Clock;
 use crate::broker::Broker;
 use crate::control::Control;
 use crate::control::operations::{LinkError, Links};
+use crate::control::region::RemoteStreams;
 use crate::control::view::StreamView;
 use crate::model::{Sequence, StreamId};
 use crate::raft::transport::PeerStream;
@@ -68,6 +72,7 @@ pub struct Gateway {
     mirrors: Arc<Mirrors>,
     sources: Arc<Sources>,
     names: Arc<StreamNames>,
+    policies: Arc<Policies>,
     /// Becomes true when the node shuts down, which ends forwarded sessions just like local ones.
     draining: watch::Receiver<bool>,
     /// For each stream that this cluster has asked to take over, the token of the last promotion request that the
@@ -95,11 +100,13 @@ impl Gateway {
             node_name,
         });
         let links = Arc::new(LinkSet::new(local.clone(), dial));
+        let names = Arc::new(StreamNames::new(local.clone(), links.clone()));
         Arc::new(Self {
             access: AccessControl::new(local.clone(), links.clone()),
             mirrors: Arc::new(Mirrors::new(local.clone(), links.clone())),
             sources: Arc::new(Sources::new(local.clone(), links.clone())),
-            names: Arc::new(StreamNames::new(local.clone(), links.clone())),
+            policies: Arc::new(Policies::new(local.clone(), links.clone(), names.clone())),
+            names,
             local,
             links,
             draining,
@@ -117,6 +124,7 @@ impl Gateway {
         tasks.spawn("copies", self.clone().run_state_exchange(tasks.token()));
         tasks.spawn("failovers", self.clone().run_promotions(tasks.token()));
         tasks.spawn("names", self.names.clone().run(tasks.token()));
+        tasks.spawn("policies", self.policies.clone().run(tasks.token()));
     }
 
     /// Watches the remote clusters in the catalog until cancelled. Starts and stops links to match them, and ends
@@ -177,6 +185,20 @@ impl Links for Gateway {
 
     fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String> {
         self.names.clusters_with(namespace, name)
+    }
+
+    fn remote_streams<'a>(&'a self, cluster: &'a str, refresh: bool) -> BoxFuture<'a, RemoteStreams> {
+        Box::pin(async move {
+            if refresh {
+                self.names.refresh(cluster).await
+            } else {
+                self.names.cached(cluster)
+            }
+        })
+    }
+
+    fn policy_failures(&self) -> Vec<pb::PolicyFailure> {
+        self.policies.failures()
     }
 
     fn describe<'a>(

@@ -1,6 +1,7 @@
-//! Caches the stream names of linked clusters, so that a "stream not found" error can say which cluster has the stream.
+//! Caches the stream names of linked clusters, so that a "stream not found" error can say which cluster has the stream,
+//! and so that region policies can find new streams.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,9 +9,11 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::error::CallError;
 use super::in_flight::InFlightCalls;
 use super::link::LinkSet;
 use super::local::{LocalCluster, is_shared};
+use crate::control::region::RemoteStreams;
 use crate::wire::internal as pb;
 
 /// Interval at which linked clusters are polled for changes to their stream names.
@@ -20,11 +23,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// reached only with an explicit `--cluster`.
 const NAMES_BYTES_MAX: usize = 16 << 20;
 
-/// The namespace and name of each stream in one linked cluster.
-#[derive(Debug, Default)]
+/// The streams of one linked cluster.
+#[derive(Debug, Clone, Default)]
 struct Names {
     version: String,
-    names: HashSet<(String, String)>,
+    list: RemoteStreams,
 }
 
 /// The stream names of every linked cluster.
@@ -54,34 +57,52 @@ impl StreamNames {
             let links = this.links.names();
             this.by_cluster.lock().retain(|cluster, _| links.contains(cluster));
             for cluster in links {
-                calls.start(cluster.clone(), async move { this.learn_from(&cluster).await });
+                calls.start(cluster.clone(), async move {
+                    this.refresh(&cluster).await;
+                });
             }
         }
     }
 
-    async fn learn_from(&self, cluster: &str) {
-        let Ok(mut client) = self.links.client(cluster) else {
-            return;
-        };
-        let known = self.by_cluster.lock().get(cluster).map(|names| names.version.clone());
-        let request = self.local.as_cluster(pb::ListNamesRequest {
-            version: known.unwrap_or_default(),
-        });
-        let Ok(Ok(answer)) = tokio::time::timeout(RESPONSE_TIMEOUT, client.list_names(request)).await else {
-            return;
-        };
-        let answer = answer.into_inner();
-        if answer.is_new {
-            let names = Names {
-                version: answer.version,
-                names: answer
-                    .names
-                    .into_iter()
-                    .map(|name| (name.namespace, name.name))
-                    .collect(),
-            };
-            self.by_cluster.lock().insert(cluster.to_owned(), names);
+    /// Returns the last list that was received from a linked cluster.
+    pub(super) fn cached(&self, cluster: &str) -> RemoteStreams {
+        let names = self.by_cluster.lock();
+        names.get(cluster).map(|names| names.list.clone()).unwrap_or_default()
+    }
+
+    /// Asks a linked cluster for its streams. If that fails, returns the previous list together with the error.
+    pub(super) async fn refresh(&self, cluster: &str) -> RemoteStreams {
+        let known = self.by_cluster.lock().get(cluster).cloned().unwrap_or_default();
+        let response = self.request_names(cluster, known.version.clone()).await;
+        let mut by_cluster = self.by_cluster.lock();
+        let names = by_cluster.entry(cluster.to_owned()).or_default();
+        match response {
+            Ok(response) => {
+                let streams = if response.is_new {
+                    let entry = |stream: pb::StreamName| ((stream.namespace, stream.name), stream.stream_id);
+                    Arc::new(response.names.into_iter().map(entry).collect())
+                } else {
+                    known.list.streams
+                };
+                names.version = response.version;
+                names.list = RemoteStreams {
+                    streams,
+                    listed_us: Some(self.local.clock.now_us()),
+                    problem: None,
+                };
+            }
+            Err(error) => names.list.problem = Some(error.to_string()),
         }
+        names.list.clone()
+    }
+
+    async fn request_names(&self, cluster: &str, version: String) -> Result<pb::ListNamesResponse, CallError> {
+        let mut client = self.links.client(cluster)?;
+        let request = self.local.as_cluster(pb::ListNamesRequest { version });
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.list_names(request)).await;
+        Ok(response
+            .map_err(|_| CallError::NoResponse(RESPONSE_TIMEOUT))??
+            .into_inner())
     }
 
     /// Lists the streams that this cluster writes. Omits the list if the hash in the request shows that the caller
@@ -91,22 +112,26 @@ impl StreamNames {
         let mut names: Vec<_> = streams
             .iter()
             .filter(|stream| is_shared(stream) && stream.written_elsewhere().is_none())
-            .map(|stream| stream.key())
+            .map(|stream| (stream.key(), stream.id.to_string()))
             .collect();
         names.sort_unstable();
         let mut bytes = 0;
-        names.retain(|(namespace, name)| {
-            bytes += namespace.len() + name.len() + 8;
+        names.retain(|((namespace, name), id)| {
+            bytes += namespace.len() + name.len() + id.len() + 12;
             bytes <= NAMES_BYTES_MAX
         });
         let mut hash = Xxh3::new();
-        for part in names.iter().flat_map(|(namespace, name)| [namespace, name]) {
+        for part in names.iter().flat_map(|((namespace, name), id)| [namespace, name, id]) {
             hash.update(part.as_bytes());
             hash.update(&[0]);
         }
         let version = format!("{:016x}", hash.digest());
         let is_new = version != request.version;
-        let name_of = |(namespace, name)| pb::StreamName { namespace, name };
+        let name_of = |((namespace, name), stream_id)| pb::StreamName {
+            namespace,
+            name,
+            stream_id,
+        };
         pb::ListNamesResponse {
             version,
             is_new,
@@ -122,7 +147,7 @@ impl StreamNames {
     pub(super) fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String> {
         let names = self.by_cluster.lock();
         let key = (namespace.to_owned(), name.to_owned());
-        let have = names.iter().filter(|(_, known)| known.names.contains(&key));
+        let have = names.iter().filter(|(_, known)| known.list.streams.contains_key(&key));
         have.map(|(cluster, _)| cluster.clone()).collect()
     }
 }

@@ -93,6 +93,17 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
         "GetCluster" | "ListNodes" | "WatchEvents" | "Plan" | "ListRemotes" | "GetUpgrade" => ("operate", Vec::new()),
         "StepDown" | "MoveReplica" | "DrainNode" | "UndrainNode" | "RemoveNode" | "UpdateSettings" | "SetRemote"
         | "RemoveRemote" | "UpdateUpgrade" => ("operate", Vec::new()),
+        "ListQuarantined" | "ReadQuarantined" | "DropQuarantined" => ("", Vec::new()),
+        "ExportUsers" => ("", Vec::new()),
+        "RecordBackup" | "ListBackups" | "ForgetBackup" => ("operate", Vec::new()),
+        // These need both `read` and `observe`, or both `manage` and `publish`.
+        "ExportShard" => ("", request!(ExportShardRequest, name: stream)),
+        "BeginRestore" => ("", request!(BeginRestoreRequest, spec: spec(stream, &[]))),
+        "RestoreShard" => ("", request!(RestoreShardRequest, name: stream)),
+        "FinishRestore" => ("", request!(FinishRestoreRequest, name: stream)),
+        "GetRegionStatus" | "UnprotectRegion" => ("operate", Vec::new()),
+        // This needs `operate`, and `manage` on all streams.
+        "ProtectRegion" => ("", Vec::new()),
         "GetReport" => ("observe operate", request!(GetReportRequest, stream: stream)),
         "GetStream" => (any_grant, request!(GetStreamRequest, name: stream)),
         "CreateStream" => ("manage", request!(CreateStreamRequest, spec: spec(stream, &[]))),

@@ -1,5 +1,7 @@
 //! Multi-region tests (links, forwarding, mirrors, sources and failover) and their shared helpers.
 
+mod consumers;
+mod clients;
 mod fencing;
 pub(super) mod forwarding;
 pub(super) mod link_setup;
@@ -9,9 +11,11 @@ mod multi_node;
 mod network_faults;
 mod paused;
 mod pitfalls;
+mod policy;
 mod retention;
 mod routing;
 pub(super) mod sources;
+mod standby;
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -5,6 +5,7 @@
 
 mod access;
 mod audit;
+mod backups;
 mod copies;
 mod dedicated;
 mod groups;
@@ -14,6 +15,7 @@ mod nodes;
 mod outcome;
 mod place;
 mod quorum;
+mod region;
 mod relaxed_limits;
 mod remotes;
 mod requests;
@@ -22,6 +24,7 @@ mod reuse;
 mod shared_map;
 mod streams;
 mod subjects;
+mod tombstones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,10 +43,12 @@ pub use access::{ACCESS_VERSION, ADMIN_USER, AccessView, RoleView, UserView, che
 pub use audit::{
     AUDIT_BATCH_MAX, AUDIT_RESERVE, AUDIT_TRIM_MAX, AuditQueue, audit_replicas_due, bounded_event, protected_namespace,
 };
+pub use backups::is_backup_overdue;
 pub use copies::{accepts_publishes, epoch_mark};
 use moves::MoveIndex;
 use names::NameIndex;
 pub use outcome::{LOST, MetaOutcome, MetaRejection};
+pub use region::{PolicyError, StreamSelector, changed_policy};
 pub use relaxed_limits::shards_behind;
 pub use remotes::{RemoteError, addresses_to_keep, normalise_remote};
 use requests::Requests;
@@ -67,6 +72,8 @@ pub struct MetaMachine {
     /// The streams with shards that have not yet applied the stream's removal, its restore, or an update that dropped
     /// subjects. Other streams may be waiting to reuse the names or subjects of these streams.
     updating: BTreeSet<StreamId>,
+    /// The groups that the current change has deleted. Empty between changes.
+    dropped_groups: Vec<GroupId>,
     access: Arc<AccessView>,
     audit: Arc<AuditQueue>,
 }
@@ -239,6 +246,11 @@ impl MetaMachine {
 
     fn execute(&mut self, sink: &mut dyn ShardSink, command: &pb::MetaCommand, op: &Op) -> MetaOutcome {
         let outcome = self.admit(op).and_then(|()| self.apply_audited(sink, command, op));
+        if matches!(op, Op::RemoveStream(_))
+            && let Ok(MetaOutcome::StreamRemoved(stream) | MetaOutcome::StreamDoomed(stream)) = &outcome
+        {
+            self.remember_removed_mirror(sink, stream);
+        }
         outcome.unwrap_or_else(MetaOutcome::Rejected)
     }
 
@@ -294,9 +306,11 @@ impl MetaMachine {
             Op::SetRemote(set) => self.set_remote(sink, set),
             Op::RemoveRemote(remove) => self.remove_remote(sink, &remove.name),
             Op::PinRemote(pin) => self.pin_remote(sink, pin),
+            Op::UpdateRegionPolicy(update) => self.update_region_policy(sink, update),
             Op::SetCopy(set) => self.set_copy(sink, set),
             Op::SetAside(set) => self.set_aside(sink, time_us, set),
             Op::Rescued(rescued) => self.rescued(sink, time_us, rescued),
+            Op::DropQuarantined(tombstone) => self.drop_quarantined(sink, tombstone),
             Op::SetAccessMode(mode) => self.set_access_mode(sink, time_us, command.by.as_ref(), *mode),
             Op::CreateUser(user) => self.create_user(sink, time_us, user),
             Op::UpdateUser(update) => self.update_user(sink, time_us, update),
@@ -307,6 +321,8 @@ impl MetaMachine {
             Op::SetNamespaceQuota(quota) => self.set_namespace_quota(sink, quota),
             Op::RecoverAdmin(key) => self.recover_admin(sink, time_us, key),
             Op::RecordAudit(record) => self.record_audit(sink, command, record),
+            Op::RecordBackup(backup) => self.record_backup(sink, time_us, backup),
+            Op::ForgetBackup(name) => self.forget_backup(sink, name),
             Op::TrimAudit(upto) => self.trim_audit(sink, command, *upto),
             Op::EnsureAuditStream(ensure) => self.ensure_audit_stream(sink, time_us, ensure),
         }
@@ -375,6 +391,7 @@ impl MetaMachine {
     /// Increments the revision and writes the cluster record. This is the last step of every change.
     fn put_cluster(&mut self, sink: &mut dyn ShardSink, mut cluster: pb::ClusterRecord) -> Arc<pb::ClusterRecord> {
         cluster.revision += 1;
+        self.add_tombstones(&mut cluster);
         sink.put_meta(MetaKind::Cluster, b"", &cluster.encode_to_vec());
         let cluster = Arc::new(cluster);
         self.cluster = Some(cluster.clone());

@@ -112,6 +112,7 @@ impl MetaMachine {
         let mut cluster = pb::ClusterRecord::clone(known);
         cluster.remotes.retain(|remote| remote.name != name);
         cluster.reached_remotes.retain(|reached| reached.name != name);
+        cluster.region_policies.retain(|record| record.cluster() != name);
         // There is no such link, for example because the request was repeated.
         if cluster.remotes.len() == known.remotes.len() {
             return Ok(MetaOutcome::ClusterChanged(known.clone()));

@@ -236,7 +236,9 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         | Op::SetRemote(_)
         | Op::RemoveRemote(_)
         | Op::PinRemote(_)
+        | Op::UpdateRegionPolicy(_)
         | Op::Rescued(_)
+        | Op::DropQuarantined(_)
         | Op::SetAccessMode(_)
         | Op::CreateUser(_)
         | Op::UpdateUser(_)
@@ -248,6 +250,8 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         | Op::RecoverAdmin(_)
         | Op::RecordAudit(_)
         | Op::TrimAudit(_)
+        | Op::RecordBackup(_)
+        | Op::ForgetBackup(_)
         | Op::SetCopy(_) => {
             let mut bytes = Vec::new();
             op.encode(&mut bytes);

@@ -4,6 +4,7 @@
 mod commands;
 mod error;
 mod readiness;
+mod region;
 mod remotes;
 mod report;
 mod status;
@@ -29,7 +30,7 @@ use crate::wire::{internal as pb, v1};
 pub use commands::Target;
 pub(super) use commands::outcome_error;
 pub use error::OperationError;
-pub use remotes::{LinkError, Links};
+pub use remotes::{LinkError, Links, ReplicationStatus};
 pub use report::ReportQuery;
 pub use survey::Survey;
 

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::control::Origin;
+use crate::control::region::RemoteStreams;
 use crate::control::view::StreamView;
 use crate::model::Sequence;
 use crate::wire::internal::meta_command::Op;
@@ -37,6 +38,13 @@ pub trait Links: Send + Sync + 'static {
 
     /// Returns the linked clusters that have a stream with this name.
     fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String>;
+
+    /// Returns the streams that a linked cluster writes. If `refresh` is set, first asks that cluster for its current
+    /// list.
+    fn remote_streams<'a>(&'a self, cluster: &'a str, refresh: bool) -> BoxFuture<'a, RemoteStreams>;
+
+    /// Returns the streams that a region policy cannot mirror. Only the catalog leader reports any.
+    fn policy_failures(&self) -> Vec<pb::PolicyFailure>;
 
     /// Fetches a stream's description from another cluster.
     fn describe<'a>(
@@ -71,6 +79,7 @@ pub trait Links: Send + Sync + 'static {
 pub struct ReplicationStatus {
     pub mirrored: Vec<pb::MirroredShard>,
     pub gathered: Vec<v1::GatheredSource>,
+    pub policy_failures: Vec<pb::PolicyFailure>,
     /// Names of the nodes that did not respond.
     pub silent: Vec<String>,
 }
@@ -108,7 +117,7 @@ impl Operations {
             .map(drop)
     }
 
-    fn links(&self) -> Result<&Arc<dyn Links>, LinkError> {
+    pub(super) fn links(&self) -> Result<&Arc<dyn Links>, LinkError> {
         self.reporter.links.get().ok_or_else(|| GatewayNotStarted.into())
     }
 
@@ -164,6 +173,7 @@ impl Operations {
         for report in gathered.reports.into_values() {
             copied.mirrored.extend(report.mirrored);
             copied.gathered.extend(report.gathered);
+            copied.policy_failures.extend(report.policy_failures);
         }
         copied
     }

@@ -145,6 +145,12 @@ impl Operations {
         relevant.push(&meta);
         let mut problems = self.problems(&gathered, &relevant, &names);
         problems.extend(replication::problems(&gathered, &streams));
+        if query.stream.is_none() {
+            problems.extend(replication::policy_problems(&gathered));
+        }
+        if query.stream.is_none() {
+            problems.extend(crate::control::backups::problems(self.view(), gathered.time_us));
+        }
         problems.truncate(PROBLEMS_MAX);
         relevant.pop();
         let on_page = page.groups();

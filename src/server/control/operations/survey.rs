@@ -25,6 +25,8 @@ pub struct Survey {
     /// The state of each shard that has a responding replica, by shard ID.
     pub shards: HashMap<u64, pb::ShardState>,
     pub remotes: Vec<v1::RemoteStatus>,
+    pub policies: Vec<v1::RegionPolicy>,
+    pub policy_failures: Vec<pb::PolicyFailure>,
     /// The progress of mirrored shards, by stream ID.
     pub mirrored: HashMap<String, Vec<v1::MirrorShard>>,
     pub sources: Vec<v1::GatheredSource>,
@@ -50,6 +52,8 @@ impl Operations {
         let all_groups: Vec<_> = std::iter::once(&catalog).chain(&groups).collect();
         let mut problems = self.problems(&reports, &all_groups, &names);
         problems.extend(replication::problems(&reports, &streams));
+        problems.extend(replication::policy_problems(&reports));
+        problems.extend(crate::control::backups::problems(self.view(), reports.time_us));
         problems.truncate(PROBLEMS_MAX);
 
         let places = streams.iter().flat_map(|stream| &stream.shards);
@@ -59,7 +63,7 @@ impl Operations {
 
         let mut links: HashMap<String, Vec<v1::GatewayLink>> = HashMap::new();
         let mut mirrored: HashMap<String, Vec<v1::MirrorShard>> = HashMap::new();
-        let mut sources = Vec::new();
+        let (mut sources, mut policy_failures) = (Vec::new(), Vec::new());
         for report in reports.reports.into_values() {
             for link in report.links {
                 links.entry(link.remote).or_default().extend(link.link);
@@ -68,9 +72,11 @@ impl Operations {
                 mirrored.entry(shard.stream_id).or_default().extend(shard.shard);
             }
             sources.extend(report.gathered);
+            policy_failures.extend(report.policy_failures);
         }
-        let remotes = self.view().cluster().unwrap_or_default().remotes.into_iter();
-        let remotes = remotes.map(|remote| v1::RemoteStatus {
+        let record = self.view().cluster().unwrap_or_default();
+        let policies = record.region_policies.into_iter().filter_map(|record| record.policy);
+        let remotes = record.remotes.into_iter().map(|remote| v1::RemoteStatus {
             links: links.remove(&remote.name).unwrap_or_default(),
             remote: Some(remote),
         });
@@ -83,6 +89,8 @@ impl Operations {
             streams,
             shards,
             remotes: remotes.collect(),
+            policies: policies.collect(),
+            policy_failures,
             mirrored,
             sources,
         }

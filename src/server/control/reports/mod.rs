@@ -74,6 +74,7 @@ impl Reporter {
             report.refused_callers = refused;
             report.mirrored = links.mirrored();
             report.gathered = links.sources();
+            report.policy_failures = links.policy_failures();
         }
         if call.no_groups {
             return report;

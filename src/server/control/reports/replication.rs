@@ -1,5 +1,5 @@
-//! Derives problems of replication between streams: former writers that have not rejoined after a region failover, and
-//! stalled mirrors and sources.
+//! Derives problems of replication between streams: former writers that have not rejoined after a region failover,
+//! stalled mirrors and sources, and streams that a region policy cannot mirror.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -46,6 +46,27 @@ pub(in crate::control) fn problems(gathered: &NodeReports, streams: &[Arc<Stream
             let text = format!("stream {name} cannot read its source {source}: {}", stalled.problem);
             problems.push(problem(text, see_status()));
         }
+    }
+    problems
+}
+
+/// Returns one problem for each stream that matches a region policy and cannot be mirrored.
+pub(in crate::control) fn policy_problems(gathered: &NodeReports) -> Vec<v1::Problem> {
+    let mut problems = Vec::new();
+    for failure in gathered.reports.values().flat_map(|report| &report.policy_failures) {
+        let (cluster, reason) = (&failure.cluster, &failure.reason);
+        problems.push(if failure.name.is_empty() {
+            problem(
+                format!("the region policy cannot list the streams of cluster {cluster}: {reason}"),
+                "new streams are not protected; `mainstem gateway ls` shows the state of the link".to_owned(),
+            )
+        } else {
+            let stream = format!("{}/{}", failure.namespace, failure.name);
+            problem(
+                format!("stream {stream} of cluster {cluster} is not protected: {reason}"),
+                format!("fix the cause, or exclude the stream: `mainstem region unprotect --from {cluster} {stream}`"),
+            )
+        });
     }
     problems
 }

@@ -22,11 +22,14 @@ use crate::service::{Input, Service, ServiceError};
 use crate::wire::v1;
 
 use v1::access_service_server::{AccessService, AccessServiceServer};
+use v1::backup_service_server::{BackupService, BackupServiceServer};
 use v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use v1::consumer_service_server::{ConsumerService, ConsumerServiceServer};
 use v1::gateway_service_server::{GatewayService, GatewayServiceServer};
 use v1::publish_service_server::{PublishService, PublishServiceServer};
+use v1::quarantine_service_server::{QuarantineService, QuarantineServiceServer};
 use v1::read_service_server::{ReadService, ReadServiceServer};
+use v1::region_service_server::{RegionService, RegionServiceServer};
 use v1::server_service_server::{ServerService, ServerServiceServer};
 use v1::stream_service_server::{StreamService, StreamServiceServer};
 use v1::upgrade_service_server::{UpgradeService, UpgradeServiceServer};
@@ -149,6 +152,12 @@ grpc!(GatewayService {
     mirrors.detach_mirror: DetachMirrorRequest -> DetachMirrorResponse;
 });
 
+grpc!(RegionService {
+    links.protect_region: ProtectRegionRequest -> ProtectRegionResponse;
+    links.unprotect_region: UnprotectRegionRequest -> UnprotectRegionResponse;
+    links.get_region_status: GetRegionStatusRequest -> GetRegionStatusResponse;
+});
+
 grpc!(AccessService {
     access.who_am_i: WhoAmIRequest -> WhoAmIResponse;
     access.set_access_mode: SetAccessModeRequest -> SetAccessModeResponse;
@@ -165,6 +174,30 @@ grpc!(AccessService {
     access.set_namespace_quota: SetNamespaceQuotaRequest -> SetNamespaceQuotaResponse;
     access.list_namespace_quotas: ListNamespaceQuotasRequest -> ListNamespaceQuotasResponse;
 });
+
+grpc!(QuarantineService {
+    quarantine.list_quarantined: ListQuarantinedRequest -> ListQuarantinedResponse;
+    quarantine.read_quarantined: ReadQuarantinedRequest -> ReadQuarantinedResponse;
+    quarantine.drop_quarantined: DropQuarantinedRequest -> DropQuarantinedResponse;
+});
+
+grpc!(BackupService {
+    backups.export_users: ExportUsersRequest -> ExportUsersResponse;
+    backups.begin_restore: BeginRestoreRequest -> BeginRestoreResponse;
+    backups.restore_shard: RestoreShardRequest -> RestoreShardResponse;
+    backups.finish_restore: FinishRestoreRequest -> FinishRestoreResponse;
+    backups.record_backup: RecordBackupRequest -> RecordBackupResponse;
+    backups.list_backups: ListBackupsRequest -> ListBackupsResponse;
+    backups.forget_backup: ForgetBackupRequest -> ForgetBackupResponse;
+}
+    async fn export_shard(
+        &self,
+        request: Request<v1::ExportShardRequest>,
+    ) -> Result<Response<v1::ExportShardResponse>, Status> {
+        let (response, memory) = self.0.backups.export_shard(&context_of(&request)?, request.into_inner()).await?;
+        Ok(response_with_permit(response, Some(memory)))
+    }
+);
 
 grpc!(UpgradeService {
     upgrades.get_upgrade: GetUpgradeRequest -> GetUpgradeResponse;
@@ -277,7 +310,10 @@ pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
         .add_service(served!(StreamServiceServer, grpc))
         .add_service(served!(ClusterServiceServer, grpc))
         .add_service(served!(GatewayServiceServer, grpc))
+        .add_service(served!(RegionServiceServer, grpc))
         .add_service(served!(ServerServiceServer, grpc))
+        .add_service(served!(QuarantineServiceServer, grpc))
         .add_service(served!(AccessServiceServer, grpc, ACCESS_REQUEST_BYTES_MAX))
+        .add_service(served!(BackupServiceServer, grpc))
         .add_service(served!(UpgradeServiceServer, grpc))
 }

@@ -1,9 +1,13 @@
 //! Administration of access, streams, the cluster, links, mirrors and upgrades.
 
 pub(super) mod access;
+pub(super) mod backup;
 pub(super) mod cluster;
 pub(super) mod mirrors;
+pub(super) mod quarantine;
+mod region;
 pub(super) mod remotes;
+pub(super) mod replication;
 mod stream_access;
 pub(super) mod streams;
 pub(super) mod upgrade;

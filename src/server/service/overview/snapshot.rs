@@ -29,6 +29,8 @@ pub struct ClusterOverview {
     pub catalog: v1::GroupReport,
     pub problems: Vec<v1::Problem>,
     pub remotes: Vec<v1::RemoteStatus>,
+    pub policies: Vec<v1::RegionPolicy>,
+    pub policy_failures: Vec<pb::PolicyFailure>,
 }
 
 /// The availability of a shard, ordered from best to worst.
@@ -142,6 +144,8 @@ impl Snapshot {
                 catalog: survey.catalog,
                 problems: survey.problems,
                 remotes: survey.remotes,
+                policies: survey.policies,
+                policy_failures: survey.policy_failures,
             },
             streams,
         }

@@ -51,7 +51,11 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
         Op::DeleteRole(name) => validate::custom_role_name(name)?,
         Op::SetAccessMode(mode) => validate::mode(*mode).map(drop)?,
         Op::SetNamespaceQuota(quota) => validate::quota_namespace(quota).map(drop)?,
+        Op::UpdateRegionPolicy(_) => {}
         Op::RecoverAdmin(key) => validate::admin_key(key)?,
+        Op::RecordBackup(backup) => super::backups::check_record(backup)?,
+        Op::ForgetBackup(name) => super::backups::check_name(name)?,
+        Op::DropQuarantined(_) => {}
         Op::RecordAudit(record) => audit::check_events(&record.events)?,
         Op::TrimAudit(_) | Op::EnsureAuditStream(_) => {}
         Op::InitCluster(init) => {

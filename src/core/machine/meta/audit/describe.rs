@@ -120,6 +120,23 @@ fn link_set(set: &pb::SetRemote) -> Option<pb::AuditEvent> {
     Some(event("link.set", "", &remote.name, details))
 }
 
+fn region_policy_updated(change: &pb::update_region_policy::Change) -> pb::AuditEvent {
+    match change {
+        pb::update_region_policy::Change::Protect(request) => {
+            let details = [
+                ("patterns", list(&request.patterns)),
+                ("exclusions", list(&request.exclusions)),
+                ("replicas", list(request.replicas)),
+            ];
+            event("region.protect", "", &request.cluster, details)
+        }
+        pb::update_region_policy::Change::Unprotect(request) => {
+            let details = [("patterns", list(&request.patterns)), ("all", flag(request.all))];
+            event("region.unprotect", "", &request.cluster, details)
+        }
+    }
+}
+
 /// Converts the name of a protobuf enum value, such as `COPY_ROLE_MIRROR`, to `mirror`.
 fn lower_case(name: &str, prefix: &str) -> String {
     name.trim_start_matches(prefix).to_ascii_lowercase()
@@ -193,6 +210,8 @@ impl MetaMachine {
                 event("stream.delete", &remove.namespace, &remove.name, details)
             }
             Op::UndeleteStream(undelete) => event("stream.undelete", &undelete.namespace, &undelete.name, []),
+            // Only the end of a restore clears a stream's copy state.
+            Op::SetCopy(set) if set.copy.is_none() => self.stream_event("backup.restore", &set.stream_id, [])?,
             Op::SetCopy(set) => {
                 let copy = set.copy.as_ref()?;
                 let details = [
@@ -228,9 +247,23 @@ impl MetaMachine {
                 event("cluster.settings", "", "", details)
             }
             Op::SetClusterVersion(set) => event("cluster.upgrade", "", "", [("version", set.version.to_string())]),
+            Op::RecordBackup(backup) => {
+                let details = [
+                    ("target", backup.target.clone()),
+                    ("run", backup.run.clone()),
+                    ("interval_us", backup.interval_us.to_string()),
+                ];
+                event("backup.record", "", &backup.name, details)
+            }
+            Op::ForgetBackup(name) => event("backup.forget", "", name, []),
             Op::SetRemote(set) => link_set(set)?,
+            Op::UpdateRegionPolicy(update) => region_policy_updated(update.change.as_ref()?),
             Op::RemoveRemote(remove) => event("link.delete", "", &remove.name, []),
             Op::Rescued(rescued) => event("cluster.rescue", "", &self.node_name(rescued.node_id), []),
+            Op::DropQuarantined(dropped) => {
+                let details = [("group_id", dropped.group_id.to_string())];
+                event("quarantine.drop", "", &dropped.shard_id.to_string(), details)
+            }
             Op::RegisterNode(_)
             | Op::JoinNode(_)
             | Op::ActivateStream(_)

@@ -8,6 +8,7 @@ use super::super::view::list::paginate;
 use super::super::view::ui::{self, Icon};
 use super::super::view::{Tone, format};
 use super::streams;
+use crate::machine::meta::StreamSelector;
 use crate::service::{ClusterOverview, Overview, StreamOverview};
 use crate::wire::internal::CopyRole;
 use crate::wire::v1::{self, LinkState};
@@ -34,6 +35,7 @@ pub async fn show(call: &Call) -> Outcome {
         } @else {
             (map(call, &overview, cluster, &copies))
         }
+        @if !cluster.policies.is_empty() { (policies(&overview, cluster, &copies)) }
         (replication(&overview, listed))
         (pager)
         @if !cluster.remotes.is_empty() { (links(cluster, overview.time_us())) }
@@ -166,6 +168,59 @@ fn remote(overview: &Overview, status: &v1::RemoteStatus, copies: &[&StreamOverv
                         @else { (lag.format(lag.time_us, format::duration)) }
                     }
                 }
+            }
+        }
+    }
+}
+
+/// Maximum number of unprotected streams that are listed for one policy.
+const LISTED_FAILURES_MAX: usize = 5;
+
+fn policies(overview: &Overview, cluster: &ClusterOverview, copies: &[&StreamOverview]) -> Markup {
+    let head = html! { th { "Cluster" } th { "Streams" } th { "State" } th.number { "Mirrors" } th.number { "Lag" } };
+    let rows = html! { @for policy in &cluster.policies { (policy_row(overview, cluster, policy, copies)) } };
+    ui::card("policies", "Region policies", html! {}, ui::table(head, rows))
+}
+
+fn policy_row(
+    overview: &Overview,
+    cluster: &ClusterOverview,
+    policy: &v1::RegionPolicy,
+    copies: &[&StreamOverview],
+) -> Markup {
+    let selector = StreamSelector::of(policy);
+    let mut mirrors = copies.to_vec();
+    mirrors.retain(|stream| {
+        let spec = &stream.view.spec;
+        origin_of(stream) == Some(policy.cluster.as_str()) && selector.matches(&spec.namespace, &spec.name)
+    });
+    let lag = Lag::of(overview, mirrors.iter().copied());
+    let failures = cluster.policy_failures.iter();
+    let failures: Vec<_> = failures.filter(|failure| failure.cluster == policy.cluster).collect();
+    html! {
+        tr data-key=(policy.cluster) {
+            td.nowrap { strong { (policy.cluster) } }
+            td.mono {
+                (policy.patterns.join(" "))
+                @if !policy.exclusions.is_empty() { small { "except " (policy.exclusions.join(" ")) } }
+            }
+            td {
+                @if lag.problem.is_some() { (ui::status(Tone::Bad, "Stalled")) }
+                @else if failures.is_empty() { (ui::status(Tone::Good, "Active")) }
+                @else { (ui::status(Tone::Warn, "Incomplete")) }
+                @for failure in failures.iter().take(LISTED_FAILURES_MAX) {
+                    small {
+                        @if !failure.name.is_empty() { (failure.namespace) "/" (failure.name) ": " }
+                        (ui::text(&failure.reason))
+                    }
+                }
+                @if failures.len() > LISTED_FAILURES_MAX {
+                    small { (ui::text("`mainstem region status` lists all unprotected streams")) }
+                }
+            }
+            td.number { (mirrors.len()) }
+            td.number {
+                @if mirrors.is_empty() { (format::NONE) } @else { (lag.format(lag.time_us, format::duration)) }
             }
         }
     }

@@ -1,0 +1,277 @@
+//! `mainstem region`.
+
+mod plan;
+mod status;
+mod switch;
+
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+
+use self::plan::{Mode, Selection};
+use super::connect::{Connect, Globals};
+use super::failure::{Exit, Failure};
+use super::output::{self, Format, FormatArg};
+use super::units;
+use crate::client::Client;
+use crate::client::proto::{
+    GetRegionStatusRequest, ProtectRegionRequest, RegionStatus, RegionStream, RegionStreamState, UnprotectRegionRequest,
+};
+
+/// Interval at which the status is polled while a command waits.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which a waiting command prints its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Protect all streams of a linked cluster, and fail them over together
+///
+/// A PATTERN is a name, `PREFIX*` or `*`, optionally preceded by `NAMESPACE/`. `*/*` matches all streams of all
+/// namespaces. A bucket matches by its own name, or by `KV_NAME`.
+#[derive(Debug, Args)]
+pub struct RegionArgs {
+    #[command(subcommand)]
+    command: RegionCommand,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+#[derive(Debug, Subcommand)]
+enum RegionCommand {
+    /// Mirror all matching streams and buckets of a linked cluster, including future ones
+    ///
+    /// Run this in the standby cluster. Repeating the command adds patterns to the policy. Exits with 10 if a matching
+    /// stream cannot be mirrored; the policy is stored in any case.
+    Protect(ProtectArgs),
+    /// Stop creating mirrors for matching streams; existing mirrors are kept
+    Unprotect {
+        /// Patterns to remove from the policy, or to exclude from a wider pattern
+        #[arg(value_name = "PATTERN", required_unless_present = "all", conflicts_with = "all")]
+        patterns: Vec<String>,
+        /// Cluster whose policy to change
+        #[arg(long, value_name = "CLUSTER")]
+        from: String,
+        /// Remove the whole policy
+        #[arg(long)]
+        all: bool,
+        #[command(flatten)]
+        format: FormatArg,
+    },
+    /// Show the policies, the lag, and the streams that are not protected
+    Status {
+        /// Show only this cluster [default: all linked clusters]
+        #[arg(long, value_name = "CLUSTER")]
+        from: Option<String>,
+        /// Also list the streams that need no attention
+        #[arg(long)]
+        all: bool,
+        #[command(flatten)]
+        format: FormatArg,
+    },
+    /// Make this cluster the writer of all protected streams of a linked cluster
+    ///
+    /// Without patterns, moves the streams that match the policy. No message is lost unless --force is given. Exits with
+    /// 10 unless every selected stream is written here, and can be repeated after an interruption.
+    Failover {
+        #[command(flatten)]
+        switch: SwitchArgs,
+        /// Promote without contacting the other cluster, when it is lost. Messages that were not yet mirrored stay there
+        #[arg(long)]
+        force: bool,
+    },
+    /// Move streams back to this cluster after a failover
+    ///
+    /// Without patterns, moves the streams that were created in this cluster, and lists the others. Each stream rejoins,
+    /// catches up and is promoted. Exits with 10 unless every selected stream is written here, and can be repeated after
+    /// an interruption.
+    Failback(SwitchArgs),
+}
+
+#[derive(Debug, Args)]
+struct ProtectArgs {
+    /// Streams and buckets to mirror, such as `orders*`, or `*/*` for all namespaces
+    #[arg(value_name = "PATTERN", required = true)]
+    patterns: Vec<String>,
+    /// Cluster to mirror from
+    #[arg(long, value_name = "CLUSTER")]
+    from: String,
+    /// Do not mirror the streams that match this pattern; repeatable
+    #[arg(long, value_name = "PATTERN")]
+    except: Vec<String>,
+    /// Number of replicas of new mirrors; 0 uses the origin's number [default: unchanged, initially 0]
+    #[arg(long, value_name = "N")]
+    replicas: Option<u32>,
+    /// Maximum time to wait until the mirrors exist
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = units::duration)]
+    wait: Duration,
+    /// List the streams that match, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    format: FormatArg,
+}
+
+#[derive(Debug, Args)]
+struct SwitchArgs {
+    /// Move the streams and buckets that match these patterns, creating mirrors where necessary
+    #[arg(value_name = "PATTERN")]
+    patterns: Vec<String>,
+    /// Cluster that currently writes the streams
+    #[arg(long, value_name = "CLUSTER")]
+    from: String,
+    /// Do not move the streams that match this pattern; repeatable
+    #[arg(long, value_name = "PATTERN")]
+    except: Vec<String>,
+    /// Maximum number of streams to promote concurrently
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=512))]
+    parallel: u16,
+    /// Maximum time to wait for mirrors to catch up
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::duration)]
+    wait: Duration,
+    /// Show the plan and what may be lost, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    format: FormatArg,
+}
+
+/// Prefixes each pattern that has no namespace with the current one.
+fn qualify(namespace: &str, patterns: &[String]) -> Vec<String> {
+    let qualified = |pattern: &String| {
+        if pattern.contains('/') {
+            pattern.clone()
+        } else {
+            format!("{namespace}/{pattern}")
+        }
+    };
+    patterns.iter().map(qualified).collect()
+}
+
+/// Returns a stream's name, with its namespace unless that is the default one.
+fn display_name(stream: &RegionStream) -> String {
+    if stream.namespace == "default" {
+        stream.name.clone()
+    } else {
+        format!("{}/{}", stream.namespace, stream.name)
+    }
+}
+
+/// Returns the status of the one cluster that `request` names.
+async fn fetch(client: &Client, request: &GetRegionStatusRequest) -> Result<RegionStatus, Failure> {
+    let region = client.region_status(request.clone()).await?.regions.pop();
+    region.ok_or_else(|| Failure::new(Exit::NotFound, format!("there is no link to {:?}", request.cluster)))
+}
+
+async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<(), Failure> {
+    let query = GetRegionStatusRequest {
+        cluster: args.from.clone(),
+        patterns: qualify(namespace, &args.patterns),
+        exclusions: qualify(namespace, &args.except),
+        offline: false,
+    };
+    if args.dry_run {
+        status::print(&[fetch(client, &query).await?], true, args.format)?;
+        output::status("dry run: nothing was changed");
+        return Ok(());
+    }
+    let request = ProtectRegionRequest {
+        cluster: args.from.clone(),
+        patterns: query.patterns.clone(),
+        exclusions: query.exclusions.clone(),
+        replicas: args.replicas,
+        ..ProtectRegionRequest::default()
+    };
+    client.protect_region(request).await?;
+    let (started, mut last_report) = (Instant::now(), Instant::now());
+    let region = loop {
+        let mut region = fetch(client, &query).await.map_err(|failure| {
+            let mut failure = failure.context("cannot check the mirrors");
+            failure.outcome = "the policy was stored".into();
+            failure
+        })?;
+        region.streams.retain(|stream| stream.in_policy);
+        let pending = status::count(&region, RegionStreamState::Pending);
+        if pending == 0 || !region.problem.is_empty() || started.elapsed() >= args.wait {
+            break region;
+        }
+        if last_report.elapsed() >= PROGRESS_INTERVAL {
+            last_report = Instant::now();
+            output::status(format!("waiting for {}", units::show_quantity(pending, "mirror")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    status::print(std::slice::from_ref(&region), false, args.format)?;
+    let missing =
+        status::count(&region, RegionStreamState::Pending) + status::count(&region, RegionStreamState::Unprotected);
+    let incomplete = if !region.problem.is_empty() {
+        format!("the streams of {} cannot be listed", args.from)
+    } else if missing > 0 {
+        format!(
+            "no mirror exists for {}",
+            units::show_quantity(missing, "matching stream")
+        )
+    } else {
+        return Ok(());
+    };
+    Err(
+        Failure::new(Exit::Unhealthy, format!("the policy was stored, but {incomplete}"))
+            .hint("the cluster keeps trying; `mainstem region status` shows the current state"),
+    )
+}
+
+impl RegionArgs {
+    pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
+        let client = self.connect.client(globals)?;
+        let namespace = self.connect.namespace(globals)?;
+        let (args, mode) = match self.command {
+            RegionCommand::Protect(args) => return protect(&client, &namespace, args).await,
+            RegionCommand::Unprotect {
+                patterns,
+                from,
+                all,
+                format,
+            } => {
+                let request = UnprotectRegionRequest {
+                    cluster: from.clone(),
+                    patterns: qualify(&namespace, &patterns),
+                    all,
+                    ..UnprotectRegionRequest::default()
+                };
+                let policy = client.unprotect_region(request).await?;
+                return match format.format {
+                    Format::Json => output::json(&policy.as_ref().map(status::policy_json)),
+                    Format::Table => output::line(format!(
+                        "{from}: {}; existing mirrors are kept",
+                        status::describe_policy(policy.as_ref())
+                    )),
+                };
+            }
+            RegionCommand::Status { from, all, format } => {
+                let request = GetRegionStatusRequest {
+                    cluster: from.unwrap_or_default(),
+                    ..GetRegionStatusRequest::default()
+                };
+                let response = client.region_status(request).await?;
+                if !response.silent_nodes.is_empty() {
+                    output::status(format!("no response from {}", response.silent_nodes.join(", ")));
+                }
+                return status::print(&response.regions, all, format);
+            }
+            RegionCommand::Failover { switch, force } => (switch, if force { Mode::Forced } else { Mode::Planned }),
+            RegionCommand::Failback(switch) => (switch, Mode::Failback),
+        };
+        let selection = Selection {
+            mode,
+            query: GetRegionStatusRequest {
+                cluster: args.from.clone(),
+                patterns: qualify(&namespace, &args.patterns),
+                exclusions: qualify(&namespace, &args.except),
+                offline: mode == Mode::Forced,
+            },
+        };
+        let client_in = |namespace: &str| self.connect.client_in(globals, namespace);
+        switch::run(&client, &client_in, &selection, &args).await
+    }
+}

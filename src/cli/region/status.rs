@@ -1,0 +1,188 @@
+//! Prints the policies and the state of each stream.
+
+use serde::Serialize;
+
+use super::display_name;
+use crate::client::proto::{RegionPolicy, RegionStatus, RegionStream, RegionStreamState as State};
+use crate::failure::Failure;
+use crate::output::{self, Format, FormatArg};
+use crate::units::{show_age_us, show_count, show_quantity, show_time_us};
+
+const STATES: [State; 7] = [
+    State::Mirrored,
+    State::WrittenHere,
+    State::Pending,
+    State::Switching,
+    State::Stalled,
+    State::TakenOver,
+    State::Unprotected,
+];
+
+pub(super) fn state_name(state: State) -> &'static str {
+    match state {
+        State::Mirrored => "mirrored",
+        State::Stalled => "stalled",
+        State::Pending => "pending",
+        State::Unprotected => "unprotected",
+        State::Switching => "being promoted",
+        State::WrittenHere => "written here",
+        State::TakenOver => "taken over",
+        State::Unspecified => "unknown",
+    }
+}
+
+pub(super) fn count(region: &RegionStatus, state: State) -> u64 {
+    region.streams.iter().filter(|stream| stream.state() == state).count() as u64
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct PolicyJson<'a> {
+    patterns: &'a [String],
+    exclusions: &'a [String],
+    replicas: u32,
+}
+
+pub(super) fn policy_json(policy: &RegionPolicy) -> PolicyJson<'_> {
+    PolicyJson {
+        patterns: &policy.patterns,
+        exclusions: &policy.exclusions,
+        replicas: policy.replicas,
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct StreamJson<'a> {
+    namespace: &'a str,
+    stream: &'a str,
+    state: &'static str,
+    reason: &'a str,
+    in_policy: bool,
+    behind_messages: Option<u64>,
+    behind_us: Option<u64>,
+    last_contact_us: Option<u64>,
+}
+
+pub(super) fn stream_json(stream: &RegionStream) -> StreamJson<'_> {
+    StreamJson {
+        namespace: &stream.namespace,
+        stream: &stream.name,
+        state: state_name(stream.state()),
+        reason: &stream.reason,
+        in_policy: stream.in_policy,
+        behind_messages: stream.behind_messages,
+        behind_us: stream.behind_us,
+        last_contact_us: stream.last_contact_us,
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct RegionJson<'a> {
+    cluster: &'a str,
+    policy: Option<PolicyJson<'a>>,
+    listed_us: Option<u64>,
+    problem: &'a str,
+    streams: Vec<StreamJson<'a>>,
+}
+
+fn region_json(region: &RegionStatus) -> RegionJson<'_> {
+    RegionJson {
+        cluster: &region.cluster,
+        policy: region.policy.as_ref().map(policy_json),
+        listed_us: region.listed_us,
+        problem: &region.problem,
+        streams: region.streams.iter().map(stream_json).collect(),
+    }
+}
+
+pub(super) fn describe_policy(policy: Option<&RegionPolicy>) -> String {
+    let Some(policy) = policy else {
+        return "no policy".to_owned();
+    };
+    let mut text = format!("protecting {}", policy.patterns.join(" "));
+    if !policy.exclusions.is_empty() {
+        text += &format!(" except {}", policy.exclusions.join(" "));
+    }
+    if policy.replicas > 0 {
+        text += &format!(" with {}", show_quantity(policy.replicas.into(), "replica"));
+    }
+    text
+}
+
+pub(super) fn describe_lag(stream: &RegionStream) -> String {
+    match (stream.behind_messages, stream.behind_us, stream.last_contact_us) {
+        (Some(0), Some(_), _) => "nothing".to_owned(),
+        (Some(messages), Some(time), _) => format!("{}, {}", show_quantity(messages, "message"), show_age_us(time)),
+        (Some(messages), None, Some(at)) => format!("{} at {}", show_quantity(messages, "message"), show_time_us(at)),
+        _ if matches!(stream.state(), State::Mirrored | State::Stalled) => "unknown".to_owned(),
+        _ => "-".to_owned(),
+    }
+}
+
+/// Describes how current the list of the other cluster's streams is, after a failed or skipped request.
+pub(super) fn describe_listing(region: &RegionStatus) -> String {
+    let cluster = &region.cluster;
+    match region.listed_us {
+        Some(at) => format!("streams created in {cluster} after {} are unknown", show_time_us(at)),
+        None => format!("streams of {cluster} that have no mirror are unknown"),
+    }
+}
+
+fn print_region(region: &RegionStatus, all: bool) -> Result<(), Failure> {
+    output::line(format!(
+        "{}: {}",
+        region.cluster,
+        describe_policy(region.policy.as_ref())
+    ))?;
+    if !region.problem.is_empty() {
+        let (cluster, listing) = (&region.cluster, describe_listing(region));
+        output::warning(format!(
+            "cannot list the streams of {cluster}: {}; {listing}",
+            region.problem
+        ));
+    }
+    let counts = STATES.iter().map(|state| (count(region, *state), state_name(*state)));
+    let counts: Vec<_> = counts
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, state)| format!("{} {state}", show_count(count)))
+        .collect();
+    if counts.is_empty() {
+        return output::line("no streams");
+    }
+    output::line(counts.join(", "))?;
+    let mirrored = region.streams.iter().filter(|stream| stream.behind_us.is_some());
+    if let Some(slowest) = mirrored.max_by_key(|stream| (stream.behind_us, stream.behind_messages))
+        && slowest.behind_messages > Some(0)
+    {
+        output::line(format!(
+            "largest lag: {} ({})",
+            describe_lag(slowest),
+            display_name(slowest)
+        ))?;
+    }
+    let is_fine = |stream: &RegionStream| matches!(stream.state(), State::Mirrored | State::WrittenHere);
+    let listed: Vec<_> = region.streams.iter().filter(|stream| all || !is_fine(stream)).collect();
+    if listed.is_empty() {
+        return Ok(());
+    }
+    let mut table = output::table(&["STREAM", "STATE", "BEHIND", "REASON"]);
+    for stream in listed {
+        table.add_row([
+            display_name(stream),
+            state_name(stream.state()).to_owned(),
+            describe_lag(stream),
+            stream.reason.clone(),
+        ]);
+    }
+    output::line(table)
+}
+
+/// Prints each region. Unless `all` is set, a table lists only the streams that need attention.
+pub(super) fn print(regions: &[RegionStatus], all: bool, format: FormatArg) -> Result<(), Failure> {
+    if format.format == Format::Json {
+        return output::json(&regions.iter().map(region_json).collect::<Vec<_>>());
+    }
+    if regions.is_empty() {
+        output::status("no linked clusters; link one with `mainstem gateway add`");
+    }
+    regions.iter().try_for_each(|region| print_region(region, all))
+}

@@ -1,0 +1,402 @@
+//! Runs a failover or a failback: polls the status of all streams, and runs their next steps concurrently.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use serde::Serialize;
+use tokio::sync::Semaphore;
+
+use super::plan::{Action, Mode, Selection, Step};
+use super::status::{StreamJson, describe_lag, stream_json};
+use super::{POLL_INTERVAL, PROGRESS_INTERVAL, SwitchArgs, display_name, fetch};
+use crate::client::proto::{CreateMirrorRequest, RegionStatus, RegionStream, RejoinMirrorResponse};
+use crate::client::{Client, ClientError};
+use crate::confirm::confirm;
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format};
+use crate::units::{show_count, show_quantity};
+
+/// Time after which a stream that makes no progress counts as failed. A mirror can take 10 seconds to reconnect.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time to wait for the link to the other cluster, which reconnects within 5 seconds.
+const LINK_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum number of failed requests for one stream.
+const MAX_ATTEMPTS: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The namespace and name of a stream.
+type StreamKey = (String, String);
+/// Returns a client for a namespace.
+type ClientFactory<'a> = dyn Fn(&str) -> Result<Client, Failure> + 'a;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Idle,
+    Running,
+    /// A request has finished, and the status that was being fetched at that time may predate it.
+    Settling,
+    Done,
+    Failed,
+}
+
+/// The progress of one stream.
+#[derive(Debug, Default)]
+struct Task {
+    stream: RegionStream,
+    phase: Phase,
+    blocked_since: Option<Instant>,
+    failed_attempts: u32,
+    retry_at: Option<Instant>,
+    error: String,
+    rejoined: RejoinMirrorResponse,
+}
+
+impl Task {
+    fn is_finished(&self) -> bool {
+        matches!(self.phase, Phase::Done | Phase::Failed)
+    }
+
+    fn fail(&mut self, error: String) {
+        (self.phase, self.error) = (Phase::Failed, error);
+    }
+
+    /// Advances the task by the stream's next step. Returns the request to send, if any.
+    fn advance(&mut self, step: Step, is_overdue: bool) -> Option<Action> {
+        match self.phase {
+            Phase::Settling => {
+                self.phase = Phase::Idle;
+                return None;
+            }
+            // A promotion can complete in the background after its request has failed.
+            Phase::Failed if step == Step::Done => {}
+            Phase::Running | Phase::Done | Phase::Failed => return None,
+            Phase::Idle => {}
+        }
+        let blocked_since = self.blocked_since.take();
+        match step {
+            Step::Done => self.phase = Phase::Done,
+            Step::Impossible(reason) => self.fail(reason),
+            Step::Blocked(reason) if is_overdue || blocked_since.is_some_and(|at| at.elapsed() > BLOCKED_TIMEOUT) => {
+                self.fail(reason);
+            }
+            Step::Blocked(_) => self.blocked_since = Some(blocked_since.unwrap_or_else(Instant::now)),
+            Step::Wait if is_overdue => {
+                let lag = describe_lag(&self.stream);
+                self.fail(format!("its mirror did not catch up within --wait; behind: {lag}"));
+            }
+            Step::Wait => {}
+            Step::Run(_) if self.failed_attempts >= MAX_ATTEMPTS => self.phase = Phase::Failed,
+            Step::Run(_) if self.retry_at.is_some_and(|at| Instant::now() < at) => {}
+            Step::Run(action) => {
+                self.phase = Phase::Running;
+                return Some(action);
+            }
+        }
+        None
+    }
+
+    fn finish_request(&mut self, action: Action, result: Result<Option<RejoinMirrorResponse>, ClientError>) {
+        self.phase = Phase::Settling;
+        match result {
+            Ok(_) if action == Action::Promote => self.phase = Phase::Done,
+            Ok(None) => {}
+            Ok(Some(rejoined)) => {
+                // Report this at once, because a repeated command would not.
+                report_quarantine(&self.stream, &rejoined);
+                self.rejoined = rejoined;
+            }
+            Err(error) if error.is_access_denied() => self.fail(error.to_string()),
+            Err(error) => {
+                self.failed_attempts += 1;
+                self.retry_at = Some(Instant::now() + RETRY_DELAY);
+                self.error = error.to_string();
+            }
+        }
+    }
+}
+
+fn report_quarantine(stream: &RegionStream, rejoined: &RejoinMirrorResponse) {
+    if rejoined.aside.is_empty() {
+        return;
+    }
+    output::status(format!(
+        "{}: {} keeps {} that existed only in this cluster",
+        display_name(stream),
+        rejoined.aside,
+        show_quantity(rejoined.aside_messages, "message")
+    ));
+    for (shard, from) in &rejoined.aside_from {
+        output::status(format!(
+            "  mainstem sub {} --namespace {} --shard {shard} --from {from}",
+            rejoined.aside, stream.namespace
+        ));
+    }
+}
+
+async fn send(
+    client: &Client,
+    selection: &Selection,
+    name: &str,
+    action: Action,
+) -> Result<Option<RejoinMirrorResponse>, ClientError> {
+    match action {
+        Action::CreateMirror => {
+            let request = CreateMirrorRequest {
+                name: name.to_owned(),
+                cluster: selection.query.cluster.clone(),
+                ..CreateMirrorRequest::default()
+            };
+            client.create_mirror(request).await.map(|_| None)
+        }
+        Action::Rejoin => client.rejoin_mirror(name).await.map(Some),
+        Action::Promote => {
+            let force = selection.mode == Mode::Forced;
+            client.promote_mirror(name, force).await.map(|_| None)
+        }
+    }
+}
+
+/// Returns the current status. Unless the failover is forced, the other cluster must respond.
+async fn initial_status(client: &Client, selection: &Selection) -> Result<RegionStatus, Failure> {
+    let started = Instant::now();
+    loop {
+        let region = fetch(client, &selection.query).await?;
+        if selection.mode == Mode::Forced || region.problem.is_empty() {
+            return Ok(region);
+        }
+        if started.elapsed() >= LINK_TIMEOUT {
+            let from = &region.cluster;
+            let message = format!(
+                "cannot list the streams of {from}, nothing was changed: {}",
+                region.problem
+            );
+            let mut hint = "`mainstem gateway ls` shows the state of the link".to_owned();
+            if selection.mode == Mode::Planned {
+                hint += &format!("; if {from} is lost, add --force");
+            }
+            return Err(Failure::new(Exit::Unavailable, message).hint(hint));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Moves the selected streams, including those that are created in the meantime. Updates `region` as it does so.
+async fn execute(
+    client: &Client,
+    client_in: &ClientFactory<'_>,
+    selection: &Selection,
+    args: &SwitchArgs,
+    region: &mut RegionStatus,
+) -> Result<Vec<Task>, Failure> {
+    let permits = &Semaphore::new(args.parallel.into());
+    let mut clients: BTreeMap<String, Client> = BTreeMap::new();
+    let mut tasks: BTreeMap<StreamKey, Task> = BTreeMap::new();
+    let mut requests = FuturesUnordered::new();
+    let (started, mut last_report) = (Instant::now(), Instant::now());
+    loop {
+        let is_overdue = started.elapsed() > args.wait;
+        let mut unlisted = std::mem::take(&mut tasks);
+        for stream in &region.streams {
+            let key = (stream.namespace.clone(), stream.name.clone());
+            let mut task = match unlisted.remove(&key) {
+                Some(task) => task,
+                None if selection.includes(stream) => Task::default(),
+                None => continue,
+            };
+            task.stream = stream.clone();
+            if let Some(action) = task.advance(selection.next_step(stream), is_overdue) {
+                if !clients.contains_key(&key.0) {
+                    clients.insert(key.0.clone(), client_in(&key.0)?);
+                }
+                let (client, key) = (clients[&key.0].clone(), key.clone());
+                requests.push(async move {
+                    let _permit = permits.acquire().await;
+                    let result = send(&client, selection, &key.1, action).await;
+                    (key, action, result)
+                });
+            }
+            tasks.insert(key, task);
+        }
+        for (key, mut task) in unlisted {
+            task.advance(Step::Blocked("the stream is no longer listed".to_owned()), is_overdue);
+            tasks.insert(key, task);
+        }
+        if tasks.values().all(Task::is_finished) {
+            return Ok(tasks.into_values().collect());
+        }
+        if last_report.elapsed() >= PROGRESS_INTERVAL {
+            last_report = Instant::now();
+            report_progress(&tasks);
+        }
+        let mut poll = pin!(async {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            fetch(client, &selection.query).await
+        });
+        let polled = loop {
+            tokio::select! {
+                Some((key, action, result)) = requests.next() => {
+                    tasks.entry(key).or_default().finish_request(action, result);
+                }
+                polled = &mut poll => break polled,
+            }
+        };
+        match polled {
+            Ok(current) => *region = current,
+            Err(failure) => {
+                while let Some((key, action, result)) = requests.next().await {
+                    tasks.entry(key).or_default().finish_request(action, result);
+                }
+                for task in tasks.values_mut().filter(|task| !task.is_finished()) {
+                    task.fail(format!("its state is unknown: {}", failure.message));
+                }
+                return Ok(tasks.into_values().collect());
+            }
+        }
+    }
+}
+
+fn report_progress(tasks: &BTreeMap<StreamKey, Task>) {
+    let done = tasks.values().filter(|task| task.phase == Phase::Done).count();
+    let mut text = format!("{done} of {} written here", show_quantity(tasks.len() as u64, "stream"));
+    let unfinished = || {
+        tasks
+            .values()
+            .filter(|task| !task.is_finished())
+            .map(|task| &task.stream)
+    };
+    let behind: u64 = unfinished().filter_map(|stream| stream.behind_messages).sum();
+    if behind > 0 {
+        text += &format!("; {} behind", show_quantity(behind, "message"));
+    }
+    let mut blocked = tasks.values().filter(|task| task.blocked_since.is_some());
+    if let Some(task) = blocked.find(|task| !task.stream.reason.is_empty()) {
+        text += &format!("; {}: {}", display_name(&task.stream), task.stream.reason);
+    }
+    output::status(text);
+}
+
+#[derive(Debug, Serialize)]
+struct PlannedJson<'a> {
+    #[serde(flatten)]
+    stream: StreamJson<'a>,
+    plan: String,
+}
+
+#[derive(Debug, Serialize)]
+struct ResultJson<'a> {
+    namespace: &'a str,
+    stream: &'a str,
+    done: bool,
+    error: &'a str,
+    aside: &'a str,
+    aside_messages: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct ReportJson<'a, T> {
+    cluster: &'a str,
+    dry_run: bool,
+    streams: Vec<T>,
+    not_selected: Vec<StreamJson<'a>>,
+}
+
+fn print_json<T: Serialize>(
+    selection: &Selection,
+    region: &RegionStatus,
+    dry_run: bool,
+    streams: Vec<T>,
+) -> Result<(), Failure> {
+    output::json(&ReportJson {
+        cluster: &region.cluster,
+        dry_run,
+        streams,
+        not_selected: selection.left_behind(region).into_iter().map(stream_json).collect(),
+    })
+}
+
+fn report_result(selection: &Selection, region: &RegionStatus, tasks: &[Task], format: Format) -> Result<(), Failure> {
+    let failed: Vec<_> = tasks.iter().filter(|task| task.phase != Phase::Done).collect();
+    if format == Format::Json {
+        let results = tasks.iter().map(|task| ResultJson {
+            namespace: &task.stream.namespace,
+            stream: &task.stream.name,
+            done: task.phase == Phase::Done,
+            error: if task.phase == Phase::Done { "" } else { &task.error },
+            aside: &task.rejoined.aside,
+            aside_messages: task.rejoined.aside_messages,
+        });
+        print_json(selection, region, false, results.collect())?;
+    } else {
+        let (done, all) = ((tasks.len() - failed.len()) as u64, tasks.len() as u64);
+        output::line(format!(
+            "{} of {} written here",
+            show_count(done),
+            show_quantity(all, "stream")
+        ))?;
+        if !failed.is_empty() {
+            let mut table = output::table(&["NOT MOVED", "REASON"]);
+            for task in &failed {
+                table.add_row([display_name(&task.stream), task.error.clone()]);
+            }
+            output::line(table)?;
+        }
+    }
+    selection.warn_of_left_behind(region);
+    if failed.is_empty() {
+        return Ok(());
+    }
+    let message = format!("{} could not be moved", show_quantity(failed.len() as u64, "stream"));
+    Err(Failure::new(Exit::Unhealthy, message)
+        .hint("fix the causes and repeat the command, which skips finished streams; --except omits a stream"))
+}
+
+pub(super) async fn run(
+    client: &Client,
+    client_in: &ClientFactory<'_>,
+    selection: &Selection,
+    args: &SwitchArgs,
+) -> Result<(), Failure> {
+    let mut region = initial_status(client, selection).await?;
+    let selected: Vec<_> = region.streams.iter().filter(|s| selection.includes(s)).collect();
+    if selected.is_empty() {
+        selection.warn_of_left_behind(&region);
+        let hint = if region.policy.is_none() && selection.mode != Mode::Failback && args.patterns.is_empty() {
+            "this cluster has no policy for that cluster; pass patterns, such as '*/*' for all streams"
+        } else {
+            "`mainstem region status --all` lists the streams"
+        };
+        let message = format!("no stream of {} is selected, nothing was changed", args.from);
+        return Err(Failure::new(Exit::NotFound, message).hint(hint));
+    }
+    if args.dry_run {
+        if args.format.format == Format::Json {
+            let planned = selected.iter().map(|stream| PlannedJson {
+                stream: stream_json(stream),
+                plan: selection.describe(stream),
+            });
+            print_json(selection, &region, true, planned.collect())?;
+        } else {
+            output::line(selection.table(&selected))?;
+        }
+        output::status(selection.risk(&region, &selected));
+        selection.warn_of_left_behind(&region);
+        output::status("dry run: nothing was changed");
+        return Ok(());
+    }
+    let is_movable = |stream: &RegionStream| !matches!(selection.next_step(stream), Step::Done | Step::Impossible(_));
+    let movable = selected.iter().filter(|stream| is_movable(stream)).count();
+    if movable > 0 {
+        if !args.yes {
+            output::status(selection.table(&selected));
+        }
+        output::status(selection.risk(&region, &selected));
+        let streams = show_quantity(movable as u64, "stream");
+        confirm(args.yes, &format!("Move {streams} from {} to this cluster?", args.from))?;
+    }
+    let tasks = execute(client, client_in, selection, args, &mut region).await?;
+    report_result(selection, &region, &tasks, args.format.format)
+}

@@ -1,0 +1,254 @@
+//! Region policies, which select the streams of a linked cluster that this cluster mirrors. There is at most one policy
+//! per link, so they are stored in the cluster record.
+
+use std::fmt;
+
+use super::{MetaMachine, MetaOutcome, MetaRejection, spec_of};
+use crate::machine::port::ShardSink;
+use crate::model::access::{NameError, NamePattern, SYSTEM_NAMESPACE};
+use crate::model::limits::REPLICAS_MAX;
+use crate::wire::internal::v1::{self as pb, update_region_policy::Change};
+use crate::wire::spec::DEFAULT_NAMESPACE;
+use crate::wire::v1;
+
+/// Maximum number of patterns and exclusions in one policy or request.
+const PATTERNS_MAX: usize = 64;
+/// Maximum number of removed mirrors that a policy remembers.
+const REMOVED_MIRRORS_MAX: usize = 256;
+/// The prefix of the name of a bucket's stream.
+const BUCKET_PREFIX: &str = "KV_";
+
+/// The reason why a pattern, or a change to a region policy, is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PolicyError {
+    #[error("a pattern is invalid: {0}; use a name, `PREFIX*` or `*`, optionally preceded by `NAMESPACE/`")]
+    Pattern(#[from] NameError),
+    #[error("the streams of namespace {SYSTEM_NAMESPACE:?} cannot be mirrored")]
+    SystemNamespace,
+    #[error("specify at least one pattern; `*/*` matches all streams")]
+    NoPattern,
+    #[error("specify either patterns or the whole policy")]
+    PatternsOrAll,
+    #[error("at most {PATTERNS_MAX} patterns and exclusions are allowed; use `PREFIX*` to combine them")]
+    TooManyPatterns,
+    #[error("a mirror can have at most {REPLICAS_MAX} replicas")]
+    TooManyReplicas,
+    #[error("the exclusion {exclusion} overrides the pattern {pattern}; protect {exclusion} to remove the exclusion")]
+    Excluded { pattern: String, exclusion: String },
+    #[error("there is no link to cluster {0:?}; `mainstem gateway ls` lists the linked clusters")]
+    NoLink(String),
+}
+
+/// A pattern for streams, written `NAMESPACE/STREAM`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct StreamPattern {
+    namespace: NamePattern,
+    stream: NamePattern,
+}
+
+impl StreamPattern {
+    fn parse(text: &str) -> Result<Self, PolicyError> {
+        let (namespace, stream) = text.split_once('/').unwrap_or((DEFAULT_NAMESPACE, text));
+        if namespace == SYSTEM_NAMESPACE {
+            return Err(PolicyError::SystemNamespace);
+        }
+        Ok(Self {
+            namespace: NamePattern::parse_namespace(namespace)?,
+            stream: NamePattern::parse(stream)?,
+        })
+    }
+
+    fn matches(&self, namespace: &str, name: &str) -> bool {
+        let bucket = name.strip_prefix(BUCKET_PREFIX);
+        self.namespace.matches(namespace)
+            && (self.stream.matches(name) || bucket.is_some_and(|bucket| self.stream.matches(bucket)))
+    }
+
+    fn covers(&self, other: &Self) -> bool {
+        self.matches(other.namespace.as_str(), other.stream.as_str())
+    }
+}
+
+impl fmt::Display for StreamPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.stream)
+    }
+}
+
+/// The streams that match at least one pattern and no exclusion. The default matches no stream.
+#[derive(Debug, Clone, Default)]
+pub struct StreamSelector {
+    patterns: Vec<StreamPattern>,
+    exclusions: Vec<StreamPattern>,
+}
+
+impl StreamSelector {
+    pub fn parse(patterns: &[String], exclusions: &[String]) -> Result<Self, PolicyError> {
+        if patterns.len() + exclusions.len() > PATTERNS_MAX {
+            return Err(PolicyError::TooManyPatterns);
+        }
+        let parse = |texts: &[String]| -> Result<Vec<_>, _> { texts.iter().map(|t| StreamPattern::parse(t)).collect() };
+        Ok(Self {
+            patterns: parse(patterns)?,
+            exclusions: parse(exclusions)?,
+        })
+    }
+
+    /// Returns the selector of a stored policy, which was validated when it was changed.
+    pub fn of(policy: &v1::RegionPolicy) -> Self {
+        Self::parse(&policy.patterns, &policy.exclusions).unwrap_or_default()
+    }
+
+    pub fn matches(&self, namespace: &str, name: &str) -> bool {
+        let any = |patterns: &[StreamPattern]| patterns.iter().any(|pattern| pattern.matches(namespace, name));
+        any(&self.patterns) && !any(&self.exclusions)
+    }
+
+    fn protect(&mut self, added: Self) -> Result<(), PolicyError> {
+        self.exclusions.retain(|exclusion| !added.patterns.contains(exclusion));
+        self.exclusions.extend(added.exclusions);
+        for pattern in added.patterns {
+            if let Some(exclusion) = self.exclusions.iter().find(|exclusion| exclusion.covers(&pattern)) {
+                return Err(PolicyError::Excluded {
+                    pattern: pattern.to_string(),
+                    exclusion: exclusion.to_string(),
+                });
+            }
+            self.patterns.push(pattern);
+        }
+        Ok(())
+    }
+
+    fn unprotect(&mut self, removed: Vec<StreamPattern>) {
+        for pattern in removed {
+            let was_listed = self.patterns.contains(&pattern);
+            self.patterns.retain(|other| *other != pattern);
+            if !was_listed || self.patterns.iter().any(|other| other.covers(&pattern)) {
+                self.exclusions.push(pattern);
+            }
+        }
+    }
+
+    /// Stores the selector in a policy, sorted and without duplicates.
+    fn store(self, policy: &mut v1::RegionPolicy) -> Result<(), PolicyError> {
+        let texts = |mut patterns: Vec<StreamPattern>| -> Vec<String> {
+            patterns.sort_unstable();
+            patterns.dedup();
+            patterns.iter().map(ToString::to_string).collect()
+        };
+        policy.patterns = texts(self.patterns);
+        policy.exclusions = texts(self.exclusions);
+        if policy.patterns.len() + policy.exclusions.len() > PATTERNS_MAX {
+            return Err(PolicyError::TooManyPatterns);
+        }
+        Ok(())
+    }
+}
+
+impl pb::RegionPolicyRecord {
+    /// Returns the name of the linked cluster.
+    pub fn cluster(&self) -> &str {
+        self.policy.as_ref().map_or("", |policy| &policy.cluster)
+    }
+}
+
+impl pb::ClusterRecord {
+    /// Returns the policy for a linked cluster.
+    pub fn region_policy(&self, cluster: &str) -> Option<&pb::RegionPolicyRecord> {
+        self.region_policies.iter().find(|record| record.cluster() == cluster)
+    }
+}
+
+/// Returns the name of the cluster whose policy is changed.
+pub(super) fn cluster_of(change: &Change) -> &str {
+    match change {
+        Change::Protect(request) => &request.cluster,
+        Change::Unprotect(request) => &request.cluster,
+    }
+}
+
+/// Returns a policy after a change, or `None` if no policy remains.
+pub fn changed_policy(
+    cluster: &pb::ClusterRecord,
+    change: &Change,
+) -> Result<Option<pb::RegionPolicyRecord>, PolicyError> {
+    let name = cluster_of(change);
+    if !cluster.remotes.iter().any(|remote| remote.name == name) {
+        return Err(PolicyError::NoLink(name.to_owned()));
+    }
+    let mut record = cluster.region_policy(name).cloned().unwrap_or_default();
+    let policy = record.policy.get_or_insert_default();
+    name.clone_into(&mut policy.cluster);
+    let mut selector = StreamSelector::of(policy);
+    match change {
+        Change::Protect(request) => {
+            if request.patterns.is_empty() {
+                return Err(PolicyError::NoPattern);
+            }
+            policy.replicas = request.replicas.unwrap_or(policy.replicas);
+            if policy.replicas > REPLICAS_MAX {
+                return Err(PolicyError::TooManyReplicas);
+            }
+            selector.protect(StreamSelector::parse(&request.patterns, &request.exclusions)?)?;
+        }
+        Change::Unprotect(request) => {
+            if request.all != request.patterns.is_empty() {
+                return Err(PolicyError::PatternsOrAll);
+            }
+            selector.unprotect(StreamSelector::parse(&request.patterns, &[])?.patterns);
+            if request.all || selector.patterns.is_empty() {
+                return Ok(None);
+            }
+        }
+    }
+    selector.store(policy)?;
+    Ok(Some(record))
+}
+
+impl MetaMachine {
+    pub(super) fn update_region_policy(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        update: &pb::UpdateRegionPolicy,
+    ) -> Result<MetaOutcome, MetaRejection> {
+        let known = self.cluster.clone().ok_or(MetaRejection::NotInitialised)?;
+        let invalid = |why: String| MetaRejection::BadSettings { why };
+        let Some(change) = &update.change else {
+            return Err(invalid("the command contains no change".into()));
+        };
+        let record = changed_policy(&known, change).map_err(|error| invalid(error.to_string()))?;
+        let name = cluster_of(change);
+        if record.as_ref() == known.region_policy(name) {
+            return Ok(MetaOutcome::ClusterChanged(known));
+        }
+        let mut cluster = pb::ClusterRecord::clone(&known);
+        let policies = &mut cluster.region_policies;
+        policies.retain(|other| other.cluster() != name);
+        policies.extend(record);
+        policies.sort_by(|one, other| one.cluster().cmp(other.cluster()));
+        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+    }
+
+    /// Records that an operator has removed a mirror or a fenced copy, so that a policy does not create it again.
+    pub(super) fn remember_removed_mirror(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord) {
+        let follows = |copy: &&pb::StreamCopy| matches!(copy.role(), pb::CopyRole::Mirror | pb::CopyRole::Fenced);
+        let (Some(known), Some(copy)) = (&self.cluster, stream.copy.as_ref().filter(follows)) else {
+            return;
+        };
+        let spec = spec_of(stream);
+        let is_affected = |record: &pb::RegionPolicyRecord| {
+            let selects = |policy: &v1::RegionPolicy| StreamSelector::of(policy).matches(&spec.namespace, &spec.name);
+            record.cluster() == copy.cluster
+                && record.policy.as_ref().is_some_and(selects)
+                && !record.removed_mirrors.contains(&stream.stream_id)
+        };
+        let Some(at) = known.region_policies.iter().position(is_affected) else {
+            return;
+        };
+        let mut cluster = pb::ClusterRecord::clone(known);
+        let removed = &mut cluster.region_policies[at].removed_mirrors;
+        removed.drain(..removed.len().saturating_sub(REMOVED_MIRRORS_MAX - 1));
+        removed.push(stream.stream_id.clone());
+        self.put_cluster(sink, cluster);
+    }
+}

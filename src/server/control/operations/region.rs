@@ -1,0 +1,237 @@
+//! Changes region policies, and reports which streams of a linked cluster are protected.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use futures_util::future::{join, join_all};
+
+use super::{OperationError, Operations};
+use crate::control::region::{Coverage, RemoteStreams};
+use crate::control::view::StreamView;
+use crate::control::{AdminError, Origin};
+use crate::machine::meta::{PolicyError, StreamSelector, changed_policy};
+use crate::wire::internal::meta_command::Op;
+use crate::wire::internal::update_region_policy::Change;
+use crate::wire::v1::RegionStreamState as State;
+use crate::wire::{internal as pb, v1};
+
+/// The feature level that has region policies.
+const POLICY_LEVEL: u32 = 3;
+
+impl From<PolicyError> for OperationError {
+    fn from(error: PolicyError) -> Self {
+        Self::Invalid(error.to_string())
+    }
+}
+
+/// The nodes' reports on mirrors and policies.
+struct Progress<'a> {
+    /// The mirrored shards, by stream ID.
+    shards: HashMap<&'a str, Vec<&'a v1::MirrorShard>>,
+    /// Why a policy cannot mirror a stream, by cluster, namespace and name.
+    failures: HashMap<(&'a str, &'a str, &'a str), &'a str>,
+}
+
+impl Operations {
+    /// Changes a region policy, and returns the cluster record with the result.
+    pub async fn update_region_policy(
+        &self,
+        change: Change,
+        origin: Origin,
+    ) -> Result<pb::ClusterRecord, OperationError> {
+        self.control.catch_up().await?;
+        if self.view().feature_level() < POLICY_LEVEL {
+            let what = "region policies need cluster version 3; see `mainstem cluster upgrade`";
+            return Err(AdminError::NotReady(what.into()).into());
+        }
+        // Validate first, so that an oversized request never reaches the log.
+        changed_policy(&self.view().cluster().unwrap_or_default(), &change)?;
+        let update = pb::UpdateRegionPolicy { change: Some(change) };
+        let remotes = self.control.remotes();
+        remotes.change(origin, Op::UpdateRegionPolicy(update)).await
+    }
+
+    /// Compares the streams of linked clusters with their local copies.
+    pub async fn region_status(
+        &self,
+        request: &v1::GetRegionStatusRequest,
+    ) -> Result<v1::GetRegionStatusResponse, OperationError> {
+        let everything = ["*/*".to_owned()];
+        let patterns = if request.patterns.is_empty() {
+            &everything[..]
+        } else {
+            &request.patterns[..]
+        };
+        let selector = StreamSelector::parse(patterns, &request.exclusions)?;
+        // A stale catalog could list a stream as written here after it has moved.
+        self.control.catch_up().await?;
+        let record = self.view().cluster().unwrap_or_default();
+        let clusters = record.remotes.iter().map(|remote| remote.name.as_str());
+        let clusters: Vec<&str> = clusters
+            .filter(|name| request.cluster.is_empty() || *name == request.cluster)
+            .collect();
+        if clusters.is_empty() && !request.cluster.is_empty() {
+            return Err(PolicyError::NoLink(request.cluster.clone()).into());
+        }
+        let links = self.links().map_err(|error| AdminError::NotReady(error.to_string()))?;
+        let lists: Vec<_> = clusters
+            .iter()
+            .map(|cluster| links.remote_streams(cluster, !request.offline))
+            .collect();
+        let (lists, replication) = join(join_all(lists), self.replication_status()).await;
+        let mut progress = Progress {
+            shards: HashMap::new(),
+            failures: HashMap::new(),
+        };
+        for mirrored in &replication.mirrored {
+            let shards = progress.shards.entry(mirrored.stream_id.as_str()).or_default();
+            shards.extend(mirrored.shard.as_ref());
+        }
+        for failure in &replication.policy_failures {
+            let key = (&*failure.cluster, &*failure.namespace, &*failure.name);
+            progress.failures.insert(key, failure.reason.as_str());
+        }
+        let regions = clusters.iter().zip(lists).map(|(cluster, remote)| {
+            let policy = record.region_policy(cluster);
+            v1::RegionStatus {
+                cluster: (*cluster).to_owned(),
+                policy: policy.and_then(|record| record.policy.clone()),
+                streams: self.region_streams(cluster, policy, &remote, &selector, &progress),
+                listed_us: remote.listed_us,
+                problem: remote.problem.unwrap_or_default(),
+            }
+        });
+        Ok(v1::GetRegionStatusResponse {
+            regions: regions.collect(),
+            silent_nodes: replication.silent.clone(),
+        })
+    }
+
+    /// Lists the streams that `cluster` writes, and the local copies of streams that are shared with it.
+    fn region_streams(
+        &self,
+        cluster: &str,
+        policy: Option<&pb::RegionPolicyRecord>,
+        remote: &RemoteStreams,
+        selector: &StreamSelector,
+        progress: &Progress<'_>,
+    ) -> Vec<v1::RegionStream> {
+        let view = self.view();
+        let mut streams: BTreeMap<(String, String), Option<Arc<StreamView>>> = BTreeMap::new();
+        for key in remote.streams.keys() {
+            streams.insert(key.clone(), view.stream(&key.0, &key.1));
+        }
+        for stream in view.copies() {
+            if stream.state != v1::StreamState::Removed && is_shared_with(&stream, cluster) {
+                streams.insert(stream.key(), Some(stream));
+            }
+        }
+        streams.retain(|(namespace, name), _| selector.matches(namespace, name));
+        let protected = policy.and_then(|record| record.policy.as_ref());
+        let protected = protected.map(StreamSelector::of).unwrap_or_default();
+        let describe = |(key, local): ((String, String), Option<Arc<StreamView>>)| {
+            let id = remote.streams.get(&key);
+            let coverage = match id {
+                Some(id) => Coverage::of(local.as_deref(), cluster, id, policy),
+                None => Coverage::Copied,
+            };
+            let (namespace, name) = key;
+            let failure = progress.failures.get(&(cluster, &*namespace, &*name)).copied();
+            let mut stream = v1::RegionStream {
+                in_policy: protected.matches(&namespace, &name),
+                written_there: id.is_some(),
+                ..v1::RegionStream::default()
+            };
+            let (state, reason) = match (coverage.obstacle(), &local) {
+                (Some(obstacle), _) => (State::Unprotected, obstacle.to_owned()),
+                (None, Some(local)) => describe_copy(local, cluster, progress, &mut stream),
+                (None, None) if !stream.in_policy => (State::Unprotected, "no policy matches it".to_owned()),
+                (None, None) => match failure {
+                    Some(reason) => (State::Unprotected, reason.to_owned()),
+                    None => (State::Pending, String::new()),
+                },
+            };
+            v1::RegionStream {
+                namespace,
+                name,
+                state: state.into(),
+                reason,
+                ..stream
+            }
+        };
+        streams.into_iter().map(describe).collect()
+    }
+}
+
+/// Returns true if a local copy follows `cluster`, or if it has failed over to this cluster and may have come from there.
+fn is_shared_with(stream: &StreamView, cluster: &str) -> bool {
+    stream.copy.as_ref().is_some_and(|copy| {
+        let is_writer = copy.role() == pb::CopyRole::Writer && !copy.detached;
+        copy.cluster == cluster || (is_writer && (copy.first_origin.is_empty() || copy.first_origin == cluster))
+    })
+}
+
+/// Returns the state of a local copy with its reason, and fills in the copy's lag.
+fn describe_copy(
+    local: &StreamView,
+    cluster: &str,
+    progress: &Progress<'_>,
+    stream: &mut v1::RegionStream,
+) -> (State, String) {
+    let copy = local.copy.clone().unwrap_or_default();
+    let role = copy.role();
+    // A mirror from before cluster version 3 has no first origin. If it has never failed over, it was created elsewhere.
+    let has_failed_over = copy.epoch.is_some_and(|epoch| epoch.mark != 0);
+    stream.created_here = copy.first_origin.is_empty() && (has_failed_over || role != pb::CopyRole::Mirror);
+    let state = if local.state == v1::StreamState::Creating {
+        State::Pending
+    } else if role == pb::CopyRole::Writer && local.is_copy_settled() {
+        State::WrittenHere
+    } else if matches!(role, pb::CopyRole::Writer | pb::CopyRole::HandingOver) {
+        State::Switching
+    } else if copy.cluster != cluster {
+        let reason = if copy.cluster.is_empty() {
+            "the local copy does not follow any cluster".to_owned()
+        } else {
+            format!("the local copy follows cluster {}", copy.cluster)
+        };
+        return (State::Unprotected, reason);
+    } else if role == pb::CopyRole::Fenced {
+        State::TakenOver
+    } else {
+        let shards = progress.shards.get(local.id.to_string().as_str());
+        return describe_mirror(
+            local,
+            shards.map_or(&[][..], Vec::as_slice),
+            copy.hand_over != 0,
+            stream,
+        );
+    };
+    (state, String::new())
+}
+
+fn describe_mirror(
+    local: &StreamView,
+    reported: &[&v1::MirrorShard],
+    is_promoting: bool,
+    stream: &mut v1::RegionStream,
+) -> (State, String) {
+    // Two nodes can report the same shard during a leader change.
+    let shards: BTreeMap<u32, &v1::MirrorShard> = reported.iter().map(|shard| (shard.index, *shard)).collect();
+    if shards.len() >= local.shards.len() {
+        let behind = |shard: &&v1::MirrorShard| Some(shard.origin_tail?.saturating_sub(shard.tail));
+        stream.behind_messages = shards.values().map(behind).sum();
+        stream.behind_us = shards
+            .values()
+            .try_fold(0, |max, shard| Some(shard.behind_us?.max(max)));
+        stream.last_contact_us = shards.values().map(|shard| shard.heard_us).min().flatten();
+    }
+    let problem = shards.values().find(|shard| !shard.problem.is_empty());
+    let problem = problem.map(|shard| shard.problem.clone());
+    match problem {
+        _ if is_promoting => (State::Switching, problem.unwrap_or_default()),
+        Some(problem) => (State::Stalled, problem),
+        None if shards.len() < local.shards.len() => (State::Mirrored, "replication has not started".to_owned()),
+        None => (State::Mirrored, String::new()),
+    }
+}

@@ -1,0 +1,228 @@
+//! Enforces region policies: the catalog leader mirrors each matching stream that a linked cluster lists.
+//!
+//! A policy only ever creates mirrors. A stream that is missing from the list keeps its mirror.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::error::CallError;
+use super::in_flight::InFlightCalls;
+use super::link::LinkSet;
+use super::local::LocalCluster;
+use super::names::StreamNames;
+use crate::control::mirrors::localize_sources;
+use crate::control::region::Coverage;
+use crate::control::{AdminError, Origin};
+use crate::machine::meta::StreamSelector;
+use crate::wire::spec::{self, SpecError};
+use crate::wire::{internal as pb, v1};
+
+/// Interval at which the policies are compared with the cached stream lists.
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay before a mirror that could not be created is attempted again.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Timeout for the creation of one mirror.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of mirrors that one policy creates concurrently.
+const MAX_CONCURRENT_CREATES: usize = 16;
+/// Maximum number of failures per policy in a node's report.
+const MAX_REPORTED_FAILURES: usize = 200;
+
+/// The namespace and name of a stream.
+type StreamKey = (String, String);
+
+#[derive(Debug, thiserror::Error)]
+enum CreateError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Spec(#[from] SpecError),
+    #[error(transparent)]
+    Catalog(#[from] AdminError),
+    #[error("its mirror was not created within {} s", CREATE_TIMEOUT.as_secs())]
+    TimedOut,
+}
+
+/// The reason why a stream is not mirrored.
+#[derive(Debug, Clone)]
+struct Failure {
+    reason: String,
+    retry_at: Instant,
+}
+
+/// Creates the mirrors that the region policies select, and tracks the failures.
+pub(super) struct Policies {
+    local: Arc<LocalCluster>,
+    links: Arc<LinkSet>,
+    names: Arc<StreamNames>,
+    /// The failures of each linked cluster's policy. A new catalog leader finds them again.
+    failures: Mutex<BTreeMap<String, BTreeMap<StreamKey, Failure>>>,
+}
+
+impl Policies {
+    pub(super) fn new(local: Arc<LocalCluster>, links: Arc<LinkSet>, names: Arc<StreamNames>) -> Self {
+        Self {
+            local,
+            links,
+            names,
+            failures: Mutex::default(),
+        }
+    }
+
+    /// Enforces the policies while this node leads the catalog, until cancelled.
+    pub(super) async fn run(self: Arc<Self>, token: CancellationToken) {
+        let (this, mut calls) = (&*self, InFlightCalls::new());
+        while token
+            .run_until_cancelled(calls.drive_until(tokio::time::sleep(SCAN_INTERVAL)))
+            .await
+            .is_some()
+        {
+            let policies = this.enforced();
+            let is_enforced = |cluster: &str| policies.iter().any(|record| record.cluster() == cluster);
+            this.failures.lock().retain(|cluster, _| is_enforced(cluster));
+            for record in policies {
+                calls.start(record.cluster().to_owned(), async move { this.enforce(&record).await });
+            }
+        }
+    }
+
+    fn enforced(&self) -> Vec<pb::RegionPolicyRecord> {
+        if self.local.control.leads_meta() {
+            self.local.record().region_policies
+        } else {
+            Vec::new()
+        }
+    }
+
+    async fn enforce(&self, record: &pb::RegionPolicyRecord) {
+        let cluster = record.cluster();
+        let missing = self.scan(record);
+        let create = |key: StreamKey| async move {
+            let created = tokio::time::timeout(CREATE_TIMEOUT, self.create_mirror(cluster, &key)).await;
+            self.record_result(cluster, key, created.unwrap_or(Err(CreateError::TimedOut)));
+        };
+        futures_util::stream::iter(missing)
+            .for_each_concurrent(MAX_CONCURRENT_CREATES, create)
+            .await;
+    }
+
+    /// Drops the failures that no longer apply, records name conflicts, and returns the mirrors to create now.
+    fn scan(&self, record: &pb::RegionPolicyRecord) -> Vec<StreamKey> {
+        let cluster = record.cluster();
+        let remote = self.names.cached(cluster);
+        let selector = record.policy.as_ref().map(StreamSelector::of).unwrap_or_default();
+        let previous = self.failures.lock().get(cluster).cloned().unwrap_or_default();
+        let (now, mut failures, mut missing) = (Instant::now(), BTreeMap::new(), Vec::new());
+        let failure = |reason: &str| Failure {
+            reason: reason.to_owned(),
+            retry_at: now,
+        };
+        if let Some(problem) = &remote.problem {
+            failures.insert(StreamKey::default(), failure(problem));
+        }
+        for (key, id) in remote
+            .streams
+            .iter()
+            .filter(|(key, _)| selector.matches(&key.0, &key.1))
+        {
+            let local = self.local.control.view().stream(&key.0, &key.1);
+            let coverage = Coverage::of(local.as_deref(), cluster, id, Some(record));
+            if coverage.is_conflict() {
+                failures.insert(key.clone(), failure(coverage.obstacle().unwrap_or_default()));
+            } else if coverage == Coverage::Missing {
+                let failed = previous.get(key);
+                if remote.problem.is_none() && failed.is_none_or(|failed| failed.retry_at <= now) {
+                    missing.push(key.clone());
+                }
+                failures.extend(failed.map(|failed| (key.clone(), failed.clone())));
+            }
+        }
+        self.failures.lock().insert(cluster.to_owned(), failures);
+        missing
+    }
+
+    fn record_result(&self, cluster: &str, key: StreamKey, result: Result<(), CreateError>) {
+        let mut failures = self.failures.lock();
+        let Some(failures) = failures.get_mut(cluster) else {
+            return;
+        };
+        let Err(error) = result else {
+            failures.remove(&key);
+            return;
+        };
+        let reason = error.to_string();
+        if failures.get(&key).is_none_or(|known| known.reason != reason) {
+            tracing::warn!(cluster, stream = %key.1, reason, "the region policy cannot mirror a stream");
+        }
+        let retry_at = Instant::now() + RETRY_DELAY;
+        failures.insert(key, Failure { reason, retry_at });
+    }
+
+    /// Creates one mirror, unless the policy no longer asks for it.
+    async fn create_mirror(&self, cluster: &str, key: &StreamKey) -> Result<(), CreateError> {
+        let (namespace, name) = (key.0.as_str(), key.1.as_str());
+        let origin = self.links.describe(cluster, namespace, name).await?;
+        self.links.may_follow(cluster, &origin.stream_id).await?;
+        let theirs = origin.spec.ok_or(CallError::MissingStream)?;
+        // Read the stream before the policy, which records the stream's removal in the same catalog entry.
+        let view = self.local.control.view();
+        let local = view.stream(namespace, name);
+        let catalog = self.local.record();
+        let record = catalog.region_policy(cluster);
+        let Some(policy) = record.and_then(|record| record.policy.as_ref()) else {
+            return Ok(());
+        };
+        if !StreamSelector::of(policy).matches(namespace, name)
+            || Coverage::of(local.as_deref(), cluster, &origin.stream_id, record) != Coverage::Missing
+        {
+            return Ok(());
+        }
+        let nodes = view.nodes();
+        let nodes = nodes
+            .iter()
+            .filter(|node| node.state() != pb::NodeState::Removed)
+            .count();
+        let wanted = spec::normalise(&v1::StreamSpec {
+            replicas: match policy.replicas {
+                0 => theirs.replicas.min(u32::try_from(nodes).unwrap_or(u32::MAX).max(1)),
+                replicas => replicas,
+            },
+            placement: None,
+            sources: localize_sources(&theirs, (cluster, &self.local.cluster_name)),
+            ..theirs
+        })?;
+        let copy = pb::StreamCopy {
+            role: pb::CopyRole::Mirror.into(),
+            cluster: cluster.to_owned(),
+            ..pb::StreamCopy::default()
+        };
+        let streams = self.local.control.streams();
+        streams
+            .create_mirror(wanted, origin.stream_id, copy, Origin::default())
+            .await?;
+        tracing::info!(cluster, namespace, stream = name, "the region policy created a mirror");
+        Ok(())
+    }
+
+    /// Returns the streams that match a policy and cannot be mirrored. Empty unless this node leads the catalog.
+    pub(super) fn failures(&self) -> Vec<pb::PolicyFailure> {
+        let mut reported = Vec::new();
+        for (cluster, failures) in self.failures.lock().iter() {
+            for ((namespace, name), failure) in failures.iter().take(MAX_REPORTED_FAILURES) {
+                reported.push(pb::PolicyFailure {
+                    cluster: cluster.clone(),
+                    namespace: namespace.clone(),
+                    name: name.clone(),
+                    reason: failure.reason.clone(),
+                });
+            }
+        }
+        reported
+    }
+}
