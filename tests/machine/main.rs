@@ -14,3 +14,4 @@ mod schedules;
 mod scripts;
 mod shard;
 mod support;
+mod takeover_limits;

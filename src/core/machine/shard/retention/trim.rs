@@ -198,6 +198,9 @@ impl ShardMachine {
         rule: Rule,
         work: &mut WorkBudget,
     ) -> Result<Trimmed, ViewError> {
+        if matches!(rule, Rule::Limits) && self.is_scanning_inherited(work.level) {
+            return Ok(Trimmed::default());
+        }
         let before = self.messages;
         let mut start = None;
         let more = loop {
