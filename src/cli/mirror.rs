@@ -1,5 +1,6 @@
 //! `mainstem mirror`.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -52,7 +53,7 @@ enum MirrorCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show the lag of each shard of a mirror, and any errors
+    /// Show the lag of a mirror's shards and consumers, and any errors
     Status {
         /// Stream name
         stream: String,
@@ -63,13 +64,13 @@ enum MirrorCommand {
     ///
     /// The current writer stops, waits until this cluster has every message, and becomes a mirror. No message is lost.
     ///
-    /// Consumers are not mirrored. With interest or work-queue retention, the promotion is rejected until each consumer
-    /// of the current writer also exists here.
+    /// The stream's consumers continue here, and no message whose ack was confirmed is redelivered. This requires cluster
+    /// version 3 in both clusters. Otherwise, create the consumers here first.
     Promote {
         /// Stream name
         stream: String,
         /// Promote without contacting the current writer, when its cluster is lost. Messages that were not yet mirrored
-        /// stay there, and its consumers are not checked
+        /// stay there, and messages whose acks were not yet mirrored are redelivered
         #[arg(long)]
         force: bool,
         /// Do not ask for confirmation
@@ -172,6 +173,51 @@ fn shard_json(mirror: &Mirror, shard: &MirrorShard) -> ShardJson {
     }
 }
 
+/// The standby consumers of a mirror, over all of its shards.
+#[derive(Debug, Serialize)]
+struct ConsumersJson {
+    followed: u32,
+    behind_us: Option<u64>,
+    conflicts: BTreeSet<String>,
+}
+
+/// Returns `None` unless every shard of the mirror receives its origin's consumers.
+fn followed_consumers(mirror: &Mirror) -> Option<ConsumersJson> {
+    let shards: Option<Vec<_>> = mirror.shards.iter().map(|shard| shard.consumers.as_ref()).collect();
+    let shards = shards?;
+    Some(ConsumersJson {
+        followed: shards.iter().map(|shard| shard.followed).min()?,
+        behind_us: shards
+            .iter()
+            .try_fold(0, |max: u64, shard| Some(max.max(shard.behind_us?))),
+        conflicts: shards.iter().flat_map(|shard| &shard.conflicts).cloned().collect(),
+    })
+}
+
+fn print_consumers(mirror: &Mirror) -> Result<(), Failure> {
+    let Some(consumers) = followed_consumers(mirror) else {
+        let is_connected = mirror.shards.iter().all(|shard| shard.behind_us.is_some());
+        if mirror.role() == MirrorRole::Mirror && is_connected {
+            output::line("consumers: not mirrored, because a cluster is below cluster version 3")?;
+        }
+        return Ok(());
+    };
+    let lag = match consumers.behind_us {
+        Some(0) => "up to date".to_owned(),
+        Some(behind) => format!("at most {} behind", show_age_us(behind)),
+        None => "lag unknown".to_owned(),
+    };
+    output::line(format!("consumers: {} followed, {lag}", consumers.followed))?;
+    for name in &consumers.conflicts {
+        output::line(format!(
+            "conflict: consumer {name} of {} is not followed, because a local consumer has its name; to follow it, run \
+             `mainstem consumer rm {} {name}` in this cluster",
+            mirror.cluster, mirror.name
+        ))?;
+    }
+    Ok(())
+}
+
 #[derive(Debug, Serialize)]
 struct MirrorJson {
     stream: String,
@@ -182,6 +228,7 @@ struct MirrorJson {
     epoch: u64,
     promoting: bool,
     shards: Vec<ShardJson>,
+    consumers: Option<ConsumersJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     sources: Option<Vec<SourceJson>>,
 }
@@ -196,6 +243,7 @@ fn mirror_json(mirror: &Mirror) -> MirrorJson {
         epoch: mirror.epoch,
         promoting: mirror.promoting,
         shards: mirror.shards.iter().map(|shard| shard_json(mirror, shard)).collect(),
+        consumers: followed_consumers(mirror),
         sources: None,
     }
 }
@@ -364,6 +412,7 @@ fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Resul
         ]);
     }
     output::line(table)?;
+    print_consumers(mirror)?;
     print_sources(&found.sources)
 }
 
@@ -387,8 +436,18 @@ fn forced_promotion_warning(mirror: &Mirror) -> String {
     )
 }
 
-/// Warns that a forced promotion cannot check the origin's consumers, if consumers decide which messages the stream retains.
+/// Describes the effect of a forced promotion on consumers. Warns if some may not be mirrored although they decide which
+/// messages the stream retains.
 async fn warn_of_unchecked_consumers(client: &Client, mirror: &Mirror) -> Result<(), Failure> {
+    if let Some(consumers) = followed_consumers(mirror) {
+        output::status(format!(
+            "{} mirrored consumers continue here. Messages whose acks were not mirrored are redelivered.",
+            consumers.followed
+        ));
+        if consumers.conflicts.is_empty() {
+            return Ok(());
+        }
+    }
     let spec = client.get_stream(&mirror.name).await?.spec.unwrap_or_default();
     if matches!(spec.retention(), RetentionPolicy::Interest | RetentionPolicy::WorkQueue) {
         output::status(format!(
@@ -419,9 +478,9 @@ async fn rejoin(client: &Client, stream: &str) -> Result<Mirror, Failure> {
         if !names.is_empty() {
             let (names, aside) = (names.join(", "), &joined.aside);
             output::status(format!(
-                "the consumers ({names}) were moved there too. When {stream} has caught up, create them again at the \
-                 positions that `mainstem consumer ls {aside}` shows, but no later than the sequences above: from \
-                 those on, {stream} has different messages"
+                "`mainstem consumer ls {aside}` shows the old positions of the consumers ({names}). From cluster version \
+                 3, {stream} receives the writer's consumers. If one is missing when {stream} has caught up, create it \
+                 again at its old position, but no later than the sequences above"
             ));
         }
     }

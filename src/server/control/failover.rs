@@ -105,6 +105,8 @@ pub fn on_remote_state(
             cluster: writer.to_owned(),
             epoch: theirs.epoch,
             hand_over: 0,
+            // Only the new writer itself can tell whether its feeds carry consumers.
+            consumers_follow: theirs.mirrors_consumers && theirs.role() == CopyRole::Writer,
             ..own.clone()
         }),
         // Mirror the writer directly, because the current origin or the link to it may fail permanently.
@@ -366,6 +368,6 @@ pub fn copy_state(stream_id: &str, copy: Option<&StreamCopy>) -> CopyState {
         },
         epoch: copy.epoch,
         cluster: copy.cluster,
-        spec: None,
+        ..CopyState::default()
     }
 }

@@ -24,6 +24,9 @@ pub(super) enum CallError {
     NoResponse(Duration),
     #[error("the request timed out")]
     TimedOut,
+    /// The connection failed before the other cluster responded.
+    #[error("{0}")]
+    Transport(String),
     /// The other cluster responded with an error that has this message.
     #[error("{0}")]
     Status(String),
@@ -35,7 +38,11 @@ pub(super) enum CallError {
 
 impl From<tonic::Status> for CallError {
     fn from(status: tonic::Status) -> Self {
-        Self::Status(status.message().to_owned())
+        // Only a status that was created locally has a source.
+        match std::error::Error::source(&status) {
+            Some(cause) => Self::Transport(crate::base::error_chain(cause)),
+            None => Self::Status(status.message().to_owned()),
+        }
     }
 }
 
@@ -50,6 +57,8 @@ pub(super) enum PromotionError {
     Read(#[from] ReadError),
     #[error(transparent)]
     Catalog(#[from] AdminError),
+    #[error("a shard still accepts publishes")]
+    NotSealed,
     #[error("the stream has no shards")]
     NoShards,
     #[error("the stream was removed")]

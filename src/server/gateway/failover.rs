@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use tokio_util::sync::CancellationToken;
 
 use super::Gateway;
 use super::error::{CallError, PromotionError};
+use super::feed::mirrors_consumers;
 use super::in_flight::InFlightCalls;
 use crate::base::reason;
 use crate::control::AdminError;
@@ -30,6 +31,8 @@ use pb::hand_over_response::Result as HandOverResult;
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between the steps of a planned promotion.
 const STEP_DELAY: Duration = Duration::from_millis(50);
+/// Interval at which a planned promotion checks whether the standby consumers have caught up.
+const CONSUMER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for a response from another cluster.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time that one step of a planned promotion waits for a precondition, such as shards catching up, before the
@@ -56,6 +59,14 @@ impl Gateway {
         };
         let is_active = |stream: &Arc<StreamView>| stream.state == v1::StreamState::Active;
         copies.into_iter().filter(is_active).collect()
+    }
+
+    /// Returns the failover state that this cluster announces for a stream.
+    fn announced_state(&self, stream: &StreamView) -> pb::CopyState {
+        pb::CopyState {
+            mirrors_consumers: mirrors_consumers(&self.local.broker),
+            ..failover::copy_state(&stream.id.to_string(), stream.copy.as_ref())
+        }
     }
 
     /// Periodically exchanges the role and writer epoch of each mirrored stream with all linked clusters, until
@@ -121,7 +132,7 @@ impl Gateway {
     async fn exchange_states(&self, cluster: &str, copies: &[Arc<StreamView>]) {
         let own: Vec<_> = copies
             .iter()
-            .map(|stream| failover::copy_state(&stream.id.to_string(), stream.copy.as_ref()))
+            .map(|stream| self.announced_state(stream))
             .filter(|state| state.exists)
             .collect();
         let mut parts: Vec<_> = own.chunks(COPIES_MAX).collect();
@@ -168,6 +179,10 @@ impl Gateway {
             return;
         };
         let own = stream.copy.clone().unwrap_or_default();
+        let theirs = &pb::CopyState {
+            mirrors_consumers: theirs.mirrors_consumers && mirrors_consumers(&self.local.broker),
+            ..theirs.clone()
+        };
         let is_mirror = own.role() == pb::CopyRole::Mirror;
         let allowed = |writer: &str| self.access.allows(writer, RemoteRight::TakeOver);
         let next = failover::on_remote_state(&own, cluster, theirs, allowed);
@@ -266,7 +281,7 @@ impl Gateway {
                 Some(stream) => pb::CopyState {
                     // Send no settings that a rescue may have rolled back, because the mirror's settings may be newer.
                     spec: (is_current && stream.rescued_revision == 0).then(|| stream.spec.clone()),
-                    ..failover::copy_state(&theirs.stream_id, stream.copy.as_ref())
+                    ..self.announced_state(&stream)
                 },
                 None => pb::CopyState {
                     stream_id: theirs.stream_id.clone(),
@@ -285,7 +300,7 @@ impl Gateway {
         let named: HashSet<&str> = named.iter().map(|copy| copy.stream_id.as_str()).collect();
         let copies = self.local.control.view().copies();
         let active = copies.iter().filter(|stream| stream.state == v1::StreamState::Active);
-        let states = active.map(|stream| failover::copy_state(&stream.id.to_string(), stream.copy.as_ref()));
+        let states = active.map(|stream| self.announced_state(stream));
         let mut others: Vec<_> = states
             .filter(|state| state.exists && !named.contains(state.stream_id.as_str()))
             .collect();
@@ -311,9 +326,12 @@ impl Gateway {
                 .sync_mirror_spec(stream, &spec, clusters)
                 .await;
             asked = match settings {
-                // The mirror has copied every message that the writer stored before it stopped accepting publishes.
-                Ok(()) if self.wait_for_tails(stream, &sealed.ends).await => {
-                    self.request_grant(stream, &copy, spec).await
+                // The mirror has copied every message and ack that the writer stored before it sealed the stream.
+                Ok(())
+                    if self.wait_for_tails(stream, &sealed.ends).await
+                        && self.wait_for_consumers(stream, &sealed.consumer_digests).await =>
+                {
+                    self.request_grant(stream, &copy, sealed).await
                 }
                 // The mirror is still catching up, or its settings have just changed. Retry in the next step.
                 Ok(()) | Err(AdminError::Refused(MetaRejection::RevisionMismatch { .. })) => return,
@@ -359,29 +377,34 @@ impl Gateway {
         &self,
         stream: &StreamView,
         copy: &pb::StreamCopy,
-        spec: v1::StreamSpec,
+        sealed: &pb::SealedEnds,
     ) -> Result<Option<HandOverResult>, PromotionError> {
         let may_be_granted = self.granting.lock().get(&stream.id) == Some(&copy.hand_over);
-        if !may_be_granted && let Some(conflict) = self.retention_check().conflict(stream, &copy.cluster).await? {
+        let (check, are_followed) = (self.retention_check(), !sealed.consumer_digests.is_empty());
+        if !may_be_granted && let Some(conflict) = check.compare(stream, &copy.cluster, are_followed).await? {
             return Ok(Some(HandOverResult::Refused(conflict)));
         }
-        self.send_promotion_request(stream, copy, Some(spec)).await
+        self.send_promotion_request(stream, copy, Some(sealed)).await
     }
 
     /// Asks the current writer to make this cluster the stream's writer. The request reports how far each local shard
-    /// has been copied and, if `spec` is given, the settings that this cluster has adopted.
+    /// has been copied and, if `reached` is given, the settings and consumer state that this cluster has adopted.
     async fn send_promotion_request(
         &self,
         stream: &StreamView,
         copy: &pb::StreamCopy,
-        spec: Option<v1::StreamSpec>,
+        reached: Option<&pb::SealedEnds>,
     ) -> Result<Option<HandOverResult>, PromotionError> {
-        if spec.is_some() {
+        if reached.is_some() {
             // Only a request that includes the settings can be granted.
             self.granting.lock().insert(stream.id, copy.hand_over);
         }
         let request = pb::HandOverRequest {
-            spec,
+            spec: reached.map(|sealed| sealed.spec.clone().unwrap_or_default()),
+            mirrors_consumers: mirrors_consumers(&self.local.broker),
+            consumer_digests: reached
+                .map(|sealed| sealed.consumer_digests.clone())
+                .unwrap_or_default(),
             stream_id: stream.id.to_string(),
             mark: copy.hand_over,
             epoch: copy.epoch,
@@ -414,6 +437,28 @@ impl Gateway {
                 .wait_for_tail(access, Sequence::new(end.tail))
         });
         tokio::time::timeout(STEP_TIMEOUT, join_all(arrive)).await.is_ok()
+    }
+
+    /// Waits up to `STEP_TIMEOUT` until each local shard's standby consumers have the state that its digest in `digests`
+    /// describes. Returns false on timeout. `digests` is empty if consumers do not follow the stream.
+    async fn wait_for_consumers(&self, stream: &StreamView, digests: &[u64]) -> bool {
+        let arrive = async {
+            while !self.consumer_digests(stream).await.is_ok_and(|own| own == digests) {
+                tokio::time::sleep(CONSUMER_POLL_INTERVAL).await;
+            }
+        };
+        digests.is_empty() || tokio::time::timeout(STEP_TIMEOUT, arrive).await.is_ok()
+    }
+
+    /// Returns the digest of the followed consumers in each shard. Fails if a shard still accepts acks.
+    async fn consumer_digests(&self, stream: &StreamView) -> Result<Vec<u64>, PromotionError> {
+        let shards = self.local.broker.shards_of(stream, &[])?;
+        let consumers = self.local.broker.consumers();
+        let summaries = try_join_all(shards.iter().map(|access| consumers.consumer_summary(access, true))).await?;
+        if summaries.iter().any(|summary| !summary.follows) {
+            return Err(PromotionError::NotSealed);
+        }
+        Ok(summaries.iter().map(|summary| summary.digest).collect())
     }
 
     /// Waits up to `STEP_TIMEOUT` until every shard enforces this cluster's current role for the stream, such as writer
@@ -467,15 +512,19 @@ impl Gateway {
                 ));
             }
             // After the failover, this cluster becomes a mirror of the caller, so check that the caller allows that.
-            if let Err(why) = self.links.may_follow(caller, &request.stream_id).await {
+            if let Err(why) = self.links.may_follow_after_reconnect(caller, &request.stream_id).await {
                 return refused(format!(
                     "cluster {} would be unable to mirror the stream after the failover: {why}",
                     self.local.cluster_name
                 ));
             }
+            let consumers_follow = request.mirrors_consumers && mirrors_consumers(&self.local.broker);
             let seal =
                 |own: &pb::StreamCopy| match failover::on_promotion_request(own, caller, request.mark, request.epoch) {
-                    PromotionDecision::Seal(copy) => Ok(Some(*copy)),
+                    PromotionDecision::Seal(copy) => Ok(Some(pb::StreamCopy {
+                        consumers_follow,
+                        ..*copy
+                    })),
                     PromotionDecision::Sealed | PromotionDecision::EpochMismatch | PromotionDecision::Granted(_) => {
                         Ok(None)
                     }
@@ -498,9 +547,19 @@ impl Gateway {
             PromotionDecision::Sealed => {
                 let unread = |error: PromotionError| ServiceError::new(reason::NOT_READY, error.to_string());
                 let ends = self.own_ends(&stream).await.map_err(unread)?;
-                if request.ends != ends || request.spec.as_ref() != Some(&stream.spec) {
+                let consumer_digests = if stream.copy.as_ref().is_some_and(|copy| copy.consumers_follow) {
+                    self.consumer_digests(&stream).await.map_err(unread)?
+                } else {
+                    Vec::new()
+                };
+                let has_consumers = request.consumer_digests == consumer_digests;
+                if request.ends != ends || !has_consumers || request.spec.as_ref() != Some(&stream.spec) {
                     let spec = Some(stream.spec.clone());
-                    return answer(HandOverResult::Sealed(pb::SealedEnds { ends, spec }));
+                    return answer(HandOverResult::Sealed(pb::SealedEnds {
+                        ends,
+                        spec,
+                        consumer_digests,
+                    }));
                 }
                 let grant = |own: &pb::StreamCopy| match failover::on_promotion_request(
                     own,

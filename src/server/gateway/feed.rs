@@ -1,5 +1,6 @@
 //! The sending side of a *feed*, a call that streams one shard to a cluster that mirrors it or uses it as a source. The
-//! feed's responses, called *frames*, carry the stored batches, followed by later appends and deletions.
+//! feed's responses, called *frames*, carry the stored batches, followed by later appends and deletions. A mirror's
+//! feed also carries the shard's consumers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::feed_consumers::ConsumerFeed;
 use super::local::LocalCluster;
 use crate::base::reason;
 use crate::broker::Consistency;
@@ -27,6 +29,11 @@ use crate::wire::internal as pb;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of batches whose deleted messages are listed in one response.
 const MAX_DELETED_BATCHES: usize = 64;
+
+/// Returns true if this cluster can send and store consumers in feeds.
+pub(super) fn mirrors_consumers(broker: &Broker) -> bool {
+    broker.view().feature_level() >= 3
+}
 
 /// Deletions that are withheld until the receiving cluster has every message below the sequence `tail`.
 ///
@@ -60,6 +67,10 @@ struct Feed {
     /// Tracks which purges the receiving cluster knows about, because a purge makes message IDs reusable. `None` if
     /// that cluster only uses the stream as a source, and so does not store its message IDs.
     purges: Option<PurgesSent>,
+    /// The receiving cluster has asked for the shard's consumers.
+    wants_consumers: bool,
+    /// `None` unless the consumers are wanted and this cluster's version supports them.
+    consumers: Option<ConsumerFeed>,
     /// Cancelled when the stream is removed or quarantined.
     removal: CancellationToken,
     draining: watch::Receiver<bool>,
@@ -87,6 +98,9 @@ pub(super) async fn follow(
     }
     let access = broker.shard(&stream, request.shard)?;
     let access = broker.replicas().ready(&access, Consistency::Linearizable).await?;
+    if request.probe {
+        return Ok(futures_util::stream::empty().boxed());
+    }
     let from = Sequence::new(request.from.max(1));
     let tail = access.positions().tail;
     let mut parts = broker.mirroring().chunk_reader(&access, from);
@@ -111,6 +125,8 @@ pub(super) async fn follow(
         // Messages that the receiving cluster holds may have been deleted while it was disconnected.
         deleted_from: (may_have_some && part.at.last_deletion > 0).then_some(Sequence::FIRST),
         purges: (!is_over && !request.gathers).then(PurgesSent::default),
+        wants_consumers: request.consumers && !is_over && !request.gathers,
+        consumers: None,
         first: None,
         draining,
         is_over,
@@ -137,6 +153,7 @@ pub(super) async fn follow(
         };
     }
     feed.add_ids(&at, &mut first).await?;
+    feed.add_consumers(&mut first)?;
     feed.first = Some(first);
     let frames = try_unfold(feed, |mut feed| async move {
         let next = feed.next().await.map_err(Status::from)?;
@@ -167,6 +184,13 @@ fn check_not_fenced(stream: &StreamView) -> Result<(), ServiceError> {
     };
     let message = format!("the origin's copy is out of date: the stream has failed over to cluster {writer:?}");
     Err(ServiceError::new(reason::MIRROR_FAILED, message))
+}
+
+async fn consumers_changed(consumers: &mut Option<ConsumerFeed>) -> Result<(), ReadError> {
+    match consumers {
+        Some(consumers) => consumers.changed().await,
+        None => std::future::pending().await,
+    }
 }
 
 impl Feed {
@@ -251,6 +275,19 @@ impl Feed {
         Ok(())
     }
 
+    /// Adds the consumer changes that are due. Returns true if there are any.
+    fn add_consumers(&mut self, frame: &mut pb::FollowFrame) -> Result<bool, ReadError> {
+        // The cluster version can be raised while the feed is open.
+        if self.wants_consumers && self.consumers.is_none() && mirrors_consumers(&self.broker) {
+            self.consumers = Some(ConsumerFeed::new(self.broker.clone(), self.access.clone()));
+        }
+        let Some(consumers) = &mut self.consumers else {
+            return Ok(false);
+        };
+        let update = frame.consumers.insert(consumers.next_update(self.sent)?);
+        Ok(!update.changes.is_empty())
+    }
+
     async fn next(&mut self) -> Result<Option<pb::FollowFrame>, ServiceError> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
@@ -261,12 +298,14 @@ impl Feed {
         if *self.draining.borrow() {
             return Err(ServiceError::stopping());
         }
+        let heartbeat_at = tokio::time::Instant::now() + HEARTBEAT_INTERVAL;
         loop {
             let deleted = self.deleted().await?;
             let part = self.parts.next().await?;
             let (at, floor) = (part.at, self.floor);
             let mut frame = self.frame(part, deleted);
             self.add_ids(&at, &mut frame).await?;
+            let has_consumers = self.add_consumers(&mut frame)?;
             let has_trimmed = self.floor > floor;
             if self.removal.is_cancelled() {
                 return Err(ReadError::Removed.into());
@@ -276,7 +315,12 @@ impl Feed {
             {
                 check_mirrorable(&stream)?;
             }
-            if has_trimmed || !frame.batches.is_empty() || !frame.deleted.is_empty() || frame.ids.is_some() {
+            if has_trimmed
+                || has_consumers
+                || !frame.batches.is_empty()
+                || !frame.deleted.is_empty()
+                || frame.ids.is_some()
+            {
                 return Ok(Some(frame));
             }
             if let Some(stream) = self.broker.view().stream_of(self.access.place.shard) {
@@ -284,8 +328,9 @@ impl Feed {
             }
             tokio::select! {
                 () = self.parts.changed() => {}
+                changed = consumers_changed(&mut self.consumers) => changed?,
                 () = self.removal.cancelled() => {}
-                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {
+                () = tokio::time::sleep_until(heartbeat_at) => {
                     if self.broker.replicas().may_be_stale(&self.access) {
                         // The replica may be stale, so it must not claim that there are no new messages.
                         let message = "the origin node has lost contact with the shard's leader";

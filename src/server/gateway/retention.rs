@@ -1,15 +1,17 @@
 //! Checks that a planned promotion deletes no message that a consumer in the origin cluster still needs.
 //!
 //! With interest or work-queue retention, the writer's consumers decide when a message is deleted, and every mirror
-//! applies the same deletions. Consumers are not mirrored. Each consumer in the origin cluster therefore needs a
-//! counterpart in the promoted cluster that retains the same messages.
+//! applies the same deletions. Each consumer in the origin cluster therefore needs a counterpart in the promoted
+//! cluster that retains the same messages. A standby consumer is such a counterpart. Consumers are compared only if
+//! they are not mirrored, because of a name conflict or because a cluster is below cluster version 3.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
 use super::error::{CallError, PromotionError};
+use super::feed::mirrors_consumers;
 use super::link::LinkSet;
 use super::local::LocalCluster;
 use crate::base::abbreviate_list;
@@ -55,13 +57,40 @@ impl RetentionCheck<'_> {
     /// Returns a reason to reject a promotion if this cluster would delete messages that one of the stream's consumers
     /// in the cluster `origin` still needs. Fails if the consumers of either cluster cannot be listed.
     pub(super) async fn conflict(&self, stream: &StreamView, origin: &str) -> Result<Option<String>, PromotionError> {
+        self.compare(stream, origin, false).await
+    }
+
+    /// Like [`conflict`](Self::conflict). `are_followed` is true if the origin's consumers are known to be mirrored.
+    pub(super) async fn compare(
+        &self,
+        stream: &StreamView,
+        origin: &str,
+        are_followed: bool,
+    ) -> Result<Option<String>, PromotionError> {
         match stream.spec.retention() {
             RetentionPolicy::Interest | RetentionPolicy::WorkQueue => {}
             RetentionPolicy::Limits | RetentionPolicy::Unspecified => return Ok(None),
         }
         let shards = self.local.broker.shards_of(stream, &[])?;
         let first = shards.first().ok_or(PromotionError::NoShards)?;
-        let remote = self.remote_consumers(stream, origin).await?;
+        let mut name_conflicts = HashSet::new();
+        if mirrors_consumers(&self.local.broker) {
+            let summary = self.local.broker.consumers().consumer_summary(first, false).await?;
+            name_conflicts.extend(summary.conflicts);
+        }
+        if are_followed && name_conflicts.is_empty() {
+            return Ok(None);
+        }
+        let mut remote = self.remote_consumers(stream, origin).await?;
+        if !name_conflicts.is_empty() {
+            // Only an import detects a name conflict, so the origin's other consumers are mirrored.
+            remote.retain(|theirs| {
+                theirs
+                    .spec
+                    .as_ref()
+                    .is_some_and(|spec| name_conflicts.contains(&spec.name))
+            });
+        }
         let local = self.local_consumers(first).await?;
         let ends = try_join_all(shards.iter().map(|access| self.local.committed_state(access))).await?;
         let floors: Vec<u64> = ends.iter().map(|(_, positions)| positions.floor.get()).collect();
@@ -74,10 +103,15 @@ impl RetentionCheck<'_> {
             };
             conflicts.extend(mismatch.map(|mismatch| format!("{:?} {mismatch}", their_spec.name)));
         }
+        let advice = if name_conflicts.is_empty() {
+            "create them first with the same name and settings"
+        } else {
+            "remove the local consumers with those names, so that the originals are mirrored"
+        };
         Ok((!conflicts.is_empty()).then(|| {
             format!(
-                "this cluster would not retain the messages of some consumers of {origin:?} ({}); create them first with the \
-                 same name and settings, or remove them in {origin:?}",
+                "this cluster would not retain the messages of some consumers of {origin:?} ({}); {advice}, \
+                 or remove them in {origin:?}",
                 abbreviate_list(conflicts.iter(), LISTED_MAX)
             )
         }))

@@ -314,7 +314,7 @@ async fn waiting_reader_fails_after_forced_promotion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn promotion_requires_matching_consumers() {
+async fn interest_stream_is_promoted_with_its_consumers() {
     let (eu, us) = two_regions().await;
     let kept = StreamSpec {
         retention: RetentionPolicy::Interest.into(),
@@ -325,9 +325,6 @@ async fn promotion_requires_matching_consumers() {
     publish(&eu.client(), "orders", (0..20).map(|n| n.to_string())).await;
     us.says("mirror create orders --from eu");
     us.wait_for_messages("orders", 20).await;
-    let said = us.says("mirror promote orders");
-    assert!(said.contains("create them first"), "{said}");
-    us.says("consumer create orders billing");
     let said = us.says("mirror promote orders");
     assert!(said.contains("written here"), "{said}");
     publish(&us.client(), "orders", ["more".to_owned()].into_iter()).await;

@@ -1,10 +1,11 @@
 //! Promotions of streams whose consumers decide which messages are retained.
 
-use super::wait_for_output;
+use super::{wait_for, wait_for_output};
 use crate::regions::forwarding::Region;
 use crate::regions::mirrors::{publish, two_regions};
 
 const PROMOTE: &str = "mirror promote events";
+const STATUS: &str = "mirror status events";
 
 async fn mirror_five_events(eu: &Region, us: &Region) {
     publish(&eu.client(), "events", (0..5).map(|n| n.to_string())).await;
@@ -12,31 +13,53 @@ async fn mirror_five_events(eu: &Region, us: &Region) {
     us.wait_for_messages("events", 5).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn interest_stream_promotion_requires_all_consumers() {
+/// Mirrors an interest stream with the consumer `billing`, which retains five events.
+async fn mirrored_interest_stream() -> (Region, Region) {
     let (eu, us) = two_regions().await;
     eu.says("stream create events --retention interest");
     eu.says("consumer create events billing");
-    eu.says("consumer create events shipping --filter events.*");
     mirror_five_events(&eu, &us).await;
-    us.says("consumer create events billing");
-    let said = us.says(PROMOTE);
-    assert!(said.contains(r#""shipping" does not exist here"#), "{said}");
-    assert!(!said.contains("billing"), "{said}");
+    (eu, us)
+}
 
+/// Creates a consumer `shipping` in each region, with `flags` in us, and waits until us reports the conflict.
+async fn create_conflict(eu: &Region, us: &Region, flags: &str) {
+    us.says(&format!("consumer create events shipping {flags}"));
+    eu.says("consumer create events shipping --filter events.*");
+    wait_for_output(&us.node, STATUS, "conflict: consumer shipping").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mirrored_consumers_retain_their_messages_after_a_promotion() {
+    let (eu, us) = mirrored_interest_stream().await;
+    eu.says("consumer create events shipping");
+    let said = us.says(PROMOTE);
+    assert!(said.contains("written here"), "{said}");
+    us.says("consume events billing --ack");
+    assert_eq!(us.read("events").await.len(), 5, "retained for shipping");
+    us.says("consume events shipping --ack");
+    us.wait_for_messages("events", 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conflicting_consumer_must_retain_the_same_messages() {
+    let (eu, us) = mirrored_interest_stream().await;
     for (flags, reason) in [
         ("--filter events.1", "has narrower filters here"),
         ("--from new", "starts here after messages"),
         ("--ack none", "does not wait for acks here"),
         ("--inactive 1h", "is ephemeral here"),
     ] {
-        let created = us.says(&format!("consumer create events shipping {flags}"));
+        create_conflict(&eu, &us, flags).await;
         let said = us.says(PROMOTE);
-        assert!(said.contains(reason), "{created}{said}");
+        assert!(said.contains(reason) && !said.contains("billing"), "{said}");
+        eu.client().delete_consumer("events", "shipping").await.unwrap();
+        let status = async || us.says(STATUS);
+        wait_for("the conflict ends", status, |said| !said.contains("conflict")).await;
         us.client().delete_consumer("events", "shipping").await.unwrap();
     }
 
-    us.says("consumer create events shipping");
+    create_conflict(&eu, &us, "").await;
     let said = us.says(PROMOTE);
     assert!(said.contains("written here"), "{said}");
     us.says("consume events billing --ack");
@@ -45,27 +68,16 @@ async fn interest_stream_promotion_requires_all_consumers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn consumer_may_start_after_acknowledged_messages() {
-    let (eu, us) = two_regions().await;
-    eu.says("stream create events --retention interest");
-    eu.says("consumer create events billing");
-    eu.says("consumer create events shipping");
-    mirror_five_events(&eu, &us).await;
+    let (eu, us) = mirrored_interest_stream().await;
+    create_conflict(&eu, &us, "--from new").await;
     eu.says("consume events shipping --ack");
-    us.says("consumer create events billing");
-    us.says("consumer create events shipping --from new");
     wait_for_output(&us.node, PROMOTE, "written here").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn work_queue_promotion_requires_consumers_unless_forced() {
-    let (eu, us) = two_regions().await;
-    eu.says("stream create events --retention work-queue");
-    eu.says("consumer create events worker");
-    mirror_five_events(&eu, &us).await;
-    us.says("consumer create events other");
-    let said = us.says(PROMOTE);
-    assert!(said.contains(r#""worker" does not exist here"#), "{said}");
-
+async fn forced_promotion_skips_the_comparison() {
+    let (eu, us) = mirrored_interest_stream().await;
+    create_conflict(&eu, &us, "--from new").await;
     eu.node.pause();
     let said = us.says("mirror promote events --force --yes");
     assert!(said.contains("consumers in eu are not checked"), "{said}");

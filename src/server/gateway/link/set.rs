@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -18,6 +19,9 @@ use crate::model::{Sequence, StreamId};
 use crate::wire::internal::gateway_client::GatewayClient;
 use crate::wire::v1::stream_service_client::StreamServiceClient;
 use crate::wire::{internal as pb, v1};
+
+/// Time for which [`LinkSet::may_follow_after_reconnect`] waits for a failed link to come up.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// This node's links, one for each remote cluster in the catalog.
 pub(in crate::gateway) struct LinkSet {
@@ -156,9 +160,28 @@ impl LinkSet {
         let request = pb::FollowRequest {
             stream_id: stream_id.to_owned(),
             from: 1,
+            probe: true,
             ..pb::FollowRequest::default()
         };
         self.open_feed(cluster, request).await.map(drop)
+    }
+
+    /// Like [`may_follow`](Self::may_follow), but if the remote node is unreachable, gives the link time to connect to
+    /// another node of that cluster.
+    pub async fn may_follow_after_reconnect(&self, cluster: &str, stream_id: &str) -> Result<(), CallError> {
+        let mut link_up = self.watch_up();
+        let first = self.may_follow(cluster, stream_id).await;
+        if matches!(first, Err(CallError::Transport(_))) {
+            self.require(cluster)?.report_broken();
+        } else if matches!(first, Err(CallError::LinkDown(_))) {
+            self.require(cluster)?.try_again();
+        } else {
+            return first;
+        }
+        match tokio::time::timeout(RECONNECT_TIMEOUT, link_up.changed()).await {
+            Ok(_) => self.may_follow(cluster, stream_id).await,
+            Err(_) => first,
+        }
     }
 }
 
@@ -174,6 +197,6 @@ pub(in crate::gateway) fn follow_request(
         shard,
         from: tail.get(),
         epochs: epochs.stored().to_vec(),
-        gathers: false,
+        ..pb::FollowRequest::default()
     }
 }

@@ -46,7 +46,8 @@ impl Frames {
 }
 
 fn size(frame: &pb::FollowFrame) -> usize {
-    frame.batches.iter().map(|batch| batch.batch.len()).sum()
+    let consumers = frame.consumers.as_ref().map_or(0, prost::Message::encoded_len);
+    consumers + frame.batches.iter().map(|batch| batch.batch.len()).sum::<usize>()
 }
 
 /// Returns true if two frames can be merged: both only append messages, and the second starts where the first ends.
@@ -60,13 +61,23 @@ fn continues(one: &pb::FollowFrame, next: &pb::FollowFrame) -> bool {
     adds(one) && adds(next) && end.is_some() && end == next.batches.first().map(|first| first.base)
 }
 
-/// Merges two consecutive frames. The result has the batches of both frames. Its other fields, such as the origin's
-/// range of sequences and writer epochs, come from the second frame.
+/// Merges two consecutive frames. The result has the batches and consumer changes of both frames. Its other fields, such
+/// as the origin's range of sequences and writer epochs, come from the second frame.
 fn join(one: pb::FollowFrame, next: pb::FollowFrame) -> pb::FollowFrame {
     let mut batches = one.batches;
     batches.extend(next.batches);
+    let consumers = match (one.consumers, next.consumers) {
+        (Some(mut all), Some(next)) => {
+            all.changes.extend(next.changes);
+            all.early |= next.early;
+            all.behind_us = next.behind_us;
+            Some(all)
+        }
+        (one, next) => one.or(next),
+    };
     pb::FollowFrame {
         batches,
+        consumers,
         has_schedules: one.has_schedules || next.has_schedules,
         ..next
     }

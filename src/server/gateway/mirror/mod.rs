@@ -3,6 +3,7 @@
 //! The leader of each mirrored shard opens a *feed*, a streaming call over the link to the origin cluster. It writes
 //! the feed's messages, called *frames*, through the shard's own Raft log.
 
+mod consumers;
 mod error;
 mod frames;
 mod pipeline;
@@ -17,10 +18,12 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use self::consumers::ConsumerImport;
 use self::error::MirrorError;
 use self::frames::Frames;
 use self::pipeline::{NODE_IN_FLIGHT_MAX, Pipeline};
 use self::store::ShardWriter;
+use super::feed::mirrors_consumers;
 use super::link::{LinkSet, follow_request};
 use super::liveness::SILENCE_TIMEOUT;
 use super::local::LocalCluster;
@@ -76,6 +79,8 @@ struct Progress {
     /// Average message size at the origin, in bytes.
     message_bytes: u64,
     last_frame: Option<Instant>,
+    /// `None` if the feed does not carry consumers.
+    consumers: Option<v1::MirrorConsumers>,
     problem: String,
 }
 
@@ -172,7 +177,7 @@ impl Mirrors {
         retry_until_cancelled(&self.links, &task.ended, || self.follow_once(shard, &task), failed).await;
     }
 
-    /// Replicates a shard until an error occurs.
+    /// Replicates a shard until an error occurs, or until the feed must be reopened to receive all consumers.
     async fn follow_once(&self, shard: ShardId, task: &MirrorTask) -> Result<(), MirrorError> {
         let (group, shared) = self
             .local
@@ -198,7 +203,12 @@ impl Mirrors {
             tracing::debug!(%shard, problem = error.to_string(), "cannot reuse messages from the quarantined stream");
         }
         let (epochs, tail) = shared.epochs();
-        let request = follow_request(origin.stream, origin.index, (tail, &epochs));
+        let wants_consumers = mirrors_consumers(&self.local.broker);
+        let request = pb::FollowRequest {
+            consumers: wants_consumers,
+            ..follow_request(origin.stream, origin.index, (tail, &epochs))
+        };
+        let mut consumers = ConsumerImport::new(writer);
         let mut frames = Frames::new(self.links.open_feed(&origin.cluster, request).await?);
         let mut rounds_lacking = 0;
         let mut pipeline = Pipeline::new(writer, &self.permits);
@@ -211,7 +221,8 @@ impl Mirrors {
                 pipeline.finish_oldest().await?;
                 continue;
             };
-            let frame = frame?;
+            let mut frame = frame?;
+            let update = frame.consumers.take();
             if let Some(diverged) = frame.diverged {
                 return Err(match diverged.common {
                     Some(from) => MirrorError::Diverged {
@@ -227,10 +238,22 @@ impl Mirrors {
                 progress.origin_time = frame.last_time_us;
                 progress.message_bytes = frame.bytes / frame.messages.max(1);
                 progress.last_frame = Some(Instant::now());
-                progress.problem.clear();
+                progress.problem = consumers.problem().unwrap_or_default();
+                progress.consumers = update.as_ref().map(|_| consumers.status());
             }
             let theirs = (frame.batches.is_empty() && frame.deleted.is_empty()).then_some((frame.tail, frame.messages));
             pipeline.store(frame).await?;
+            let is_upgraded = !wants_consumers && mirrors_consumers(&self.local.broker);
+            if let Some(update) = update {
+                while !update.changes.is_empty() && !pipeline.is_empty() {
+                    pipeline.finish_oldest().await?;
+                }
+                consumers.store(update).await?;
+                task.progress.lock().consumers = Some(consumers.status());
+            }
+            if is_upgraded || consumers.needs_resend() {
+                return Ok(());
+            }
             let at = shared.positions();
             let lacks = theirs
                 .filter(|(tail, _)| *tail == at.tail.get())
@@ -340,6 +363,10 @@ impl Mirrors {
                     behind_bytes: missing.map(|messages| messages.saturating_mul(progress.message_bytes)),
                     problem: progress.problem,
                     heard_us: heard_ago.map(|ago| self.local.clock.now_us().saturating_sub(ago)),
+                    consumers: progress.consumers.map(|consumers| v1::MirrorConsumers {
+                        behind_us: missing.and(consumers.behind_us),
+                        ..consumers
+                    }),
                 }),
             }
         };

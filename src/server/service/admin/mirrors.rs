@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::replication::SharedStatus;
 use super::stream_access::{is_visible, redact, require_subjects};
 use super::streams::StreamHandler;
 use super::streams::check_request_id;
@@ -24,8 +25,11 @@ use crate::service::{Permission, RequestContext, ServiceError};
 use crate::wire::internal::CopyRole;
 use crate::wire::{internal as pb, spec, v1};
 
-/// Time to wait for a promotion to take effect.
-const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time to wait for a promotion to take effect. It is below the default timeout of a client's call, so that the client
+/// receives the explanation.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time within which the writer must respond before a planned promotion starts.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a planned promotion waits for a lagging mirror.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Amount by which a forced promotion raises the stream's writer epoch if the cluster was rescued from a lost quorum.
@@ -59,6 +63,7 @@ pub struct MirrorHandler {
     pub(in crate::service) topology: Arc<Topology>,
     pub(in crate::service) streams: Arc<StreamHandler>,
     pub(in crate::service) directory: Arc<ConsumerDirectory>,
+    pub(in crate::service) replication: SharedStatus,
 }
 
 impl MirrorHandler {
@@ -148,7 +153,7 @@ impl MirrorHandler {
         };
         self.admission.ensure_member(context, permission)?;
         let namespace = namespace_or_default(&request.namespace);
-        let copied = self.operations.replication_status().await;
+        let copied = self.replication.get(&self.operations).await;
         let is_requested = |source: &v1::GatheredSource| {
             source.namespace == namespace
                 && (request.name.is_empty() || source.name == request.name)
@@ -164,16 +169,21 @@ impl MirrorHandler {
             vec![self.resolver.stream(namespace, &request.name).await?]
         };
         Ok(v1::ListMirrorsResponse {
-            mirrors: self.mirrors(&streams, copied.mirrored).await,
-            silent_nodes: copied.silent,
-            sources: copied.gathered.into_iter().filter(is_requested).collect(),
+            mirrors: self.mirrors(&streams, &copied.mirrored).await,
+            silent_nodes: copied.silent.clone(),
+            sources: copied
+                .gathered
+                .iter()
+                .filter(|source| is_requested(source))
+                .cloned()
+                .collect(),
         })
     }
 
-    async fn mirrors(&self, streams: &[Arc<StreamView>], followed: Vec<pb::MirroredShard>) -> Vec<v1::Mirror> {
-        let mut shards: HashMap<String, Vec<v1::MirrorShard>> = HashMap::new();
+    async fn mirrors(&self, streams: &[Arc<StreamView>], followed: &[pb::MirroredShard]) -> Vec<v1::Mirror> {
+        let mut shards: HashMap<&str, Vec<&v1::MirrorShard>> = HashMap::new();
         for shard in followed {
-            shards.entry(shard.stream_id).or_default().extend(shard.shard);
+            shards.entry(&shard.stream_id).or_default().extend(&shard.shard);
         }
         let described = self
             .streams
@@ -181,10 +191,14 @@ impl MirrorHandler {
             .await;
         let mirrors = streams.iter().zip(described).map(|(stream, described)| {
             let copy = stream.copy.clone().unwrap_or_default();
-            let followed = shards.remove(&described.stream_id).unwrap_or_default();
+            let followed = shards.remove(described.stream_id.as_str()).unwrap_or_default();
             let is_followed = copy.role() == CopyRole::Mirror;
             let shard_of = |shard: &v1::Shard| {
-                let known = followed.iter().find(|followed| followed.index == shard.index).cloned();
+                let known = followed
+                    .iter()
+                    .copied()
+                    .find(|followed| followed.index == shard.index)
+                    .cloned();
                 known.unwrap_or_else(|| v1::MirrorShard {
                     index: shard.index,
                     tail: shard.tail,
@@ -211,8 +225,12 @@ impl MirrorHandler {
     }
 
     async fn mirror(&self, stream: &Arc<StreamView>) -> v1::Mirror {
-        let followed = self.operations.replication_status().await.mirrored;
-        let mirrors = self.mirrors(std::slice::from_ref(stream), followed).await;
+        let status = if stream.written_elsewhere().is_some() {
+            self.replication.get(&self.operations).await
+        } else {
+            Arc::default()
+        };
+        let mirrors = self.mirrors(std::slice::from_ref(stream), &status.mirrored).await;
         mirrors.into_iter().next().unwrap_or_default()
     }
 
@@ -226,14 +244,20 @@ impl MirrorHandler {
         context.require_manage(&stream, &[])?;
         let token = rand::random_range(1..=u64::MAX);
         let cannot = |why: &dyn Display| failed(format!("stream {:?} cannot be promoted: {why}", request.name));
+        let mut consumers_follow = false;
         if !request.force
             && stream.written_elsewhere().is_some()
             && let Some(copy) = &stream.copy
         {
             failover::request_promotion(copy, token).map_err(|error| cannot(&error))?;
-            self.wait_up_to_date(&stream).await?;
             let origin = &copy.cluster;
-            let conflict = self.operations.retention_conflict(&stream, origin).await;
+            let (shards, ()) = tokio::try_join!(self.wait_up_to_date(&stream), self.check_responds(&stream, origin))?;
+            consumers_follow = shards.iter().all(|shard| shard.consumers.is_some());
+            let conflict = if consumers_follow && !self.has_name_conflicts(&stream).await? {
+                Ok(None)
+            } else {
+                self.operations.retention_conflict(&stream, origin).await
+            };
             let conflict = conflict.map_err(|why| {
                 cannot(&format!(
                     "its consumers cannot be compared with those in cluster {origin:?}: {why}. Try again, or use --force if \
@@ -244,7 +268,10 @@ impl MirrorHandler {
                 return Err(cannot(&conflict));
             }
         }
-        if stream.spec.retention() == v1::RetentionPolicy::Interest && !self.directory.has_consumers(&stream).await? {
+        if stream.spec.retention() == v1::RetentionPolicy::Interest
+            && !consumers_follow
+            && !self.directory.has_consumers(&stream).await?
+        {
             return Err(cannot(
                 &"it has interest retention and no consumers in this cluster, so every message would be deleted; create them first",
             ));
@@ -279,25 +306,54 @@ impl MirrorHandler {
         })
     }
 
-    /// Waits briefly until a mirror lags by at most `LAG_US_MAX`.
-    async fn wait_up_to_date(&self, stream: &Arc<StreamView>) -> Result<(), ServiceError> {
+    /// Fails if the origin does not respond. A mirror's status shows that only after several missed heartbeats.
+    async fn check_responds(&self, stream: &StreamView, origin: &str) -> Result<(), ServiceError> {
+        let id = stream.id.to_string();
+        // An error is not reported here, because the mirror's status or the promotion request explains it better.
+        let probe = tokio::time::timeout(PROBE_TIMEOUT, self.operations.may_mirror(origin, &id)).await;
+        probe.map(drop).map_err(|_| {
+            failed(format!(
+                "stream {:?} cannot be promoted: cluster {origin:?} has not responded within {} s, and nothing was \
+                 changed. `mainstem mirror ls` shows the lag at the last contact. If that cluster is lost, use --force",
+                stream.spec.name,
+                PROBE_TIMEOUT.as_secs()
+            ))
+        })
+    }
+
+    /// Returns true if a local consumer has the name of one of the origin's consumers.
+    async fn has_name_conflicts(&self, stream: &StreamView) -> Result<bool, ServiceError> {
+        let first = self.broker.shard(stream, 0)?;
+        let summary = self.broker.consumers().consumer_summary(&first, false).await?;
+        Ok(!summary.conflicts.is_empty())
+    }
+
+    /// Waits briefly until a mirror's messages and consumers lag by at most `LAG_US_MAX`. Returns its shards' status.
+    async fn wait_up_to_date(&self, stream: &Arc<StreamView>) -> Result<Vec<v1::MirrorShard>, ServiceError> {
         let started = Instant::now();
-        let is_late = |shard: &v1::MirrorShard| {
-            !shard.problem.is_empty() || shard.behind_us.is_none_or(|behind| behind > LAG_US_MAX)
+        let exceeds_limit = |behind_us: Option<u64>| behind_us.is_none_or(|behind| behind > LAG_US_MAX);
+        let is_late = |shard: &&v1::MirrorShard| {
+            !shard.problem.is_empty()
+                || exceeds_limit(shard.behind_us)
+                || shard
+                    .consumers
+                    .as_ref()
+                    .is_some_and(|consumers| exceeds_limit(consumers.behind_us))
         };
         loop {
             let mirror = self.mirror(stream).await;
-            let Some(late) = mirror.shards.into_iter().find(is_late) else {
-                return Ok(());
+            let Some(late) = mirror.shards.iter().find(is_late).cloned() else {
+                return Ok(mirror.shards);
             };
             if started.elapsed() < CATCH_UP_TIMEOUT {
                 tokio::time::sleep(CATCH_UP_TIMEOUT / 20).await;
                 continue;
             }
-            let why = if late.problem.is_empty() {
-                format!("it is {} s behind", late.behind_us.unwrap_or_default() / 1_000_000)
-            } else {
-                late.problem
+            let why = match late.behind_us {
+                _ if !late.problem.is_empty() => late.problem,
+                None => "its origin has not responded".to_owned(),
+                Some(behind) if behind > LAG_US_MAX => format!("it is {} s behind", behind / 1_000_000),
+                Some(_) => "its consumers are still being copied".to_owned(),
             };
             return Err(failed(format!(
                 "shard {} of stream {:?} is not up to date: {why}. Wait for it to catch up, or use force, which \
@@ -341,7 +397,7 @@ impl MirrorHandler {
         timeout.unwrap_or_else(|_| {
             let message = format!(
                 "the promotion did not take effect within {} s; it continues in the background, and `mainstem mirror \
-                 status` shows its progress",
+                 status` shows its progress. If the other cluster is lost, use --force",
                 PROMOTION_TIMEOUT.as_secs()
             );
             Err(ServiceError::new(reason::NOT_SETTLED, message))

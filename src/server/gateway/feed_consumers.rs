@@ -1,0 +1,181 @@
+//! Selects the consumer checkpoints that a mirror's feed sends with each frame.
+//!
+//! A checkpoint is normally sent after the messages that it refers to, because the mirror caps positions at its own
+//! tail. A lagging mirror receives checkpoints early, so that it has the consumers if it is promoted by force. Those
+//! checkpoints are sent again until the mirror has caught up.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use prost::Message as _;
+use tokio::time::Instant;
+
+use crate::broker::error::ReadError;
+use crate::broker::{Broker, ShardAccess};
+use crate::model::{Sequence, micros};
+use crate::wire::internal as pb;
+
+/// Minimum interval between exports. All changes within the interval are coalesced into one checkpoint per consumer.
+const EXPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// Additional delay per exported KiB, which limits a feed's checkpoints to about 4 MiB per second.
+const DELAY_PER_KIB: Duration = Duration::from_micros(250);
+/// Maximum additional delay after a large export. It must be well below the time that a planned promotion may take.
+const DELAY_MAX: Duration = Duration::from_secs(2);
+/// Time for which an export waits for a change while the consumers are idle.
+const IDLE_WAIT: Duration = Duration::from_secs(2);
+/// Maximum time for which checkpoints wait for the messages that they refer to.
+const WITHHOLD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An export that has not been sent completely.
+struct Unsent {
+    changes: VecDeque<pb::ConsumerChanges>,
+    cursor: pb::ConsumerCursor,
+    more: bool,
+    /// The checkpoints refer only to sequences below this one.
+    tail: Sequence,
+    /// When the checkpoints are sent even if the mirror does not have their messages.
+    withhold_until: Instant,
+}
+
+enum State {
+    Exporting(BoxFuture<'static, Result<pb::ConsumerExport, ReadError>>),
+    Sending(Unsent),
+}
+
+/// Consecutive exports that together cover every consumer that has changed.
+#[derive(Default)]
+struct Round {
+    since: pb::ConsumerCursor,
+    started: Option<Instant>,
+    bytes: usize,
+    /// The feed's first round is never withheld, because the mirror may have missed many acks while it was disconnected.
+    is_first: bool,
+    /// Some checkpoints were sent before their messages, so the round must be repeated.
+    was_early: bool,
+}
+
+/// The consumer state of one feed.
+pub(super) struct ConsumerFeed {
+    broker: Arc<Broker>,
+    access: ShardAccess,
+    state: State,
+    round: Round,
+    /// The mirror has been sent every change before this time.
+    complete_at: Option<Instant>,
+    /// The last round found no changes.
+    is_idle: bool,
+}
+
+fn export(
+    broker: &Arc<Broker>,
+    access: &ShardAccess,
+    since: pb::ConsumerCursor,
+    delay: Duration,
+    wait: Duration,
+) -> State {
+    let (broker, access) = (broker.clone(), access.clone());
+    State::Exporting(Box::pin(async move {
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        broker.consumers().changed_consumers(&access, since, wait).await
+    }))
+}
+
+impl ConsumerFeed {
+    pub(super) fn new(broker: Arc<Broker>, access: ShardAccess) -> Self {
+        let round = Round {
+            is_first: true,
+            ..Round::default()
+        };
+        Self {
+            state: export(&broker, &access, round.since, Duration::ZERO, Duration::ZERO),
+            broker,
+            access,
+            round,
+            complete_at: None,
+            is_idle: false,
+        }
+    }
+
+    /// Waits until [`next_update`](Self::next_update) may have something new. Cancel safe.
+    pub(super) async fn changed(&mut self) -> Result<(), ReadError> {
+        match &mut self.state {
+            State::Exporting(export) => {
+                let export = export.await?;
+                let now = Instant::now();
+                self.round.started.get_or_insert(now);
+                self.round.bytes += export
+                    .changes
+                    .iter()
+                    .map(|changes| changes.encoded_len())
+                    .sum::<usize>();
+                self.is_idle &= export.changes.is_empty();
+                self.state = State::Sending(Unsent {
+                    changes: export.changes.into(),
+                    cursor: export.cursor.unwrap_or_default(),
+                    more: export.more,
+                    tail: Sequence::new(export.tail),
+                    withhold_until: if self.round.is_first {
+                        now
+                    } else {
+                        now + WITHHOLD_TIMEOUT
+                    },
+                });
+            }
+            State::Sending(unsent) => tokio::time::sleep_until(unsent.withhold_until).await,
+        }
+        Ok(())
+    }
+
+    /// Returns the update for a frame after which the mirror has all messages below `sent`.
+    pub(super) fn next_update(&mut self, sent: Sequence) -> Result<pb::ConsumerUpdate, ReadError> {
+        if matches!(self.state, State::Exporting(_)) {
+            self.changed().now_or_never().transpose()?;
+        }
+        let mut update = pb::ConsumerUpdate::default();
+        if let State::Sending(unsent) = &mut self.state {
+            let is_early = unsent.tail > sent;
+            if (!is_early || Instant::now() >= unsent.withhold_until)
+                && let Some(changes) = unsent.changes.pop_front()
+            {
+                update.changes.push(changes);
+                update.early = is_early;
+                self.round.was_early |= is_early;
+            }
+            if unsent.changes.is_empty() {
+                let (cursor, more) = (unsent.cursor, unsent.more);
+                self.start_export(cursor, more);
+            }
+        }
+        update.behind_us = if self.is_idle {
+            Some(0)
+        } else {
+            self.complete_at.map(|at| micros(at.elapsed()))
+        };
+        Ok(update)
+    }
+
+    /// Starts the export that follows the one that ended at `cursor`.
+    fn start_export(&mut self, cursor: pb::ConsumerCursor, more: bool) {
+        if more {
+            self.state = export(&self.broker, &self.access, cursor, Duration::ZERO, Duration::ZERO);
+            return;
+        }
+        let round = std::mem::take(&mut self.round);
+        if round.was_early {
+            self.round.since = round.since;
+        } else {
+            self.round.since = cursor;
+            self.complete_at = round.started;
+        }
+        self.is_idle = round.bytes == 0 && !round.was_early;
+        let kib = u32::try_from(round.bytes >> 10).unwrap_or(u32::MAX);
+        let delay = EXPORT_INTERVAL + (DELAY_PER_KIB * kib).min(DELAY_MAX);
+        let wait = if self.is_idle { IDLE_WAIT } else { Duration::ZERO };
+        self.state = export(&self.broker, &self.access, self.round.since, delay, wait);
+    }
+}
