@@ -243,6 +243,16 @@ groups:
 
   - name: mainstem-streams
     rules:
+      - alert: MainstemBackupOverdue
+        expr: max by (cluster) (mainstem_control_overdue_backups) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A backup of cluster {{ $labels.cluster }} is overdue
+          description: 'Backups without a successful run within their interval: {{ $value }}.'
+          runbook_url: docs/operate/alerts.md#mainstembackupoverdue
+
       - alert: MainstemStreamNearlyFull
         expr: max by (cluster, stream_namespace, stream) (mainstem_stream_limit_usage_ratio{discard="new"}) > 0.9
         for: 5m

@@ -392,6 +392,26 @@ tests:
           - labels: '{cluster="a",stream="orders",severity="warning"}'
             value: 1
 
+  - name: MainstemBackupOverdue
+    interval: 1m
+    input_series:
+      - series: mainstem_control_overdue_backups{cluster="a",instance="n1"}
+        values: 1x10
+      - series: mainstem_control_overdue_backups{cluster="a",instance="n2"}
+        values: 1x10
+      - series: mainstem_control_overdue_backups{cluster="b",instance="m1"}
+        values: 0x10
+    alert_rule_test:
+      - alertname: MainstemBackupOverdue
+        eval_time: 4m
+        exp_alerts: []
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate) (ALERTS{alertname="MainstemBackupOverdue",alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - labels: '{cluster="a",severity="warning"}'
+            value: 1
+
   - name: MainstemSourceLagging
     interval: 1m
     input_series:

@@ -5,6 +5,8 @@ use mainstem_harness as harness;
 
 mod access;
 mod access_admin;
+mod backup;
+mod backup_api;
 mod consumers;
 mod dev;
 mod faults;

@@ -13,7 +13,8 @@ use crate::{access, units};
 
 /// Hints for an unhealthy cluster, for mirror problems, and for a cluster that does not respond.
 const HINT_REPORT: &str = "`mainstem cluster report --problems` shows the affected shards";
-const HINT_MIRRORS: &str = "`mainstem mirror ls` shows the affected streams; --ignore-mirrors checks only this cluster";
+const HINT_MIRRORS: &str = "`mainstem mirror ls` shows the affected streams; --ignore-mirrors checks only this cluster \
+    and also ignores overdue backups";
 const HINT_UNREACHABLE: &str = "check that the servers are running, or select others with --server ADDRESS";
 
 /// Check cluster health; exits with 0 if healthy, or lists the problems and exits with 10
@@ -28,7 +29,7 @@ pub(super) struct HealthArgs {
     /// Also require at least this many live nodes
     #[arg(long, value_name = "N")]
     nodes: Option<u32>,
-    /// Ignore stalled mirrors and sources, and streams that another cluster has taken over
+    /// Ignore stalled mirrors and sources, streams that another cluster has taken over, and overdue backups
     #[arg(long)]
     ignore_mirrors: bool,
     /// Interval between checks

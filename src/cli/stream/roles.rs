@@ -32,6 +32,9 @@ impl Roles {
 
     /// The role as `mirror ls` names it; `None` if this cluster writes the stream, or if the role is unknown.
     pub(super) fn name(&self, stream: &Stream) -> Option<&'static str> {
+        if stream.restoring {
+            return Some("restoring");
+        }
         match self.role(stream)? {
             MirrorRole::Mirror => Some("mirror"),
             MirrorRole::Fenced => Some("taken over"),

@@ -193,6 +193,9 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     if spec.duplicate_window_us != Some(0) {
         pairs.extend(message_ids_in_use(stream).map(|text| ("ids in use", text)));
     }
+    if stream.restoring {
+        pairs.push(("restoring", "incomplete until `mainstem backup restore` has finished".to_owned()));
+    }
     if !stream.written_in.is_empty() {
         pairs.push(("written in", roles.writer(stream)));
     }

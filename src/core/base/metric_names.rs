@@ -249,6 +249,9 @@ metric_table! {
     QUOTA_REJECTIONS_TOTAL = "quota_rejections_total", Counter, "rejections", ["quota"],
         "Requests rejected because of a quota: `sessions`, `publish_rate`, `read_rate`, `namespace_streams` or \
          `namespace_bytes`.";
+    CONTROL_OVERDUE_BACKUPS = "control_overdue_backups", Gauge, "backups", [],
+        "Backups whose last successful run is older than their interval plus a tenth of it. Every node reports the \
+         same backups. Alert if this is above 0.";
     AUDIT_PENDING_EVENTS = "audit_pending_events", Gauge, "events", [],
         "Audit events that are in the catalog and have not been written to the audit stream yet. Every node reports \
          the same queue.";

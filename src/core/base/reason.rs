@@ -72,6 +72,9 @@ reasons! {
     AUDIT_BACKLOG: ResourceExhausted, DidNotHappen, "Too many audit events are waiting to be written to the audit stream. \
         Restore the quorum of that stream, and retry. Nodes can still be drained and removed, and access can be revoked.";
     AUTHENTICATION_REQUIRED: Unauthenticated, CannotWork, "The cluster is closed, and the request has no credential. Send an API key or a registered client certificate.";
+    BACKUP_NOT_FOUND: NotFound, CannotWork, "The cluster has no record of a backup with this name.";
+    BAD_BACKUP: InvalidArgument, CannotWork, "The data of a backup is damaged, incomplete, out of order, or from a \
+        later release. Check it with `mainstem backup verify`.";
     BAD_BATCH: InvalidArgument, CannotWork, "The batch does not follow the [batch format](batch.md).";
     BAD_CHANGE: InvalidArgument, CannotWork, "The requested change to replicas or Raft groups is invalid. The error text says why.";
     BAD_CONSUMER: InvalidArgument, CannotWork, "The consumer settings are invalid. The error text says why.";
@@ -178,6 +181,8 @@ reasons! {
     REQUESTS_FULL: ResourceExhausted, DidNotHappen, "The catalog holds too many recent request IDs. Retry later.";
     REQUEST_ID_REUSED: InvalidArgument, CannotWork, "This request ID was already used for a different request.";
     REQUEST_TOO_LARGE: InvalidArgument, CannotWork, "The request exceeds 16 MiB, before or after decompression. Send less data at a time.";
+    RESTORE_INCOMPLETE: FailedPrecondition, CannotWork, "A shard of the restored stream does not have the expected \
+        messages, so the stream stays unavailable. Repeat the restore, or remove the stream.";
     REVISION_MISMATCH: Aborted, CannotWork, "The stream was modified concurrently. `actual` holds its current revision.";
     ROLE_DIFFERS: AlreadyExists, CannotWork, "A role with this name exists with different grants.";
     ROLE_IN_USE: FailedPrecondition, CannotWork, "The role cannot be deleted while users have it. The error text names them.";
@@ -206,6 +211,8 @@ reasons! {
     STREAM_PROTECTED: FailedPrecondition, CannotWork, "Only the cluster writes to the namespace `mainstem.system`. Its streams \
         cannot be created, published to, purged or removed, and their retention cannot be shortened.";
     STREAM_REMOVED: NotFound, CannotWork, "The stream was removed during the request.";
+    STREAM_RESTORING: FailedPrecondition, CannotWork, "The stream is being restored from a backup and may be \
+        incomplete. If the restore was interrupted, repeat `mainstem backup restore`, or remove the stream.";
     STREAM_SEALED: FailedPrecondition, CannotWork, "The stream is permanently sealed, so messages cannot be added or removed. Publish to another stream.";
     SUBJECTS_OVERLAP: AlreadyExists, CannotWork, "Another stream already accepts some of these subjects. The error text names it.";
     SUBJECT_EXPECTATION_UNSUPPORTED: InvalidArgument, CannotWork, "The stream is partitioned by key, or the wildcard \

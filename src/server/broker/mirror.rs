@@ -10,6 +10,7 @@ use super::read::reader::{ShardReader, storage};
 use super::relay::codec::stamp_to_pb;
 use super::router::Router;
 use super::{ShardAccess, ShardSource};
+use crate::base::blocking::run_blocking;
 use crate::machine::shard::known_ids;
 use crate::machine::{Epochs, GroupOutcome, MirrorOutcome};
 use crate::model::{Sequence, StoredBatch};
@@ -38,6 +39,14 @@ pub struct ChunkReader {
 }
 
 impl ChunkReader {
+    /// Reduces the size of chunks to about `bytes`, but not below the reader's minimum.
+    pub fn with_chunk_bytes(self, bytes: usize) -> Self {
+        let shares = super::read::reader::FILL_BYTES / bytes.max(1);
+        Self {
+            reader: self.reader.share_read_ahead(shares),
+        }
+    }
+
     /// Returns the shard's first retained sequence, tail and counters, as of the last applied log entry.
     pub fn positions(&self) -> Positions {
         self.reader.positions()
@@ -172,7 +181,7 @@ impl Mirroring {
         from: Sequence,
     ) -> Result<Vec<pb::DeletedRecords>, ReadError> {
         let (state, shard) = (self.router.groups.state().clone(), shared.shard);
-        let found = tokio::task::spawn_blocking(move || state.deletions(shard, from, DELETED_MAX)).await;
+        let found = run_blocking(move || state.deletions(shard, from, DELETED_MAX)).await;
         let found = found.map_err(|e| ReadError::Storage(e.to_string()))?.map_err(storage)?;
         self.lookups.ensure_still_local(shared)?;
         let deleted = found.into_iter().map(|(base, offsets)| pb::DeletedRecords {
@@ -201,7 +210,7 @@ impl Mirroring {
         let (state, shard) = (self.router.groups.state().clone(), shared.shard);
         // Sample the shard's tail and counters first, so that all messages that they count are already in storage.
         let at = shared.positions();
-        let found = tokio::task::spawn_blocking(move || {
+        let found = run_blocking(move || {
             let blocks = state.id_blocks(shard).map_err(storage)?;
             known_ids(&blocks, at.tail, at.ids_purged).map_err(|e| ReadError::Storage(e.to_string()))
         });

@@ -8,6 +8,7 @@ pub mod mirror;
 pub mod publish;
 pub mod read;
 mod relay;
+pub mod restore;
 mod router;
 mod wildcard;
 

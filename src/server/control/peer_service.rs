@@ -86,6 +86,7 @@ async fn handle(control: &Control, method: PeerMethod, payload: Bytes) -> Result
         | PeerMethod::Barrier
         | PeerMethod::Lookup
         | PeerMethod::Purge
+        | PeerMethod::Restore
         | PeerMethod::Consumer => return Err(AdminError::Invalid("the method belongs to another service".into())),
     };
     Ok(answer.into())

@@ -22,7 +22,7 @@ use crate::wire::{internal as pb, v1};
 
 /// Returns true if other clusters may discover and copy a stream. A link's rights do not extend to the audit stream.
 pub(super) fn is_shared(stream: &StreamView) -> bool {
-    stream.state == v1::StreamState::Active && stream.spec.namespace != SYSTEM_NAMESPACE
+    stream.state == v1::StreamState::Active && stream.spec.namespace != SYSTEM_NAMESPACE && !stream.is_restoring()
 }
 
 /// This node's identity, and its access to the local catalog and shards.

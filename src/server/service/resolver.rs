@@ -78,6 +78,18 @@ pub(super) fn takeover_token(stream: &StreamView, consistency: Consistency) -> C
     }
 }
 
+/// Rejects a stream that is being restored from a backup, because it may be incomplete.
+pub(super) fn check_not_restoring(stream: &StreamView) -> Result<(), ServiceError> {
+    if !stream.is_restoring() {
+        return Ok(());
+    }
+    let message = format!(
+        "stream {:?} is being restored from a backup and is incomplete; if the restore was interrupted, repeat it",
+        stream.spec.name
+    );
+    Err(ServiceError::new(reason::STREAM_RESTORING, message))
+}
+
 /// Looks up streams, and checks that this cluster may serve them.
 pub(super) struct StreamResolver {
     pub broker: Arc<Broker>,
@@ -89,20 +101,24 @@ impl StreamResolver {
     /// Looks up an active stream. Catches up with the catalog before it reports that the stream does not exist.
     pub async fn stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, ServiceError> {
         match self.broker.stream(namespace, name) {
+            Ok(stream) if stream.is_restoring() => self.control.catch_up().await?,
             Err(StreamError::NotFound { .. }) => self.control.catch_up().await?,
             found => return Ok(found?),
         }
         let found = self.broker.stream(namespace, name).map_err(ServiceError::from);
+        let found = found.and_then(|stream| check_not_restoring(&stream).map(|()| stream));
         found.map_err(|error| self.with_cluster_hint(error, namespace_or_default(namespace), name))
     }
 
     /// Like [`stream`](Self::stream), but finds the stream that accepts `subject`.
     pub async fn stream_by_subject(&self, namespace: &str, subject: &str) -> Result<Arc<StreamView>, ServiceError> {
         match self.broker.stream_by_subject(namespace, subject) {
+            Ok(stream) if stream.is_restoring() => self.control.catch_up().await?,
             Err(StreamError::NoStreamForSubject { .. }) => self.control.catch_up().await?,
             found => return Ok(found?),
         }
-        Ok(self.broker.stream_by_subject(namespace, subject)?)
+        let stream = self.broker.stream_by_subject(namespace, subject)?;
+        check_not_restoring(&stream).map(|()| stream)
     }
 
     /// Catches up with the catalog if the error may be caused by a stale view, so that the caller can retry. Otherwise

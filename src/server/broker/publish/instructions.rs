@@ -129,7 +129,16 @@ impl InstructionsBuilder {
 /// Invalid headers are ignored, because they had no effect at the origin either. `has_schedules` is `true` if the
 /// origin may contain scheduled messages.
 pub fn for_accepted_batch(stream: &StreamView, batch: &Bytes, has_schedules: bool) -> Option<pb::Instructions> {
-    if !stream.spec.allow_ttl && !has_schedules {
+    for_stored_batch(stream, batch, (stream.spec.allow_ttl, has_schedules))
+}
+
+/// Like [`for_accepted_batch`], but `has_ttls` decides whether TTLs are parsed, whatever the stream allows.
+pub fn for_stored_batch(
+    stream: &StreamView,
+    batch: &Bytes,
+    (has_ttls, has_schedules): (bool, bool),
+) -> Option<pb::Instructions> {
+    if !has_ttls && !has_schedules {
         return None;
     }
     let view = BatchView::trusted(batch.clone()).ok()?;
@@ -140,7 +149,7 @@ pub fn for_accepted_batch(stream: &StreamView, batch: &Bytes, has_schedules: boo
             continue;
         }
         let ttl = ttl_of(&record).ok().flatten().or(default_ttl);
-        let ttl = if stream.spec.allow_ttl { ttl } else { None };
+        let ttl = if has_ttls { ttl } else { None };
         let wait = parse_schedule(stream, &record, record.subject).ok().flatten();
         let wait = if has_schedules { wait } else { None };
         builder.push(ttl, wait, record.position);

@@ -22,6 +22,7 @@ use super::admin::purge;
 use super::read::remote::{POLL_INTERVAL_MAX, has_advanced};
 use super::{Broker, consume};
 use crate::base::RetryClass;
+use crate::base::blocking::run_blocking;
 use crate::model::limits::ENTRY_ITEMS_MAX;
 use crate::model::{GroupId, LogIndex, NodeId, Revision, Sequence, ShardId, TimeUs, micros};
 use crate::raft::transport::{CallFailure, PeerMethod, PeerService};
@@ -110,7 +111,8 @@ pub(super) fn encoded(message: &impl Message) -> CallResult {
 }
 
 impl Relay {
-    pub const METHODS: [PeerMethod; 7] = [
+    pub const METHODS: [PeerMethod; 8] = [
+        PeerMethod::Restore,
         PeerMethod::Publish,
         PeerMethod::Positions,
         PeerMethod::Fetch,
@@ -148,6 +150,8 @@ impl PeerService for Relay {
             barrier(broker, payload).boxed()
         } else if method == PeerMethod::Lookup {
             look_up(broker, payload).boxed()
+        } else if method == PeerMethod::Restore {
+            super::restore::serve(broker, payload).boxed()
         } else if method == PeerMethod::Purge {
             purge::serve(broker.purger.clone(), payload).boxed()
         } else if method == PeerMethod::Consumer {
@@ -363,7 +367,7 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit
     drop(broker);
     let from = Sequence::new(call.from);
     let bytes_max = usize::try_from(call.bytes_max).map_or(FILL_BYTES, |n| n.clamp(1, FILL_BYTES));
-    let read = tokio::task::spawn_blocking(move || {
+    let read = run_blocking(move || {
         let before = here.shared.positions();
         let (gone, had_schedules) = (before.removed_messages(), before.has_schedules);
         let batches = read_local(&here.shared, groups.state(), from, bytes_max)?;

@@ -39,7 +39,7 @@ impl View {
 
     /// Returns the mirrors, and the streams that have been part of a region failover.
     pub fn copies(&self) -> Vec<Arc<StreamView>> {
-        self.dependent(|stream| stream.copy.is_some())
+        self.dependent(|stream| stream.copy.is_some() && !stream.is_restoring())
     }
 
     /// Returns the streams that have sources.

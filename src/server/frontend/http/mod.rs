@@ -206,6 +206,8 @@ impl Monitor {
             metrics::gauge!(names::ACCESS_EXPOSED_STATE).set(u8::from(source.is_exposed()));
             if let Some(operations) = source.operations() {
                 update_catalog_gauges(operations.control().view());
+                let overdue = operations.control().view().overdue_backups(self.inner.clock.now_us());
+                metrics::gauge!(names::CONTROL_OVERDUE_BACKUPS).set(overdue.len() as f64);
             }
         }
         self.inner.recorder.render()

@@ -144,6 +144,7 @@ pub fn badges(stream: &StreamOverview) -> Markup {
         CopyRole::Mirror => Some((Tone::Info, format!("mirror of {}", copy.cluster))),
         CopyRole::Fenced => Some((Tone::Bad, format!("failed over to {}", copy.cluster))),
         CopyRole::HandingOver => Some((Tone::Warn, format!("failing over to {}", copy.cluster))),
+        CopyRole::Aside if copy.restoring => Some((Tone::Warn, "restoring".to_owned())),
         CopyRole::Aside => Some((Tone::Warn, "quarantined".to_owned())),
     });
     html! {

@@ -1,0 +1,147 @@
+//! Backup and restore: exports shards as opaque pieces, stores such pieces in a new stream, and records successful
+//! runs. See `docs/internals/backup.md`.
+
+mod export;
+mod piece;
+mod restore;
+
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::streams::{StreamHandler, check_request_id};
+use crate::base::reason;
+use crate::broker::Broker;
+use crate::control::Control;
+use crate::control::view::StreamView;
+use crate::machine::meta::is_backup_overdue;
+use crate::service::admission::Admission;
+use crate::service::consume::directory::ConsumerDirectory;
+use crate::service::{NamespaceQuotas, Permission, RequestContext, ServiceError};
+use crate::wire::v1;
+
+/// The feature level that backups and restores need.
+const FEATURE_LEVEL: u32 = 3;
+/// A page of users ends once it has this size.
+const USER_PAGE_BYTES: usize = 2 << 20;
+
+/// Handles requests that back up and restore streams.
+pub struct BackupHandler {
+    pub(in crate::service) broker: Arc<Broker>,
+    pub(in crate::service) control: Arc<Control>,
+    pub(in crate::service) admission: Arc<Admission>,
+    pub(in crate::service) streams: Arc<StreamHandler>,
+    pub(in crate::service) directory: Arc<ConsumerDirectory>,
+    pub(in crate::service) namespace_quota: Arc<NamespaceQuotas>,
+}
+
+fn bad_request(message: impl Into<String>) -> ServiceError {
+    ServiceError::new(reason::BAD_REQUEST, message)
+}
+
+impl BackupHandler {
+    async fn require_version(&self) -> Result<(), ServiceError> {
+        let is_active = || self.broker.view().feature_level() >= FEATURE_LEVEL;
+        if !is_active() {
+            self.control.catch_up().await?;
+        }
+        if is_active() {
+            return Ok(());
+        }
+        let message = "backup and restore need cluster version 3; see `mainstem cluster upgrade`";
+        Err(ServiceError::new(reason::UPGRADE_BLOCKED, message))
+    }
+
+    /// Looks up an active stream, which may be one that is being restored. Fails unless it has the expected ID.
+    async fn stream_with_id(&self, namespace: &str, name: &str, id: &str) -> Result<Arc<StreamView>, ServiceError> {
+        if id.is_empty() {
+            return Err(bad_request("the request has no `stream_id`"));
+        }
+        self.require_version().await?;
+        let has_id = |stream: &StreamView| stream.id.to_string() == id;
+        if let Ok(stream) = self.broker.stream(namespace, name)
+            && has_id(&stream)
+        {
+            return Ok(stream);
+        }
+        self.control.catch_up().await?;
+        let stream = self.broker.stream(namespace, name)?;
+        if has_id(&stream) {
+            return Ok(stream);
+        }
+        let message = format!("the name {name:?} now belongs to another stream");
+        Err(ServiceError::new(reason::STREAM_NOT_FOUND, message))
+    }
+
+    pub async fn export_users(
+        &self,
+        context: &RequestContext,
+        request: v1::ExportUsersRequest,
+    ) -> Result<v1::ExportUsersResponse, ServiceError> {
+        self.admission.ensure_member(context, Permission::Admin)?;
+        self.require_version().await?;
+        // A stale copy of the catalog could put a revoked key into the backup.
+        self.control.catch_up().await?;
+        let access = self.control.view().access();
+        let (mut response, mut bytes) = (v1::ExportUsersResponse::default(), 0);
+        for user in access.users_after(&request.page_token) {
+            if bytes >= USER_PAGE_BYTES {
+                response.next_page_token = response.users.last().map(|last| last.name.clone()).unwrap_or_default();
+                break;
+            }
+            let user = v1::User::clone(&user.record);
+            bytes += user.encoded_len();
+            response.users.push(user);
+        }
+        Ok(response)
+    }
+
+    pub async fn record_backup(
+        &self,
+        context: &RequestContext,
+        request: v1::RecordBackupRequest,
+    ) -> Result<v1::RecordBackupResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
+        let backup = request
+            .backup
+            .ok_or_else(|| bad_request("the request has no `backup`"))?;
+        let origin = context.origin(check_request_id(request.request_id)?);
+        self.require_version().await?;
+        self.control.streams().record_backup(backup, origin).await?;
+        Ok(v1::RecordBackupResponse {})
+    }
+
+    /// Returns the recorded backups, after a read barrier on the catalog.
+    async fn recorded(&self) -> Result<Vec<v1::BackupRecord>, ServiceError> {
+        self.control.catch_up().await?;
+        Ok(self.broker.view().cluster().unwrap_or_default().backups)
+    }
+
+    pub async fn list_backups(
+        &self,
+        context: &RequestContext,
+        _: v1::ListBackupsRequest,
+    ) -> Result<v1::ListBackupsResponse, ServiceError> {
+        self.admission.ensure_member(context, Permission::OBSERVE_CLUSTER)?;
+        let backups = self.recorded().await?;
+        let now_us = self.admission.now_us();
+        let overdue = backups.iter().filter(|backup| is_backup_overdue(backup, now_us));
+        let overdue = overdue.map(|backup| backup.name.clone()).collect();
+        Ok(v1::ListBackupsResponse { backups, overdue })
+    }
+
+    pub async fn forget_backup(
+        &self,
+        context: &RequestContext,
+        request: v1::ForgetBackupRequest,
+    ) -> Result<v1::ForgetBackupResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
+        let origin = context.origin(check_request_id(request.request_id)?);
+        if !self.recorded().await?.iter().any(|backup| backup.name == request.name) {
+            let message = format!("the cluster has no record of a backup named {:?}", request.name);
+            return Err(ServiceError::new(reason::BACKUP_NOT_FOUND, message));
+        }
+        self.control.streams().forget_backup(request.name, origin).await?;
+        Ok(v1::ForgetBackupResponse {})
+    }
+}

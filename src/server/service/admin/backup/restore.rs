@@ -1,0 +1,312 @@
+//! Restores a stream from exported pieces.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::piece::{PieceError, Planner, Step};
+use super::{BackupHandler, bad_request};
+use crate::base::blocking::run_blocking;
+use crate::base::reason;
+use crate::broker::error::PublishError;
+use crate::broker::restore::RestoreError;
+use crate::broker::{Consistency, ShardAccess, namespace_or_default};
+use crate::control::view::StreamView;
+use crate::model::StreamId;
+use crate::raft::Positions;
+use crate::service::access::Rate;
+use crate::service::admin::stream_access::redact;
+use crate::service::{Permission, RequestContext, ServiceError, Subjects};
+use crate::wire::{internal as pb, spec, v1};
+
+const RESTORE_KEY_BYTES_MAX: usize = 1_024;
+/// Maximum size and number of the log entries that are proposed together. A larger entry is proposed alone.
+const WINDOW_BYTES: usize = 4 << 20;
+const WINDOW_ENTRIES: usize = 16;
+/// Time to wait for the shards of a stream to be created, or to accept publishes.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the low half of the ID of a stream that is restored with this key. A repeated restore recognises its stream
+/// by that half, even after the restore has finished.
+fn key_digest(restore_key: &str) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(restore_key.as_bytes())
+}
+
+fn new_stream_id(restore_key: &str) -> StreamId {
+    // The high half of a UUIDv7 holds the time and a counter.
+    let (unique, _) = uuid::Uuid::now_v7().as_u64_pair();
+    StreamId::new((u128::from(unique) << 64) | u128::from(key_digest(restore_key)))
+}
+
+/// Disables the settings that would delete or add messages as soon as the restore finishes, and returns their paths.
+fn disable_settings(spec: &mut v1::StreamSpec) -> Vec<String> {
+    if spec.sealed {
+        // These settings have no effect on a sealed stream.
+        return Vec::new();
+    }
+    let max_age = spec.limits.as_mut().and_then(|limits| limits.max_age_us.take());
+    let settings = [
+        ("limits.max_age_us", max_age.is_some()),
+        ("allow_ttl", std::mem::take(&mut spec.allow_ttl)),
+        ("delete_marker_ttl_us", spec.delete_marker_ttl_us.take().is_some()),
+        ("allow_schedules", std::mem::take(&mut spec.allow_schedules)),
+        ("sources", !std::mem::take(&mut spec.sources).is_empty()),
+    ];
+    let disabled = settings.into_iter().filter(|(_, was_set)| *was_set);
+    disabled.map(|(path, _)| path.to_owned()).collect()
+}
+
+fn incomplete(stream: &StreamView, why: &str) -> ServiceError {
+    let message = format!("the restore of stream {:?} cannot finish: {why}", stream.spec.name);
+    ServiceError::new(reason::RESTORE_INCOMPLETE, message)
+}
+
+fn not_restoring(stream: &StreamView) -> ServiceError {
+    bad_request(format!("stream {:?} is not being restored", stream.spec.name))
+}
+
+impl From<RestoreError> for ServiceError {
+    fn from(error: RestoreError) -> Self {
+        match error {
+            RestoreError::Unavailable(error) => error.into(),
+            RestoreError::Rejected(_) => Self::new(
+                reason::BAD_BACKUP,
+                format!("a piece is missing or out of order: {error}"),
+            ),
+        }
+    }
+}
+
+impl BackupHandler {
+    /// Admits a call of a restore. Restored messages can have any subject, so the caller must be allowed to publish to
+    /// all of them.
+    fn admit_restore(&self, context: &RequestContext, namespace: &str, name: &str) -> Result<(), ServiceError> {
+        let on_all = |action| Permission::on(action, namespace, name, Subjects::All);
+        self.admission
+            .ensure_accepting_changes(context, on_all(v1::Action::Manage))?;
+        context.require(on_all(v1::Action::Publish))
+    }
+
+    /// Returns the positions of all shards, after read barriers.
+    async fn positions(&self, stream: &StreamView) -> Result<Vec<Positions>, ServiceError> {
+        let mut shards = self.broker.shards_of(stream, &[])?;
+        let replicas = self.broker.replicas();
+        replicas.all_ready(&mut shards, Consistency::Linearizable).await?;
+        Ok(shards.iter().map(ShardAccess::positions).collect())
+    }
+
+    /// Waits until the stream's shards exist and have applied its role.
+    async fn settled(&self, stream: &StreamView) -> Result<Arc<StreamView>, ServiceError> {
+        let is_settled = |stream: &StreamView| stream.state == v1::StreamState::Active && stream.is_copy_settled();
+        let now = self
+            .broker
+            .view()
+            .stream_when(stream.id, SETTLE_TIMEOUT, is_settled)
+            .await;
+        now.filter(|now| is_settled(now)).ok_or_else(|| {
+            let name = &stream.spec.name;
+            let message = format!("some shards of stream {name:?} have not applied its settings yet; try again");
+            ServiceError::new(reason::NOT_SETTLED, message)
+        })
+    }
+
+    pub async fn begin_restore(
+        &self,
+        context: &RequestContext,
+        request: v1::BeginRestoreRequest,
+    ) -> Result<v1::BeginRestoreResponse, ServiceError> {
+        let mut wanted = request.spec.unwrap_or_default();
+        self.admit_restore(context, &wanted.namespace, &wanted.name)?;
+        if !(1..=RESTORE_KEY_BYTES_MAX).contains(&request.restore_key.len()) {
+            return Err(bad_request(format!(
+                "`restore_key` must have 1-{RESTORE_KEY_BYTES_MAX} bytes"
+            )));
+        }
+        // Clients receive the default limit as an explicit value, which an older cluster could not mirror.
+        let default_ids_max = spec::ids_max(&v1::StreamSpec::default());
+        wanted.duplicate_ids_max.take_if(|max| *max == default_ids_max);
+        let disabled_settings = if request.keep_settings {
+            Vec::new()
+        } else {
+            disable_settings(&mut wanted)
+        };
+        let wanted = spec::normalise(&wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
+        self.streams.require_create(context, &wanted)?;
+        self.require_version().await?;
+        self.control.catch_up().await?;
+        let namespace = namespace_or_default(&wanted.namespace).to_owned();
+        let existing = self.broker.view().stream(&namespace, &wanted.name);
+        let stream = match &existing {
+            Some(stream) if stream.id.get() as u64 == key_digest(&request.restore_key) => stream.clone(),
+            Some(stream) => {
+                let state = if stream.is_restoring() {
+                    "is being restored from other data"
+                } else {
+                    "exists"
+                };
+                let message = format!("stream {:?} {state}; remove it, or use another name", wanted.name);
+                return Err(ServiceError::new(reason::NAME_TAKEN, message));
+            }
+            None => {
+                let (id, origin) = (new_stream_id(&request.restore_key), context.origin(String::new()));
+                let created = self.control.streams().create_restoring(wanted, id, origin).await;
+                created.map_err(|error| redact(context, &namespace, error))?
+            }
+        };
+        let stream = self.settled(&stream).await?;
+        let positions = self.positions(&stream).await?;
+        Ok(v1::BeginRestoreResponse {
+            stream: self.streams.describe_all(&[&stream]).await.pop(),
+            tails: positions.iter().map(|at| at.tail.get()).collect(),
+            disabled_settings,
+            resumed: existing.is_some(),
+            finished: !stream.is_restoring(),
+        })
+    }
+
+    pub async fn restore_shard(
+        &self,
+        context: &RequestContext,
+        request: v1::RestoreShardRequest,
+    ) -> Result<v1::RestoreShardResponse, ServiceError> {
+        self.admit_restore(context, &request.namespace, &request.name)?;
+        context.throttle(Rate::Publish).await;
+        let stream = self
+            .stream_with_id(&request.namespace, &request.name, &request.stream_id)
+            .await?;
+        if !stream.is_restoring() {
+            return Err(not_restoring(&stream));
+        }
+        self.namespace_quota.check(&stream, &Bytes::new())?;
+        let access = self.broker.shard(&stream, request.shard)?;
+        self.broker.publishes().admit(access.place.group)?;
+        let bytes = request.pieces.iter().map(|piece| piece.data.len()).sum();
+        let memory = self.broker.publish_memory().try_acquire(bytes);
+        let _memory = memory.ok_or(PublishError::Overloaded {
+            what: "memory for publishes",
+        })?;
+        context.charge(Rate::Publish, bytes as u64);
+        let access = self.broker.replicas().ready(&access, Consistency::Linearizable).await?;
+        let tail = access.positions().tail.get();
+        let view = stream.clone();
+        let planned = run_blocking(move || {
+            let mut planner = Planner::new(&view, request.shard, tail, request.until_us);
+            request.pieces.iter().try_for_each(|piece| planner.add(&piece.data))?;
+            Ok::<_, PieceError>((planner.steps, planner.reached_until))
+        });
+        let (steps, reached_until) = planned.await.map_err(|_| ServiceError::stopping())??;
+        let tail = self.run_steps(&stream, &access, steps).await?.unwrap_or(tail);
+        Ok(v1::RestoreShardResponse { tail, reached_until })
+    }
+
+    /// Runs the steps in order. Returns the shard's tail, unless no step reports it.
+    async fn run_steps(
+        &self,
+        stream: &StreamView,
+        access: &ShardAccess,
+        steps: Vec<Step>,
+    ) -> Result<Option<u64>, ServiceError> {
+        let (mut window, mut bytes, mut tail) = (Vec::new(), 0, None);
+        for step in steps {
+            let size = match &step {
+                Step::Entry(entry) => entry.encoded_len(),
+                Step::Consumers(_) => WINDOW_BYTES,
+            };
+            if !window.is_empty() && (bytes + size >= WINDOW_BYTES || window.len() == WINDOW_ENTRIES) {
+                tail = Some(self.broker.store_restored(access, std::mem::take(&mut window)).await?);
+                bytes = 0;
+            }
+            match step {
+                Step::Entry(mut entry) => {
+                    (entry.shard_id, entry.revision) = (access.place.shard.get(), stream.revision.get());
+                    window.push(*entry);
+                    bytes += size;
+                }
+                Step::Consumers(changes) => self.restore_consumers(stream, access, changes).await?,
+            }
+        }
+        if !window.is_empty() {
+            tail = Some(self.broker.store_restored(access, window).await?);
+        }
+        Ok(tail.map(|tail| tail.get()))
+    }
+
+    async fn restore_consumers(
+        &self,
+        stream: &StreamView,
+        access: &ShardAccess,
+        changes: pb::ConsumerChanges,
+    ) -> Result<(), ServiceError> {
+        if changes.encoded_len() > WINDOW_BYTES {
+            return Err(PieceError::Invalid("consumers that exceed the size of a log entry").into());
+        }
+        let import = pb::ImportConsumers {
+            shard_id: access.place.shard.get(),
+            revision: 0,
+            changes: Some(changes),
+        };
+        let imported = self.broker.consumers().import_consumers(access, import).await?;
+        let message = match imported.status() {
+            pb::ImportStatus::Stored => return Ok(()),
+            pb::ImportStatus::NotFollowing => return Err(not_restoring(stream)),
+            pb::ImportStatus::OutOfOrder => "a piece with consumers is missing or out of order".to_owned(),
+            pb::ImportStatus::Invalid | pb::ImportStatus::Unspecified => {
+                format!("a consumer cannot be restored: {}", imported.reason)
+            }
+        };
+        Err(ServiceError::new(reason::BAD_BACKUP, message))
+    }
+
+    pub async fn finish_restore(
+        &self,
+        context: &RequestContext,
+        request: v1::FinishRestoreRequest,
+    ) -> Result<v1::FinishRestoreResponse, ServiceError> {
+        self.admit_restore(context, &request.namespace, &request.name)?;
+        self.control.catch_up().await?;
+        let stream = self
+            .stream_with_id(&request.namespace, &request.name, &request.stream_id)
+            .await?;
+        if stream.is_restoring() {
+            self.check_complete(&stream, &request.shards).await?;
+            let origin = context.origin(String::new());
+            self.control.streams().end_restoring(&stream, origin).await?;
+        }
+        let stream = self.settled(&stream).await?;
+        Ok(v1::FinishRestoreResponse {
+            stream: self.streams.describe_all(&[&stream]).await.pop(),
+        })
+    }
+
+    async fn check_complete(&self, stream: &StreamView, expected: &[v1::RestoredShard]) -> Result<(), ServiceError> {
+        let positions = self.positions(stream).await?;
+        if expected.len() != positions.len() {
+            let count = positions.len();
+            return Err(bad_request(format!(
+                "`shards` must have {count} entries, one for each shard"
+            )));
+        }
+        for (index, (at, expected)) in positions.iter().zip(expected).enumerate() {
+            let (tail, messages) = (at.tail.get(), at.messages);
+            if tail != expected.tail {
+                let why = format!("the next sequence of shard {index} is {tail}, not {}", expected.tail);
+                return Err(incomplete(stream, &why));
+            }
+            if let Some(expected) = expected.messages.filter(|expected| *expected != messages) {
+                let why = format!("shard {index} has {messages} messages, not {expected}");
+                return Err(incomplete(stream, &why));
+            }
+        }
+        if stream.spec.retention() == v1::RetentionPolicy::Interest
+            && positions.iter().any(|at| at.messages > 0)
+            && !self.directory.has_consumers(stream).await?
+        {
+            let why = "it has interest retention and no consumer was restored, so every message would be deleted; \
+                restore a run that has its consumers";
+            return Err(incomplete(stream, why));
+        }
+        Ok(())
+    }
+}
