@@ -16,6 +16,7 @@ mod invariants;
 mod node;
 mod observe;
 mod planted;
+mod regions;
 mod requests;
 mod rng;
 mod run;
@@ -189,10 +190,10 @@ fn last_lines(trace: &str) -> String {
     lines[lines.len().saturating_sub(60)..].join("\n")
 }
 
-/// Runs the seeds in parallel, one per CPU, and asserts that none violates an invariant.
-fn assert_passes(scenario: &'static str, seeds: &[u64]) {
-    let begun = Instant::now();
-    let (next, totals) = (AtomicUsize::new(0), Mutex::new([0; 6]));
+/// Runs the seeds in parallel, one per CPU, and asserts that none violates an invariant. Returns the sums of the
+/// outcomes' statistics.
+fn run_seeds(scenario: &'static str, seeds: &[u64]) -> [u64; 7] {
+    let (next, totals) = (AtomicUsize::new(0), Mutex::new([0; 7]));
     let at_a_time = std::thread::available_parallelism().map_or(1, |n| n.get());
     std::thread::scope(|threads| {
         for _ in 0..at_a_time {
@@ -220,13 +221,20 @@ fn assert_passes(scenario: &'static str, seeds: &[u64]) {
                         outcome.adoptions,
                         outcome.snapshots,
                         outcome.continued,
+                        outcome.promotions,
                     ];
                     (totals.lock().iter_mut().zip(all)).for_each(|(total, one)| *total += one);
                 }
             });
         }
     });
-    let [acked, seconds, delivered, adoptions, snapshots, continued] = *totals.lock();
+    totals.into_inner()
+}
+
+/// Runs the seeds of a scenario with one cluster.
+fn assert_passes(scenario: &'static str, seeds: &[u64]) {
+    let begun = Instant::now();
+    let [acked, seconds, delivered, adoptions, snapshots, continued, _] = run_seeds(scenario, seeds);
     // One seed may be uneventful, but several seeds together must exercise the scenario's purpose.
     if seeds.len() > 1 {
         let about = crate::scenario(scenario);

@@ -12,6 +12,7 @@ use crate::workload::admin_burst::ROUNDS;
 use crate::workload::clients::all_idle;
 
 /// The result of a simulation.
+#[derive(Default)]
 pub struct Outcome {
     pub trace: String,
     /// The violated invariant, if any.
@@ -28,6 +29,8 @@ pub struct Outcome {
     pub snapshots: u64,
     /// Number of message removals that needed another entry.
     pub continued: u64,
+    /// Number of completed promotions of a mirror.
+    pub promotions: u64,
 }
 
 /// Environment variables that pass the scenario and the result path to the child process.
@@ -84,32 +87,43 @@ fn parse(text: &str) -> Option<Outcome> {
         adoptions: stats.next()??,
         snapshots: stats.next()??,
         continued: stats.next()??,
+        promotions: stats.next()??,
         violation: (!broken.is_empty()).then(|| broken.to_owned()),
         trace: trace.to_owned(),
     })
 }
 
 /// Runs the simulation if this is a child process, and does nothing otherwise.
-pub fn child(scenario: impl Fn(&str) -> Scenario) {
+pub fn child(scenario: fn(&str) -> Scenario) {
     let (Ok(what), Some(outcome)) = (std::env::var(SCENARIO), std::env::var_os(OUTCOME)) else {
         return;
     };
     let (name, seed) = what.split_once(' ').expect("a scenario and a seed");
-    let (scenario, seed) = (scenario(name), seed.parse().expect("a seed is a number"));
+    let seed = seed.parse().expect("a seed is a number");
+    let name = name.to_owned();
     let outcome = PathBuf::from(outcome);
     let dir = outcome.parent().expect("the result path has a parent").to_owned();
     // Use a new thread, because this one may already have seeded its random state.
     let thread = std::thread::Builder::new().name("simulation".into()).spawn(move || {
         host::enter(seed);
-        run(seed, scenario, &dir)
+        match crate::regions::Scenario::named(&name) {
+            Some(scenario) => crate::regions::run(seed, scenario, &dir),
+            None => run(seed, scenario(&name), &dir),
+        }
     });
     let ended = thread
         .expect("a thread can be started")
         .join()
         .expect("the simulation does not panic");
     let stats = format!(
-        "{} {} {} {} {} {}",
-        ended.acked, ended.seconds, ended.delivered, ended.adoptions, ended.snapshots, ended.continued
+        "{} {} {} {} {} {} {}",
+        ended.acked,
+        ended.seconds,
+        ended.delivered,
+        ended.adoptions,
+        ended.snapshots,
+        ended.continued,
+        ended.promotions
     );
     let broken = ended.violation.unwrap_or_default().replace('\n', " ");
     std::fs::write(outcome, format!("{stats}\n{broken}\n{}", ended.trace)).expect("the outcome can be written");
@@ -137,6 +151,7 @@ fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
         adoptions: world.catalog.adoptions,
         snapshots: world.snapshots,
         continued: world.trims.continued,
+        promotions: 0,
     };
     for node in &mut world.nodes {
         if let Some(run) = node.run.take() {

@@ -39,6 +39,8 @@ pub struct Synced {
 thread_local! {
     static INSIDE: Cell<bool> = const { Cell::new(false) };
     static NOW_NS: Cell<u64> = const { Cell::new(0) };
+    /// Offset of the running node's wall clock, in milliseconds.
+    static WALL_OFFSET_MS: Cell<i64> = const { Cell::new(0) };
     static RANDOM: Cell<u64> = const { Cell::new(0) };
     /// Set when a runtime would block. Holds the time of its next timer, if it has one.
     static IDLE: Cell<Option<Option<u64>>> = const { Cell::new(None) };
@@ -82,6 +84,16 @@ pub fn enter(seed: u64) {
 /// Sets the simulated time, in nanoseconds since the start.
 pub fn set_now(now_ns: u64) {
     NOW_NS.set(now_ns);
+}
+
+/// Returns the simulated time, in nanoseconds since the start.
+pub fn now() -> u64 {
+    NOW_NS.get()
+}
+
+/// Sets the error of the wall clock, for the node that runs next.
+pub fn set_wall_offset_ms(offset: i64) {
+    WALL_OFFSET_MS.set(offset);
 }
 
 /// Makes the simulated disk skip one in `n` WAL fsyncs.
@@ -174,8 +186,9 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, out: *mut libc::t
         // SAFETY: forwards the caller's arguments to the system call.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock as c_long, out) } as c_int;
     }
-    let now = NOW_NS.get();
-    put_time(out, base + now / 1_000_000_000, now % 1_000_000_000);
+    let offset_ms = if base == WALL_S { WALL_OFFSET_MS.get() } else { 0 };
+    let now = (base * 1_000_000_000 + NOW_NS.get()).saturating_add_signed(offset_ms * 1_000_000);
+    put_time(out, now / 1_000_000_000, now % 1_000_000_000);
     0
 }
 

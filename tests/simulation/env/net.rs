@@ -20,6 +20,9 @@ use crate::rng::Rng;
 /// A node's number, starting at 1.
 pub type NodeNo = usize;
 
+/// The port of a node's peer listener.
+const PEER_PORT: u16 = 1;
+
 pub const MS: u64 = 1_000_000;
 /// Maximum number of unread bytes before a writer blocks.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -56,6 +59,7 @@ struct Lane {
 struct Conn {
     /// The dialing node and the listening node.
     ends: [NodeNo; 2],
+    port: u16,
     /// Indexed by the receiving side.
     lanes: [Lane; 2],
     accepted: Option<bool>,
@@ -76,7 +80,9 @@ struct Inner {
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     next: u64,
     conns: BTreeMap<u64, Conn>,
-    listeners: BTreeMap<NodeNo, Listener>,
+    listeners: BTreeMap<(NodeNo, u16), Listener>,
+    /// Additional one-way latency between distant nodes.
+    latency: BTreeMap<[NodeNo; 2], u64>,
     cut: BTreeSet<(NodeNo, NodeNo)>,
     powered_off: BTreeSet<NodeNo>,
     /// Nodes with new network events.
@@ -115,8 +121,9 @@ impl Inner {
         let delay = self.delay();
         let now = self.now;
         let Some(conn) = self.conns.get_mut(&id) else { return };
+        let latency = self.latency.get(&conn.ends).copied().unwrap_or(0);
         let lane = &mut conn.lanes[to_side];
-        let at = lane.last_at.max(now + delay);
+        let at = lane.last_at.max(now + delay + latency);
         lane.last_at = at;
         if let Some(trace) = &mut self.trace {
             let bytes = what.as_ref().map_or(0, Bytes::len);
@@ -155,7 +162,7 @@ impl Inner {
             let at = self.now + REDIAL_NS;
             return self.at(at, Event::Connect(id));
         }
-        let there = match self.listeners.get_mut(&to) {
+        let there = match self.listeners.get_mut(&(to, conn.port)) {
             None => false,
             Some(listener) => {
                 listener.waiting.push_back(id);
@@ -239,6 +246,7 @@ impl Net {
             next: 0,
             conns: BTreeMap::new(),
             listeners: BTreeMap::new(),
+            latency: BTreeMap::new(),
             cut: BTreeSet::new(),
             powered_off: BTreeSet::new(),
             ready: BTreeSet::new(),
@@ -291,6 +299,11 @@ impl Net {
         self.0.lock().lost_one_in = n;
     }
 
+    /// Adds a one-way latency to the segments between two nodes, in both directions.
+    pub fn set_latency(&self, a: NodeNo, b: NodeNo, latency: u64) {
+        self.0.lock().latency.extend([([a, b], latency), ([b, a], latency)]);
+    }
+
     /// Cuts the link in one direction. Segments are retransmitted until it is healed.
     pub fn cut(&self, from: NodeNo, to: NodeNo) {
         self.0.lock().cut.insert((from, to));
@@ -319,21 +332,26 @@ impl Net {
         self.0.lock().powered_off.insert(node);
     }
 
-    /// Closes a node's listener.
+    /// Closes a node's listeners.
     pub fn close_listener(&self, node: NodeNo) {
         let mut inner = self.0.lock();
-        let listener = inner.listeners.remove(&node).unwrap_or_default();
-        for conn in listener.waiting {
+        let mut waiting = Vec::new();
+        inner.listeners.retain(|(owner, _), listener| {
+            if *owner == node {
+                waiting.extend(listener.waiting.drain(..));
+            }
+            *owner != node
+        });
+        for conn in waiting {
             let at = inner.now;
             inner.at(at, Event::Reset(conn, 0));
         }
     }
 
-    /// Opens the listener of a starting node, and resets its old connections.
+    /// Opens the peer listener of a starting node, and resets its old connections.
     pub fn listen(&self, node: NodeNo) -> Incoming {
         let mut inner = self.0.lock();
         inner.powered_off.remove(&node);
-        inner.listeners.insert(node, Listener::default());
         let old: Vec<(u64, usize)> = (inner.conns.iter())
             .filter_map(|(id, c)| c.ends.iter().position(|e| *e == node).map(|side| (*id, 1 - side)))
             .collect();
@@ -341,9 +359,17 @@ impl Net {
             let at = inner.now + inner.delay();
             inner.at(at, Event::Reset(id, side));
         }
+        drop(inner);
+        self.listen_on(node, PEER_PORT)
+    }
+
+    /// Opens a further listener of a running node.
+    pub fn listen_on(&self, node: NodeNo, port: u16) -> Incoming {
+        self.0.lock().listeners.insert((node, port), Listener::default());
         Incoming {
             net: self.clone(),
             node,
+            port,
         }
     }
 }
@@ -352,6 +378,7 @@ impl Net {
 pub struct Incoming {
     net: Net,
     node: NodeNo,
+    port: u16,
 }
 
 impl futures_util::Stream for Incoming {
@@ -359,7 +386,7 @@ impl futures_util::Stream for Incoming {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut inner = self.net.0.lock();
-        let Some(listener) = inner.listeners.get_mut(&self.node) else {
+        let Some(listener) = inner.listeners.get_mut(&(self.node, self.port)) else {
             return Poll::Ready(None);
         };
         match listener.waiting.pop_front() {
@@ -467,7 +494,7 @@ impl Drop for Socket {
 }
 
 /// Opens a node's outbound connections.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Dialer {
     pub net: Net,
     pub from: NodeNo,
@@ -475,15 +502,14 @@ pub struct Dialer {
 
 /// Returns a node's peer address.
 pub fn address(node: NodeNo) -> String {
-    format!("node-{node}:1")
+    format!("node-{node}:{PEER_PORT}")
 }
 
 impl Dial for Dialer {
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>> {
-        let to = address
-            .strip_prefix("node-")
-            .and_then(|a| a.strip_suffix(":1")?.parse().ok());
-        let Some(to) = to else {
+        let parts = address.strip_prefix("node-").and_then(|rest| rest.split_once(':'));
+        let to = parts.and_then(|(node, port)| Some((node.parse().ok()?, port.parse().ok()?)));
+        let Some((to, port)) = to else {
             let text = format!("{address:?} is not a simulated address");
             return std::future::ready(Err(io::Error::other(text))).boxed();
         };
@@ -495,6 +521,7 @@ impl Dial for Dialer {
                 id,
                 Conn {
                     ends: [self.from, to],
+                    port,
                     lanes: [Lane::default(), Lane::default()],
                     accepted: None,
                     dialer: None,

@@ -1,5 +1,6 @@
 //! Reads a consumer's dead letters from storage. The shard's leader keeps only some of them in memory.
 
+use crate::base::blocking::run_blocking;
 use crate::machine::{Claimed, DEAD_LETTERS_SHOWN, dead_letters_of};
 use crate::raft::transport::CallFailure;
 use crate::raft::{Groups, ShardHandle};
@@ -21,7 +22,7 @@ pub(super) async fn load(
         return Ok(());
     };
     let (state, shard, from) = (groups.state().clone(), shared.shard, look.dead_from);
-    let read = tokio::task::spawn_blocking(move || {
+    let read = run_blocking(move || {
         let parts = state.consumers(shard).map_err(|error| error.to_string())?;
         let id = status.consumer.id;
         let own = parts.iter().filter(|((consumer, _), _)| *consumer == id);

@@ -8,6 +8,7 @@ use super::lookup::Lookups;
 use super::lookup::{Consistency, replica_unavailable};
 use super::reader::{Delivery, OwnedRecord, ShardReader, Step};
 use super::replicas::Replicas;
+use crate::base::blocking::run_blocking;
 use crate::broker::error::ReadError;
 use crate::broker::router::{READ_RETRY_DELAY, READ_TIMEOUT};
 use crate::broker::{ShardAccess, ShardSource};
@@ -191,7 +192,7 @@ impl PointReads {
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
         let (state, wanted) = (self.lookups.groups.state().clone(), wanted.clone());
         let (shard, at) = (shared.shard, shared.positions());
-        let found = tokio::task::spawn_blocking(move || {
+        let found = run_blocking(move || {
             let (mut lookups, mut bytes) = (state.lookups(shard), 0);
             let found = wanted.iter().map_while(|wanted| {
                 let found = (bytes <= bytes_max).then(|| find((&state, &mut lookups), (shard, &at), wanted))?;

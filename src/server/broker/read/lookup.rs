@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prost::Message;
 
 use super::reader::{damaged, storage};
+use crate::base::blocking::run_blocking;
 use crate::broker::error::ReadError;
 use crate::broker::{ShardAccess, ShardSource};
 use crate::control::view::View;
@@ -102,7 +103,7 @@ impl Lookups {
         }
         let state = self.groups.state().clone();
         let shard = shared.shard;
-        let found = tokio::task::spawn_blocking(move || state.first_batch_at_time(shard, time))
+        let found = run_blocking(move || state.first_batch_at_time(shard, time))
             .await
             .map_err(|e| ReadError::Storage(e.to_string()))?
             .map_err(storage)?;
@@ -118,7 +119,7 @@ impl Lookups {
     ) -> Result<Option<Sequence>, ReadError> {
         let state = self.groups.state().clone();
         let (of, subject) = ((shared.shard, shared.positions().floor), subject.to_owned());
-        let found = tokio::task::spawn_blocking(move || last_matching(&state, of, &subject));
+        let found = run_blocking(move || last_matching(&state, of, &subject));
         let found = found.await.map_err(|e| ReadError::Storage(e.to_string()))?;
         self.ensure_still_local(shared)?;
         found

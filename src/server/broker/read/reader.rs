@@ -29,6 +29,7 @@ pub(in crate::broker) use watch::expired_marker;
 use super::lookup::{Consistency, replica_unavailable};
 use super::remote::DeletionVersion;
 use super::replicas::Replicas;
+use crate::base::blocking::run_blocking;
 use crate::broker::error::ReadError;
 use crate::broker::{ShardAccess, ShardSource};
 use crate::control::view::ShardPlace;
@@ -404,7 +405,7 @@ impl ShardReader {
         };
         let (state, filters) = (groups.state().clone(), filters.clone());
         let (shard, from) = (shared.shard, self.next);
-        let found = tokio::task::spawn_blocking(move || state.next_match(shard, &filters, from, SUBJECTS_MAX));
+        let found = run_blocking(move || state.next_match(shard, &filters, from, SUBJECTS_MAX));
         let found = found
             .await
             .map_err(|e| ReadError::Storage(e.to_string()))?
@@ -474,7 +475,7 @@ impl ShardReader {
         {
             if groups.directory().is_applying(shared.shard) {
                 let (groups, shard) = (groups.clone(), shared.shard);
-                let _ = tokio::task::spawn_blocking(move || groups.directory().wait_for_apply(shard)).await;
+                let _ = run_blocking(move || groups.directory().wait_for_apply(shard)).await;
             }
             self.skipped_deleted = false;
         }

@@ -1,6 +1,7 @@
 //! Fills a reader's read-ahead from memory, the state database or another node.
 
 use super::{FILL_BYTES_MIN, Prefetched, Scan, ShardReader, Source, storage};
+use crate::base::blocking::run_blocking;
 use crate::broker::error::ReadError;
 use crate::model::Sequence;
 
@@ -42,7 +43,7 @@ impl ShardReader {
                         return Ok(());
                     }
                     let (state, shard, from) = (groups.state().clone(), shared.shard, self.next);
-                    let read = tokio::task::spawn_blocking(move || state.read_batches(shard, from, fill_bytes)).await;
+                    let read = run_blocking(move || state.read_batches(shard, from, fill_bytes)).await;
                     let batches = read.map_err(|e| ReadError::Storage(e.to_string()))?.map_err(storage)?;
                     let sizes = batches.iter().map(|batch| (batch.batch.len(), batch.stored_count()));
                     self.scan.record_sizes(sizes);

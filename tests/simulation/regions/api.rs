@@ -1,0 +1,169 @@
+//! The clients' access to the public API of both regions.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::TryFutureExt as _;
+use hyper_util::rt::TokioIo;
+use mainstem::base::RetryClass;
+use mainstem::raft::transport::Dial as _;
+use mainstem::wire::v1;
+use parking_lot::{Mutex, MutexGuard};
+use tonic::transport::{Channel, Endpoint};
+use tonic_types::StatusExt as _;
+use v1::cluster_service_client::ClusterServiceClient;
+use v1::consumer_service_client::ConsumerServiceClient;
+use v1::gateway_service_client::GatewayServiceClient;
+use v1::publish_service_client::PublishServiceClient;
+use v1::read_service_client::ReadServiceClient;
+use v1::stream_service_client::StreamServiceClient;
+
+use super::Scenario;
+use super::history::History;
+use super::node::{CLIENT_PORT, Node};
+use crate::env::net::{Dialer, Net, NodeNo};
+use crate::rng::Rng;
+
+/// The clients' number in the network. They can reach every running node.
+pub const CLIENT_HOST: NodeNo = 100;
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Region {
+    Eu,
+    Us,
+}
+
+impl Region {
+    pub const BOTH: [Self; 2] = [Self::Eu, Self::Us];
+
+    pub fn other(self) -> Self {
+        Self::BOTH[1 - self as usize]
+    }
+}
+
+impl fmt::Display for Region {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(["eu", "us"][*self as usize])
+    }
+}
+
+/// A failed call.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason} ({}): {message}", retry.as_str())]
+pub struct CallError {
+    /// Empty if the error did not come from the server.
+    pub reason: String,
+    pub retry: RetryClass,
+    pub message: String,
+}
+
+impl From<tonic::Status> for CallError {
+    fn from(status: tonic::Status) -> Self {
+        let info = status.get_details_error_info();
+        let retry = info
+            .as_ref()
+            .and_then(|info| RetryClass::parse(info.metadata.get("retry")?));
+        Self {
+            reason: info.map(|info| info.reason).unwrap_or_default(),
+            retry: retry.unwrap_or(RetryClass::MayHaveHappened),
+            message: status.message().to_owned(),
+        }
+    }
+}
+
+/// The connections to all nodes, and the state that the clients share.
+#[derive(Clone)]
+pub struct Api {
+    pub scenario: Scenario,
+    channels: Arc<Mutex<[Vec<Channel>; 2]>>,
+    history: Arc<Mutex<History>>,
+    rng: Arc<Mutex<Rng>>,
+}
+
+/// Defines methods that make one call to a random node of a region.
+macro_rules! calls {
+    ($($client:ident.$method:ident: $request:ident -> $response:ident;)*) => {
+        $(
+            pub async fn $method(&self, region: Region, request: v1::$request) -> Result<v1::$response, CallError> {
+                let mut client = $client::new(self.channel(region));
+                let response = tokio::time::timeout(CALL_TIMEOUT, client.$method(request)).await;
+                Ok(response.map_err(|_| tonic::Status::deadline_exceeded("timed out"))??.into_inner())
+            }
+        )*
+    };
+}
+
+impl Api {
+    /// Must be called within the clients' runtime.
+    pub fn new(seed: u64, scenario: Scenario, net: &Net, nodes: &[Node]) -> Self {
+        let connect = |node: &Node| {
+            let address = format!("node-{}:{CLIENT_PORT}", node.no);
+            let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("the address is valid");
+            let dialer = Dialer {
+                net: net.clone(),
+                from: CLIENT_HOST,
+            };
+            endpoint.connect_with_connector_lazy(tower::service_fn(move |_| dialer.dial(&address).map_ok(TokioIo::new)))
+        };
+        let channels =
+            Region::BOTH.map(|region| nodes.iter().filter(|node| node.region == region).map(connect).collect());
+        Self {
+            scenario,
+            channels: Arc::new(Mutex::new(channels)),
+            history: Arc::new(Mutex::new(History::new(scenario))),
+            rng: Arc::new(Mutex::new(Rng::new(seed, 3))),
+        }
+    }
+
+    pub fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock()
+    }
+
+    pub fn note(&self, what: String) {
+        self.history().note(format_args!("{what}"));
+    }
+
+    /// Returns whether the clients should stop starting new operations.
+    pub fn is_quiet(&self) -> bool {
+        self.history().is_quiet
+    }
+
+    /// Returns a random number in `0..n`.
+    pub fn random(&self, n: u64) -> u64 {
+        self.rng.lock().range(0, n)
+    }
+
+    /// Sleeps for a random time of up to `ms_max` milliseconds.
+    pub async fn pause(&self, ms_max: u64) {
+        tokio::time::sleep(Duration::from_millis(1 + self.random(ms_max))).await;
+    }
+
+    /// Stops using all nodes of a region but the last one.
+    pub fn keep_only_last_node(&self, region: Region) {
+        let channels = &mut self.channels.lock()[region as usize];
+        channels.drain(..channels.len() - 1);
+    }
+
+    fn channel(&self, region: Region) -> Channel {
+        self.rng.lock().pick(&self.channels.lock()[region as usize]).clone()
+    }
+
+    calls! {
+        StreamServiceClient.create_stream: CreateStreamRequest -> CreateStreamResponse;
+        StreamServiceClient.update_stream: UpdateStreamRequest -> UpdateStreamResponse;
+        ClusterServiceClient.remove_node: RemoveNodeRequest -> RemoveNodeResponse;
+        PublishServiceClient.publish: PublishRequest -> PublishResponse;
+        ReadServiceClient.fetch: FetchRequest -> FetchResponse;
+        ConsumerServiceClient.create_consumer: CreateConsumerRequest -> CreateConsumerResponse;
+        ConsumerServiceClient.get_consumer: GetConsumerRequest -> GetConsumerResponse;
+        ConsumerServiceClient.consume: ConsumeRequest -> ConsumeResponse;
+        ConsumerServiceClient.list_dead_letters: ListDeadLettersRequest -> ListDeadLettersResponse;
+        GatewayServiceClient.set_remote: SetRemoteRequest -> SetRemoteResponse;
+        GatewayServiceClient.create_mirror: CreateMirrorRequest -> CreateMirrorResponse;
+        GatewayServiceClient.list_mirrors: ListMirrorsRequest -> ListMirrorsResponse;
+        GatewayServiceClient.promote_mirror: PromoteMirrorRequest -> PromoteMirrorResponse;
+        GatewayServiceClient.rejoin_mirror: RejoinMirrorRequest -> RejoinMirrorResponse;
+    }
+}

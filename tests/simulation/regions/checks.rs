@@ -1,0 +1,256 @@
+//! The invariants that are checked against the stored data, once the faults have stopped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use mainstem::wire::v1;
+use v1::MirrorRole;
+
+use super::api::{Api, CallError, Region};
+use super::clients::is_poison;
+use super::history::{History, Position, Token, identify};
+use super::operator::{self, BUCKET, CONSUMER, JOBS, ORDERS, streams};
+use crate::invariants::{Verdict, Violation, violation};
+
+pub const CONVERGENCE: &str = "the regions converge";
+pub const INDEPENDENCE: &str = "regions are independent";
+pub const EQUAL_COPIES: &str = "a mirror equals its origin";
+pub const DURABILITY: &str = "an acknowledged message is not lost";
+pub const AT_MOST_ONCE: &str = "a message is stored at most once";
+pub const HONEST_ERRORS: &str = "a rejected message is not stored";
+pub const DENSE: &str = "sequences are dense";
+pub const NO_SKIP: &str = "every message is delivered";
+pub const DEAD_LETTERS: &str = "dead letters are kept";
+pub const FOLLOWING: &str = "a consumer follows its mirror";
+
+/// Time within which the regions must converge.
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The messages of one copy of a stream.
+type Contents = BTreeMap<Position, Token>;
+
+impl From<CallError> for Violation {
+    fn from(error: CallError) -> Self {
+        violation(CONVERGENCE, error.to_string())
+    }
+}
+
+/// Checks that each region can create a stream and publish to it. The caller has cut the link.
+pub async fn regions_are_independent(api: Api) -> Verdict {
+    for region in Region::BOTH {
+        let name = format!("local-{region}");
+        let create = v1::CreateStreamRequest {
+            spec: Some(v1::StreamSpec {
+                name: name.clone(),
+                subjects: vec![name.clone()],
+                ..v1::StreamSpec::default()
+            }),
+            ..v1::CreateStreamRequest::default()
+        };
+        operator::retry(&api, INDEPENDENCE, || api.create_stream(region, create.clone())).await?;
+        let publish = v1::PublishRequest {
+            messages: vec![v1::Message {
+                subject: name,
+                ..v1::Message::default()
+            }],
+            ..v1::PublishRequest::default()
+        };
+        operator::retry(&api, INDEPENDENCE, || api.publish(region, publish.clone())).await?;
+    }
+    Ok(())
+}
+
+/// Waits until every stream passes its checks. Returns the last violation if a stream does not pass in time.
+pub async fn converge(api: Api) -> Verdict {
+    let deadline = Instant::now() + CONVERGE_TIMEOUT;
+    for stream in streams(&api) {
+        while let Err(violation) = check_stream(&api, stream).await {
+            if Instant::now() > deadline {
+                return Err(violation);
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+    Ok(())
+}
+
+async fn check_stream(api: &Api, stream: &'static str) -> Verdict {
+    let writer = find_writer(api, stream).await?;
+    let has_consumer = stream != BUCKET && api.scenario.consumers;
+    let was_split = api.history().was_split(stream, 0);
+    if has_consumer && was_split {
+        // A forced promotion may have preceded the arrival of the consumer.
+        operator::create_consumer(api, writer, stream).await?;
+    }
+    let stored = read(api, writer, stream).await?;
+    let mirrored = read(api, writer.other(), stream).await?;
+    let mut quarantined = Vec::new();
+    for region in Region::BOTH {
+        for copy in api
+            .list_mirrors(region, v1::ListMirrorsRequest::default())
+            .await?
+            .mirrors
+        {
+            if copy.role() == MirrorRole::Aside && copy.name.starts_with(stream) {
+                quarantined.push(read(api, region, &copy.name).await?);
+            }
+        }
+    }
+    check_contents(&api.history(), stream, &stored, &quarantined)?;
+    if stored != mirrored {
+        let only = |a: &Contents, b: &Contents| {
+            let differing = a.iter().filter(|(position, token)| b.get(*position) != Some(*token));
+            format!("{:?}", differing.take(8).collect::<Vec<_>>())
+        };
+        let (missing, extra) = (only(&stored, &mirrored), only(&mirrored, &stored));
+        let what = format!(
+            "the mirror of {stream} in {} is missing {missing}, and has {extra}",
+            writer.other()
+        );
+        return Err(violation(EQUAL_COPIES, what));
+    }
+    if has_consumer {
+        check_consumer(api, writer, stream, &stored).await?;
+    }
+    Ok(())
+}
+
+/// Returns the writer if the other region mirrors it. Rejoins a fenced copy.
+async fn find_writer(api: &Api, stream: &'static str) -> Result<Region, Violation> {
+    let mut roles = Vec::new();
+    for region in Region::BOTH {
+        let copy = operator::copy_of(api, region, stream).await?;
+        if copy.role() == MirrorRole::Fenced {
+            operator::rejoin(api, region, stream).await;
+        }
+        roles.push((copy.role(), copy.promoting));
+    }
+    let has_writer = roles.iter().any(|(role, _)| *role == MirrorRole::Writer);
+    if api.scenario.rescue && !has_writer {
+        // The rescue has rolled back a promotion.
+        operator::promote(api, Region::Eu, stream, true).await;
+    }
+    match roles[..] {
+        [(MirrorRole::Writer, _), (MirrorRole::Mirror, false)] => Ok(Region::Eu),
+        [(MirrorRole::Mirror, false), (MirrorRole::Writer, _)] => Ok(Region::Us),
+        _ => Err(violation(CONVERGENCE, format!("the roles of {stream} are {roles:?}"))),
+    }
+}
+
+async fn read(api: &Api, region: Region, stream: &str) -> Result<Contents, CallError> {
+    let (mut contents, mut start) = (Contents::new(), v1::start_position::At::Beginning(v1::Beginning {}));
+    loop {
+        let request = v1::FetchRequest {
+            stream: stream.to_owned(),
+            start: Some(v1::StartPosition { at: Some(start) }),
+            max_messages: 1_000,
+            ..v1::FetchRequest::default()
+        };
+        let page = api.fetch(region, request).await?;
+        contents.extend(
+            page.messages
+                .iter()
+                .map(identify)
+                .map(|(token, position)| (position, token)),
+        );
+        if page.caught_up {
+            return Ok(contents);
+        }
+        start = v1::start_position::At::Cursor(page.cursor);
+    }
+}
+
+/// Compares the writer's messages, and the messages that rejoins have quarantined, with the publishers' history.
+fn check_contents(history: &History, stream: &str, stored: &Contents, quarantined: &[Contents]) -> Verdict {
+    let mut seen = BTreeSet::new();
+    for (&(shard, sequence), token) in stored {
+        let at = format!("m{token} of {stream} at ({shard}, {sequence})");
+        if !seen.insert(token) {
+            return Err(violation(AT_MOST_ONCE, at));
+        }
+        if !history.messages[token].may_be_stored {
+            return Err(violation(HONEST_ERRORS, at));
+        }
+        if stream == ORDERS && sequence > 1 && !stored.contains_key(&(shard, sequence - 1)) {
+            return Err(violation(DENSE, format!("there is a gap before {at}")));
+        }
+    }
+    let copies = || std::iter::once(stored).chain(quarantined);
+    for (token, message) in history.messages.iter().filter(|(_, message)| message.stream == stream) {
+        let Some((region, position)) = message.ack else {
+            continue;
+        };
+        let is_superseded = |copy: &Contents| {
+            let mut later = copy.iter().filter(|(at, _)| **at > position);
+            later.any(|(_, other)| history.messages[other].subject == message.subject)
+        };
+        let is_kept = copies().any(|copy| copy.get(&position) == Some(token))
+            || (stream == JOBS && message.is_processed)
+            || (stream == BUCKET && copies().any(is_superseded));
+        if !is_kept {
+            let what = format!("{region} acknowledged m{token} of {stream} at {position:?}");
+            return Err(violation(DURABILITY, what));
+        }
+    }
+    Ok(())
+}
+
+async fn check_consumer(api: &Api, writer: Region, stream: &str, stored: &Contents) -> Verdict {
+    for (position, token) in stored {
+        if !api.history().message(*token).is_processed {
+            return Err(violation(
+                NO_SKIP,
+                format!("m{token} of {stream} at {position:?} in {writer}"),
+            ));
+        }
+    }
+    if stream == JOBS && !stored.is_empty() {
+        let what = format!("the work queue in {writer} retains processed jobs: {stored:?}");
+        return Err(violation(CONVERGENCE, what));
+    }
+    let request = v1::ListDeadLettersRequest {
+        stream: stream.to_owned(),
+        name: CONSUMER.to_owned(),
+        max_messages: 1_000,
+        ..v1::ListDeadLettersRequest::default()
+    };
+    let letters = api.list_dead_letters(writer, request).await?.letters;
+    let letters = letters.iter().filter_map(|letter| letter.message.as_ref());
+    let listed: BTreeSet<Token> = letters.map(|letter| identify(letter).0).collect();
+    let expected: BTreeSet<Token> = stored
+        .values()
+        .copied()
+        .filter(|token| is_poison(stream, *token))
+        .collect();
+    if listed != expected {
+        let what = format!("{writer} lists {listed:?} of {stream} instead of {expected:?}");
+        return Err(violation(DEAD_LETTERS, what));
+    }
+    let original = progress(api, writer, stream).await?;
+    let standby = progress(api, writer.other(), stream).await;
+    if standby.as_ref().ok() != Some(&original) {
+        let what =
+            format!("the consumer of {stream} is at {original:?} in {writer}, but its standby is at {standby:?}");
+        return Err(violation(FOLLOWING, what));
+    }
+    Ok(())
+}
+
+/// Returns the consumer's next sequence and its numbers of pending messages and dead letters, for each shard.
+async fn progress(api: &Api, region: Region, stream: &str) -> Result<Vec<[u64; 3]>, CallError> {
+    let request = v1::GetConsumerRequest {
+        stream: stream.to_owned(),
+        name: CONSUMER.to_owned(),
+        ..v1::GetConsumerRequest::default()
+    };
+    let shards = api
+        .get_consumer(region, request)
+        .await?
+        .consumer
+        .unwrap_or_default()
+        .shards;
+    Ok(shards
+        .iter()
+        .map(|shard| [shard.next, shard.pending, shard.dead_letters])
+        .collect())
+}

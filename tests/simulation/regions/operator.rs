@@ -1,0 +1,195 @@
+//! The operator: links the regions, creates the streams and their mirrors, and promotes and rejoins them.
+
+use mainstem::wire::v1;
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+use v1::{MirrorRole, RemoteRight};
+
+use super::api::{Api, CallError, Region};
+use super::node::GATEWAY_PORT;
+use super::rescue::{SURVIVOR, zone};
+use crate::invariants::{Verdict, violation};
+
+/// A stream of two shards with a maximum age that no simulation reaches.
+pub const ORDERS: &str = "orders";
+/// A work queue.
+pub const JOBS: &str = "jobs";
+/// A bucket, which keeps the last message of each subject.
+pub const BUCKET: &str = "KV_state";
+pub const CONSUMER: &str = "workers";
+
+const HOUR_US: u64 = 3_600_000_000;
+/// Maximum number of attempts of a command that must succeed.
+const ATTEMPTS_MAX: usize = 100;
+
+/// Returns the mirrored streams.
+pub fn streams(api: &Api) -> Vec<&'static str> {
+    let mut streams = vec![ORDERS, BUCKET];
+    streams.extend(api.scenario.consumers.then_some(JOBS));
+    streams
+}
+
+fn spec(api: &Api, stream: &str) -> v1::StreamSpec {
+    let mut spec = v1::StreamSpec {
+        name: stream.to_owned(),
+        subjects: vec![format!("{}.>", stream.trim_start_matches("KV_"))],
+        replicas: api.scenario.nodes[0] as u32,
+        duplicate_window_us: Some(HOUR_US / 2),
+        ..v1::StreamSpec::default()
+    };
+    if api.scenario.rescue {
+        spec.replicas = 1;
+        spec.placement.get_or_insert_default().zones = vec![zone(SURVIVOR)];
+    }
+    match stream {
+        BUCKET => spec.max_per_subject = 1,
+        JOBS => spec.set_retention(v1::RetentionPolicy::WorkQueue),
+        _ => {
+            spec.shards = 2;
+            spec.limits.get_or_insert_default().max_age_us = Some(HOUR_US);
+        }
+    }
+    spec
+}
+
+/// Repeats a command until it succeeds.
+pub async fn retry<T, F>(api: &Api, invariant: &'static str, command: impl Fn() -> F) -> Verdict
+where
+    F: Future<Output = Result<T, CallError>>,
+{
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        match command().await.map(drop) {
+            Ok(()) => return Ok(()),
+            Err(error) if attempts == ATTEMPTS_MAX => return Err(violation(invariant, error.to_string())),
+            Err(_) => api.pause(500).await,
+        }
+    }
+}
+
+pub async fn set_up(api: Api) -> Verdict {
+    const NAME: &str = "the regions can be set up";
+    let nodes = api.scenario.nodes;
+    for region in Region::BOTH {
+        let first_node = if region == Region::Eu { nodes[0] + 1 } else { 1 };
+        let rights = [
+            RemoteRight::Read,
+            RemoteRight::Publish,
+            RemoteRight::Mirror,
+            RemoteRight::TakeOver,
+        ];
+        let request = v1::SetRemoteRequest {
+            remote: Some(v1::Remote {
+                name: region.other().to_string(),
+                addresses: vec![format!("node-{first_node}:{GATEWAY_PORT}")],
+                rights: rights.map(i32::from).to_vec(),
+                ..v1::Remote::default()
+            }),
+            ..v1::SetRemoteRequest::default()
+        };
+        retry(&api, NAME, || api.set_remote(region, request.clone())).await?;
+    }
+    for stream in streams(&api) {
+        let request = v1::CreateStreamRequest {
+            spec: Some(spec(&api, stream)),
+            ..v1::CreateStreamRequest::default()
+        };
+        retry(&api, NAME, || api.create_stream(Region::Eu, request.clone())).await?;
+        if stream != BUCKET && api.scenario.consumers {
+            retry(&api, NAME, || create_consumer(&api, Region::Eu, stream)).await?;
+        }
+        let request = v1::CreateMirrorRequest {
+            name: stream.to_owned(),
+            cluster: Region::Eu.to_string(),
+            replicas: nodes[1] as u32,
+            ..v1::CreateMirrorRequest::default()
+        };
+        retry(&api, NAME, || api.create_mirror(Region::Us, request.clone())).await?;
+    }
+    Ok(())
+}
+
+pub async fn create_consumer(api: &Api, region: Region, stream: &str) -> Result<(), CallError> {
+    let spec = v1::ConsumerSpec {
+        stream: stream.to_owned(),
+        name: CONSUMER.to_owned(),
+        ack_wait_us: Some(2_000_000),
+        ..v1::ConsumerSpec::default()
+    };
+    let request = v1::CreateConsumerRequest { spec: Some(spec) };
+    api.create_consumer(region, request).await.map(drop)
+}
+
+/// Starts one operator task per stream. The tasks end once the history is quiet.
+pub fn spawn(api: &Api, runtime: &Runtime) -> Vec<JoinHandle<()>> {
+    let operate = |stream| runtime.spawn(operate(api.clone(), stream));
+    streams(api).into_iter().map(operate).collect()
+}
+
+/// Returns the state of a region's copy of a stream.
+pub async fn copy_of(api: &Api, region: Region, stream: &str) -> Result<v1::Mirror, CallError> {
+    let request = v1::ListMirrorsRequest {
+        name: stream.to_owned(),
+        ..v1::ListMirrorsRequest::default()
+    };
+    let mut mirrors = api.list_mirrors(region, request).await?.mirrors;
+    Ok(mirrors.pop().expect("a stream that is requested by name is listed"))
+}
+
+async fn operate(api: Api, stream: &'static str) {
+    let mut region = Region::Us;
+    loop {
+        api.pause(2_000).await;
+        if api.is_quiet() {
+            return;
+        }
+        match copy_of(&api, region, stream).await.map(|copy| copy.role()) {
+            Ok(MirrorRole::Mirror) => {
+                let force = api.scenario.forced && api.random(3) != 0;
+                promote(&api, region, stream, force).await;
+            }
+            Ok(MirrorRole::Fenced) => rejoin(&api, region, stream).await,
+            Ok(_) | Err(_) => {}
+        }
+        region = region.other();
+    }
+}
+
+pub async fn promote(api: &Api, region: Region, stream: &'static str, force: bool) {
+    if force {
+        api.history().begin_split(stream);
+    }
+    let what = format!(
+        "{} promotion of {stream} in {region}",
+        if force { "forced" } else { "planned" }
+    );
+    api.note(format!("{what} is requested"));
+    let request = v1::PromoteMirrorRequest {
+        name: stream.to_owned(),
+        force,
+        ..v1::PromoteMirrorRequest::default()
+    };
+    match api.promote_mirror(region, request).await {
+        Ok(_) => {
+            api.note(format!("{what} is done"));
+            let mut history = api.history();
+            history.promotions += 1;
+            // A planned promotion transfers the whole state, so the regions agree again.
+            if !force {
+                history.end_splits(stream);
+            }
+        }
+        Err(error) => api.note(format!("{what} failed: {error}")),
+    }
+}
+
+pub async fn rejoin(api: &Api, region: Region, stream: &str) {
+    let request = v1::RejoinMirrorRequest {
+        name: stream.to_owned(),
+        ..v1::RejoinMirrorRequest::default()
+    };
+    let rejoined = api.rejoin_mirror(region, request).await;
+    let rejoined = rejoined.map(|response| (response.aside, response.aside_from));
+    api.note(format!("rejoin of {stream} in {region}: {rejoined:?}"));
+}

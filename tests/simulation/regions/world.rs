@@ -1,0 +1,306 @@
+//! The event loop and the phases of a simulation of two regions.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstem::model::{NodeId, ReplicaId};
+use mainstem::raft::transport::PeerMethod;
+use mainstem::storage::{ClusterHints, PeerHint};
+use mainstem::wire::internal as pb;
+use prost::Message as _;
+use tokio::runtime::Runtime;
+
+use super::api::{Api, CLIENT_HOST, Region};
+use super::node::{Node, new_runtime};
+use super::planted::Planted;
+use super::{Scenario, checks, clients, operator};
+use crate::control_plane::founder;
+use crate::env::host::{self, UntilIdle};
+use crate::env::net::{MS, Net, NodeNo};
+use crate::invariants::{Verdict, violation};
+use crate::rng::Rng;
+
+/// One-way latency between the regions.
+const LINK_LATENCY: u64 = 20 * MS;
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Simulated time within which each phase must finish.
+const PHASE_TIMEOUT: u64 = 180_000 * MS;
+
+pub struct World {
+    pub scenario: Scenario,
+    pub rng: Rng,
+    pub net: Net,
+    pub nodes: Vec<Node>,
+    pub api: Api,
+    /// The runtime of all clients, and the time of its next timer.
+    clients: Runtime,
+    clients_deadline: Option<u64>,
+}
+
+impl World {
+    pub fn new(seed: u64, scenario: Scenario, dir: &Path) -> Self {
+        let net = Net::new(Rng::new(seed, 2));
+        let mut nodes: Vec<Node> = Vec::new();
+        for region in Region::BOTH {
+            for id in 1..=scenario.nodes[region as usize] {
+                let no = nodes.len() + 1;
+                for distant in nodes.iter().filter(|node| node.region != region) {
+                    net.set_latency(no, distant.no, LINK_LATENCY);
+                }
+                nodes.push(Node::new(
+                    no,
+                    region,
+                    NodeId::new(id as u64),
+                    dir.join(format!("node-{no}")),
+                ));
+            }
+        }
+        let clients = new_runtime();
+        let entered = clients.enter();
+        let api = Api::new(seed, scenario, &net, &nodes);
+        drop(entered);
+        Self {
+            scenario,
+            rng: Rng::new(seed, 1),
+            net,
+            nodes,
+            api,
+            clients,
+            clients_deadline: None,
+        }
+    }
+
+    pub fn note(&self, what: std::fmt::Arguments<'_>) {
+        self.api.history().note(what);
+    }
+
+    pub fn node(&mut self, no: NodeNo) -> &mut Node {
+        &mut self.nodes[no - 1]
+    }
+
+    pub fn nodes_of(&self, region: Region) -> Vec<NodeNo> {
+        let nodes = self.nodes.iter().filter(|node| node.region == region);
+        nodes.map(|node| node.no).collect()
+    }
+
+    /// Runs all phases.
+    pub fn run(&mut self) -> Verdict {
+        self.skew_clocks();
+        for region in Region::BOTH {
+            self.bootstrap(region)?;
+        }
+        self.complete("setup", operator::set_up(self.api.clone()))?;
+        let mut writers = clients::spawn(&self.api, &self.clients);
+        writers.extend(operator::spawn(&self.api, &self.clients));
+        self.clients_deadline = Some(host::now());
+        if self.scenario.planted == Some(Planted::SkippedSync) {
+            host::skip_one_sync_in(1);
+        }
+        self.inject_faults(self.scenario.chaos / 2)?;
+        if self.scenario.rescue {
+            self.lose_majority_and_rescue()?;
+        }
+        self.inject_faults(self.scenario.chaos / 2)?;
+        self.api.history().is_quiet = true;
+        self.heal();
+        self.cut_link();
+        self.complete("independence check", checks::regions_are_independent(self.api.clone()))?;
+        self.heal();
+        self.complete("last requests", async move {
+            futures_util::future::join_all(writers).await;
+            Ok(())
+        })?;
+        self.complete("convergence check", checks::converge(self.api.clone()))?;
+        for no in 1..=self.nodes.len() {
+            self.crash(no, true, 100 * MS)?;
+        }
+        self.complete("check after a power failure", checks::converge(self.api.clone()))
+    }
+
+    /// Founds a region's cluster on its first node, and joins the other nodes one at a time.
+    fn bootstrap(&mut self, region: Region) -> Verdict {
+        let members = self.nodes_of(region);
+        let first = members[0];
+        drop(self.node(first).open()?);
+        founder().store(self.node(first).disk.dir()).unwrap();
+        self.start(first)?;
+        let run = self.node(first).run.as_ref().expect("the node was started");
+        let (view, peers, runtime) = (run.view.clone(), run.peers.clone(), run.runtime.handle().clone());
+        self.run_until("bootstrap", || !view.nodes().is_empty())?;
+        for &no in &members[1..] {
+            let node = self.node(no);
+            let (id, join) = (node.id, node.facts(&*node.open()?).join_node());
+            let command = pb::MetaCommand {
+                op: Some(pb::meta_command::Op::JoinNode(join)),
+                ..pb::MetaCommand::default()
+            };
+            let proposal = bytes::Bytes::from(pb::MetaProposal { command: Some(command) }.encode_to_vec());
+            let (peers, catalog) = (peers.clone(), view.clone());
+            runtime.spawn(async move {
+                while catalog.node(id).is_none() {
+                    // The founder leads the catalog. The loop repeats a failed request.
+                    let _ = peers
+                        .call(NodeId::new(1), PeerMethod::MetaPropose, proposal.clone(), JOIN_TIMEOUT)
+                        .await;
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            });
+            self.run_until("join", || view.node(id).is_some())?;
+            let hint = |node: pb::NodeRecord| PeerHint {
+                node: NodeId::new(node.node_id),
+                address: node.peer_address,
+                meta_replica: Some(ReplicaId::new(node.meta_replica_id)),
+                seen: None,
+            };
+            let hints = ClusterHints {
+                founder: false,
+                meta_replica: ReplicaId::new(view.node(id).expect("the node has joined").meta_replica_id),
+                peers: view.nodes().into_iter().map(hint).collect(),
+            };
+            hints.store(self.node(no).disk.dir()).unwrap();
+            self.start(no)?;
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, no: NodeNo) -> Verdict {
+        self.note(format_args!("n{no} starts"));
+        self.nodes[no - 1].start(&self.net, self.scenario.planted)
+    }
+
+    /// Kills a node, and starts it again after `downtime`. If `power` is set, unsynced data may be lost.
+    pub fn crash(&mut self, no: NodeNo, power: bool, downtime: u64) -> Verdict {
+        let node = &mut self.nodes[no - 1];
+        let Some(run) = node.run.take() else { return Ok(()) };
+        node.restart_at = Some(host::now() + downtime);
+        if power {
+            self.net.power_off(no);
+        }
+        self.net.close_listener(no);
+        let checkpoint = node.disk.checkpoint();
+        let is_interrupted = run.write_done_at.is_some() && self.rng.one_in(2);
+        let store = run.end();
+        if is_interrupted {
+            store.commit_waiting();
+        }
+        if Arc::into_inner(store).is_none() {
+            return Err(violation("a stopped node releases its store", format!("n{no}")));
+        }
+        node.disk.crash(&checkpoint, power, &mut self.rng);
+        let how = if power { "loses power" } else { "is killed" };
+        self.note(format_args!("n{no} {how} for {} ms", downtime / MS));
+        Ok(())
+    }
+
+    /// Stops all nodes.
+    pub fn stop(&mut self) {
+        for run in self.nodes.iter_mut().filter_map(|node| node.run.take()) {
+            drop(run.end());
+        }
+    }
+
+    /// Runs the simulation until a client task has finished, and returns the task's verdict.
+    pub fn complete(&mut self, phase: &str, task: impl Future<Output = Verdict> + Send + 'static) -> Verdict {
+        self.note(format_args!("phase: {phase}"));
+        let task = self.clients.spawn(task);
+        self.clients_deadline = Some(host::now());
+        self.run_until(phase, || task.is_finished())?;
+        let verdict = futures_util::FutureExt::now_or_never(task).expect("the task has finished");
+        verdict.expect("the task does not panic")
+    }
+
+    fn run_until(&mut self, phase: &str, is_done: impl Fn() -> bool) -> Verdict {
+        let end = host::now() + PHASE_TIMEOUT;
+        while !is_done() {
+            if host::now() > end {
+                return Err(violation(checks::CONVERGENCE, format!("the phase {phase:?} timed out")));
+            }
+            self.run_for(20 * MS)?;
+        }
+        Ok(())
+    }
+
+    pub fn run_for(&mut self, duration: u64) -> Verdict {
+        let end = host::now() + duration;
+        while host::now() < end {
+            let timers = self.nodes.iter().filter_map(next_at);
+            let timers = timers.chain(self.clients_deadline).chain(self.net.next_at());
+            host::set_now(timers.fold(end, u64::min).max(host::now()));
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    /// Runs everything that is ready at the current time, in random order.
+    fn step(&mut self) -> Verdict {
+        let now = host::now();
+        self.net.advance(now);
+        let due = self
+            .nodes
+            .iter()
+            .filter(|node| next_at(node).is_some_and(|at| at <= now));
+        let mut ready: BTreeSet<NodeNo> = due.map(|node| node.no).collect();
+        ready.extend(self.clients_deadline.filter(|at| *at <= now).map(|_| CLIENT_HOST));
+        ready.extend(self.net.take_ready());
+        while !ready.is_empty() {
+            let mut order: Vec<NodeNo> = ready.into_iter().collect();
+            self.rng.shuffle(&mut order);
+            for no in order {
+                if no == CLIENT_HOST {
+                    host::set_wall_offset_ms(0);
+                    self.clients_deadline = self.clients.block_on(UntilIdle);
+                } else {
+                    self.slice(no)?;
+                }
+            }
+            ready = self.net.take_ready();
+        }
+        self.api.history().violation.take().map_or(Ok(()), Err)
+    }
+
+    /// Completes a node's disk operations that are due, and runs the node until it is idle.
+    fn slice(&mut self, no: NodeNo) -> Verdict {
+        let now = host::now();
+        if self.node(no).restart_at.is_some_and(|at| at <= now) {
+            self.start(no)?;
+        }
+        let node = &mut self.nodes[no - 1];
+        let Some(run) = node.run.as_mut() else { return Ok(()) };
+        if run.paused_until > now {
+            // Handle the network events when the pause ends.
+            run.deadline = Some(now);
+            return Ok(());
+        }
+        host::set_wall_offset_ms(node.wall_offset_ms);
+        let entered = run.runtime.enter();
+        if run.write_done_at.take_if(|at| *at <= now).is_some() {
+            node.disk.commit(&run.store);
+        }
+        if run.flush_at <= now {
+            run.flush_at = now + self.rng.range(2_000, 15_000) * MS;
+            run.store.state().flush().expect("the state can be flushed");
+        }
+        drop(entered);
+        run.deadline = run.runtime.block_on(UntilIdle);
+        if run.write_done_at.is_none() && run.store.has_waiting() {
+            let micros_max = if self.rng.one_in(30) { 30_000 } else { 500 };
+            run.write_done_at = Some(now + self.rng.range(50, micros_max) * 1_000);
+        }
+        if let Some(error) = run.start_error.get() {
+            return Err(violation("a node restarts after a crash", format!("n{no}: {error}")));
+        }
+        if let Some(failure) = run.tasks.failures().borrow().as_ref() {
+            return Err(violation("no task fails", format!("n{no}: {failure:?}")));
+        }
+        if let Some(poison) = run.store.poisoned().borrow().as_ref() {
+            return Err(violation("a store is not poisoned", format!("n{no}: {poison:?}")));
+        }
+        Ok(())
+    }
+}
+
+fn next_at(node: &Node) -> Option<u64> {
+    node.run.as_ref().map(|run| run.next_at()).or(node.restart_at)
+}
