@@ -33,6 +33,7 @@ from mainstem.errors import (
     Unsupported,
 )
 from mainstem.messages import Ack, HeaderList, Message, Start, StoredMessage
+from mainstem.mirrors import MirrorInfo, Rejoined
 
 __all__ = [
     "AccessDenied",
@@ -58,11 +59,13 @@ __all__ = [
     "MainstemError",
     "Message",
     "MessageNotFound",
+    "MirrorInfo",
     "NotFound",
     "PermissionDenied",
     "ProducerFenced",
     "Publisher",
     "Reader",
+    "Rejoined",
     "Retry",
     "ServerInfo",
     "ShardInfo",

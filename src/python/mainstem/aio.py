@@ -37,11 +37,12 @@ from mainstem.messages import (
     microseconds_of,
     span_us,
 )
+from mainstem.mirrors import MirrorInfo, Rejoined
 from mainstem.publisher import Messages, Publisher, expectation, with_timeout
 from mainstem.reader import Reader, filters_of
 from mainstem.subscription import Subscription
 from mainstem.tasks import CLOSE_SECONDS, Live
-from mainstem.v1 import access_pb2, publish_pb2, read_pb2
+from mainstem.v1 import access_pb2, gateway_pb2, publish_pb2, read_pb2
 from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import consumer_pb2 as wire
 
@@ -444,7 +445,7 @@ class Client(Live):
         name: str,
         *,
         prefetch: int = 100,
-        retry_for: float = 60.0,
+        retry_for: float | None = None,
         priority: int = 0,
         min_behind: int = 0,
         min_ack_pending: int = 0,
@@ -459,6 +460,8 @@ class Client(Live):
         These arguments apply to sessions, but not to `fetch`:
 
         - `prefetch`: the maximum number of messages buffered in this client or in flight to it.
+        - `retry_for`: the seconds for which a session is reopened. Default: 60, and no limit while a reachable mirror
+          has the consumer and the stream's writer is unreachable.
         - `priority`: this client receives messages only while no client with a lower number accepts any.
         - `min_behind`, `min_ack_pending`: this client receives messages from a shard only while at least this many are
           undelivered or unacknowledged, respectively.
@@ -567,6 +570,33 @@ class Client(Live):
             drop=drop,
         )
         return (await self._connection.call(rpc.SETTLE_DEAD_LETTERS, request, repeat=Repeat.UNSAFE)).settled
+
+    # ---- mirrors
+
+    async def create_mirror(self, stream: str, cluster: str, *, replicas: int = 0) -> MirrorInfo:
+        """Mirrors a stream of a linked cluster. Succeeds if the mirror exists. Default replicas: as in the origin."""
+        request = gateway_pb2.CreateMirrorRequest(
+            namespace=self._namespace, name=stream, cluster=cluster, replicas=replicas, request_id=_request_id()
+        )
+        return MirrorInfo.of((await self._connection.call(rpc.CREATE_MIRROR, request)).mirror)
+
+    async def mirrors(self) -> list[MirrorInfo]:
+        """Lists the streams that another cluster writes or used to write."""
+        request = gateway_pb2.ListMirrorsRequest(namespace=self._namespace)
+        return [MirrorInfo.of(mirror) for mirror in (await self._connection.call(rpc.LIST_MIRRORS, request)).mirrors]
+
+    async def promote_mirror(self, stream: str, *, force: bool = False) -> MirrorInfo:
+        """Makes this cluster the stream's writer.
+
+        With `force`, the current writer is not contacted, and messages that were not mirrored yet remain only there.
+        """
+        request = gateway_pb2.PromoteMirrorRequest(namespace=self._namespace, name=stream, force=force)
+        return MirrorInfo.of((await self._connection.call(rpc.PROMOTE_MIRROR, request, repeat=Repeat.UNSAFE)).mirror)
+
+    async def rejoin_mirror(self, stream: str) -> Rejoined:
+        """Makes a stream that was taken over a mirror of its new writer. A diverged copy is kept under another name."""
+        request = gateway_pb2.RejoinMirrorRequest(namespace=self._namespace, name=stream)
+        return Rejoined.of(await self._connection.call(rpc.REJOIN_MIRROR, request, repeat=Repeat.UNSAFE))
 
 
 def _request_id() -> str:

@@ -498,3 +498,8 @@ class Client(Live):
     reset_consumer = blocking(aio.Client.reset_consumer)
     dead_letters = blocking(aio.Client.dead_letters)
     settle_dead_letters = blocking(aio.Client.settle_dead_letters)
+
+    create_mirror = blocking(aio.Client.create_mirror)
+    mirrors = blocking(aio.Client.mirrors)
+    promote_mirror = blocking(aio.Client.promote_mirror)
+    rejoin_mirror = blocking(aio.Client.rejoin_mirror)

@@ -258,10 +258,16 @@ class Watch(Sequential[Entry]):
         self._replayed: dict[str, Entry] = {}
         self._reader = self._read("new" if from_now else "beginning")
 
-    def _read(self, start: StartAt) -> Reader:
+    def _read(self, start: StartAt, replaces: Reader | None = None) -> Reader:
         watch = read_pb2.ReadWatch(history=self._history)
         return Reader(
-            self._connection, self.stream, start=start, follow=self._follow, filters=self._subjects, watch=watch
+            self._connection,
+            self.stream,
+            start=start,
+            follow=self._follow,
+            filters=self._subjects,
+            watch=watch,
+            replaces=replaces,
         )
 
     async def __aenter__(self) -> Watch:
@@ -301,10 +307,13 @@ class Watch(Sequential[Entry]):
                 # A later message describes each revision that was replaced or has expired.
                 continue
             except MainstemError as error:
-                if error.reason != "WATCH_EXPIRED" or not self._starts_with_values:
+                if error.reason not in ("WATCH_EXPIRED", "BAD_CURSOR") or not self._starts_with_values:
                     raise
-                # A delete marker expired before it was read, so the current values are compared with the reported ones.
-                self._unconfirmed, self._reader = set(self._revisions), self._read("beginning")
+                if error.reason == "BAD_CURSOR":
+                    # A forced region failover lost changes. Their revisions are reused, so report every value again.
+                    self._revisions = dict.fromkeys(self._revisions, 0)
+                # A deletion may have been missed, so the current values are compared with the reported ones.
+                self._unconfirmed, self._reader = set(self._revisions), self._read("beginning", self._reader)
                 continue
             if has_messages:
                 while message := self._reader.take():

@@ -6,7 +6,7 @@ import itertools
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from mainstem.keys import Key, KeyGate
@@ -26,10 +26,16 @@ _LATE_REDELIVERY_LIMIT = 60.0
 _STALE, _LOST = 2 / 3, 0.9
 
 
+def is_common(common_below: Sequence[int], place: Place) -> bool:
+    """Whether the copies of a stream before and after a region failover have the same message at this place."""
+    shard, sequence = place
+    return shard < len(common_below) and sequence < common_below[shard]
+
+
 class Delivered(StoredMessage):
     """A message of a consumer."""
 
-    __slots__ = ("_tie", "attempt", "is_settled", "ordering_key", "retry_delay_us", "session", "stale_at")
+    __slots__ = ("_tie", "_token", "attempt", "is_settled", "ordering_key", "retry_delay_us", "session", "stale_at")
 
     attempt: int
     """The number of deliveries, including this one."""
@@ -44,6 +50,8 @@ class Delivered(StoredMessage):
     is_settled: bool
     """The application has called `ack`, `nak` or `term`."""
     _tie: Tie
+    _token: bytes
+    """The resume token of the session or call that delivered it."""
 
     @property
     def at(self) -> Place:
@@ -276,6 +284,23 @@ class Buffer(Generic[D]):
             self._late.clear()
             self._repeated.clear()
             self.gate = None
+
+    def failed_over(self, common_below: Sequence[int]) -> None:
+        """Forgets the messages that a region failover has lost, because the new writer reuses their sequences."""
+        with self._lock:
+            self._held = {at: held for at, held in self._held.items() if is_common(common_below, at)}
+            self._remember(dict.fromkeys(self._repeated.difference(self._held), 0))
+            self._repeated.intersection_update(self._held)
+            # A first attempt shows that the new writer never knew of the delivery, and has ignored its ack.
+            self._late = {
+                at: (max(attempt, 1), until)
+                for at, (attempt, until) in self._late.items()
+                if is_common(common_below, at)
+            }
+            if self.gate:
+                for at in self.gate.places():
+                    if not is_common(common_below, at):
+                        self.gate.release(at)
 
     def disconnected(self, unconfirmed: set[Place], *, is_exclusive: bool) -> None:
         """Handles the end of a session. The acks of the `unconfirmed` messages will be resent.

@@ -44,6 +44,8 @@ _RETRY_IF_NO_EFFECT = {StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED}
 _RETRY_IF_IDEMPOTENT = {*_RETRY_IF_NO_EFFECT, StatusCode.UNKNOWN, StatusCode.CANCELLED, StatusCode.INTERNAL}
 _REDIRECTED_METHODS = {method.path for method in (rpc.PUBLISH, rpc.GET, rpc.GET_MANY)}
 _REDIRECTED_METHODS |= {rpc.PUBLISH_SESSION.path, rpc.READ_SESSION.path}
+# These follow only a mirror's redirect. Another stream of the same name may be unrelated, and acks can delete messages.
+_CONSUMER_METHODS = {rpc.CONSUME.path, rpc.CONSUME_SESSION.path}
 
 
 class Repeat(Enum):
@@ -187,9 +189,10 @@ class Connection(Live):
             self._leaders[stream] = address
 
     def _redirect_target(self, error: MainstemError, path: str) -> Connection | None:
-        """Returns a connection to the linked cluster that an error names. Only publishes and reads are redirected."""
+        """Returns a connection to the linked cluster that an error names. Administration is never redirected."""
         cluster = error.metadata.get("cluster")
-        if not cluster or path not in _REDIRECTED_METHODS or self._is_redirect or self._closed:
+        follows = path in _REDIRECTED_METHODS or (path in _CONSUMER_METHODS and error.reason == "STREAM_IS_MIRROR")
+        if not cluster or not follows or self._is_redirect or self._closed:
             return None
         if cluster not in self._linked:
             # Retries start from this connection, because the stream may move again.
@@ -204,6 +207,9 @@ class Connection(Live):
                 known[address.name] = Address(address.name, given=address.given)
                 linked._addresses.append(known[address.name])
             known[address.name].wanted = address.wanted
+            known[address.name].failed_at = max(known[address.name].failed_at, address.failed_at)
+        if linked._current.has_failed:
+            linked._current = next((a for a in linked._addresses if a.wanted and not a.has_failed), linked._current)
         return linked
 
     def _find(self, name: str) -> Address | None:
@@ -418,7 +424,9 @@ class Connection(Live):
                     linked = self._redirect_target(error, method.path)
                     if not linked:
                         raise
-                    there = linked.call(method, request, repeat=repeat, stream=stream, again=repeated, newer=newer)
+                    there = linked.call(
+                        method, request, repeat=repeat, stream=stream, wait=wait, again=repeated, newer=newer
+                    )
                     answer = await _await_redirected(there)
             except MainstemError as error:
                 self.move_on(address, error)
@@ -446,25 +454,41 @@ class Connection(Live):
         retry_for: float,
         *,
         is_reconnect: bool = False,
+        awaits_promotion: bool = False,
     ) -> tuple[Session[Q, A], A]:
         """Opens a session, retrying after retryable errors. Returns the session and its first frame, `opened`.
 
-        Only a reconnect waits at the user's session quota, because its previous session may still count.
+        Only a reconnect waits at the user's session quota, because its previous session may still count. With
+        `awaits_promotion`, `retry_for` does not apply while a mirror is reachable and the stream's writer is not.
         """
-        started, backoff, tried = time.monotonic(), Backoff(), 0
+        started, backoff, tried, has_warned = time.monotonic(), Backoff(), 0, False
         while True:
             tried += 1
+            linked = None
             try:
-                return await self._open_once(method, first(), stream)
+                try:
+                    return await self._open_once(method, first(), stream)
+                except MainstemError as error:
+                    if not (linked := self._redirect_target(error, method.path)):
+                        raise
+                # Every retry starts in the client's own cluster, which knows whether the stream has moved again.
+                return await linked.open(method, first, stream, 0.0, is_reconnect=is_reconnect)
             except MainstemError as error:
-                if linked := self._redirect_target(error, method.path):
-                    return await linked.open(method, first, stream, retry_for, is_reconnect=is_reconnect)
-                if not may_repeat(error):
+                if not may_repeat(error) and not (linked and error.reason == "STREAM_IS_MIRROR"):
                     raise
+                if awaits_promotion and linked and _is_writer_unreachable(error):
+                    started = time.monotonic()
+                    if not has_warned:
+                        has_warned = True
+                        _log.warning("%s is waiting for its writer to return, or for a promotion: %s", stream, error)
                 limit = retry_for
                 if error.reason == "QUOTA_EXCEEDED" and not is_reconnect:
                     limit = min(retry_for, _QUOTA_GRACE)
-                elif error.reason == "QUOTA_EXCEEDED" and time.monotonic() >= self._quota_warning_at:
+                elif (
+                    error.reason == "QUOTA_EXCEEDED"
+                    and not self._is_redirect
+                    and time.monotonic() >= self._quota_warning_at
+                ):
                     self._quota_warning_at = time.monotonic() + _QUOTA_WARNING_INTERVAL
                     _log.warning("a session of %s is waiting to reconnect: %s", stream, error)
                 if tried < len(self.servers) or error.reason == "CONNECTION_FULL":
@@ -529,6 +553,11 @@ def after_all(error: MainstemError, repeat: Repeat, may_have: bool) -> MainstemE
     return error.copy(retry=Retry.MAY_HAVE_HAPPENED) if may_have and denies else error
 
 
+def _is_writer_unreachable(error: MainstemError) -> bool:
+    """Classifies the last error of a redirect. The last address that was tried may be a node of the lost region."""
+    return error.reason == "CLUSTER_UNREACHABLE" or error.reason in _CONNECTION_FAILURES
+
+
 async def _await_redirected(call: Coroutine[Any, Any, A]) -> A:
     """Awaits a call that was redirected to a linked cluster."""
     try:
@@ -542,5 +571,6 @@ async def _await_redirected(call: Coroutine[Any, Any, A]) -> A:
         raise moved from None
     # The leader belongs to the linked cluster, so this client must not connect to it.
     untyped: Any = answer
-    untyped.ClearField("leader")
+    if "leader" in untyped.DESCRIPTOR.fields_by_name:
+        untyped.ClearField("leader")
     return answer

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from mainstem import rpc
-from mainstem.buffer import D, Delivered
+from mainstem.buffer import D, Delivered, is_common
 from mainstem.connection import Connection, may_repeat
 from mainstem.errors import MainstemError, TimedOut, closed, invalid, lost, timed_out
 from mainstem.feed import IDLE_TIMEOUT, ConsumerOptions, Feed
@@ -19,6 +19,7 @@ from mainstem.v1 import consumer_pb2 as wire
 
 _log = logging.getLogger("mainstem.feed")
 
+_VOIDED = "an ack may not have been applied: the consumer was reset, or a forced region failover lost the message"
 _RETRY_INTERVAL = 0.1
 # The longest wait that the server allows in one call.
 _FETCH_SECONDS = 30.0
@@ -36,7 +37,9 @@ class Dispatcher(Feed[D]):
         if options.prefetch < 1:
             raise invalid(f"prefetch must be at least 1, and is {options.prefetch}")
         super().__init__(connection, options, kind)
-        self._batcher = AckBatcher(lambda acks: self._consume(acks, 0, 0.0), self._label)
+        self._batcher = AckBatcher(lambda acks, token: self._consume(acks, token, 0, 0.0), self._label)
+        # The resume token of the last fetch.
+        self._fetch_token = b""
         self._fetches: set[asyncio.Task[list[D]]] = set()
         self._closing: asyncio.Task[None] | None = None
         self._yielded_at = 0.0
@@ -134,24 +137,28 @@ class Dispatcher(Feed[D]):
             self.buffer.in_order = self._spec.ack == wire.ACK_POLICY_ALL
         while True:
             left = max(end - time.monotonic(), 0.0)
-            response = await self._consume([], count, min(left, _FETCH_SECONDS))
+            response = await self._consume([], self._fetch_token, count, min(left, _FETCH_SECONDS))
+            self._fetch_token = response.resume_token
+            if response.HasField("failover"):
+                self.buffer.failed_over(response.failover.common_below)
             if response.deliveries or left <= _FETCH_SECONDS:
                 break
         found = []
         for delivery in response.deliveries:
             message = self._kind.from_proto(delivery.message)
-            self._label_deliveries((message,), delivery, 0)
+            self._label_deliveries((message,), delivery, 0, self._fetch_token)
             self.buffer.prolong(message)
             self.buffer.hold(message)
             found.append(message)
         return found
 
-    async def _consume(self, acks: list[wire.Ack], count: int, wait: float) -> wire.ConsumeResponse:
+    async def _consume(self, acks: list[wire.Ack], token: bytes, count: int, wait: float) -> wire.ConsumeResponse:
         request = wire.ConsumeRequest(
             namespace=self._connection.config.namespace,
             stream=self.options.stream,
             consumer=self.options.name,
             acks=acks,
+            resume_token=token,
             max_messages=count,
             wait_us=round(wait * 1e6),
         )
@@ -165,27 +172,38 @@ class Dispatcher(Feed[D]):
         """Sends an ack of any kind for these messages."""
         self._enter()
         verdicts = [self.settle(message, kind, delay_us, reason) for message in messages]
-        valid = [verdict for verdict in verdicts if verdict.message.session in self._session_ids]
+        valid = [verdict for verdict in verdicts if self._is_valid(verdict.message)]
         uses_session = self._task is not None and not self._finishing
-        if uses_session or (self.acks_in_background and not confirm and kind == wire.ACK_KIND_DONE):
-            for verdict in valid:
+        in_background = self.acks_in_background and not confirm and kind == wire.ACK_KIND_DONE
+        by_token: dict[bytes, list[Verdict]] = {}
+        for verdict in valid:
+            if in_background or (uses_session and not self._needs_call(verdict.message)):
                 self.queue(verdict)
-        elif valid:
-            await self._send_now(valid)
-        if confirm and len(valid) < len(verdicts):
-            raise lost("the consumer was reset: the message will be redelivered")
+            else:
+                by_token.setdefault(verdict.message._token, []).append(verdict)
+        voided = self._voided
+        applied = [await self._send_now(some, token) for token, some in by_token.items()]
+        if confirm and (len(valid) < len(verdicts) or not all(applied) or voided != self._voided):
+            raise lost(_VOIDED)
         if confirm and uses_session:
             await self._wait_for_confirmation({message.shard for message in messages})
 
-    async def _send_now(self, verdicts: list[Verdict]) -> None:
+    def _needs_call(self, message: Delivered) -> bool:
+        """Whether the message was fetched from a copy of the stream that the session may not be using."""
+        return message.session == 0 and message._token != self._token
+
+    async def _send_now(self, verdicts: list[Verdict], token: bytes) -> bool:
+        """Returns false if a region failover has lost one of the messages."""
         acks: list[wire.Ack] = []
         for verdict in verdicts:
             verdict.add_to(acks)
         try:
-            await self._consume(acks, 0, 0.0)
+            response = await self._consume(acks, token, 0, 0.0)
         except BaseException:
             self.buffer.hold_again([at for one in verdicts if one.earlier for at in (*one.earlier, one.message.at)])
             raise
+        common_below = response.failover.common_below
+        return not response.HasField("failover") or all(is_common(common_below, one.message.at) for one in verdicts)
 
     def settle(self, message: Delivered, kind: Any, delay_us: int = 0, reason: str = "") -> Verdict:
         """Applies an ack to the buffer before it is sent. Can be called from any thread."""
@@ -194,17 +212,17 @@ class Dispatcher(Feed[D]):
             self.buffer.prolong(message)
             return verdict
         message.is_settled = True
-        if message.session in self._session_ids:
+        if self._is_valid(message):
             is_cumulative = kind == wire.ACK_KIND_DONE and self._spec.ack == wire.ACK_POLICY_ALL
             is_done = kind != wire.ACK_KIND_RETURN
             verdict.earlier = self.buffer.settled(message, is_done=is_done, with_earlier=is_cumulative)
         return verdict
 
     def queue(self, verdict: Verdict) -> None:
-        """Sends an ack in the background, unless a reset has voided it."""
-        if verdict.message.session not in self._session_ids:
+        """Sends an ack in the background, unless a reset or a region failover has voided it."""
+        if not self._is_valid(verdict.message):
             return
-        if self._task is None or self._finishing:
+        if self._task is None or self._finishing or self._needs_call(verdict.message):
             self._batcher.add(verdict)
             return
         ticket = self._outbox.add((verdict,))
@@ -232,7 +250,7 @@ class Dispatcher(Feed[D]):
             self._confirmed.clear()
             await self._confirmed.wait()
             if self._voided != voided:
-                raise lost("the consumer was reset: the acks may not have been applied")
+                raise lost(_VOIDED)
             if task.done() and not self._outbox.is_confirmed(ticket, shards):
                 raise task.result().copy()
 

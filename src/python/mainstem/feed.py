@@ -6,13 +6,13 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic
 
 from mainstem import rpc
 from mainstem.admin import ACK_WAIT_US
-from mainstem.buffer import Buffer, D, Delivered
+from mainstem.buffer import Buffer, D, Delivered, is_common
 from mainstem.connection import Connection, may_repeat
 from mainstem.errors import AccessDenied, ConsumerNotFound, MainstemError, NotFound, closed, lost
 from mainstem.keys import Key, KeyGate
@@ -31,6 +31,7 @@ IDLE_TIMEOUT = 6.0
 """The server sends a heartbeat every 5 seconds."""
 # How long a session that is being left may take to deliver its last acks.
 _LEAVE_TIMEOUT = 1.0
+_RETRY_FOR_DEFAULT = 60.0
 _CREDIT_BYTES = 8 << 20
 
 
@@ -41,7 +42,7 @@ class ConsumerOptions:
     stream: str
     name: str
     prefetch: int
-    retry_for: float
+    retry_for: float | None
     batch_acks: bool
     priority: int
     min_behind: int
@@ -65,7 +66,11 @@ class Feed(Generic[D]):
         self._reset_revision: int | None = None
         # The sessions since the last reset; 0 stands for `fetch`. Acks for other sessions are void.
         self._session_ids = {0}
-        # How many resets have voided unconfirmed acks.
+        # For the sessions before a region failover: by shard, the sequence from which their messages were lost.
+        self._common_below: dict[int, Sequence[int]] = {}
+        # The resume token of the last session.
+        self._token = b""
+        # How many resets and failovers have voided unconfirmed acks.
         self._voided = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[MainstemError] | None = None
@@ -85,6 +90,11 @@ class Feed(Generic[D]):
     async def end(self, timeout: float) -> None:
         """Closes the consumer, and logs a failure."""
         raise NotImplementedError
+
+    def _is_valid(self, message: Delivered) -> bool:
+        """Whether the message can still be acknowledged: neither a reset nor a region failover has voided it."""
+        common_below = self._common_below.get(message.session)
+        return message.session in self._session_ids and (common_below is None or is_common(common_below, message.at))
 
     def _start(self) -> asyncio.Task[MainstemError]:
         """The background task, which is restarted if it has ended."""
@@ -133,7 +143,9 @@ class Feed(Generic[D]):
                 return True
             session.failed(self._leaving[0] if self._leaving else lost("the server closed the session"))
         except MainstemError as error:
-            if not may_repeat(error):
+            if error.reason in ("STREAM_IS_MIRROR", "HANDING_OVER"):
+                self._return_prefetched()
+            elif not may_repeat(error):
                 raise
         finally:
             writer.cancel()
@@ -156,13 +168,15 @@ class Feed(Generic[D]):
             min_behind=options.min_behind,
             min_ack_pending=options.min_ack_pending,
             client=options.client_name,
+            resume_token=self._token,
         )
         session, response = await self._connection.open(
             rpc.CONSUME_SESSION,
             lambda: wire.ConsumeSessionRequest(open=opening),
             options.stream,
-            options.retry_for,
+            _RETRY_FOR_DEFAULT if options.retry_for is None else options.retry_for,
             is_reconnect=self._consumer_id != 0,
+            awaits_promotion=self._consumer_id != 0 and options.retry_for is None,
         )
         consumer = response.opened.consumer
         if self._consumer_id not in (0, consumer.id):
@@ -170,12 +184,15 @@ class Feed(Generic[D]):
             raise ConsumerNotFound(
                 f"consumer {options.name!r} was deleted and recreated under the same name", reason="CONSUMER_NOT_FOUND"
             )
-        self._consumer_id = consumer.id
+        self._consumer_id, self._token = consumer.id, response.opened.resume_token
+        if response.opened.HasField("failover"):
+            self._follow_failover(list(response.opened.failover.common_below))
         if self._reset_revision is not None and consumer.reset_revision > self._reset_revision:
             self._voided += bool(self._outbox.unconfirmed)
             self._outbox.discard()
             self._confirmed.set()
             self._session_ids = {0}
+            self._common_below = {}
             self._naks.clear()
             self.buffer.reset()
         self._reset_revision = consumer.reset_revision
@@ -192,6 +209,18 @@ class Feed(Generic[D]):
                 self.buffer.gate = self.buffer.gate or KeyGate()
         return session
 
+    def _follow_failover(self, common_below: Sequence[int]) -> None:
+        """Continues in another copy of the stream. Keeps only the acks of messages that both copies have."""
+        self._return_prefetched()
+        # The server checks the acks of fetched messages by their own tokens.
+        for session in self._session_ids - {0}:
+            earlier = self._common_below.get(session, common_below)
+            self._common_below[session] = [min(pair) for pair in zip(earlier, common_below, strict=False)]
+        self.buffer.failed_over(common_below)
+        if self._outbox.trim(common_below):
+            self._voided += 1
+            self._confirmed.set()
+
     def _disconnected(self) -> None:
         # Without acks, a delivered message is done and is not redelivered.
         is_exclusive = self._spec.sharing == wire.CONSUMER_SHARING_EXCLUSIVE and self._spec.ack != wire.ACK_POLICY_NONE
@@ -202,9 +231,13 @@ class Feed(Generic[D]):
         """Returns the prefetched messages, including those still in flight, and then reconnects."""
         if self._leaving is None:
             self._leaving = why, asyncio.get_running_loop().call_later(_LEAVE_TIMEOUT, session.failed, why)
+        self._return_prefetched()
+        self._work.set()
+
+    def _return_prefetched(self) -> None:
+        # Without acks, the server would not redeliver them.
         if self._spec.ack != wire.ACK_POLICY_NONE:
             self._return_unused(self.buffer.clear())
-        self._work.set()
 
     def _return_unused(self, messages: list[D]) -> None:
         """Returns messages that the application has not seen. Their delivery does not count as an attempt."""
@@ -291,7 +324,7 @@ class Feed(Generic[D]):
         messages = messages_of(batch.batch, self._kind)
         self._requested = max(self._requested - len(messages), 0)
         self._used_bytes += len(batch.batch.batch)
-        self._label_deliveries(messages, batch, self._session_id)
+        self._label_deliveries(messages, batch, self._session_id, self._token)
         if self.buffer.gate:
             # An older server reports no keys. All messages of a shard then count as one key.
             for message, key in zip(messages, batch.keys or [0] * len(messages), strict=True):
@@ -305,7 +338,7 @@ class Feed(Generic[D]):
         self._work.set()
 
     def _label_deliveries(
-        self, messages: Iterable[Delivered], delivery: wire.ConsumeBatch | wire.Delivery, session: int
+        self, messages: Iterable[Delivered], delivery: wire.ConsumeBatch | wire.Delivery, session: int, token: bytes
     ) -> None:
         attempt, delay, steps = delivery.attempt, delivery.retry_delay_us, self._spec.backoff_us
         if steps and not delivery.HasField("retry_delay_us"):
@@ -313,7 +346,7 @@ class Feed(Generic[D]):
             delay = steps[min(attempt, len(steps)) - 1]
         for message in messages:
             message.attempt, message.session, message.retry_delay_us = attempt, session, delay
-            message.is_settled = False
+            message.is_settled, message._token = False, token
 
     def _receive_confirmation(self, acked: wire.ConsumeAcked) -> None:
         self._outbox.confirm(acked)

@@ -47,6 +47,10 @@ class KeyGate:
             if not messages:
                 del self._claims[key]
 
+    def places(self) -> list[Place]:
+        """The claimed messages."""
+        return list(self._keys)
+
     def arrived(self, message: Delivered, expired_before: float) -> None:
         """Ends the claim on a key that the server has taken back and delivers again."""
         claim = self._claims.get(message.ordering_key)

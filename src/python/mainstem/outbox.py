@@ -153,6 +153,20 @@ class Outbox:
         self._sent_through = self._confirmed_through
         return {place for ack in self._queued if ack.kind in _FINAL for place in _places(ack)}
 
+    def trim(self, common_below: Sequence[int]) -> bool:
+        """Drops the acks of messages that a region failover has lost. Returns whether any of them was final.
+
+        Only valid between sessions.
+        """
+        has_dropped = False
+        for ack in self._queued:
+            limit = common_below[ack.shard] if ack.shard < len(common_below) else 0
+            count = min(ack.count, max(limit - ack.sequence, 0))
+            has_dropped = has_dropped or (count < ack.count and ack.kind in _FINAL)
+            ack.count = count
+        self._queued = [ack for ack in self._queued if ack.count]
+        return has_dropped
+
     def discard(self) -> None:
         """Drops all acks. Only valid between sessions."""
         self._queued.clear()
@@ -161,13 +175,13 @@ class Outbox:
 
 
 class AckBatcher:
-    """Sends the acks of fetched messages in the background. Each shard has at most one call in flight."""
+    """Sends the acks of fetched messages in the background. Each shard and resume token has one call at a time."""
 
-    def __init__(self, send: Callable[[list[wire.Ack]], Awaitable[object]], name: str) -> None:
+    def __init__(self, send: Callable[[list[wire.Ack], bytes], Awaitable[object]], name: str) -> None:
         self._send = send
         self._name = name
-        self._queued: dict[int, list[wire.Ack]] = {}
-        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._queued: dict[tuple[int, bytes], list[wire.Ack]] = {}
+        self._tasks: dict[tuple[int, bytes], asyncio.Task[None]] = {}
         self._failure: MainstemError | None = None
 
     @property
@@ -175,26 +189,27 @@ class AckBatcher:
         return not self._tasks and self._failure is None
 
     def add(self, verdict: Verdict) -> None:
-        shard = verdict.message.shard
-        verdict.add_to(self._queued.setdefault(shard, []))
-        if shard not in self._tasks:
-            self._tasks[shard] = keep(asyncio.create_task(self._run(shard)))
+        lane = verdict.message.shard, verdict.message._token
+        verdict.add_to(self._queued.setdefault(lane, []))
+        if lane not in self._tasks:
+            self._tasks[lane] = keep(asyncio.create_task(self._run(lane)))
 
-    async def _run(self, shard: int) -> None:
+    async def _run(self, lane: tuple[int, bytes]) -> None:
+        _, token = lane
         try:
-            while acks := self._queued.pop(shard, None):
+            while acks := self._queued.pop(lane, None):
                 try:
-                    await self._send(acks)
+                    await self._send(acks, token)
                 except MainstemError as error:
                     _log.warning("acks of %s failed, and their messages may be redelivered: %s", self._name, error)
                     self._failure = self._failure or error
                 except asyncio.CancelledError:
                     # `asyncio.run` cancels the remaining tasks when it ends, and waits for them.
                     with contextlib.suppress(MainstemError, asyncio.TimeoutError):
-                        await within(self._send(acks + self._queued.pop(shard, [])), EXIT_SECONDS)
+                        await within(self._send(acks + self._queued.pop(lane, []), token), EXIT_SECONDS)
                     raise
         finally:
-            del self._tasks[shard]
+            del self._tasks[lane]
 
     async def flush(self) -> None:
         """Waits for the queued acks, and raises the first failure since the last flush."""

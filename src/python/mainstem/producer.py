@@ -117,7 +117,7 @@ class Producer(Live):
         """Waits until the blocking wrapper has handed over all of its queued messages."""
         self._has_sent = False
         self._id_cap_warning_at = self._slow_warning_at = 0.0
-        self._cluster = connection.config.cluster
+        self._cluster, self._copy_id = connection.config.cluster, ""
         connection.lasting.add(self)
 
     async def end(self, timeout: float) -> None:
@@ -157,9 +157,12 @@ class Producer(Live):
         session, response = await self._connection.open(
             rpc.PUBLISH_SESSION, first, self.stream, retry_for, is_reconnect=again
         )
+        # The servers may be in several regions, so the copy of the stream can change without a redirect.
+        copy_id = response.opened.copy_id
+        has_moved = copy_id != self._copy_id if copy_id and self._copy_id else session.cluster != self._cluster
         for lane in self._lanes:
-            lane.has_moved = lane.has_moved or session.cluster != self._cluster
-        self._cluster = session.cluster
+            lane.has_moved = lane.has_moved or has_moved
+        self._cluster, self._copy_id = session.cluster, copy_id
         if attempts > 1 and not again and self.producer_id is not None:
             self._late_open_deadline = time.monotonic() + _LATE_OPEN_LIMIT
         try:

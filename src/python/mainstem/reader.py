@@ -16,7 +16,7 @@ from mainstem.messages import Span, Start, StartAt, StoredMessage, cursor_ahead,
 from mainstem.session import Session, away
 from mainstem.subscription import ErrorHandler, Subscription
 from mainstem.tasks import Live, call_in, invoke, keep
-from mainstem.v1 import read_pb2
+from mainstem.v1 import admin_pb2, read_pb2
 
 _ReadSession = Session[read_pb2.ReadSessionRequest, read_pb2.ReadSessionResponse]
 
@@ -163,6 +163,7 @@ class Reader(Sequential[StoredMessage]):
         shards: Iterable[int] = (),
         retry_for: float = 60.0,
         watch: read_pb2.ReadWatch | None = None,
+        replaces: Reader | None = None,
     ) -> None:
         start = Start.of("beginning" if start is None else start)
         if not follow and start.at.HasField("new"):
@@ -182,6 +183,8 @@ class Reader(Sequential[StoredMessage]):
         self._is_from_beginning = start.at.HasField("beginning")
         self._retry_for = retry_for
         self._identity: tuple[str, int] | None = None
+        # The identity that the stream must have, because this reader continues the work of another.
+        self._expected: tuple[str, int] | None = (replaces._identity or replaces._expected) if replaces else None
         self._ahead = dict(start.ahead)
         self._next = dict(start.ahead)
         self._beginnings: dict[int, int] = {}
@@ -271,7 +274,7 @@ class Reader(Sequential[StoredMessage]):
                     raise session.failed(lost("the server closed the session"))
             except MainstemError as error:
                 self._session = None
-                if not may_repeat(error):
+                if not may_repeat(error) and not await self._has_failed_over(error):
                     raise
                 continue
             if response.HasField("batch"):
@@ -282,6 +285,18 @@ class Reader(Sequential[StoredMessage]):
                 session.failed(away(response))
                 self._session = None
             return response
+
+    async def _has_failed_over(self, error: MainstemError) -> bool:
+        """Whether the session ended because another copy of the same stream now serves reads."""
+        if error.reason != "STREAM_REMOVED" or self._identity is None:
+            return error.reason == "STREAM_IS_MIRROR"
+        # A rejoin replaces a diverged copy with a new mirror.
+        request = admin_pb2.GetStreamRequest(namespace=self._open.namespace, name=self.stream)
+        try:
+            response = await self._connection.call(rpc.GET_STREAM, request)
+        except MainstemError:
+            return False
+        return response.stream.stream_id == self._identity[0]
 
     async def _connect(self) -> _ReadSession:
         def first() -> read_pb2.ReadSessionRequest:
@@ -294,7 +309,7 @@ class Reader(Sequential[StoredMessage]):
         )
         opened = response.opened
         identity = (opened.stream_id, opened.epoch)
-        if self._identity not in (None, identity):
+        if (self._identity or self._expected) not in (None, identity):
             session.cancel()
             raise MainstemError(
                 f"the stream {self.stream} was deleted and recreated while it was being read",

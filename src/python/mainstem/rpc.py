@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from mainstem.v1 import access_pb2 as access
 from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import consumer_pb2 as consumer
+from mainstem.v1 import gateway_pb2 as gateway
 from mainstem.v1 import publish_pb2 as publish
 from mainstem.v1 import read_pb2 as read
 
@@ -37,6 +38,7 @@ class Streaming(Generic[Q, A]):
 
 _V1 = "/mainstem.v1."
 _STREAMS, _CONSUMERS = _V1 + "StreamService/", _V1 + "ConsumerService/"
+_GATEWAY = _V1 + "GatewayService/"
 
 SERVER_INFO = Unary(_V1 + "ServerService/GetServerInfo", admin.GetServerInfoRequest, admin.GetServerInfoResponse)
 WHO_AM_I = Unary(_V1 + "AccessService/WhoAmI", access.WhoAmIRequest, access.WhoAmIResponse)
@@ -48,6 +50,11 @@ UPDATE_STREAM = Unary(_STREAMS + "UpdateStream", admin.UpdateStreamRequest, admi
 DELETE_STREAM = Unary(_STREAMS + "DeleteStream", admin.DeleteStreamRequest, admin.DeleteStreamResponse)
 UNDELETE_STREAM = Unary(_STREAMS + "UndeleteStream", admin.UndeleteStreamRequest, admin.UndeleteStreamResponse)
 PURGE_STREAM = Unary(_STREAMS + "PurgeStream", admin.PurgeStreamRequest, admin.PurgeStreamResponse)
+
+CREATE_MIRROR = Unary(_GATEWAY + "CreateMirror", gateway.CreateMirrorRequest, gateway.CreateMirrorResponse)
+LIST_MIRRORS = Unary(_GATEWAY + "ListMirrors", gateway.ListMirrorsRequest, gateway.ListMirrorsResponse)
+PROMOTE_MIRROR = Unary(_GATEWAY + "PromoteMirror", gateway.PromoteMirrorRequest, gateway.PromoteMirrorResponse)
+REJOIN_MIRROR = Unary(_GATEWAY + "RejoinMirror", gateway.RejoinMirrorRequest, gateway.RejoinMirrorResponse)
 
 PUBLISH = Unary(_V1 + "PublishService/Publish", publish.PublishRequest, publish.PublishResponse)
 PUBLISH_SESSION = Streaming(

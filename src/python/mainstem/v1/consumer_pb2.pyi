@@ -354,7 +354,7 @@ class Delivery(_message.Message):
     def __init__(self, message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., attempt: _Optional[int] = ..., reason: _Optional[str] = ..., retry_delay_us: _Optional[int] = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
-    __slots__ = ("namespace", "stream", "consumer", "acks", "max_messages", "max_bytes", "wait_us")
+    __slots__ = ("namespace", "stream", "consumer", "acks", "max_messages", "max_bytes", "wait_us", "resume_token")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
@@ -362,6 +362,7 @@ class ConsumeRequest(_message.Message):
     MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     WAIT_US_FIELD_NUMBER: _ClassVar[int]
+    RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     stream: str
     consumer: str
@@ -369,15 +370,20 @@ class ConsumeRequest(_message.Message):
     max_messages: int
     max_bytes: int
     wait_us: int
-    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., consumer: _Optional[str] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., max_messages: _Optional[int] = ..., max_bytes: _Optional[int] = ..., wait_us: _Optional[int] = ...) -> None: ...
+    resume_token: bytes
+    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., consumer: _Optional[str] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., max_messages: _Optional[int] = ..., max_bytes: _Optional[int] = ..., wait_us: _Optional[int] = ..., resume_token: _Optional[bytes] = ...) -> None: ...
 
 class ConsumeResponse(_message.Message):
-    __slots__ = ("deliveries", "behind")
+    __slots__ = ("deliveries", "behind", "resume_token", "failover")
     DELIVERIES_FIELD_NUMBER: _ClassVar[int]
     BEHIND_FIELD_NUMBER: _ClassVar[int]
+    RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    FAILOVER_FIELD_NUMBER: _ClassVar[int]
     deliveries: _containers.RepeatedCompositeFieldContainer[Delivery]
     behind: int
-    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., behind: _Optional[int] = ...) -> None: ...
+    resume_token: bytes
+    failover: ConsumeFailover
+    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., behind: _Optional[int] = ..., resume_token: _Optional[bytes] = ..., failover: _Optional[_Union[ConsumeFailover, _Mapping]] = ...) -> None: ...
 
 class ConsumeSessionRequest(_message.Message):
     __slots__ = ("open", "credit", "acks")
@@ -390,7 +396,7 @@ class ConsumeSessionRequest(_message.Message):
     def __init__(self, open: _Optional[_Union[ConsumeOpen, _Mapping]] = ..., credit: _Optional[_Union[_read_pb2.ReadCredit, _Mapping]] = ..., acks: _Optional[_Union[ConsumeAcks, _Mapping]] = ...) -> None: ...
 
 class ConsumeOpen(_message.Message):
-    __slots__ = ("namespace", "stream", "consumer", "credit", "priority", "min_behind", "min_ack_pending", "client")
+    __slots__ = ("namespace", "stream", "consumer", "credit", "priority", "min_behind", "min_ack_pending", "client", "resume_token")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
@@ -399,6 +405,7 @@ class ConsumeOpen(_message.Message):
     MIN_BEHIND_FIELD_NUMBER: _ClassVar[int]
     MIN_ACK_PENDING_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
+    RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     stream: str
     consumer: str
@@ -407,7 +414,8 @@ class ConsumeOpen(_message.Message):
     min_behind: int
     min_ack_pending: int
     client: str
-    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., consumer: _Optional[str] = ..., credit: _Optional[_Union[_read_pb2.ReadCredit, _Mapping]] = ..., priority: _Optional[int] = ..., min_behind: _Optional[int] = ..., min_ack_pending: _Optional[int] = ..., client: _Optional[str] = ...) -> None: ...
+    resume_token: bytes
+    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., consumer: _Optional[str] = ..., credit: _Optional[_Union[_read_pb2.ReadCredit, _Mapping]] = ..., priority: _Optional[int] = ..., min_behind: _Optional[int] = ..., min_ack_pending: _Optional[int] = ..., client: _Optional[str] = ..., resume_token: _Optional[bytes] = ...) -> None: ...
 
 class ConsumeAcks(_message.Message):
     __slots__ = ("acks", "number", "stop")
@@ -436,14 +444,24 @@ class ConsumeSessionResponse(_message.Message):
     def __init__(self, opened: _Optional[_Union[ConsumeOpened, _Mapping]] = ..., batch: _Optional[_Union[ConsumeBatch, _Mapping]] = ..., acked: _Optional[_Union[ConsumeAcked, _Mapping]] = ..., heartbeat: _Optional[_Union[ConsumeHeartbeat, _Mapping]] = ..., go_away: _Optional[_Union[ConsumeGoAway, _Mapping]] = ..., nodes: _Optional[_Union[_types_pb2.ServerNodes, _Mapping]] = ...) -> None: ...
 
 class ConsumeOpened(_message.Message):
-    __slots__ = ("stream_id", "consumer", "session")
+    __slots__ = ("stream_id", "consumer", "session", "resume_token", "failover")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
+    RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    FAILOVER_FIELD_NUMBER: _ClassVar[int]
     stream_id: str
     consumer: Consumer
     session: int
-    def __init__(self, stream_id: _Optional[str] = ..., consumer: _Optional[_Union[Consumer, _Mapping]] = ..., session: _Optional[int] = ...) -> None: ...
+    resume_token: bytes
+    failover: ConsumeFailover
+    def __init__(self, stream_id: _Optional[str] = ..., consumer: _Optional[_Union[Consumer, _Mapping]] = ..., session: _Optional[int] = ..., resume_token: _Optional[bytes] = ..., failover: _Optional[_Union[ConsumeFailover, _Mapping]] = ...) -> None: ...
+
+class ConsumeFailover(_message.Message):
+    __slots__ = ("common_below",)
+    COMMON_BELOW_FIELD_NUMBER: _ClassVar[int]
+    common_below: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, common_below: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ConsumeBatch(_message.Message):
     __slots__ = ("batch", "attempt", "age_us", "retry_delay_us", "keys")

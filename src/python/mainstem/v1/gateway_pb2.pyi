@@ -262,7 +262,7 @@ class Mirror(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., role: _Optional[_Union[MirrorRole, str]] = ..., cluster: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[MirrorShard, _Mapping]]] = ..., promoting: bool = ...) -> None: ...
 
 class MirrorShard(_message.Message):
-    __slots__ = ("index", "tail", "origin_tail", "behind_us", "problem", "heard_us", "behind_bytes")
+    __slots__ = ("index", "tail", "origin_tail", "behind_us", "problem", "heard_us", "behind_bytes", "consumers")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TAIL_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_TAIL_FIELD_NUMBER: _ClassVar[int]
@@ -270,6 +270,7 @@ class MirrorShard(_message.Message):
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     HEARD_US_FIELD_NUMBER: _ClassVar[int]
     BEHIND_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CONSUMERS_FIELD_NUMBER: _ClassVar[int]
     index: int
     tail: int
     origin_tail: int
@@ -277,7 +278,18 @@ class MirrorShard(_message.Message):
     problem: str
     heard_us: int
     behind_bytes: int
-    def __init__(self, index: _Optional[int] = ..., tail: _Optional[int] = ..., origin_tail: _Optional[int] = ..., behind_us: _Optional[int] = ..., problem: _Optional[str] = ..., heard_us: _Optional[int] = ..., behind_bytes: _Optional[int] = ...) -> None: ...
+    consumers: MirrorConsumers
+    def __init__(self, index: _Optional[int] = ..., tail: _Optional[int] = ..., origin_tail: _Optional[int] = ..., behind_us: _Optional[int] = ..., problem: _Optional[str] = ..., heard_us: _Optional[int] = ..., behind_bytes: _Optional[int] = ..., consumers: _Optional[_Union[MirrorConsumers, _Mapping]] = ...) -> None: ...
+
+class MirrorConsumers(_message.Message):
+    __slots__ = ("followed", "behind_us", "conflicts")
+    FOLLOWED_FIELD_NUMBER: _ClassVar[int]
+    BEHIND_US_FIELD_NUMBER: _ClassVar[int]
+    CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    followed: int
+    behind_us: int
+    conflicts: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, followed: _Optional[int] = ..., behind_us: _Optional[int] = ..., conflicts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GatheredSource(_message.Message):
     __slots__ = ("namespace", "name", "source", "missing", "problem", "skipped")

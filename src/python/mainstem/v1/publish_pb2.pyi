@@ -149,7 +149,7 @@ class PublishSessionResponse(_message.Message):
     def __init__(self, opened: _Optional[_Union[PublishOpened, _Mapping]] = ..., ack: _Optional[_Union[BatchAck, _Mapping]] = ..., error: _Optional[_Union[BatchError, _Mapping]] = ..., go_away: _Optional[_Union[PublishGoAway, _Mapping]] = ..., window: _Optional[_Union[PublishWindow, _Mapping]] = ..., map: _Optional[_Union[_types_pb2.ShardMap, _Mapping]] = ..., leaders: _Optional[_Union[ShardLeaders, _Mapping]] = ..., nodes: _Optional[_Union[_types_pb2.ServerNodes, _Mapping]] = ...) -> None: ...
 
 class PublishOpened(_message.Message):
-    __slots__ = ("stream_id", "epoch", "spec", "map", "producer_id", "producer_epoch", "window", "batch_bytes_max", "last_producer_sequence", "leaders", "node_id", "unanswered_shards")
+    __slots__ = ("stream_id", "epoch", "spec", "map", "producer_id", "producer_epoch", "window", "batch_bytes_max", "last_producer_sequence", "leaders", "node_id", "unanswered_shards", "copy_id")
     class LastProducerSequenceEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -169,6 +169,7 @@ class PublishOpened(_message.Message):
     LEADERS_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     UNANSWERED_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    COPY_ID_FIELD_NUMBER: _ClassVar[int]
     stream_id: str
     epoch: int
     spec: _types_pb2.StreamSpec
@@ -181,7 +182,8 @@ class PublishOpened(_message.Message):
     leaders: _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardLeader]
     node_id: int
     unanswered_shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ..., map: _Optional[_Union[_types_pb2.ShardMap, _Mapping]] = ..., producer_id: _Optional[int] = ..., producer_epoch: _Optional[int] = ..., window: _Optional[_Union[PublishWindow, _Mapping]] = ..., batch_bytes_max: _Optional[int] = ..., last_producer_sequence: _Optional[_Mapping[int, int]] = ..., leaders: _Optional[_Iterable[_Union[_types_pb2.ShardLeader, _Mapping]]] = ..., node_id: _Optional[int] = ..., unanswered_shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    copy_id: str
+    def __init__(self, stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ..., map: _Optional[_Union[_types_pb2.ShardMap, _Mapping]] = ..., producer_id: _Optional[int] = ..., producer_epoch: _Optional[int] = ..., window: _Optional[_Union[PublishWindow, _Mapping]] = ..., batch_bytes_max: _Optional[int] = ..., last_producer_sequence: _Optional[_Mapping[int, int]] = ..., leaders: _Optional[_Iterable[_Union[_types_pb2.ShardLeader, _Mapping]]] = ..., node_id: _Optional[int] = ..., unanswered_shards: _Optional[_Iterable[int]] = ..., copy_id: _Optional[str] = ...) -> None: ...
 
 class ShardLeaders(_message.Message):
     __slots__ = ("leaders",)

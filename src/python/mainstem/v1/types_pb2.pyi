@@ -194,7 +194,7 @@ class Placement(_message.Message):
     def __init__(self, zones: _Optional[_Iterable[str]] = ..., tags: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ("spec", "stream_id", "epoch", "revision", "created_us", "state", "removed_until_us", "map", "shards", "written_in")
+    __slots__ = ("spec", "stream_id", "epoch", "revision", "created_us", "state", "removed_until_us", "map", "shards", "written_in", "restoring")
     SPEC_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -205,6 +205,7 @@ class Stream(_message.Message):
     MAP_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     WRITTEN_IN_FIELD_NUMBER: _ClassVar[int]
+    RESTORING_FIELD_NUMBER: _ClassVar[int]
     spec: StreamSpec
     stream_id: str
     epoch: int
@@ -215,7 +216,8 @@ class Stream(_message.Message):
     map: ShardMap
     shards: _containers.RepeatedCompositeFieldContainer[Shard]
     written_in: str
-    def __init__(self, spec: _Optional[_Union[StreamSpec, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., state: _Optional[_Union[StreamState, str]] = ..., removed_until_us: _Optional[int] = ..., map: _Optional[_Union[ShardMap, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., written_in: _Optional[str] = ...) -> None: ...
+    restoring: bool
+    def __init__(self, spec: _Optional[_Union[StreamSpec, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., state: _Optional[_Union[StreamState, str]] = ..., removed_until_us: _Optional[int] = ..., map: _Optional[_Union[ShardMap, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., written_in: _Optional[str] = ..., restoring: bool = ...) -> None: ...
 
 class ShardMap(_message.Message):
     __slots__ = ("epoch", "ranges")

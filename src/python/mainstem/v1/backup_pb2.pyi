@@ -1,0 +1,243 @@
+from mainstem.v1 import access_pb2 as _access_pb2
+from mainstem.v1 import types_pb2 as _types_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class BackupPiece(_message.Message):
+    __slots__ = ("data", "range")
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    RANGE_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    range: BackupRange
+    def __init__(self, data: _Optional[bytes] = ..., range: _Optional[_Union[BackupRange, _Mapping]] = ...) -> None: ...
+
+class BackupRange(_message.Message):
+    __slots__ = ("first", "end", "first_time_us", "last_time_us", "messages", "starts_shard")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    FIRST_TIME_US_FIELD_NUMBER: _ClassVar[int]
+    LAST_TIME_US_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    STARTS_SHARD_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    end: int
+    first_time_us: int
+    last_time_us: int
+    messages: int
+    starts_shard: bool
+    def __init__(self, first: _Optional[int] = ..., end: _Optional[int] = ..., first_time_us: _Optional[int] = ..., last_time_us: _Optional[int] = ..., messages: _Optional[int] = ..., starts_shard: bool = ...) -> None: ...
+
+class ExportShardRequest(_message.Message):
+    __slots__ = ("namespace", "name", "stream_id", "shard", "cursor", "continuation", "piece_bytes")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    CONTINUATION_FIELD_NUMBER: _ClassVar[int]
+    PIECE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    name: str
+    stream_id: str
+    shard: int
+    cursor: bytes
+    continuation: bytes
+    piece_bytes: int
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., shard: _Optional[int] = ..., cursor: _Optional[bytes] = ..., continuation: _Optional[bytes] = ..., piece_bytes: _Optional[int] = ...) -> None: ...
+
+class ExportShardResponse(_message.Message):
+    __slots__ = ("piece", "cursor", "start", "done")
+    PIECE_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    piece: BackupPiece
+    cursor: bytes
+    start: ExportStart
+    done: ExportedShard
+    def __init__(self, piece: _Optional[_Union[BackupPiece, _Mapping]] = ..., cursor: _Optional[bytes] = ..., start: _Optional[_Union[ExportStart, _Mapping]] = ..., done: _Optional[_Union[ExportedShard, _Mapping]] = ...) -> None: ...
+
+class ExportStart(_message.Message):
+    __slots__ = ("incremental", "tail", "messages", "bytes")
+    INCREMENTAL_FIELD_NUMBER: _ClassVar[int]
+    FROM_FIELD_NUMBER: _ClassVar[int]
+    TAIL_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    incremental: bool
+    tail: int
+    messages: int
+    bytes: int
+    def __init__(self, incremental: bool = ..., tail: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., **kwargs) -> None: ...
+
+class ExportedShard(_message.Message):
+    __slots__ = ("floor", "tail", "messages", "continuation", "consumers", "overtaken")
+    FLOOR_FIELD_NUMBER: _ClassVar[int]
+    TAIL_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    CONTINUATION_FIELD_NUMBER: _ClassVar[int]
+    CONSUMERS_FIELD_NUMBER: _ClassVar[int]
+    OVERTAKEN_FIELD_NUMBER: _ClassVar[int]
+    floor: int
+    tail: int
+    messages: int
+    continuation: bytes
+    consumers: int
+    overtaken: int
+    def __init__(self, floor: _Optional[int] = ..., tail: _Optional[int] = ..., messages: _Optional[int] = ..., continuation: _Optional[bytes] = ..., consumers: _Optional[int] = ..., overtaken: _Optional[int] = ...) -> None: ...
+
+class ExportUsersRequest(_message.Message):
+    __slots__ = ("page_token",)
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    page_token: str
+    def __init__(self, page_token: _Optional[str] = ...) -> None: ...
+
+class ExportUsersResponse(_message.Message):
+    __slots__ = ("users", "next_page_token")
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    users: _containers.RepeatedCompositeFieldContainer[_access_pb2.User]
+    next_page_token: str
+    def __init__(self, users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
+class AccessBackup(_message.Message):
+    __slots__ = ("users", "roles", "quotas")
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    QUOTAS_FIELD_NUMBER: _ClassVar[int]
+    users: _containers.RepeatedCompositeFieldContainer[_access_pb2.User]
+    roles: _containers.RepeatedCompositeFieldContainer[_access_pb2.Role]
+    quotas: _containers.RepeatedCompositeFieldContainer[_access_pb2.NamespaceQuota]
+    def __init__(self, users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ..., roles: _Optional[_Iterable[_Union[_access_pb2.Role, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_access_pb2.NamespaceQuota, _Mapping]]] = ...) -> None: ...
+
+class BeginRestoreRequest(_message.Message):
+    __slots__ = ("spec", "restore_key", "keep_settings")
+    SPEC_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_KEY_FIELD_NUMBER: _ClassVar[int]
+    KEEP_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    spec: _types_pb2.StreamSpec
+    restore_key: str
+    keep_settings: bool
+    def __init__(self, spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ..., restore_key: _Optional[str] = ..., keep_settings: bool = ...) -> None: ...
+
+class BeginRestoreResponse(_message.Message):
+    __slots__ = ("stream", "tails", "disabled_settings", "resumed", "finished")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    TAILS_FIELD_NUMBER: _ClassVar[int]
+    DISABLED_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    RESUMED_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    stream: _types_pb2.Stream
+    tails: _containers.RepeatedScalarFieldContainer[int]
+    disabled_settings: _containers.RepeatedScalarFieldContainer[str]
+    resumed: bool
+    finished: bool
+    def __init__(self, stream: _Optional[_Union[_types_pb2.Stream, _Mapping]] = ..., tails: _Optional[_Iterable[int]] = ..., disabled_settings: _Optional[_Iterable[str]] = ..., resumed: bool = ..., finished: bool = ...) -> None: ...
+
+class RestoreShardRequest(_message.Message):
+    __slots__ = ("namespace", "name", "stream_id", "shard", "pieces", "until_us")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    PIECES_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_US_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    name: str
+    stream_id: str
+    shard: int
+    pieces: _containers.RepeatedCompositeFieldContainer[BackupPiece]
+    until_us: int
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., shard: _Optional[int] = ..., pieces: _Optional[_Iterable[_Union[BackupPiece, _Mapping]]] = ..., until_us: _Optional[int] = ...) -> None: ...
+
+class RestoreShardResponse(_message.Message):
+    __slots__ = ("tail", "reached_until")
+    TAIL_FIELD_NUMBER: _ClassVar[int]
+    REACHED_UNTIL_FIELD_NUMBER: _ClassVar[int]
+    tail: int
+    reached_until: bool
+    def __init__(self, tail: _Optional[int] = ..., reached_until: bool = ...) -> None: ...
+
+class FinishRestoreRequest(_message.Message):
+    __slots__ = ("namespace", "name", "stream_id", "shards")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    name: str
+    stream_id: str
+    shards: _containers.RepeatedCompositeFieldContainer[RestoredShard]
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., shards: _Optional[_Iterable[_Union[RestoredShard, _Mapping]]] = ...) -> None: ...
+
+class RestoredShard(_message.Message):
+    __slots__ = ("tail", "messages")
+    TAIL_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    tail: int
+    messages: int
+    def __init__(self, tail: _Optional[int] = ..., messages: _Optional[int] = ...) -> None: ...
+
+class FinishRestoreResponse(_message.Message):
+    __slots__ = ("stream",)
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    stream: _types_pb2.Stream
+    def __init__(self, stream: _Optional[_Union[_types_pb2.Stream, _Mapping]] = ...) -> None: ...
+
+class BackupRecord(_message.Message):
+    __slots__ = ("name", "target", "run", "interval_us", "streams", "bytes", "finished_us")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    TARGET_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    INTERVAL_US_FIELD_NUMBER: _ClassVar[int]
+    STREAMS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_US_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    target: str
+    run: str
+    interval_us: int
+    streams: int
+    bytes: int
+    finished_us: int
+    def __init__(self, name: _Optional[str] = ..., target: _Optional[str] = ..., run: _Optional[str] = ..., interval_us: _Optional[int] = ..., streams: _Optional[int] = ..., bytes: _Optional[int] = ..., finished_us: _Optional[int] = ...) -> None: ...
+
+class RecordBackupRequest(_message.Message):
+    __slots__ = ("backup", "request_id")
+    BACKUP_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    backup: BackupRecord
+    request_id: str
+    def __init__(self, backup: _Optional[_Union[BackupRecord, _Mapping]] = ..., request_id: _Optional[str] = ...) -> None: ...
+
+class RecordBackupResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListBackupsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListBackupsResponse(_message.Message):
+    __slots__ = ("backups", "overdue")
+    BACKUPS_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_FIELD_NUMBER: _ClassVar[int]
+    backups: _containers.RepeatedCompositeFieldContainer[BackupRecord]
+    overdue: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, backups: _Optional[_Iterable[_Union[BackupRecord, _Mapping]]] = ..., overdue: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ForgetBackupRequest(_message.Message):
+    __slots__ = ("name", "request_id")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    request_id: str
+    def __init__(self, name: _Optional[str] = ..., request_id: _Optional[str] = ...) -> None: ...
+
+class ForgetBackupResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
