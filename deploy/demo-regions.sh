@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Demonstrates region failover on this machine, with two three-node clusters that are linked over TLS. A stream of eu is
-# read in us, mirrored, promoted when eu is killed, and failed back. Finally, every acknowledged message is accounted
-# for.
+# read in us, mirrored, promoted when eu is killed, and failed back. Two workers process a work queue throughout,
+# without a restart. Finally, every acknowledged message and every job is accounted for.
 #
 #   demo-regions.sh [path of the mainstem binary]        KEEP=1 keeps the temporary directory
 set -euo pipefail
@@ -78,6 +78,15 @@ wait_for() {
 has() { [[ "$(count "$1" "$2")" == "$3" ]]; }
 role() { in_region "$1" mirror ls 2>/dev/null | grep -q "$2"; }
 publish() { seq -f "$3 %.0f" 1 "$4" | in_region "$1" pub "$2" --file - --quiet; }
+# `add_jobs REGION COUNT`: publishes numbered jobs, and waits until the workers have processed them.
+jobs_added=0
+add_jobs() {
+    seq -f 'job-%.0f' $((jobs_added + 1)) $((jobs_added + $2)) | in_region "$1" pub jobs --file - --quiet
+    jobs_added=$((jobs_added + $2))
+    wait_for 'the workers' eval '(($(job_runs | sort -u | wc -l) == jobs_added))'
+    wait_for 'the acks' has "$1" jobs 0
+}
+job_runs() { grep -ohE 'job-[0-9]+' "$dir"/worker?.txt || true; }
 
 chapter '1  Two regions'
 choose_ports
@@ -106,7 +115,20 @@ began=$(now_us)
 wait_for 'the mirror' has us orders 15000
 good "the mirror caught up on 5,000 messages $((($(now_us) - began) / 1000)) ms after the link resumed"
 
-chapter '4  Region eu is lost'
+chapter '4  Start two workers that know both regions'
+show eu stream create jobs --replicas 3 --retention work-queue
+show eu consumer create jobs workers
+show us mirror create jobs --from eu
+printf '  %s$ mainstem -s "$EU,$US" consume jobs workers --follow --ack &%s\n' "$dim" "$off"
+for name in worker1 worker2; do
+    "$mainstem" -s "$(at eu),$(at us)" consume jobs workers --follow --ack >"$dir/$name.txt" 2>"$dir/$name.log" &
+    pid[$name]=$!
+done
+add_jobs eu 1000
+wait_for 'the mirrored consumer' eval 'in_region us consumer info jobs workers --format json 2>/dev/null | grep -qE "\"acknowledged\": *1000"'
+good 'the workers processed 1,000 jobs in eu, and us has their position'
+
+chapter '5  Region eu is lost'
 in_region us gateway pause eu >/dev/null
 publish eu orders 'only eu has this' 19
 for name in eu1 eu2 eu3; do
@@ -119,10 +141,14 @@ say 'killed all nodes of eu; 19 messages were not mirrored yet'
 show us mirror promote orders --force --yes
 publish us orders 'from us' 1000
 good 'us now accepts publishes'
+show us mirror promote jobs --force --yes
+add_jobs us 1000
+good 'the same workers processed 1,000 jobs in us'
 
-chapter '5  Restart eu and fail back'
+chapter '6  Restart eu and fail back'
 region eu
-wait_for 'eu to detect the promotion' role eu 'taken over'
+wait_for 'eu to detect the promotion' role eu 'orders .*taken over'
+wait_for 'eu to detect the promotion' role eu 'jobs .*taken over'
 show eu mirror ls
 show eu mirror failback orders --yes
 publish eu orders 'eu again' 10
@@ -132,6 +158,11 @@ kept=$(in_region eu sub orders-aside-1 --from beginning 2>/dev/null | grep -c 'o
 [[ "$kept" == 19 ]] || fail "$kept of 19 messages were kept"
 good 'every message that was mirrored is in the stream: 15,000 from before, 1,000 from us, 10 from eu again; lost: 0'
 good 'the 19 messages that only eu had are kept in orders-aside-1'
+show eu mirror failback jobs --yes
+add_jobs eu 1000
+for name in worker1 worker2; do kill -0 "${pid[$name]}" 2>/dev/null || fail "$name has exited"; done
+repeated=$(($(job_runs | wc -l) - jobs_added))
+good "the workers followed the failback without a restart: 3,000 jobs done, $repeated of them twice"
 
 chapter 'Summary'
 for line in "${seen[@]}"; do printf '  %s✔%s %s\n' "$green" "$off" "$line"; done

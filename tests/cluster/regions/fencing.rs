@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstem::client::proto::Consistency;
 use mainstem::wire::v1::{self, MirrorRole};
 
-use super::{ORDERS, create_mirror, has_role, wait_for_output};
+use super::{ORDERS, create_mirror, has_role, wait_for, wait_for_output};
 use crate::harness::{Failure, TIMEOUT};
 use crate::regions::forwarding::{Region, link_named};
 use crate::regions::mirrors::two_regions;
@@ -73,24 +73,30 @@ async fn until_healthy(region: &Region) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn consumers_in_a_fenced_region_are_rejected() {
+async fn consumers_in_a_fenced_region_are_redirected() {
     let (eu, us) = mirrored_orders().await;
     eu.says("consumer create orders worker");
     let client = eu.client();
     let mut worker = client.consumer(ORDERS, "worker").open().await.unwrap();
     worker.next().await.unwrap().unwrap().ack_confirmed().await.unwrap();
+    let is_acknowledged = |found: &Result<v1::Consumer, _>| found.as_ref().is_ok_and(|c| c.shards[0].ack_floor == 2);
+    let mirrored = async || us.client().get_consumer(ORDERS, "worker").await;
+    wait_for("the ack is mirrored", mirrored, is_acknowledged)
+        .await
+        .unwrap();
     let poll = || client.consume(ORDERS, "worker", Vec::new(), 1, Duration::from_secs(20));
 
     let (polled, ()) = tokio::join!(poll(), take_over(&eu, &us));
-    let ended = tokio::time::timeout(TIMEOUT, worker.next()).await.unwrap();
-    let reopened = client.consumer(ORDERS, "worker").open().await;
-    for error in [polled.err(), ended.err(), reopened.err(), poll().await.err()] {
-        let error = error.expect("the consumer must be rejected");
+    for error in [polled.err(), poll().await.err()] {
+        let error = error.expect("the call must be rejected");
         assert_eq!(
             (error.reason.as_str(), error.cluster()),
             ("STREAM_IS_MIRROR", Some("us"))
         );
     }
+    us.says("pub orders new");
+    let followed = tokio::time::timeout(TIMEOUT, worker.next()).await.unwrap();
+    assert_eq!(followed.unwrap().unwrap().payload, "new");
 }
 
 #[tokio::test(flavor = "multi_thread")]
