@@ -282,3 +282,45 @@ async fn raised_limit_is_enforced_before_the_update_succeeds() {
     let after = texts(nodes.first.read_all(name).await.unwrap());
     assert_eq!(after, [before, vec!["last".to_owned()]].concat());
 }
+
+/// A leader that has missed the removal still acknowledges publishes, which are deleted with the stream. The removal
+/// must therefore not report success, and neither must a retry of the same request.
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_does_not_succeed_while_a_partitioned_leader_accepts_publishes() {
+    let nodes = Nodes::start().await;
+    let leader = (0..3).find(|at| ![nodes.meta, nodes.stale].contains(at)).unwrap();
+    let partitioned = nodes.cluster[leader].api().await;
+    nodes.cluster.partition(&[&[nodes.meta], &[leader]], Flow::Held);
+    let remove = async |name: &str, grace_us: Option<u64>| {
+        let request = v1::DeleteStreamRequest {
+            name: name.into(),
+            grace_us,
+            request_id: format!("remove-{name}"),
+            ..v1::DeleteStreamRequest::default()
+        };
+        nodes
+            .first
+            .streams()
+            .delete_stream(request)
+            .await
+            .map_err(Failure::from)
+    };
+    let cases = [(nodes.streams[0].as_str(), None), (nodes.streams[1].as_str(), Some(0))];
+    for (name, grace_us) in cases {
+        for _ in 0..2 {
+            // The removal may succeed if the shard has elected a leader that is in contact with the catalog.
+            let removed = remove(name, grace_us).await;
+            let published = partitioned.publish(name, vec![message(name, "late")]).await;
+            println!("{name}: removed: {}, published: {}", removed.is_ok(), published.is_ok());
+            match removed {
+                Ok(_) => assert!(published.is_err(), "a removed stream acknowledged a publish"),
+                Err(failure) => assert_eq!(failure.reason, "NOT_SETTLED", "{failure:?}"),
+            }
+        }
+    }
+    nodes.cluster.reconnect();
+    for (name, grace_us) in cases {
+        until("the removal succeeds", async || remove(name, grace_us).await.is_ok()).await;
+        assert!(partitioned.publish(name, vec![message(name, "late")]).await.is_err());
+    }
+}
