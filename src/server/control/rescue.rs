@@ -4,7 +4,6 @@
 //! catalog back to an older state. Data created after that state is missing from the catalog, but must not be deleted.
 
 use super::local::LocalNode;
-use super::reconcile::is_member;
 use super::view::MovingShard;
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, ReplicaId, ShardId};
@@ -57,24 +56,9 @@ impl LocalNode {
             || self.forgotten_shards().map_or(true, has_one)
     }
 
-    /// Returns the shards of local replicas that are missing from the catalog. They are kept because a rescue may have
-    /// rolled back the catalog change that added those replicas.
-    pub(super) fn shards_of_forgotten_replicas(&self) -> Result<Vec<ShardId>, StorageError> {
-        if self.view.cluster().is_none_or(|cluster| cluster.skipped.is_empty()) {
-            return Ok(Vec::new());
-        }
-        let mut kept = self.groups.stored_replicas();
-        kept.retain(|(group, owner)| {
-            owner.is_some_and(|owner| !is_member(self, *group, owner) && self.is_forgotten_replica(*group, owner))
-        });
-        let all = self.groups.state().shards()?.into_iter();
-        let all = all.filter(|(_, group, _)| kept.iter().any(|(kept, _)| kept == group));
-        Ok(all.map(|(shard, _, _)| shard).collect())
-    }
-
     /// Returns the local shards, with their groups, whose stream or move was lost when a rescue rolled the catalog
     /// back. Includes groups that are not running.
-    pub(super) fn forgotten_shards(&self) -> Result<Vec<(ShardId, GroupId)>, StorageError> {
+    fn forgotten_shards(&self) -> Result<Vec<(ShardId, GroupId)>, StorageError> {
         let Some(cluster) = self.view.cluster().filter(|cluster| !cluster.skipped.is_empty()) else {
             return Ok(Vec::new());
         };

@@ -4,5 +4,6 @@ pub(super) mod admin_key;
 pub(super) mod joining;
 pub(super) mod maintenance;
 pub(super) mod operations;
+pub(super) mod quarantine;
 pub(super) mod removal;
 pub(super) mod tls_keys;

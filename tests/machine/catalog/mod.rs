@@ -6,3 +6,4 @@ mod pools;
 mod rescue;
 mod reuse;
 mod streams;
+mod tombstones;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::place::new_replicas;
 use super::{MetaMachine, MetaOutcome, MetaRejection};
-use crate::machine::port::{MetaKind, ShardSink};
+use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId, ShardId, StreamId};
 use crate::wire::internal::v1::{self as pb, MoveStep};
 use crate::wire::v1::StreamState;
@@ -343,8 +343,7 @@ impl MetaMachine {
     fn drop_if_empty(&mut self, sink: &mut dyn ShardSink, id: GroupId) {
         let empty = |group: &pb::GroupRecord| group.shards == 0 && !group.pooled;
         if self.groups.get(&id).is_some_and(|group| empty(group)) && self.moves.shard_in(id).is_none() {
-            self.groups.remove(&id);
-            sink.drop_meta(MetaKind::Group, &id.get().to_be_bytes());
+            self.drop_group(sink, id);
         }
     }
 

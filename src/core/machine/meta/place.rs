@@ -8,7 +8,7 @@ use super::{MetaMachine, MetaRejection};
 use crate::machine::placement::{
     NodeShape, Nodes, Request, is_lost, may_have_changed, place, voters_after, voters_of, wanted_replicas,
 };
-use crate::machine::port::{MetaKind, ShardSink};
+use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, NodeState};
 use crate::wire::v1::StreamSpec;
@@ -134,8 +134,7 @@ impl MetaMachine {
             let mut group = pb::GroupRecord::clone(group);
             group.shards = group.shards.saturating_sub(count);
             if group.shards == 0 && !group.pooled {
-                self.groups.remove(&id);
-                sink.drop_meta(MetaKind::Group, &id.get().to_be_bytes());
+                self.drop_group(sink, id);
             } else {
                 self.put_group(sink, group);
             }
@@ -188,8 +187,7 @@ impl MetaMachine {
             if is_kept && nodes.is_empty() {
                 continue;
             }
-            self.groups.remove(&GroupId::new(group.group_id));
-            sink.drop_meta(MetaKind::Group, &group.group_id.to_be_bytes());
+            self.drop_group(sink, GroupId::new(group.group_id));
             cluster.pool_groups.retain(|id| *id != group.group_id);
             if !is_kept {
                 continue;

@@ -4,10 +4,12 @@
 //! The lost entries may have assigned IDs and revisions, or restored streams. The catalog therefore skips a range of
 //! IDs and revisions, and extends the grace period of removed streams.
 
+use std::ops::Range;
 use std::sync::Arc;
 
+use super::tombstones::TOMBSTONES_VERSION;
 use super::{MetaMachine, MetaOutcome, MetaRejection, is_live};
-use crate::machine::port::{MetaKind, ShardSink};
+use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::StreamState;
@@ -26,6 +28,15 @@ impl pb::ClusterRecord {
     pub fn is_skipped(&self, id: u64, kind: impl Fn(&pb::SkippedIds) -> u64) -> bool {
         let mut firsts = self.skipped.iter().map(kind);
         firsts.any(|first| (first..first + SKIPPED).contains(&id))
+    }
+
+    pub(super) fn skipped_group_ids(&self) -> impl Iterator<Item = Range<u64>> {
+        self.skipped.iter().map(|ids| ids.group_id..ids.group_id + SKIPPED)
+    }
+
+    /// Returns whether a shard's ID was assigned before the last rescue.
+    pub fn is_shard_from_before_rescue(&self, shard: u64) -> bool {
+        self.skipped.last().is_some_and(|ids| shard < ids.shard_id + SKIPPED)
     }
 
     /// Returns the highest node ID that may have been assigned by log entries that were lost in a rescue.
@@ -69,6 +80,10 @@ impl MetaMachine {
     ///
     /// The log entries that created these streams may never have been committed, and lost entries may have assigned the
     /// same IDs to other streams.
+    ///
+    /// From cluster version 3, this includes such streams that were then removed, because deleting their shards would
+    /// delete those of the other streams. It excludes streams and groups from before an earlier rescue. That rescue
+    /// committed them, and a range that started at their IDs would end before the IDs that this rescue must skip.
     fn forget_unconfirmed(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord) -> pb::SkippedIds {
         let mut first = pb::SkippedIds {
             group_id: cluster.next_group_id,
@@ -77,7 +92,13 @@ impl MetaMachine {
         };
         let mut streams: Vec<_> = self.streams.values().cloned().collect();
         streams.sort_by_key(|stream| stream.shards.first().map(|place| place.shard_id));
+        let has_tombstones = cluster.cluster_version >= TOMBSTONES_VERSION;
         let is_new = |stream: &&Arc<pb::StreamRecord>| {
+            if has_tombstones {
+                let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
+                let is_old = |place: &pb::ShardPlacement| cluster.is_shard_from_before_rescue(place.shard_id);
+                return !was_active && !stream.shards.iter().any(is_old);
+            }
             // A stream that replaces a quarantined stream also counts as new if it has never been active.
             let replaces = stream.copy.as_ref().is_some_and(|copy| !copy.aside_id.is_empty());
             let replaces = replaces && stream.publish_revision == 0;
@@ -86,7 +107,10 @@ impl MetaMachine {
         let unconfirmed: Vec<_> = streams.iter().rev().take_while(is_new).collect();
         let before: Vec<GroupId> = self.groups.keys().copied().collect();
         for stream in &unconfirmed {
-            self.names.remove(stream);
+            // The name of a removed stream may belong to another stream.
+            if is_live(stream) {
+                self.names.remove(stream);
+            }
             self.drop_stream(sink, stream);
             self.requests.forget_stream(sink, &stream.stream_id);
             first.shard_id = stream.shards.first().map_or(first.shard_id, |place| place.shard_id);
@@ -98,10 +122,15 @@ impl MetaMachine {
             {
                 break;
             }
-            self.groups.remove(&id);
-            sink.drop_meta(MetaKind::Group, &id.get().to_be_bytes());
+            let last = cluster.skipped.last();
+            if has_tombstones && last.is_some_and(|ids| id.get() < ids.group_id + SKIPPED) {
+                break;
+            }
+            self.drop_group(sink, id);
             cluster.pool_groups.retain(|pooled| *pooled != id.get());
         }
+        // These groups get no tombstones, because the data under their IDs may belong to other streams.
+        self.dropped_groups.clear();
         let gone = before.iter().find(|id| !self.groups.contains_key(id));
         first.group_id = gone.map_or(first.group_id, |id| id.get());
         first

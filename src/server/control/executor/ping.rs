@@ -53,6 +53,12 @@ impl PingHandler {
                 ..pb::NodePong::default()
             };
         }
+        if let Some(call) = &ping.quarantine {
+            return pb::NodePong {
+                quarantine: Some(self.local.handle_quarantine_call(call).await),
+                ..pb::NodePong::default()
+            };
+        }
         if ping.catalog {
             return self.catalog_pong();
         }

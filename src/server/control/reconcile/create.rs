@@ -1,31 +1,39 @@
 //! Creates the shards of new and restored streams.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use super::{IDLE_INTERVAL, Progress, config_of, is_leader, local_revision};
 use crate::control::Control;
 use crate::control::catalog::QUORUM_TIMEOUT;
 use crate::control::start::START_TIMEOUT;
 use crate::control::view::StreamView;
-use crate::model::{GroupId, Term};
+use crate::model::{GroupId, ShardId, StreamId, Term};
 use crate::raft::{Group, ProposeError};
 use crate::wire::{internal as pb, v1};
 
-/// Tracks, for each Raft group, the last term in which this node refreshed its copy of the catalog with a read barrier.
-///
-/// A previous leader with a newer catalog may have deleted a shard, which leaves no tombstone. A new leader must
-/// therefore refresh its catalog before it creates shards, or it could recreate the deleted shard.
+/// Time before the nodes are asked again for quarantined copies of a stream's shards.
+const QUARANTINE_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The state of the checks that precede the creation of a shard.
 #[derive(Default)]
-pub(super) struct ViewFreshness {
+pub(super) struct CreationChecks {
+    /// For each Raft group, the last term in which this node refreshed its copy of the catalog with a read barrier.
+    ///
+    /// A previous leader with a newer catalog may have deleted a shard, which leaves no tombstone. A new leader must
+    /// therefore refresh its catalog before it creates shards, or it could recreate the deleted shard.
     terms: BTreeMap<GroupId, Term>,
     /// True if a read barrier on the catalog has failed. No further barrier is attempted until the reconciler's next
     /// run.
     barrier_failed: bool,
+    /// Streams that may have a quarantined shard, each with the time of its next check.
+    blocked_until: BTreeMap<StreamId, Instant>,
 }
 
-impl ViewFreshness {
+impl CreationChecks {
     pub(super) fn begin_round(&mut self, control: &Control, is_full: bool) {
         self.barrier_failed = false;
+        self.blocked_until.retain(|_, until| Instant::now() < *until);
         if is_full {
             self.terms.retain(|group, _| control.local.groups.get(*group).is_some());
         }
@@ -45,13 +53,43 @@ impl ViewFreshness {
         self.terms.insert(group.id, term);
         group.status().term == term
     }
+
+    /// Returns true if an empty shard could replace a quarantined copy of `shard`.
+    ///
+    /// A rescue can lose a shard's move to another group. The shard is then missing from the group that the catalog
+    /// lists. A new shard in that group would use the same storage keys, so a snapshot would overwrite the old data.
+    async fn may_replace_quarantined(&mut self, control: &Control, stream: &StreamView, shard: ShardId) -> bool {
+        let cluster = control.local.view.cluster();
+        if !cluster.is_some_and(|cluster| cluster.is_shard_from_before_rescue(shard.get())) {
+            return false;
+        }
+        if self.blocked_until.contains_key(&stream.id) {
+            return true;
+        }
+        let survey = control.local.survey_quarantine().await;
+        let copies = survey.shards.iter().filter(|copy| copy.shard_id == shard.get());
+        let holders: Vec<&str> = copies.map(|copy| copy.node_name.as_str()).collect();
+        if holders.is_empty() && survey.unresponsive.is_empty() {
+            return false;
+        }
+        tracing::warn!(
+            stream = %stream.spec.name,
+            %shard,
+            ?holders,
+            unresponsive = ?survey.unresponsive,
+            "not creating a missing shard while a node may hold a quarantined copy; see `mainstem quarantine ls`"
+        );
+        self.blocked_until
+            .insert(stream.id, Instant::now() + QUARANTINE_RETRY_DELAY);
+        true
+    }
 }
 
 /// Creates the stream's shards in the groups that this node leads.
 pub(super) async fn create(
     control: &Control,
     stream: &StreamView,
-    terms: &mut ViewFreshness,
+    checks: &mut CreationChecks,
 ) -> Result<Progress, ProposeError> {
     let mut all_here = true;
     let mut done = Progress::Idle;
@@ -79,7 +117,11 @@ pub(super) async fn create(
             }
             continue;
         }
-        if !terms.is_view_current(control, &group).await {
+        // The second check needs a current catalog, and the term may change while it waits for the other nodes.
+        if !checks.is_view_current(control, &group).await
+            || checks.may_replace_quarantined(control, stream, place.shard).await
+            || !checks.is_view_current(control, &group).await
+        {
             all_here = false;
             continue;
         }

@@ -6,6 +6,7 @@
 //!
 //! Every step is idempotent and derived from the current state, so the reconciler can be interrupted at any point.
 
+mod copies;
 mod create;
 mod dropped;
 
@@ -125,6 +126,7 @@ async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, Pro
     if control.local.peers.is_some() {
         purge_to_floors(control).await;
     }
+    let mut copies = Vec::new();
     for id in queue.streams.clone() {
         let Some(stream) = control.local.view.stream_by_id(id) else {
             queue.streams.remove(&id);
@@ -136,6 +138,10 @@ async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, Pro
                     done = created;
                 }
             }),
+            v1::StreamState::Active if stream.copy.is_some() => {
+                copies.push(stream);
+                continue;
+            }
             v1::StreamState::Active => update(control, &stream).await,
             v1::StreamState::Removed => delete_removed_stream(control, &stream).await,
             v1::StreamState::Unspecified => Ok(()),
@@ -149,6 +155,7 @@ async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, Pro
             queue.streams.remove(&id);
         }
     }
+    copies::update_copies(control, &copies, &mut queue.streams).await;
     if all {
         report_unknown_shards(control);
         queue.schedule_full_scan(begun.elapsed());

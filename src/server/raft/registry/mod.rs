@@ -4,6 +4,7 @@ mod bootstrap;
 pub(super) mod disk_stall;
 mod failures;
 mod gauges;
+mod quarantine;
 pub(super) mod watcher;
 
 use std::collections::BTreeSet;
@@ -296,17 +297,8 @@ impl Groups {
     /// Deletes the local data of a shard that has moved to a group without a replica on this node. This stops the
     /// replica of group `id`, which the caller must restart.
     pub async fn drop_sealed(&self, id: GroupId, shard: ShardId) -> Result<(), StorageError> {
-        let _changing = self.changing.lock().await;
-        self.unregister(id).await?;
-        self.directory().detach(shard, id);
-        let (state, directory) = (self.context.state.clone(), self.directory().clone());
-        let dropped = run_blocking(move || {
-            let applying = directory.lock(shard);
-            state.drop_shard_of(id, shard, |record| ShardMachine::target_in(record).is_some())?;
-            drop(applying);
-            state.flush()
-        });
-        dropped.await.map_err(|_| StorageError::Closed)?
+        let is_sealed = |record: &[u8]| ShardMachine::target_in(record).is_some();
+        self.stop_and_drop(id, shard, is_sealed).await
     }
 
     async fn run_log_op(&self, op: impl FnOnce(Done)) -> Result<(), StorageError> {

@@ -1,0 +1,53 @@
+//! Inspection and deletion of quarantined shards.
+
+use std::sync::Arc;
+
+use crate::control::Control;
+use crate::service::admission::Admission;
+use crate::service::{Permission, RequestContext, ServiceError};
+use crate::wire::{internal as pb, v1};
+
+/// Handles requests about quarantined shards. They require an administrator, because grants apply to stream names and a
+/// quarantined shard may have no stream.
+pub struct QuarantineHandler {
+    pub(in crate::service) control: Arc<Control>,
+    pub(in crate::service) admission: Arc<Admission>,
+}
+
+impl QuarantineHandler {
+    pub async fn list_quarantined(
+        &self,
+        context: &RequestContext,
+        request: v1::ListQuarantinedRequest,
+    ) -> Result<v1::ListQuarantinedResponse, ServiceError> {
+        self.admission.ensure_member(context, Permission::Admin)?;
+        Ok(self.control.list_quarantined(request.shard_id).await)
+    }
+
+    pub async fn read_quarantined(
+        &self,
+        context: &RequestContext,
+        request: v1::ReadQuarantinedRequest,
+    ) -> Result<v1::ReadQuarantinedResponse, ServiceError> {
+        self.admission.ensure_member(context, Permission::Admin)?;
+        let page = self.control.read_quarantined(request).await;
+        page.map_err(|error| ServiceError::new(error.reason(), error.to_string()))
+    }
+
+    pub async fn drop_quarantined(
+        &self,
+        context: &RequestContext,
+        request: v1::DropQuarantinedRequest,
+    ) -> Result<v1::DropQuarantinedResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context, Permission::Admin)?;
+        let tombstone = pb::ShardTombstone {
+            shard_id: request.shard_id,
+            group_id: request.group_id,
+        };
+        // The command is idempotent, so it needs no request ID.
+        self.control
+            .drop_quarantined(tombstone, context.origin(String::new()))
+            .await?;
+        Ok(v1::DropQuarantinedResponse {})
+    }
+}
