@@ -12,7 +12,7 @@ use crate::harness::{Cluster, Node, Options, cli, seed};
 use crate::regions::mirrors::ALL;
 
 /// Starts a region with a gateway listener on every node. Also returns the first node's gateway address.
-async fn region(name: &str, nodes: usize) -> (Cluster, String) {
+pub(super) async fn region(name: &str, nodes: usize) -> (Cluster, String) {
     let options = Options::plain().flag("--cluster-name", name);
     let mut cluster = Cluster::planned(nodes, &[0], options);
     let gateways: Vec<String> = (0..nodes).map(|_| own_address()).collect();
@@ -28,7 +28,7 @@ async fn region(name: &str, nodes: usize) -> (Cluster, String) {
 }
 
 /// Waits until every node of `cluster` has a link and knows all nodes of `other`.
-async fn wait_until_linked(cluster: &Cluster, other: &Cluster) {
+pub(super) async fn wait_until_linked(cluster: &Cluster, other: &Cluster) {
     let is_up =
         |link: &v1::GatewayLink| link.state() == v1::LinkState::Up && link.remote_nodes as usize == other.nodes.len();
     let all_are = |links: &Vec<v1::GatewayLink>| links.len() == cluster.nodes.len() && links.iter().all(is_up);
@@ -56,7 +56,7 @@ async fn mirrored(test: &str, nodes_of_us: usize) -> (Cluster, Cluster, Mirrored
 }
 
 /// Returns the index of the first shard's leader. Nodes that start together receive their ids in any order.
-async fn leader(cluster: &Cluster) -> usize {
+pub(super) async fn leader(cluster: &Cluster) -> usize {
     let look = async || describe(&cluster[0], ORDERS).await.shards[0].leader_node;
     let leader = wait_for("the shard has a leader", look, Option::is_some).await;
     for (place, node) in cluster.nodes.iter().enumerate() {

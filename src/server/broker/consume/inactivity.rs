@@ -1,6 +1,6 @@
 //! Tracks consumer activity on a shard's leader, so that inactive consumers can be deleted.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -74,6 +74,13 @@ impl Consumers {
                 .is_some_and(|shared| !shared.consumers().is_empty())
         });
         shards
+    }
+
+    /// Returns the local shards that have standby consumers.
+    pub fn shards_with_standby(&self) -> BTreeSet<ShardId> {
+        let mut shards = self.groups.directory().all();
+        shards.retain(|shared| shared.has_standby());
+        shards.iter().map(|shared| shared.shard).collect()
     }
 
     /// Returns the active consumers of a shard, or nothing if this node is not its leader.

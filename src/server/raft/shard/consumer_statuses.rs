@@ -191,6 +191,10 @@ impl ShardHandle {
         self.consumer(consumer).is_some_and(|status| status.standby)
     }
 
+    pub fn has_standby(&self) -> bool {
+        self.consumers.read().by_id.values().any(|(status, _)| status.standby)
+    }
+
     /// Returns the position of the latest change to a consumer.
     pub fn consumer_cursor(&self) -> pb::ConsumerCursor {
         self.consumers.read().cursor

@@ -1,5 +1,6 @@
 //! Deletes inactive consumers, and reconciles consumers across a stream's shards.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,7 @@ use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::query_by_name;
-use crate::broker::Broker;
+use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::model::ShardId;
 use crate::service::ServiceError;
@@ -19,6 +20,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of inactivity checks between two reconciliations, which compare the consumers of each stream across its
 /// shards.
 const CHECKS_PER_RECONCILE: u32 = 6;
+/// Maximum number of revisions by which one reconciliation raises a consumer in the first shard.
+const REVISION_STEPS_MAX: u64 = 64;
 
 /// The background task that deletes inactive consumers and repairs shards that missed a change.
 pub struct ConsumerReconciler {
@@ -30,6 +33,7 @@ impl ConsumerReconciler {
     /// Deletes inactive consumers and reconciles shards periodically, until `token` is cancelled.
     pub async fn run(self: Arc<Self>, token: CancellationToken) {
         let mut checks = 0;
+        let mut standby = BTreeSet::new();
         while token
             .run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL))
             .await
@@ -39,6 +43,11 @@ impl ConsumerReconciler {
                 if let Some(stream) = self.broker.view().stream_of_first_shard(shard) {
                     self.remove_if_unused(&stream, &consumer).await;
                 }
+            }
+            // Shards import their consumers independently, so they may disagree after a forced promotion or a restore.
+            let earlier = std::mem::replace(&mut standby, self.broker.consumers().shards_with_standby());
+            for shard in earlier.difference(&standby) {
+                self.reconcile_consumers(*shard).await;
             }
             checks += 1;
             if checks % CHECKS_PER_RECONCILE == 0 {
@@ -93,6 +102,9 @@ impl ConsumerReconciler {
     /// its consumers still exist in the first shard.
     async fn reconcile_consumers(&self, shard: ShardId) {
         let consumers = self.broker.consumers().consumers_of(shard);
+        if consumers.is_empty() {
+            return;
+        }
         let Some(stream) = self.broker.view().stream_of(shard) else {
             return;
         };
@@ -106,6 +118,10 @@ impl ConsumerReconciler {
             ids: consumers.iter().map(|consumer| consumer.id).collect(),
             ..pb::RelayConsumerLook::default()
         };
+        let with_revisions = pb::RelayConsumerLook {
+            revisions: consumers.iter().map(|consumer| consumer.revision).collect(),
+            ..look.clone()
+        };
         if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
             // A consumer is always created in the first shard before the others. If the first shard does not have it,
             // it was deleted.
@@ -114,16 +130,22 @@ impl ConsumerReconciler {
                 // A failure is retried in the next round.
                 let _ = self.directory.remove_from(access, id).await;
             }
+            let found = self.directory.query_consumers(first, with_revisions).await;
+            let ahead = found.map(|found| found.missing).unwrap_or_default();
+            for consumer in consumers.iter().filter(|consumer| ahead.contains(&consumer.id)) {
+                // A failure is retried in the next round.
+                let _ = self.raise_revision(first, &shards, consumer).await;
+            }
             return;
         }
-        let look = pb::RelayConsumerLook {
-            revisions: consumers.iter().map(|consumer| consumer.revision).collect(),
-            ..look
-        };
         // Update the shards concurrently, so that an unreachable shard does not delay the others. Never write to the
         // first shard, because that could restore a consumer that was deleted in the meantime.
         let set = others.iter().map(async |access| {
-            let missing = self.directory.query_consumers(access, look.clone()).await?.missing;
+            let missing = self
+                .directory
+                .query_consumers(access, with_revisions.clone())
+                .await?
+                .missing;
             for consumer in consumers.iter().filter(|consumer| missing.contains(&consumer.id)) {
                 // The consumer may have been deleted in the meantime.
                 if self.broker.consumers().has_consumer(shard, consumer) {
@@ -134,5 +156,31 @@ impl ConsumerReconciler {
             Ok::<_, ServiceError>(())
         });
         join_all(set).await;
+    }
+
+    /// Raises a consumer's revision in the first shard above `ahead`, its record in another shard, so that all shards
+    /// adopt the first shard's settings. Another shard is ahead only if it imported a change that the first shard did
+    /// not receive before a forced promotion or a backup.
+    async fn raise_revision(
+        &self,
+        first: &ShardAccess,
+        shards: &[ShardAccess],
+        ahead: &pb::ConsumerRecord,
+    ) -> Result<(), ServiceError> {
+        let look = query_by_name(ahead.spec.as_ref().map_or("", |spec| &spec.name));
+        let found = self.directory.query_consumers(first, look).await?.consumers.pop();
+        let record = found.and_then(|found| found.consumer);
+        let Some(mut record) = record.filter(|record| record.id == ahead.id && record.revision < ahead.revision) else {
+            return Ok(());
+        };
+        // The first shard accepts only consecutive revisions, and rejects the record of a deleted consumer.
+        let last = (ahead.revision + 1).min(record.revision + REVISION_STEPS_MAX);
+        while record.revision < last {
+            record.revision += 1;
+            if self.directory.set_consumer(shards, &record).await?.is_some() {
+                break;
+            }
+        }
+        Ok(())
     }
 }
