@@ -6,9 +6,10 @@ use std::time::Duration;
 use mainstem::wire::v1::{Ack, Delivery, MirrorRole};
 use serde_json::Value;
 
-use super::{create_mirror, eventually, has_role, wait_for, wait_for_output};
+use super::multi_node::{region, wait_until_linked};
+use super::{create_mirror, eventually, has_role, links, wait_for, wait_for_output};
 use crate::regions::forwarding::Region;
-use crate::regions::mirrors::{publish, two_regions};
+use crate::regions::mirrors::{ALL, publish, two_regions};
 
 const JOBS: &str = "jobs";
 
@@ -162,4 +163,42 @@ async fn planned_promotion_reports_an_unresponsive_writer() {
     assert!(said.contains("has not responded") && said.contains("--force"), "{said}");
     assert!(!super::status(&us.node, JOBS).await.promoting);
     eu.node.resume();
+}
+
+/// The writer's link is connected to the node that fails, and the promoted stream's shards may change their leaders.
+#[tokio::test(flavor = "multi_thread")]
+async fn planned_promotion_survives_the_loss_of_a_node() {
+    let ((eu, eu_address), (mut us, us_address)) = tokio::join!(region("eu", 1), region("us", 3));
+    for (here, name, address) in [(&eu, "us", us_address), (&us, "eu", eu_address)] {
+        let line = format!("gateway add {name} --url {address} --allow {ALL}");
+        wait_for_output(&here[0], &line, "rights here").await;
+    }
+    wait_until_linked(&eu, &us).await;
+    wait_until_linked(&us, &eu).await;
+    for line in [
+        "stream create jobs --shards 2",
+        "consumer create jobs w",
+        "pub jobs before",
+    ] {
+        eu[0].cli_output(line);
+    }
+    wait_for_output(&us[0], "mirror create jobs --from eu --replicas 3", " follows ").await;
+    wait_for_output(&us[0], "mirror status jobs", "consumers: 1 followed").await;
+    us.wait().settled().await;
+    assert!(eu[0].cli_output("consume jobs w --ack").contains("before"));
+
+    let address = links(&eu[0]).await.remove(0).address;
+    let linked = (0..3).find(|at| us[*at].options.flags.contains(&address)).unwrap();
+    us.kill(linked).await;
+    let survivor = &us[(linked + 1) % 3];
+    let promote = async || {
+        let said = survivor.cli_output("mirror promote jobs");
+        assert!(!said.contains("unable to mirror"), "{said}");
+        said
+    };
+    let is_writer = |said: &String| said.contains("written here") || said.contains("already the writer");
+    wait_for("the promotion", promote, is_writer).await;
+    wait_for_output(survivor, "pub jobs after", "sequence").await;
+    let said = survivor.cli_output("consume jobs w --ack");
+    assert!(said.contains("after") && !said.contains("before"), "{said}");
 }

@@ -59,7 +59,7 @@ async fn conflicting_consumer_must_retain_the_same_messages() {
         us.client().delete_consumer("events", "shipping").await.unwrap();
     }
 
-    create_conflict(&eu, &us, "").await;
+    create_conflict(&eu, &us, "--from beginning").await;
     let said = us.says(PROMOTE);
     assert!(said.contains("written here"), "{said}");
     us.says("consume events billing --ack");
