@@ -58,7 +58,7 @@ FIGURE ?=
 OPTIONS ?=
 
 .PHONY: help deps env build build-dev install dist demo demo-regions check tidy fix bench torture clean-data
-.PHONY: test test-all test-computing test-waiting test-python test-console test-monitoring test-dist test-upgrade
+.PHONY: test test-all test-computing test-waiting test-python test-console test-monitoring test-backup test-dist test-upgrade
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -106,9 +106,9 @@ TEST_PROGRAMS := $(patsubst tests/%/main.rs,%,$(wildcard tests/*/main.rs)) $(bas
 # output when they finish.
 COMPUTING := machine simulation
 
-test-all: ## Run `make test`, and the tests that need further tools: the console, monitoring and packages
+test-all: ## Run `make test`, and the tests that need further tools: the console, monitoring, S3 and packages
 	$(MAKE) test
-	$(MAKE) --keep-going test-console test-monitoring test-dist
+	$(MAKE) --keep-going test-console test-monitoring test-backup test-dist
 
 test: deps ## Run the tests of the server, the clients and the manual
 	$(CARGO_TEST) --no-run
@@ -142,6 +142,10 @@ test-console: $(if $(PROGRAM),,build-dev) ## Test the web console in Chromium
 test-monitoring: $(if $(PROGRAM),,build-dev) ## Test the alert rules and the dashboard with Prometheus
 	@deploy/deps.sh python monitoring
 	$(PYTEST) tests/monitoring
+
+test-backup: $(if $(PROGRAM),,build-dev) ## Test backups with a local S3 server
+	@deploy/deps.sh python
+	$(PYTEST) tests/backup
 
 test-dist: $(if $(PROGRAM),,build-dev) ## Build the packages, install them in temporary directories, and run the demo with them
 	@deploy/deps.sh python deb dist-test

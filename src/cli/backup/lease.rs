@@ -1,0 +1,182 @@
+//! Keeps `prune` from deleting objects that a running backup needs.
+//!
+//! A command writes its lease before it lists the others, so at least one of two concurrent commands finds the other.
+//! A run waits with its lease in place, and a prune withdraws its lease while it waits, so they cannot deadlock.
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::store::Store;
+use crate::failure::{Exit, Failure};
+use crate::output;
+use crate::signals::{Signals, StopSignal};
+
+const PREFIX: &str = "leases";
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
+/// Other commands ignore a lease that has not been renewed for this long.
+const EXPIRY: Duration = Duration::from_secs(600);
+/// The holder stops relying on its lease after this long. The margin covers requests that are in flight.
+const VALIDITY: Duration = Duration::from_secs(300);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Run,
+    Prune,
+}
+
+impl Purpose {
+    fn name(self) -> &'static str {
+        match self {
+            Purpose::Run => "run",
+            Purpose::Prune => "prune",
+        }
+    }
+
+    fn excluded(self) -> Self {
+        match self {
+            Purpose::Run => Purpose::Prune,
+            Purpose::Prune => Purpose::Run,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Lease<'a> {
+    store: &'a Store,
+    purpose: Purpose,
+    key: String,
+    /// Start of the last successful write. This is wall-clock time, which also advances while the host is suspended.
+    renewed: Mutex<SystemTime>,
+    /// Held during each write of the lease.
+    writing: tokio::sync::Mutex<()>,
+}
+
+impl<'a> Lease<'a> {
+    pub(super) fn new(store: &'a Store, purpose: Purpose) -> Self {
+        Lease {
+            store,
+            purpose,
+            key: format!("{PREFIX}/{}-{:016x}", purpose.name(), rand::random::<u64>()),
+            renewed: Mutex::new(SystemTime::UNIX_EPOCH),
+            writing: tokio::sync::Mutex::new(()),
+        }
+    }
+
+    /// Acquires the lease, runs `work`, and releases the lease, also after an error or a stop signal.
+    pub(super) async fn hold<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        let mut signals = Signals::watch()?;
+        let acquired = Notify::new();
+        let upkeep = async {
+            if let Err(failure) = self.acquire().await {
+                return failure;
+            }
+            acquired.notify_one();
+            self.renew_until_lost().await
+        };
+        let mut upkeep = std::pin::pin!(upkeep.fuse());
+        let result = tokio::select! {
+            result = acquired.notified().then(|()| work) => result,
+            failure = &mut upkeep => Err(failure),
+            signal = signals.next() => Err(match signal {
+                StopSignal::Interrupt => Failure::new(Exit::Interrupted, "interrupted"),
+                StopSignal::Terminate => Failure::new(Exit::Terminated, "terminated"),
+            }),
+        };
+        let release = async {
+            // A cancelled write can still take effect, and would recreate the lease. Let it finish first.
+            let _writing = tokio::select! {
+                biased;
+                writing = self.writing.lock() => Some(writing),
+                _ = &mut upkeep => None,
+            };
+            self.store.delete(&self.key).await
+        };
+        // A lease that cannot be deleted expires.
+        let _ = tokio::time::timeout(RELEASE_TIMEOUT, release).await;
+        result
+    }
+
+    /// Fails if other commands may regard the lease as expired.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        let age = self.renewed.lock().elapsed().unwrap_or_default();
+        if age < VALIDITY {
+            return Ok(());
+        }
+        let message = format!("the lease in {} could not be renewed in time", self.store.location);
+        Err(Failure::new(Exit::Unavailable, message).hint("run the command again"))
+    }
+
+    async fn write(&self) -> Result<SystemTime, Failure> {
+        let _writing = self.writing.lock().await;
+        let started = SystemTime::now();
+        let holder = format!("process {}\n", std::process::id());
+        self.store.put(&self.key, Bytes::from(holder)).await?;
+        Ok(started)
+    }
+
+    async fn acquire(&self) -> Result<(), Failure> {
+        let mut is_reported = false;
+        loop {
+            let written = self.write().await?;
+            *self.renewed.lock() = written;
+            let Some(other) = self.conflicting_lease().await? else {
+                return Ok(());
+            };
+            if self.purpose == Purpose::Prune {
+                self.store.delete(&self.key).await?;
+            }
+            if !std::mem::replace(&mut is_reported, true) {
+                output::status(format_args!(
+                    "waiting for another `backup {}` to finish; if it was killed, {other} expires within {} minutes",
+                    self.purpose.excluded().name(),
+                    EXPIRY.as_secs() / 60,
+                ));
+            }
+            tokio::time::sleep(POLL_INTERVAL.mul_f64(0.5 + rand::random::<f64>())).await;
+        }
+    }
+
+    /// Returns the key of a live lease that excludes this one. Ages are measured against this lease's own timestamp, so
+    /// only the store's clock matters. A prune also deletes the expired leases.
+    async fn conflicting_lease(&self) -> Result<Option<String>, Failure> {
+        let leases = self.store.list(PREFIX).await?;
+        let Some(own) = leases.iter().find(|lease| lease.key == self.key) else {
+            let message = format!("{} does not list an object that was just written", self.store.location);
+            return Err(Failure::new(Exit::Failed, message).hint("use a store with strongly consistent listings"));
+        };
+        let excluded = format!("{PREFIX}/{}-", self.purpose.excluded().name());
+        let own_kind = format!("{PREFIX}/{}-", self.purpose.name());
+        for lease in &leases {
+            let age_ms = u64::try_from(own.modified_ms.saturating_sub(lease.modified_ms)).unwrap_or(0);
+            let is_expired = Duration::from_millis(age_ms) > EXPIRY;
+            let is_excluded = lease.key.starts_with(&excluded);
+            if is_excluded && !is_expired {
+                return Ok(Some(lease.key.clone()));
+            }
+            if is_expired && self.purpose == Purpose::Prune && (is_excluded || lease.key.starts_with(&own_kind)) {
+                self.store.delete(&lease.key).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    async fn renew_until_lost(&self) -> Failure {
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            let written = self.write().await;
+            // A write that completes after the lease has lapsed does not revive it.
+            if let Err(failure) = self.check() {
+                return failure;
+            }
+            if let Ok(written) = written {
+                *self.renewed.lock() = written;
+            }
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! Manifests. A run exists only after its manifest is written, and the manifest lists every object that the run needs.
+
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use clap::Args;
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::object::{Damage, ObjectRef, sha256};
+use super::store::{Location, Store, location};
+use crate::client::proto::StreamSpec;
+use crate::failure::{Exit, Failure};
+use crate::output::shell_word;
+
+const PREFIX: &str = "runs";
+/// The version of the manifest and object formats. Adding a field that older releases can ignore does not change it.
+const FORMAT: u32 = 1;
+const NAME_LENGTH_MAX: usize = 64;
+
+/// Parses the name of a backup.
+pub(super) fn backup_name(text: &str) -> Result<String, String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-';
+    if (1..=NAME_LENGTH_MAX).contains(&text.len()) && text.bytes().all(is_allowed) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!("use 1 to {NAME_LENGTH_MAX} letters, digits, '_' or '-'"))
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Envelope {
+    format: u32,
+    /// Digest of the exact text of `run`.
+    sha256: String,
+    run: Box<RawValue>,
+}
+
+/// One run of a backup. All times are from the cluster's clock.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) cluster: String,
+    pub(super) cluster_id: String,
+    pub(super) started_us: u64,
+    pub(super) finished_us: u64,
+    pub(super) streams: Vec<StreamBackup>,
+    /// Users, roles and quotas.
+    pub(super) access: Option<ObjectRef>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct StreamBackup {
+    pub(super) namespace: String,
+    pub(super) name: String,
+    pub(super) stream_id: String,
+    pub(super) created_us: u64,
+    /// A `StreamSpec` in protobuf and base64.
+    pub(super) spec: String,
+    /// By shard index.
+    pub(super) shards: Vec<ShardBackup>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct ShardBackup {
+    /// Random, and inherited by incremental runs. Runs with the same lineage agree on the message at each sequence.
+    pub(super) lineage: String,
+    pub(super) floor: u64,
+    pub(super) tail: u64,
+    /// The exact number of messages. Absent if messages were deleted during the export.
+    pub(super) messages: Option<u64>,
+    pub(super) messages_at_start: u64,
+    pub(super) consumers: u32,
+    /// The server's token for the next incremental export, in base64.
+    pub(super) continuation: String,
+    /// Stored size of the objects that this run wrote.
+    pub(super) new_bytes: u64,
+    /// The messages, in order. Later runs reuse these objects.
+    pub(super) segments: Vec<Segment>,
+    /// Deletions, message IDs, source positions and consumers, in order.
+    pub(super) state: Vec<ObjectRef>,
+}
+
+/// An object with the messages of the sequences `first..end`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Segment {
+    pub(super) first: u64,
+    pub(super) end: u64,
+    /// Append time of the first batch. Absent if the segment has no batch.
+    pub(super) first_time_us: Option<u64>,
+    pub(super) object: ObjectRef,
+}
+
+impl Manifest {
+    pub(super) fn objects(&self) -> impl Iterator<Item = &ObjectRef> {
+        self.streams.iter().flat_map(StreamBackup::objects).chain(&self.access)
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.objects().map(|object| object.bytes).sum()
+    }
+
+    pub(super) fn stream(&self, namespace: &str, name: &str) -> Option<&StreamBackup> {
+        self.streams.iter().find(|s| s.namespace == namespace && s.name == name)
+    }
+}
+
+impl StreamBackup {
+    pub(super) fn objects(&self) -> impl Iterator<Item = &ObjectRef> {
+        self.shards.iter().flat_map(ShardBackup::objects)
+    }
+
+    pub(super) fn decode_spec(&self) -> Result<StreamSpec, Damage> {
+        let what = format!("the settings of stream {}", self.name);
+        let bytes = BASE64.decode(&self.spec).map_err(|e| Damage::encoding(&what, e))?;
+        StreamSpec::decode(&bytes[..]).map_err(|e| Damage::encoding(&what, e))
+    }
+}
+
+impl ShardBackup {
+    pub(super) fn objects(&self) -> impl Iterator<Item = &ObjectRef> {
+        self.segments.iter().map(|segment| &segment.object).chain(&self.state)
+    }
+}
+
+/// Identifies a run. The IDs of a backup sort by time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(super) struct RunId {
+    pub(super) name: String,
+    pub(super) run: String,
+}
+
+impl std::fmt::Display for RunId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "run {} of {}", self.run, self.name)
+    }
+}
+
+impl RunId {
+    pub(super) fn directory(&self) -> String {
+        format!("{PREFIX}/{}", self.name)
+    }
+
+    pub(super) fn key(&self) -> String {
+        format!("{}/{}.json", self.directory(), self.run)
+    }
+
+    /// Lists all runs, by backup name and then from oldest to newest.
+    pub(super) async fn list(store: &Store) -> Result<Vec<RunId>, Failure> {
+        let parse = |key: &str| {
+            let (name, file) = key.strip_prefix(PREFIX)?.strip_prefix('/')?.split_once('/')?;
+            Some(RunId {
+                name: name.to_owned(),
+                run: file.strip_suffix(".json")?.to_owned(),
+            })
+        };
+        let entries = store.list(PREFIX).await?;
+        let mut runs: Vec<_> = entries.iter().filter_map(|entry| parse(&entry.key)).collect();
+        runs.sort();
+        Ok(runs)
+    }
+
+    pub(super) async fn write(&self, store: &Store, manifest: &Manifest) -> Result<(), Failure> {
+        let run = serde_json::value::to_raw_value(manifest).expect("a manifest serializes to JSON");
+        let envelope = Envelope {
+            format: FORMAT,
+            sha256: sha256(run.get().as_bytes()),
+            run,
+        };
+        let text = serde_json::to_vec(&envelope).expect("a manifest serializes to JSON");
+        store.put(&self.key(), text.into()).await
+    }
+
+    /// Reads and checks the manifest. The outer error is a failure of the store, or an unsupported format.
+    pub(super) async fn inspect(&self, store: &Store) -> Result<Result<Manifest, Damage>, Failure> {
+        #[derive(Deserialize)]
+        struct Version {
+            format: u32,
+        }
+
+        let key = self.key();
+        let Some(text) = store.get(&key).await? else {
+            return Ok(Err(Damage::Missing(key)));
+        };
+        if let Ok(Version { format }) = serde_json::from_slice(&text)
+            && format != FORMAT
+        {
+            let message = format!("{key} has backup format {format}, and this release supports format {FORMAT}");
+            return Err(Failure::new(Exit::Failed, message).hint("use the release that wrote it, or a later one"));
+        }
+        Ok(decode(&key, &text))
+    }
+
+    /// Like [`inspect`](Self::inspect), but damage is a failure.
+    pub(super) async fn read(&self, store: &Store) -> Result<Manifest, Failure> {
+        Ok(self.inspect(store).await??)
+    }
+}
+
+fn decode(key: &str, text: &[u8]) -> Result<Manifest, Damage> {
+    let envelope: Envelope = serde_json::from_slice(text).map_err(|e| Damage::encoding(key, e))?;
+    if sha256(envelope.run.get().as_bytes()) != envelope.sha256 {
+        return Err(Damage::Digest(key.to_owned()));
+    }
+    serde_json::from_str(envelope.run.get()).map_err(|e| Damage::encoding(key, e))
+}
+
+// The flags that select runs in a location.
+#[derive(Debug, Args)]
+pub(super) struct Selection {
+    /// Directory or s3://BUCKET/PREFIX that holds the backup
+    #[arg(long, value_name = "LOCATION", value_parser = location)]
+    pub(super) from: Location,
+    /// Select only the backup with this name
+    #[arg(long, value_name = "NAME", value_parser = backup_name)]
+    pub(super) name: Option<String>,
+    /// Select only this run; `mainstem backup ls` lists the IDs
+    #[arg(long, value_name = "ID")]
+    pub(super) run: Option<String>,
+}
+
+impl Selection {
+    pub(super) fn matches(&self, id: &RunId) -> bool {
+        self.name.as_ref().is_none_or(|name| *name == id.name) && self.run.as_ref().is_none_or(|run| *run == id.run)
+    }
+
+    /// Opens the location and lists the selected runs. Fails if there are none.
+    pub(super) async fn open(&self) -> Result<(Store, Vec<RunId>), Failure> {
+        let store = Store::open(&self.from)?;
+        let mut runs = RunId::list(&store).await?;
+        if runs.is_empty() {
+            let message = format!("{} holds no complete backup run", self.from);
+            return Err(Failure::new(Exit::NotFound, message)
+                .hint("check the location. An interrupted run has no manifest and cannot be restored"));
+        }
+        runs.retain(|id| self.matches(id));
+        if runs.is_empty() {
+            let message = format!("no run in {} matches --name and --run", self.from);
+            return Err(Failure::new(Exit::NotFound, message).hint(self.listing_hint()));
+        }
+        Ok((store, runs))
+    }
+
+    /// Like [`open`](Self::open), but the runs must belong to one backup.
+    pub(super) async fn open_one_backup(&self) -> Result<(Store, Vec<RunId>), Failure> {
+        let (store, runs) = self.open().await?;
+        let names: BTreeSet<&str> = runs.iter().map(|id| id.name.as_str()).collect();
+        if names.len() > 1 {
+            let names = Vec::from_iter(names).join(", ");
+            let message = format!("{} holds several backups: {names}", self.from);
+            return Err(Failure::usage(message).hint("select one with --name"));
+        }
+        Ok((store, runs))
+    }
+
+    pub(super) fn listing_hint(&self) -> String {
+        let from = shell_word(&self.from.to_string());
+        format!("`mainstem backup ls --from {from}` lists the runs, and with --streams also their streams")
+    }
+}

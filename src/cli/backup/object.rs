@@ -1,0 +1,170 @@
+//! Data objects: immutable, compressed lists of protobuf messages, named after their SHA-256 digest.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use bytes::Bytes;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use super::store::Store;
+use crate::failure::{Exit, Failure};
+
+/// The prefix of all data objects.
+const PREFIX: &str = "data";
+/// An object is closed when its uncompressed size reaches this value.
+const TARGET_BYTES: usize = 8 << 20;
+/// Limits the allocation that a manifest can cause.
+const RAW_BYTES_MAX: usize = 256 << 20;
+/// The fastest regular zstd level.
+const COMPRESSION_LEVEL: i32 = 1;
+
+/// A manifest's reference to an object.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ObjectRef {
+    /// Ends with the SHA-256 digest of the stored bytes.
+    pub(super) key: String,
+    /// Stored size.
+    pub(super) bytes: u64,
+    /// Uncompressed size.
+    pub(super) raw_bytes: usize,
+}
+
+/// Why an object or a manifest cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Damage {
+    #[error("{0} is missing")]
+    Missing(String),
+    #[error("{key} has {actual} bytes instead of {expected}")]
+    Size { key: String, actual: u64, expected: u64 },
+    #[error("{0} does not match its SHA-256 digest")]
+    Digest(String),
+    #[error("{key} cannot be decoded: {cause}")]
+    Encoding { key: String, cause: String },
+}
+
+impl Damage {
+    pub(super) fn encoding(key: &str, cause: impl ToString) -> Self {
+        Damage::Encoding {
+            key: key.to_owned(),
+            cause: cause.to_string(),
+        }
+    }
+}
+
+impl From<Damage> for Failure {
+    fn from(damage: Damage) -> Self {
+        Failure::new(Exit::Failed, format!("the backup is damaged: {damage}")).hint(
+            "`mainstem backup verify --all` shows which runs are intact; select one with --run. `mainstem backup run \
+             --full` makes a new, independent copy",
+        )
+    }
+}
+
+pub(super) fn sha256(bytes: &[u8]) -> String {
+    format!("{:x}", Sha256::digest(bytes))
+}
+
+/// The uncompressed content of an object that is being filled.
+#[derive(Debug, Default)]
+pub(super) struct ObjectBuffer(Vec<u8>);
+
+impl ObjectBuffer {
+    pub(super) fn push(&mut self, message: &impl Message) {
+        message
+            .encode_length_delimited(&mut self.0)
+            .expect("a vector grows as needed");
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.0.len() >= TARGET_BYTES
+    }
+
+    /// Compresses the content and stores it as `data/{stem}-DIGEST`.
+    pub(super) async fn write(self, store: &Store, stem: &str) -> Result<ObjectRef, Failure> {
+        let raw_bytes = self.0.len();
+        let compressed = tokio::task::spawn_blocking(move || {
+            let stored = zstd::bulk::compress(&self.0, COMPRESSION_LEVEL)?;
+            io::Result::Ok((sha256(&stored), stored))
+        });
+        let (digest, stored) = compressed.await.map_err(io::Error::other)??;
+        let object = ObjectRef {
+            key: format!("{PREFIX}/{stem}-{digest}"),
+            bytes: stored.len() as u64,
+            raw_bytes,
+        };
+        store.put(&object.key, stored.into()).await?;
+        Ok(object)
+    }
+}
+
+impl ObjectRef {
+    /// Compares the size in a listing with the expected size.
+    fn check_size(&self, listed: Option<u64>) -> Result<(), Damage> {
+        match listed {
+            None => Err(Damage::Missing(self.key.clone())),
+            Some(actual) if actual == self.bytes => Ok(()),
+            Some(actual) => Err(Damage::Size {
+                key: self.key.clone(),
+                actual,
+                expected: self.bytes,
+            }),
+        }
+    }
+
+    /// Downloads, checks and decodes the object. The outer error is a failure of the store.
+    pub(super) async fn inspect<M>(&self, store: &Store) -> Result<Result<Vec<M>, Damage>, Failure>
+    where
+        M: Message + Default + 'static,
+    {
+        let Some(stored) = store.get(&self.key).await? else {
+            return Ok(Err(Damage::Missing(self.key.clone())));
+        };
+        let object = self.clone();
+        let decoded = tokio::task::spawn_blocking(move || object.decode(&stored));
+        Ok(decoded.await.map_err(io::Error::other)?)
+    }
+
+    /// Like [`inspect`](Self::inspect), but damage is a failure.
+    pub(super) async fn read<M: Message + Default + 'static>(&self, store: &Store) -> Result<Vec<M>, Failure> {
+        Ok(self.inspect(store).await??)
+    }
+
+    fn decode<M: Message + Default>(&self, stored: &[u8]) -> Result<Vec<M>, Damage> {
+        self.check_size(Some(stored.len() as u64))?;
+        if !self.key.ends_with(&sha256(stored)) {
+            return Err(Damage::Digest(self.key.clone()));
+        }
+        let raw = zstd::bulk::decompress(stored, self.raw_bytes.min(RAW_BYTES_MAX));
+        let mut raw = Bytes::from(raw.map_err(|e| Damage::encoding(&self.key, e))?);
+        let mut messages = Vec::new();
+        while !raw.is_empty() {
+            messages.push(M::decode_length_delimited(&mut raw).map_err(|e| Damage::encoding(&self.key, e))?);
+        }
+        Ok(messages)
+    }
+}
+
+/// The keys and sizes of the data objects in a store.
+#[derive(Debug)]
+pub(super) struct Inventory(pub(super) BTreeMap<String, u64>);
+
+impl Inventory {
+    /// Ignores files whose names do not end in a digest, because no backup wrote them.
+    pub(super) async fn list(store: &Store) -> Result<Self, Failure> {
+        let is_digest = |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let entries = store.list(PREFIX).await?.into_iter();
+        let objects = entries.filter(|entry| entry.key.rsplit('-').next().is_some_and(is_digest));
+        Ok(Inventory(objects.map(|entry| (entry.key, entry.bytes)).collect()))
+    }
+
+    /// Checks that an object exists and has the right size.
+    pub(super) fn check(&self, object: &ObjectRef) -> Result<(), Damage> {
+        object.check_size(self.0.get(&object.key).copied())
+    }
+}

@@ -1,0 +1,136 @@
+"""Runs `mainstem backup` against moto's S3 server on loopback. MAINSTEM_PROGRAM names the server binary.
+
+Every command gets static credentials and the loopback endpoint, so none contacts AWS or an instance metadata service.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import re
+import shlex
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+TIMEOUT_SECONDS = 90
+PROGRAM = str(Path(os.environ["MAINSTEM_PROGRAM"]).resolve())
+
+
+@contextlib.contextmanager
+def server(home: Path, name: str, *command: str) -> Iterator[str]:
+    """Runs a server, and yields the first loopback address that it prints."""
+    log = home / f"{name}.log"
+    env = {"PATH": os.environ["PATH"], "HOME": str(home), "AWS_EC2_METADATA_DISABLED": "true"}
+    with log.open("wb") as out:
+        process = subprocess.Popen(command, cwd=home, env=env, stdout=out, stderr=out)
+    try:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while not (found := re.search(r"127\.0\.0\.1:[1-9]\d*(?=\D)", log.read_text())):
+            assert process.poll() is None, log.read_text()
+            assert time.monotonic() < deadline, log.read_text()
+            time.sleep(0.1)
+        yield found.group()
+    finally:
+        process.kill()
+        process.wait()
+
+
+class Site:
+    def __init__(self, home: Path, node: str, s3: str) -> None:
+        self.endpoint = f"http://{s3}"
+        self.env = {
+            "HOME": str(home),
+            "MAINSTEM_SERVER": node,
+            "AWS_ACCESS_KEY_ID": "test",
+            "AWS_SECRET_ACCESS_KEY": "test",
+            "AWS_ENDPOINT_URL": self.endpoint,
+            "AWS_ALLOW_HTTP": "true",
+        }
+
+    def cli(self, line: str, stdin: str = "", code: int = 0, **env: str) -> str:
+        """Returns the standard output, or both outputs of a command that is expected to fail."""
+        done = subprocess.run(
+            [PROGRAM, *shlex.split(line)],
+            env=self.env | env,
+            input=stdin,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
+            check=False,
+        )
+        assert done.returncode == code, f"{line}: {done.stdout}{done.stderr}"
+        return done.stdout + done.stderr if code else done.stdout
+
+    def json(self, line: str) -> Any:
+        return json.loads(self.cli(f"{line} --json"))
+
+    def s3(self, method: str, path: str) -> str:
+        # moto does not check signatures, but it treats a request without this header as anonymous.
+        headers = {"Authorization": "AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request"}
+        request = urllib.request.Request(f"{self.endpoint}/{path}", method=method, headers=headers)
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(request, timeout=TIMEOUT_SECONDS) as response:
+            body: bytes = response.read()
+        return body.decode()
+
+    def keys(self, bucket: str) -> list[str]:
+        return re.findall(r"<Key>(.*?)</Key>", self.s3("GET", f"{bucket}?list-type=2"))
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    home = tmp_path_factory.mktemp("backup")
+    moto = (sys.executable, "-m", "moto.server", "--host", "127.0.0.1", "--port", "0")
+    dev = (PROGRAM, "dev", "--data-dir", "data", "--listen", "127.0.0.1:0", "--monitor-listen", "127.0.0.1:0")
+    with server(home, "s3", *moto) as s3, server(home, "node", *dev) as node:
+        yield Site(home, node, s3)
+
+
+def random_lines(count: int) -> str:
+    generator = random.Random(count)
+    return "".join(generator.randbytes(5_000).hex() + "\n" for _ in range(count))
+
+
+def test_backup_verify_prune_and_restore(site: Site) -> None:
+    site.s3("PUT", "acme")
+    site.cli("stream create orders")
+    site.cli("pub orders", stdin=random_lines(1_500))
+    site.cli("consumer create orders billing")
+    site.cli("consume orders billing --ack --count 100")
+    first = site.json("backup run nightly --to s3://acme/prod/eu")
+    site.cli("pub orders", stdin=random_lines(15))
+    second = site.json("backup run nightly --to s3://acme/prod/eu")
+    assert second["new_bytes"] < first["new_bytes"] / 20
+    assert all(re.match("prod/eu/(data|runs)/", key) for key in site.keys("acme"))
+
+    source = "--from s3://acme/prod/eu"
+    site.cli(f"backup verify {source} --all")
+    site.cli(f"backup prune {source} --keep-last 1 --yes")
+    assert [run["run"] for run in site.json(f"backup ls {source}")] == [second["run"]]
+    site.cli(f"backup restore orders {source} --as copy")
+    is_identical = site.cli("sub copy --jsonl") == site.cli("sub orders --jsonl")
+    assert is_identical
+    assert site.json("consumer info copy billing")["acknowledged"] == 100
+
+    segments = [key for key in site.keys("acme") if re.search(r"/0/\d+-\d+-", key)]
+    assert len(segments) >= 3, "the first run spans several objects"
+    site.s3("DELETE", f"acme/{segments[1]}")
+    assert "is missing" in site.cli(f"backup verify {source}", code=1)
+    assert "is missing" in site.cli(f"backup restore orders {source} --as partial", code=1)
+    site.cli("stream info partial", code=3)
+
+
+def test_wrong_settings_give_clear_errors(site: Site) -> None:
+    site.s3("PUT", "empty")
+    assert "no complete backup run" in site.cli("backup verify --from s3://empty", code=3)
+    assert "check that the bucket exists" in site.cli("backup run nightly --to s3://absent/prod", code=1)
+    assert "AWS_ALLOW_HTTP" in site.cli("backup ls --from s3://empty", code=2, AWS_ALLOW_HTTP="")

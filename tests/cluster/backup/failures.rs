@@ -1,0 +1,147 @@
+//! Damage, interruptions and pruning.
+
+use std::fs;
+
+use super::{Shell, start_node};
+use crate::harness::{node, until};
+
+const RUN: &str = "backup run nightly --to vault";
+const VERIFY: &str = "backup verify --from vault";
+const RESTORE: &str = "backup restore orders --from vault --as copy";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_backup_never_yields_a_usable_stream_and_the_restore_resumes_after_a_repair() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    shell.ok("stream create orders");
+    shell.publish("orders", 20);
+    shell.ok(RUN);
+    shell.publish("orders", 30);
+    shell.ok(RUN);
+    let is_second_segment = |path: &std::path::PathBuf| path.file_name().unwrap().to_str().unwrap().starts_with("21-");
+    let segment = shell.files("data").into_iter().find(is_second_segment).unwrap();
+    let intact = fs::read(&segment).unwrap();
+
+    let manifest = shell.files("runs").pop().unwrap();
+    let text = fs::read_to_string(&manifest).unwrap();
+    fs::write(&manifest, text.replace("\"tail\":51", "\"tail\":21")).unwrap();
+    shell.fails(1, RESTORE, "does not match its SHA-256 digest");
+    shell.fails(
+        1,
+        "backup prune --from vault --keep-last 1 --yes",
+        "delete the damaged run first",
+    );
+    assert_eq!(shell.files("runs").len(), 2, "the only intact run is kept");
+    fs::write(&manifest, text.replace("\"format\":1", "\"format\":2")).unwrap();
+    shell.fails(1, VERIFY, "backup format 2");
+    fs::write(&manifest, text).unwrap();
+
+    fs::remove_file(&segment).unwrap();
+    shell.fails(1, &format!("{VERIFY} --quick"), "is missing");
+    shell.fails(1, RESTORE, "is missing");
+    shell.exits(3, "stream info copy");
+
+    let mut flipped = intact.clone();
+    flipped[intact.len() / 2] ^= 1;
+    fs::write(&segment, flipped).unwrap();
+    shell.fails(1, VERIFY, "does not match its SHA-256 digest");
+    shell.fails(1, RESTORE, "does not match its SHA-256 digest");
+    for line in ["sub copy --retry-for 0s", "pub copy x"] {
+        let output = shell.command(line).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains("restor"), "{line}: {error}");
+    }
+
+    fs::write(&segment, &intact).unwrap();
+    assert_eq!(shell.json(RESTORE)["streams"][0]["resumed"], true);
+    assert_eq!(shell.messages("copy"), shell.messages("orders"));
+    assert_eq!(shell.json(RESTORE)["streams"][0]["already_restored"], true);
+
+    fs::write(&segment, &intact[..10]).unwrap();
+    let (_, warnings) = shell.exits(0, RUN);
+    assert!(
+        warnings.contains("copying all of shard 0 of orders again"),
+        "{warnings}"
+    );
+    shell.ok(VERIFY);
+    shell.fails(1, &format!("{VERIFY} --all"), "1 run failed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_run_leaves_no_run_and_prune_removes_only_unused_objects() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    shell.ok("stream create orders");
+    shell.publish("orders", 500);
+    let mut slow = shell.spawn("run.log", &format!("{RUN} --rate 1KiB"));
+    until("the run holds its lease", async || !shell.files("leases").is_empty()).await;
+    node::signal(slow.0.id(), libc::SIGTERM);
+    assert_eq!(slow.0.wait().unwrap().code(), Some(143));
+    assert!(shell.files("leases").is_empty());
+    shell.fails(3, RESTORE, "no complete backup run");
+
+    shell.ok(RUN);
+    shell.ok("stream purge orders --yes");
+    shell.publish("orders", 5);
+    shell.ok(RUN);
+    shell.publish("orders", 6);
+    shell.ok(RUN);
+    let foreign = shell.home.path().join("vault/data/notes.txt");
+    fs::write(&foreign, "not part of the backup").unwrap();
+    let before = shell.files("");
+    shell.exits(2, "backup prune --from vault --yes");
+    shell.fails(2, "backup prune --from vault --keep 0s", "--yes");
+    shell.ok("backup prune --from vault --keep 1h --yes");
+    let planned = shell.json("backup prune --from vault --keep 0s --dry-run");
+    assert_eq!(shell.files(""), before);
+
+    let pruned = shell.json("backup prune --from vault --keep 0s --yes");
+    assert_eq!(pruned["runs"].as_array().unwrap().len(), 2);
+    assert_eq!(pruned["bytes"], planned["bytes"]);
+    assert!(
+        pruned["bytes"].as_u64().unwrap() > 300_000,
+        "the purged messages are deleted"
+    );
+    assert!(foreign.exists());
+    shell.ok(RESTORE);
+    assert_eq!(shell.messages("copy"), shell.messages("orders"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prune_waits_for_a_running_backup() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    shell.ok("stream create orders");
+    shell.publish("orders", 10);
+    shell.ok(RUN);
+    shell.publish("orders", 400);
+
+    // The run reuses the first run's segment, and the prune deletes the first run.
+    let mut run = shell.spawn("run.log", &format!("{RUN} --rate 100KiB"));
+    let is_written = |path: &std::path::PathBuf| !path.to_str().unwrap().contains('#');
+    until("the run holds its lease", async || {
+        shell.files("leases").iter().any(is_written)
+    })
+    .await;
+    node::signal(run.0.id(), libc::SIGSTOP);
+    let mut prune = shell.spawn("prune.log", "backup prune --from vault --keep-last 0 --yes");
+    until("the prune waits", async || {
+        let log = fs::read_to_string(shell.home.path().join("prune.log")).unwrap();
+        log.contains("waiting for another `backup run`")
+    })
+    .await;
+    assert_eq!(shell.files("runs").len(), 1);
+    node::signal(run.0.id(), libc::SIGCONT);
+    run.succeeds().await;
+    prune.succeeds().await;
+
+    assert_eq!(shell.files("runs").len(), 1);
+    shell.ok(RESTORE);
+    assert!(shell.messages("copy") == shell.messages("orders"));
+
+    // The lease of a killed command expires.
+    let stale = fs::File::create(shell.home.path().join("vault/leases/run-0")).unwrap();
+    stale.set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
+    shell.ok("backup prune --from vault --keep-last 1");
+    assert!(shell.files("leases").is_empty());
+}
