@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstem::client::{Client, ClientError, Message, Purge, ShardExport, Start};
+use mainstem::client::{Client, ClientError, Message, Purge, Rollup, ShardExport, Start};
 use mainstem::wire::{internal as pb, v1};
 use prost::Message as _;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 
-use crate::harness::{Cluster, Options, until};
+use crate::harness::{Cluster, Options, seed, until};
 
 /// A payload of this size fills a piece of the minimum size.
 const LARGE: usize = 70_000;
@@ -224,6 +226,68 @@ async fn export_continues_after_retention_has_overtaken_it() {
     assert_eq!(messages(&client, "refilled").await, messages(&client, "orders").await);
 }
 
+/// Publishes a random batch, which may have duplicates, or deletes messages.
+async fn change_randomly(client: &Client, spec: &v1::StreamSpec, rng: &mut StdRng) {
+    let name = &spec.name;
+    let subject = |rng: &mut StdRng| format!("{name}.{}", rng.random_range(0..6));
+    if rng.random_ratio(1, 5) {
+        let purge = Purge::matching(subject(rng)).unwrap();
+        client.purge_stream(name, purge).await.unwrap();
+        return;
+    }
+    let mut batch = Vec::new();
+    for _ in 0..rng.random_range(1..12) {
+        let message = Message::new(subject(rng), "x".repeat(if spec.counters { 0 } else { 200 }));
+        let message = message.with_message_id(rng.random_range(0..300).to_string());
+        batch.push(if spec.counters {
+            message.with_header("Mainstem-Increment", "3")
+        } else if spec.allow_rollup && rng.random_ratio(1, 8) {
+            message.with_rollup(Rollup::Subject)
+        } else if spec.allow_schedules && rng.random_ratio(1, 4) {
+            message.with_delay(Duration::from_secs(3_600))
+        } else {
+            message
+        });
+    }
+    client.publish(name, batch, None).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn incremental_runs_restore_the_exact_messages_under_every_kind_of_deletion() {
+    let (_cluster, client) = start(1).await;
+    let mut rng = StdRng::seed_from_u64(seed("backup_api"));
+    let changes: [fn(&mut v1::StreamSpec); 5] = [
+        |spec| spec.max_per_subject = 2,
+        |spec| spec.limits.get_or_insert_default().max_messages = Some(40),
+        |spec| spec.allow_rollup = true,
+        |spec| spec.allow_schedules = true,
+        |spec| spec.counters = true,
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let (name, copy) = (format!("stream{index}"), format!("copy{index}"));
+        let stream = create(&client, |spec| {
+            spec.name.clone_from(&name);
+            change(spec);
+        })
+        .await;
+        let spec = stream.spec.as_ref().unwrap();
+        let mut backup = Backup::default();
+        for _ in 0..4 {
+            for _ in 0..10 {
+                change_randomly(&client, spec, &mut rng).await;
+            }
+            backup.run(&client, &stream).await;
+            assert!(backup.done.messages.is_some());
+        }
+        backup.restore(&client, &stream, &copy).await;
+        assert_eq!(messages(&client, &copy).await, messages(&client, &name).await);
+        for subject in (0..6).map(|token| format!("{name}.{token}")) {
+            let original = client.get_last_by_subject(&name, &subject).await.ok();
+            assert_eq!(client.get_last_by_subject(&copy, &subject).await.ok(), original);
+        }
+    }
+}
+
 /// Returns a changed piece with a valid checksum.
 fn rewritten(piece: &v1::BackupPiece, change: fn(&mut pb::ShardPiece)) -> v1::BackupPiece {
     let mut decoded = pb::ShardPiece::decode(piece.data.slice(4..)).unwrap();
@@ -297,6 +361,8 @@ async fn incomplete_restore_rejects_invalid_pieces_and_clients_and_can_be_resume
     assert_eq!(reason(client.get_by_sequence("copy", 0, 1).await), "STREAM_RESTORING");
     assert_eq!(reason(client.list_consumers("copy").await), "STREAM_RESTORING");
     assert_eq!(reason(client.detach_mirror("copy").await), "STREAM_RESTORING");
+    let edited = client.update_stream(copy.spec.clone().unwrap(), vec!["description".into()], None);
+    assert_eq!(reason(edited.await), "STREAM_RESTORING");
     let exported = client.export_shard(&copy, 0, Bytes::new()).next().await;
     assert_eq!(reason(exported), "STREAM_RESTORING");
     assert_eq!(client.mirrors(None).await.unwrap().mirrors, []);
