@@ -113,10 +113,14 @@ impl Selection {
     /// Describes what moving `streams` may lose.
     pub fn risk(&self, region: &RegionStatus, streams: &[&RegionStream]) -> String {
         let from = &region.cluster;
-        let with_step = |action| streams.iter().filter(move |s| self.next_step(s) == Step::Run(action));
+        let streams = streams.iter().copied();
         if self.mode != Mode::Forced {
             let pause = "Publishes to each stream pause briefly.";
-            return match with_step(Action::Rejoin).count() {
+            // A stream that both clusters write must also rejoin, once this cluster has detected the takeover.
+            let must_rejoin = |stream: &&RegionStream| {
+                stream.state() == State::TakenOver || (stream.state() == State::WrittenHere && stream.written_there)
+            };
+            return match streams.filter(must_rejoin).count() {
                 0 => format!("No message is lost. {pause}"),
                 count => format!(
                     "{} must rejoin {from}. Messages that exist only in this cluster are moved to streams named \
@@ -125,7 +129,9 @@ impl Selection {
                 ),
             };
         }
-        let promoted: Vec<_> = with_step(Action::Promote).collect();
+        let promoted: Vec<_> = streams
+            .filter(|stream| self.next_step(stream) == Step::Run(Action::Promote))
+            .collect();
         let mut text = format!("{from} will not be contacted.");
         if let Some(contact) = promoted.iter().filter_map(|stream| stream.last_contact_us).min() {
             let behind = promoted.iter().filter_map(|stream| stream.behind_messages).sum();

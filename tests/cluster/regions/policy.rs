@@ -237,8 +237,16 @@ async fn forced_failover_reports_what_is_missing_and_failback_keeps_diverged_mes
     run(&us, "stream create outage", 0);
     run(&us, "pub outage new", 0);
 
-    // The failback starts before eu has necessarily detected the promotion.
+    // Without the take-over right, eu ignores the promotion. The plan must still warn of the rejoin.
+    run(&eu, "gateway add us --allow read,publish,mirror", 0);
     run(&us, "gateway resume eu", 0);
+    expect(
+        &eu,
+        "region failback --from us --dry-run",
+        0,
+        "2 streams must rejoin us",
+    );
+    run(&eu, &format!("gateway add us --allow {RIGHTS}"), 0);
     let (out, err) = run(&eu, "region failback --from us --yes", 0);
     assert!(out.contains("2 of 2 streams"), "{out}");
     assert!(err.contains("orders-aside-1 keeps 1 message"), "{err}");
