@@ -1,5 +1,6 @@
 //! The list of benchmarks and their targets.
 
+mod backup;
 mod console;
 mod consume;
 mod create;
@@ -17,6 +18,7 @@ mod publish;
 mod publish_latency;
 mod read;
 mod rebuild;
+mod region_failover;
 mod regions;
 mod reports;
 mod restart;
@@ -183,6 +185,18 @@ pub const ALL: &[Benchmark] = &[
         measure: |lab, name| Box::pin(scaling::interest(lab, name)),
     },
     Benchmark {
+        name: "backup",
+        about: "back up and restore 1 GiB. Target: 100 MiB/s and 80 MiB/s; a second run adds less than 5 %",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(backup::throughput(lab, name)),
+    },
+    Benchmark {
+        name: "backup-latency",
+        about: "publish latency during a backup at 20 MiB/s. Target: p99 at most 2 x that without a backup",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(backup::publish_latency(lab, name)),
+    },
+    Benchmark {
         name: "pub-grants",
         about: "CPU time per published message with subject grants. Target: at most 1.05 x that of an open cluster",
         timeout: TIMEOUT,
@@ -272,6 +286,18 @@ pub const ALL: &[Benchmark] = &[
         about: "the link between regions is cut for a minute under load. Target: catch up within 20 s",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(mirror::cut(lab, name)),
+    },
+    Benchmark {
+        name: "region-failover",
+        about: "fail over 200 streams with consumers. Target: planned in 10 s with pauses below 1 s, forced in 5 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(region_failover::many_streams(lab, name)),
+    },
+    Benchmark {
+        name: "consumer-lag",
+        about: "lag of a mirrored consumer's position at 10,000 messages/s. Target: p99 below 1 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(region_failover::consumer_lag(lab, name)),
     },
     Benchmark {
         name: "remote-pub-one",

@@ -1,0 +1,206 @@
+//! Failover of a whole region with its consumers, and the lag of consumer positions at a mirror.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
+use hdrhistogram::Histogram;
+use mainstem::client::proto::ConsumerSpec;
+use mainstem::client::{Client, Message};
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::many_streams::create_streams;
+use crate::lab::{Lab, millis};
+use crate::mainstem::STREAM;
+use crate::payload::Payloads;
+use crate::regions::{MESSAGE_BYTES, Regions, rows_of, until};
+use crate::report::{Goal, Row};
+
+const CONSUMER: &str = "workers";
+const STREAMS: usize = 200;
+/// Interval between the messages of each stream during a failover.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
+const MESSAGES_PER_TICK: u64 = 100;
+const TICK: Duration = Duration::from_millis(10);
+/// Interval at which the consumer's position is read in each region.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
+
+async fn create_consumer(client: &Client, stream: &str) -> Result<()> {
+    let spec = ConsumerSpec {
+        name: CONSUMER.to_owned(),
+        ..ConsumerSpec::default()
+    };
+    client.create_consumer(stream, spec).await?;
+    Ok(())
+}
+
+/// Returns the consumer's ack floor in the stream's only shard, or `None` if the consumer does not exist yet.
+async fn ack_floor(client: &Client, stream: &str) -> Result<Option<u64>> {
+    match client.get_consumer(stream, CONSUMER).await {
+        Ok(consumer) => Ok(consumer.shards.first().map(|shard| shard.ack_floor)),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn wait_for_consumer(client: &Client, stream: &str) -> Result<()> {
+    let has_consumer = || async move { Ok(ack_floor(client, stream).await?.is_some()) };
+    until("the mirror has the consumer", has_consumer).await
+}
+
+/// Publishes until stopped, and returns the longest time that a message waited for its ack.
+async fn publish(client: &Client, stream: &str, stop: &CancellationToken) -> Result<Duration> {
+    let publisher = client.publisher(stream).open().await?;
+    let message = Message::new(format!("{stream}.0"), Payloads::new(MESSAGE_BYTES, 0).nth(0));
+    let mut longest = Duration::ZERO;
+    tokio::time::sleep(PUBLISH_INTERVAL.mul_f64(rand::random())).await;
+    while !stop.is_cancelled() {
+        let begin = Instant::now();
+        publisher.publish(&message).await?.await?;
+        longest = longest.max(begin.elapsed());
+        tokio::time::sleep(PUBLISH_INTERVAL).await;
+    }
+    publisher.close().await?;
+    Ok(longest)
+}
+
+/// Processes messages until stopped. Fails if a message is redelivered after its ack was confirmed.
+async fn work(client: &Client, stream: &str, stop: &CancellationToken) -> Result<()> {
+    let mut consumer = client.consumer(stream, CONSUMER).open().await?;
+    let mut confirmed = std::collections::HashSet::new();
+    while let Some(next) = stop.run_until_cancelled(consumer.next()).await {
+        let message = next?.context("the consumer ended")?;
+        let sequence = message.sequence;
+        ensure!(!confirmed.contains(&sequence), "{stream}: {sequence} was redelivered");
+        if message.ack_confirmed().await.is_ok() {
+            confirmed.insert(sequence);
+        }
+    }
+    Ok(consumer.close().await?)
+}
+
+/// Runs one planned failover under load, and then a forced one in the other direction with the link cut. Returns their
+/// durations, and the longest pause of a stream in the planned one.
+async fn fail_over(lab: &Lab, streams: &[String]) -> Result<[Duration; 3]> {
+    let regions = Regions::start(lab).await?;
+    let (eu, us) = (regions.eu.client().await?, regions.us.client().await?);
+    create_streams(&eu, streams.len()).await?;
+    for (server, other) in [(&regions.us, "eu"), (&regions.eu, "us")] {
+        server
+            .command(lab, &["region", "protect", "--from", other, "*"])
+            .await?;
+    }
+    for chunk in streams.chunks(32) {
+        try_join_all(chunk.iter().map(|stream| create_consumer(&eu, stream))).await?;
+    }
+    for stream in streams {
+        wait_for_consumer(&us, stream).await?;
+    }
+
+    let stop = CancellationToken::new();
+    let planned = async {
+        let _stop = stop.drop_guard_ref();
+        tokio::time::sleep(lab.warmup * 2).await;
+        let begin = Instant::now();
+        let command = ["region", "failover", "--from", "eu", "--yes"];
+        regions.us.command(lab, &command).await?;
+        let took = begin.elapsed();
+        tokio::time::sleep(lab.warmup * 2).await;
+        anyhow::Ok(took)
+    };
+    let publishers = try_join_all(streams.iter().map(|stream| publish(&eu, stream, &stop)));
+    let workers = try_join_all(streams.iter().map(|stream| work(&eu, stream, &stop)));
+    let (planned, pauses, _) = tokio::try_join!(planned, publishers, workers)?;
+
+    regions.gate.send_replace(false);
+    let begin = Instant::now();
+    let command = ["region", "failover", "--from", "us", "--force", "--yes"];
+    regions.eu.command(lab, &command).await?;
+    Ok([planned, pauses.into_iter().max().unwrap_or_default(), begin.elapsed()])
+}
+
+pub async fn many_streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let count = if lab.quick { STREAMS / 10 } else { STREAMS };
+    let streams: Vec<String> = (0..count).map(|n| format!("s{n}")).collect();
+    let mut rounds = Vec::new();
+    for _ in 0..lab.rounds.min(3) {
+        rounds.push(fail_over(lab, &streams).await?);
+    }
+    let mut rows = rows_of(lab, name, rounds.len());
+    rows.condition("streams", count);
+    rows.condition("load", "5 messages a second and one worker per stream");
+    let targets = [("planned", 10.0), ("pause", 1.0), ("forced", 5.0)];
+    for (at, (row, limit)) in targets.into_iter().enumerate() {
+        let seconds: Vec<f64> = rounds.iter().map(|round| round[at].as_secs_f64()).collect();
+        let goal = Some(Goal::ValueBelow(limit));
+        rows.push(&format!("{name}/{row}"), "s", &seconds, None, goal, None);
+    }
+    Ok(rows.done())
+}
+
+/// Measures the time from an ack floor at the origin until the mirror's consumer has reached it.
+pub async fn consumer_lag(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let regions = Regions::start(lab).await?;
+    regions.create().await?;
+    regions.mirror().await?;
+    let (eu, us) = (regions.eu.client().await?, regions.us.client().await?);
+    create_consumer(&eu, STREAM).await?;
+    wait_for_consumer(&us, STREAM).await?;
+
+    let (stop, samples) = (CancellationToken::new(), Mutex::new(VecDeque::new()));
+    let publishing = async {
+        let publisher = eu.publisher(STREAM).open().await?;
+        let (payloads, subject) = (Payloads::new(MESSAGE_BYTES, 0), format!("{STREAM}.0"));
+        let mut ticks = tokio::time::interval(TICK);
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+            for number in 0..MESSAGES_PER_TICK {
+                publisher.send(&subject, &payloads.nth(number)).await?;
+            }
+        }
+        anyhow::Ok(publisher.close().await?)
+    };
+    let working = async {
+        let mut consumer = eu.consumer(STREAM, CONSUMER).prefetch(10_000).open().await?;
+        while let Some(next) = stop.run_until_cancelled(consumer.next()).await {
+            next?.context("the consumer ended")?.ack();
+        }
+        anyhow::Ok(consumer.close().await?)
+    };
+    let sampling = async {
+        tokio::time::sleep(lab.warmup).await;
+        let begin = Instant::now();
+        while begin.elapsed() < lab.measure * 3 {
+            let (asked, floor) = (Instant::now(), ack_floor(&eu, STREAM).await?);
+            samples.lock().await.push_back((floor, asked));
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+        stop.cancel();
+        anyhow::Ok(())
+    };
+    let following = async {
+        let mut lags = Histogram::<u64>::new(3)?;
+        while !stop.is_cancelled() || !samples.lock().await.is_empty() {
+            let reached = ack_floor(&us, STREAM).await?;
+            {
+                let mut samples = samples.lock().await;
+                let passed = samples.partition_point(|(floor, _)| *floor <= reached);
+                for (_, asked) in samples.drain(..passed) {
+                    lags.record(millis(asked.elapsed()).ceil() as u64)?;
+                }
+            }
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+        anyhow::Ok(lags)
+    };
+    let (_, _, _, lags) = tokio::try_join!(publishing, working, sampling, following)?;
+    ensure!(!lags.is_empty(), "no position was sampled");
+    let at = |quantile| [lags.value_at_quantile(quantile) as f64];
+    let mut rows = rows_of(lab, name, 1);
+    rows.condition("load", "10,000 messages a second, 100 at a time, and one worker");
+    let goal = Some(Goal::ValueBelow(1_000.0));
+    rows.push(&format!("{name}/p99"), "ms", &at(0.99), None, goal, None);
+    rows.push(&format!("{name}/p50"), "ms", &at(0.5), None, None, None);
+    Ok(rows.done())
+}
