@@ -224,6 +224,9 @@ async fn standalone_node_returns_to_the_released_binary() {
         ..Options::plain()
     };
     let mut node = Node::start(options).await;
+    let info = node.api().await.info().await.unwrap();
+    // Binaries of cluster version 1 do not compare the active version with their own at startup.
+    let checks_version = info.features.iter().any(|feature| feature == VERSION_2);
     ok(&node.client_addr(), "stream create orders");
     for (round, program) in [None, Some(released()), None].into_iter().enumerate() {
         ok(&node.client_addr(), &format!("pub orders {round} --msg-id {round} -q"));
@@ -246,9 +249,11 @@ async fn standalone_node_returns_to_the_released_binary() {
     ok(&node.client_addr(), "cluster upgrade --finish");
     node.term();
     node.wait_exit().await;
-    node.options.program = Some(released());
-    node.launch();
-    assert!(node.try_ready().await.is_err(), "{}", node.log());
+    if checks_version {
+        node.options.program = Some(released());
+        node.launch();
+        assert!(node.try_ready().await.is_err(), "{}", node.log());
+    }
     node.options.program = None;
     node.restart().await;
     assert!(
