@@ -188,7 +188,7 @@ impl ClientError {
         match self.reason.as_str() {
             _ if self.is_connection_failure() => 0,
             reason::OUT_OF_ORDER | reason::UNKNOWN_PRODUCER | "EARLIER_UNKNOWN" | "OUTCOME_UNKNOWN" => 1,
-            "NOT_LEADER" | "NOT_READY" | "NODE_SILENT" => 1,
+            "NOT_LEADER" | "NOT_READY" | "NODE_SILENT" | "STREAM_IS_MIRROR" => 1,
             _ => 2,
         }
     }

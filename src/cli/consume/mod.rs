@@ -131,6 +131,12 @@ impl ConsumeArgs {
                 left.clamp(1, u64::from(PAGE) * 10) as u32
             };
             let consumer = consumer
+                .on_wait(|error| {
+                    let cause = &error.message;
+                    output::warning(format!(
+                        "waiting for the stream's writer to return, or for a promotion: {cause}"
+                    ));
+                })
                 .prefetch(prefetch)
                 .priority(self.priority.unwrap_or_default())
                 .min_behind(self.min_behind.unwrap_or_default())

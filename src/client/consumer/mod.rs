@@ -39,6 +39,7 @@ pub struct ConsumerBuilder {
     retry_for: Option<Duration>,
     options: DeliveryOptions,
     one_per_key: bool,
+    on_wait: Option<WaitHook>,
 }
 
 /// A session ID that the server never assigns, used to make an ack non-cumulative.
@@ -54,6 +55,16 @@ struct DeliveryOptions {
     min_behind: u64,
     min_ack_pending: u64,
     client: String,
+}
+
+/// The hook of [`ConsumerBuilder::on_wait`].
+#[derive(Clone)]
+struct WaitHook(Arc<dyn Fn(&ClientError) + Send + Sync>);
+
+impl std::fmt::Debug for WaitHook {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("WaitHook")
+    }
 }
 
 /// Returns the program name and process ID.
@@ -76,6 +87,7 @@ impl ConsumerBuilder {
             },
             retry_for: None,
             one_per_key: false,
+            on_wait: None,
             options: DeliveryOptions {
                 client: default_client_name(),
                 ..DeliveryOptions::default()
@@ -99,6 +111,13 @@ impl ConsumerBuilder {
     /// open consumer then waits until the writer returns or the mirror is promoted.
     pub fn retry_for(mut self, time: Duration) -> Self {
         self.retry_for = Some(time);
+        self
+    }
+
+    /// Calls `hook` with the cause when the consumer starts to wait for a lost region to return, or for the promotion of
+    /// its mirror. The hook must not block.
+    pub fn on_wait(mut self, hook: impl Fn(&ClientError) + Send + Sync + 'static) -> Self {
+        self.on_wait = Some(WaitHook(Arc::new(hook)));
         self
     }
 
@@ -156,6 +175,7 @@ impl ConsumerBuilder {
             self.retry_for,
             buffer.clone(),
         );
+        session.on_wait = self.on_wait;
         session.open(&outbox).await?;
         if session.is_keyed() {
             outbox.enable_key_ordering();

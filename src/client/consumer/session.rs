@@ -15,7 +15,7 @@ use tonic::Code;
 use super::buffer::PrefetchBuffer;
 use super::outbox::{Command, Outbox};
 use super::transport::{SentAcks, Transport, request};
-use super::{Delivered, DeliveryOptions};
+use super::{Delivered, DeliveryOptions, WaitHook};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
 use crate::connection::redirect::{Redirects, STREAM_IS_MIRROR};
@@ -40,6 +40,7 @@ pub(super) struct Session {
     /// The connection to the cluster that serves the consumer.
     connection: Arc<Connection>,
     redirects: Redirects,
+    pub(super) on_wait: Option<WaitHook>,
     /// The token of the last session, with which the server detects a region failover.
     resume_token: Bytes,
     /// How many region failovers the client has followed.
@@ -118,6 +119,7 @@ impl Session {
     ) -> Self {
         Self {
             redirects: Redirects::new(Arc::clone(&connection)),
+            on_wait: None,
             resume_token: Bytes::new(),
             failovers: 0,
             connection,

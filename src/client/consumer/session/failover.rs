@@ -50,6 +50,9 @@ impl Session {
                 started = Instant::now();
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(%error, "waiting for the stream's writer to return, or for a promotion");
+                    if let Some(hook) = &self.on_wait {
+                        (hook.0)(&error);
+                    }
                 }
             }
             if started.elapsed() >= self.retry_for.unwrap_or(DEFAULT_RETRY_LIMIT) {
