@@ -64,8 +64,8 @@ enum MirrorCommand {
     ///
     /// The current writer stops, waits until this cluster has every message, and becomes a mirror. No message is lost.
     ///
-    /// The stream's consumers continue here, and no message whose ack was confirmed is redelivered. This requires cluster
-    /// version 3 in both clusters. Otherwise, create the consumers here first.
+    /// The stream's consumers continue here, and no message whose ack was confirmed is redelivered. This requires
+    /// cluster version 3 in both clusters. Otherwise, create the consumers here first.
     Promote {
         /// Stream name
         stream: String,
@@ -436,8 +436,8 @@ fn forced_promotion_warning(mirror: &Mirror) -> String {
     )
 }
 
-/// Describes the effect of a forced promotion on consumers. Warns if some may not be mirrored although they decide which
-/// messages the stream retains.
+/// Describes the effect of a forced promotion on consumers. Warns if some may not be mirrored although they decide
+/// which messages the stream retains.
 async fn warn_of_unchecked_consumers(client: &Client, mirror: &Mirror) -> Result<(), Failure> {
     if let Some(consumers) = followed_consumers(mirror) {
         output::status(format!(

@@ -439,8 +439,8 @@ impl Gateway {
         tokio::time::timeout(STEP_TIMEOUT, join_all(arrive)).await.is_ok()
     }
 
-    /// Waits up to `STEP_TIMEOUT` until each local shard's standby consumers have the state that its digest in `digests`
-    /// describes. Returns false on timeout. `digests` is empty if consumers do not follow the stream.
+    /// Waits up to `STEP_TIMEOUT` until each local shard's standby consumers have the state that its digest in
+    /// `digests` describes. Returns false on timeout. `digests` is empty if consumers do not follow the stream.
     async fn wait_for_consumers(&self, stream: &StreamView, digests: &[u64]) -> bool {
         let arrive = async {
             while !self.consumer_digests(stream).await.is_ok_and(|own| own == digests) {

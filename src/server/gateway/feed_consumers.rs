@@ -51,7 +51,8 @@ struct Round {
     since: pb::ConsumerCursor,
     started: Option<Instant>,
     bytes: usize,
-    /// The feed's first round is never withheld, because the mirror may have missed many acks while it was disconnected.
+    /// The feed's first round is never withheld, because the mirror may have missed many acks while it was
+    /// disconnected.
     is_first: bool,
     /// Some checkpoints were sent before their messages, so the round must be repeated.
     was_early: bool,

@@ -512,12 +512,11 @@ impl Link {
         let answer = tokio::time::timeout(RESPONSE_TIMEOUT, client.hello(hello)).await;
         let answer = answer.map_err(|_| ConnectError::Down(format!("no response within {RESPONSE_TIMEOUT:?}")))?;
         let answer = answer
-            .map_err(|status| match CallError::from(status) {
-                CallError::Transport(cause) => {
-                    ConnectError::Down(format!("no response from the other cluster: {cause}"))
-                }
-                error => ConnectError::Down(error.to_string()),
-            })?
+            .map_err(|status| match status.source() {
+                Some(cause) => format!("no response from the other cluster: {}", error_chain(cause)),
+                None => status.message().to_owned(),
+            })
+            .map_err(ConnectError::Down)?
             .into_inner();
         let round_trip = asked.elapsed();
         if !answer.refused.is_empty() {

@@ -61,8 +61,8 @@ fn continues(one: &pb::FollowFrame, next: &pb::FollowFrame) -> bool {
     adds(one) && adds(next) && end.is_some() && end == next.batches.first().map(|first| first.base)
 }
 
-/// Merges two consecutive frames. The result has the batches and consumer changes of both frames. Its other fields, such
-/// as the origin's range of sequences and writer epochs, come from the second frame.
+/// Merges two consecutive frames. The result has the batches and consumer changes of both frames. Its other fields,
+/// such as the origin's range of sequences and writer epochs, come from the second frame.
 fn join(one: pb::FollowFrame, next: pb::FollowFrame) -> pb::FollowFrame {
     let mut batches = one.batches;
     batches.extend(next.batches);
