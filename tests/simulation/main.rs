@@ -327,8 +327,14 @@ fn orders_at_once() {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    let scenarios = ["one_group", "changing_groups", "moving_everything", "whole_cluster"];
-    // The last two take minutes in a debug build. `make torture` runs them.
+    let scenarios = [
+        "one_group",
+        "changing_groups",
+        "moving_everything",
+        "whole_cluster",
+        "forced_promotions",
+    ];
+    // The last three take minutes in a debug build. `make torture` runs them.
     let count = if cfg!(debug_assertions) { 2 } else { scenarios.len() };
     for scenario in scenarios.into_iter().take(count) {
         for seed in seeds(1) {

@@ -9,7 +9,7 @@ use v1::MirrorRole;
 use super::api::{Api, CallError, Region};
 use super::clients::is_poison;
 use super::history::{History, Position, Token, identify};
-use super::operator::{self, BUCKET, CONSUMER, JOBS, ORDERS, streams};
+use super::operator::{self, BUCKET, CONSUMER, JOBS, ORDERS, STREAMS};
 use crate::invariants::{Verdict, Violation, violation};
 
 pub const CONVERGENCE: &str = "the regions converge";
@@ -63,7 +63,7 @@ pub async fn regions_are_independent(api: Api) -> Verdict {
 /// Waits until every stream passes its checks. Returns the last violation if a stream does not pass in time.
 pub async fn converge(api: Api) -> Verdict {
     let deadline = Instant::now() + CONVERGE_TIMEOUT;
-    for stream in streams(&api) {
+    for stream in STREAMS {
         while let Err(violation) = check_stream(&api, stream).await {
             if Instant::now() > deadline {
                 return Err(violation);
@@ -76,7 +76,7 @@ pub async fn converge(api: Api) -> Verdict {
 
 async fn check_stream(api: &Api, stream: &'static str) -> Verdict {
     let writer = find_writer(api, stream).await?;
-    let has_consumer = stream != BUCKET && api.scenario.consumers;
+    let has_consumer = stream != BUCKET;
     let was_split = api.history().was_split(stream, 0);
     if has_consumer && was_split {
         // A forced promotion may have preceded the arrival of the consumer.

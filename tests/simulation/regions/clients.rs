@@ -7,16 +7,16 @@ use tokio::task::JoinHandle;
 
 use super::api::{Api, Region};
 use super::history::{Token, identify};
-use super::operator::{BUCKET, CONSUMER, JOBS, ORDERS, streams};
+use super::operator::{BUCKET, CONSUMER, JOBS, ORDERS, STREAMS};
 use crate::env::host;
 
 /// Starts the clients. Returns the publishers' tasks, which end once the history is quiet. Workers never end.
 pub fn spawn(api: &Api, runtime: &Runtime) -> Vec<JoinHandle<()>> {
     let mut publishers = Vec::new();
-    for stream in streams(api) {
+    for stream in STREAMS {
         for region in Region::BOTH {
             publishers.push(runtime.spawn(publish(api.clone(), stream, region)));
-            if stream != BUCKET && api.scenario.consumers {
+            if stream != BUCKET {
                 runtime.spawn(work(api.clone(), stream, region));
             }
         }

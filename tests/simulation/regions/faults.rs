@@ -68,7 +68,12 @@ impl World {
                     self.net.cut(other, no);
                 }
             }
-            8 => self.jump_clock(local[0], local.len() > 1),
+            8 => {
+                self.jump_clock(local[0], local.len() > 1);
+                if self.rng.one_in(2) {
+                    return self.crash(local[0], power, downtime);
+                }
+            }
             _ => {
                 self.note(format_args!("the network is healed"));
                 self.net.heal();

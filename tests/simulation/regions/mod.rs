@@ -33,8 +33,6 @@ pub struct Scenario {
     chaos: Duration,
     /// Enables forced promotions and rejoins.
     forced: bool,
-    /// Enables consumers and the work queue.
-    consumers: bool,
     /// Loses a majority of `eu` halfway through the faults, and rescues its catalog.
     rescue: bool,
     planted: Option<Planted>,
@@ -47,7 +45,6 @@ impl Scenario {
             nodes: [1, 1],
             chaos: Duration::from_secs(20),
             forced: false,
-            consumers: true,
             rescue: false,
             planted: None,
         };
@@ -59,12 +56,6 @@ impl Scenario {
             nodes: [3, 3],
             ..scenario
         };
-        if let Some(name) = name.strip_suffix("_without_consumers") {
-            return Self::named(name).map(|scenario| Self {
-                consumers: false,
-                ..scenario
-            });
-        }
         if let Some(bug) = Planted::named(name) {
             return Some(Self {
                 planted: Some(bug),
@@ -141,12 +132,12 @@ fn replicated_planned() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
 fn replicated_forced() {
     assert_passes("replicated_forced", &seeds(4));
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
 fn rescued_region() {
     assert_passes("rescued_region", &seeds(4));
 }

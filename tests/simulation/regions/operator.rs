@@ -16,18 +16,13 @@ pub const ORDERS: &str = "orders";
 pub const JOBS: &str = "jobs";
 /// A bucket, which keeps the last message of each subject.
 pub const BUCKET: &str = "KV_state";
+/// The mirrored streams.
+pub const STREAMS: [&str; 3] = [ORDERS, BUCKET, JOBS];
 pub const CONSUMER: &str = "workers";
 
 const HOUR_US: u64 = 3_600_000_000;
 /// Maximum number of attempts of a command that must succeed.
 const ATTEMPTS_MAX: usize = 100;
-
-/// Returns the mirrored streams.
-pub fn streams(api: &Api) -> Vec<&'static str> {
-    let mut streams = vec![ORDERS, BUCKET];
-    streams.extend(api.scenario.consumers.then_some(JOBS));
-    streams
-}
 
 fn spec(api: &Api, stream: &str) -> v1::StreamSpec {
     let mut spec = v1::StreamSpec {
@@ -90,13 +85,13 @@ pub async fn set_up(api: Api) -> Verdict {
         };
         retry(&api, NAME, || api.set_remote(region, request.clone())).await?;
     }
-    for stream in streams(&api) {
+    for stream in STREAMS {
         let request = v1::CreateStreamRequest {
             spec: Some(spec(&api, stream)),
             ..v1::CreateStreamRequest::default()
         };
         retry(&api, NAME, || api.create_stream(Region::Eu, request.clone())).await?;
-        if stream != BUCKET && api.scenario.consumers {
+        if stream != BUCKET {
             retry(&api, NAME, || create_consumer(&api, Region::Eu, stream)).await?;
         }
         let request = v1::CreateMirrorRequest {
@@ -124,7 +119,7 @@ pub async fn create_consumer(api: &Api, region: Region, stream: &str) -> Result<
 /// Starts one operator task per stream. The tasks end once the history is quiet.
 pub fn spawn(api: &Api, runtime: &Runtime) -> Vec<JoinHandle<()>> {
     let operate = |stream| runtime.spawn(operate(api.clone(), stream));
-    streams(api).into_iter().map(operate).collect()
+    STREAMS.into_iter().map(operate).collect()
 }
 
 /// Returns the state of a region's copy of a stream.

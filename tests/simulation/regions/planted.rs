@@ -64,8 +64,16 @@ impl Planted {
 
     async fn change_frame(self, mut frame: pb::FollowFrame, from: u64) -> pb::FollowFrame {
         match self {
-            // These bugs have an effect only if the mirror lags.
-            Self::GrantWithoutMessages | Self::GrantWithoutAcks => tokio::time::sleep(FRAME_DELAY).await,
+            // These two bugs have an effect only if the mirror lags.
+            Self::GrantWithoutMessages => tokio::time::sleep(FRAME_DELAY).await,
+            Self::GrantWithoutAcks => {
+                let is_initial = |checkpoint: &pb::ConsumerCheckpoint| checkpoint.acknowledged == 0;
+                if let Some(update) = &mut frame.consumers {
+                    update
+                        .changes
+                        .retain(|changes| changes.checkpoints.iter().all(is_initial));
+                }
+            }
             Self::LostDeletions => frame.deleted.clear(),
             Self::EarlyTrim => frame.floor = frame.tail,
             Self::LostConsumers => frame.consumers = None,

@@ -5,7 +5,7 @@ use mainstem::node::{Exit, RescueArgs, rescue};
 use mainstem::wire::v1;
 
 use super::api::{Api, Region};
-use super::operator::{retry, streams};
+use super::operator::{STREAMS, retry};
 use super::world::World;
 use crate::env::host;
 use crate::env::net::{MS, NodeNo};
@@ -23,7 +23,7 @@ pub fn zone(no: NodeNo) -> String {
 impl World {
     pub fn lose_majority_and_rescue(&mut self) -> Verdict {
         // The rescue can roll back a promotion, after which the operator has to force one.
-        for stream in streams(&self.api) {
+        for stream in STREAMS {
             self.api.history().begin_split(stream);
         }
         // Let the survivor's catalog fall behind.
@@ -61,7 +61,7 @@ async fn recover(api: Api) -> Verdict {
         };
         retry(&api, NAME, || api.remove_node(Region::Eu, request.clone())).await?;
     }
-    for stream in streams(&api) {
+    for stream in STREAMS {
         // Any edit confirms the stream's settings, and resumes a mirror.
         let request = v1::UpdateStreamRequest {
             spec: Some(v1::StreamSpec {
