@@ -10,7 +10,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let proto = proto.ok_or("cannot find the .proto files")?;
     println!("cargo:rerun-if-changed={}", proto.join("mainstem/v1").display());
     let files = [
-        "types", "quarantine", "publish", "read", "consumer", "admin", "backup", "cluster", "gateway", "region", "access", "upgrade",
+        "types",
+        "quarantine",
+        "publish",
+        "read",
+        "consumer",
+        "admin",
+        "backup",
+        "cluster",
+        "gateway",
+        "region",
+        "access",
+        "upgrade",
     ]
     .map(|name| format!("mainstem/v1/{name}.proto"));
     let public = protox::compile(files, [proto])?;

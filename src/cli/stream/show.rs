@@ -194,7 +194,10 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         pairs.extend(message_ids_in_use(stream).map(|text| ("ids in use", text)));
     }
     if stream.restoring {
-        pairs.push(("restoring", "incomplete until `mainstem backup restore` has finished".to_owned()));
+        pairs.push((
+            "restoring",
+            "incomplete until `mainstem backup restore` has finished".to_owned(),
+        ));
     }
     if !stream.written_in.is_empty() {
         pairs.push(("written in", roles.writer(stream)));

@@ -1,7 +1,7 @@
 //! Multi-region tests (links, forwarding, mirrors, sources and failover) and their shared helpers.
 
-mod consumers;
 mod clients;
+mod consumers;
 mod fencing;
 pub(super) mod forwarding;
 pub(super) mod link_setup;

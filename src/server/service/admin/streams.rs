@@ -148,7 +148,11 @@ impl StreamHandler {
         self.admission.ensure_accepting_changes(context, permission)?;
         let paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
         self.require_update(context, &spec, &paths).await?;
-        if self.broker.stream(&spec.namespace, &spec.name).is_ok_and(|stream| stream.is_restoring()) {
+        if self
+            .broker
+            .stream(&spec.namespace, &spec.name)
+            .is_ok_and(|stream| stream.is_restoring())
+        {
             // This fails unless the restore has just finished.
             self.resolver.stream(&spec.namespace, &spec.name).await?;
         }
