@@ -10,10 +10,11 @@ use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg};
-use super::units::{show_age_us, show_count, show_size, show_time_us};
+use super::units::{show_age_us, show_count, show_quantity, show_size, show_time_us};
 use crate::client::Client;
 use crate::client::proto::{
-    CreateMirrorRequest, GatheredSource, ListMirrorsResponse, Mirror, MirrorRole, MirrorShard, RetentionPolicy,
+    CreateMirrorRequest, GatheredSource, ListMirrorsResponse, Mirror, MirrorRole, MirrorShard, RejoinMirrorResponse,
+    RetentionPolicy,
 };
 
 /// Interval at which `failback` checks whether the mirror has caught up.
@@ -440,10 +441,12 @@ fn forced_promotion_warning(mirror: &Mirror) -> String {
 /// which messages the stream retains.
 async fn warn_of_unchecked_consumers(client: &Client, mirror: &Mirror) -> Result<(), Failure> {
     if let Some(consumers) = followed_consumers(mirror) {
-        output::status(format!(
-            "{} mirrored consumers continue here. Messages whose acks were not mirrored are redelivered.",
-            consumers.followed
-        ));
+        if consumers.followed > 0 {
+            output::status(format!(
+                "{} will continue here. Messages whose acks were not mirrored are redelivered.",
+                show_quantity(u64::from(consumers.followed), "mirrored consumer")
+            ));
+        }
         if consumers.conflicts.is_empty() {
             return Ok(());
         }
@@ -459,14 +462,19 @@ async fn warn_of_unchecked_consumers(client: &Client, mirror: &Mirror) -> Result
     Ok(())
 }
 
+/// Describes the messages that a rejoin has quarantined. The count includes messages that have since been deleted.
+pub(super) fn describe_quarantine(rejoined: &RejoinMirrorResponse) -> String {
+    format!(
+        "{} had been published only in this cluster; {} keeps any that were not already deleted",
+        show_quantity(rejoined.aside_messages, "message"),
+        rejoined.aside
+    )
+}
+
 async fn rejoin(client: &Client, stream: &str) -> Result<Mirror, Failure> {
     let joined = client.rejoin_mirror(stream).await?;
     if !joined.aside.is_empty() {
-        output::status(format!(
-            "{} messages that existed only in this cluster are kept in {}",
-            show_count(joined.aside_messages),
-            joined.aside
-        ));
+        output::status(describe_quarantine(&joined));
         for (shard, from) in &joined.aside_from {
             output::status(format!("mainstem sub {} --shard {shard} --from {from}", joined.aside));
         }

@@ -16,6 +16,7 @@ use crate::client::proto::{CreateMirrorRequest, RegionStatus, RegionStream, Rejo
 use crate::client::{Client, ClientError};
 use crate::confirm::confirm;
 use crate::failure::{Exit, Failure};
+use crate::mirror::describe_quarantine;
 use crate::output::{self, Format};
 use crate::units::{show_count, show_quantity};
 
@@ -123,12 +124,7 @@ fn report_quarantine(stream: &RegionStream, rejoined: &RejoinMirrorResponse) {
     if rejoined.aside.is_empty() {
         return;
     }
-    output::status(format!(
-        "{}: {} keeps {} that existed only in this cluster",
-        display_name(stream),
-        rejoined.aside,
-        show_quantity(rejoined.aside_messages, "message")
-    ));
+    output::status(format!("{}: {}", display_name(stream), describe_quarantine(rejoined)));
     for (shard, from) in &rejoined.aside_from {
         output::status(format!(
             "  mainstem sub {} --namespace {} --shard {shard} --from {from}",

@@ -213,7 +213,7 @@ async fn unreplicated_messages_are_quarantined_on_rejoin() {
     assert!(said.contains("rejoin it first") && !said.contains("force"), "{said}");
     let said = eu.says("mirror rejoin orders --yes");
     assert!(
-        said.contains("19 messages that existed only in this cluster are kept in orders-aside-1"),
+        said.contains("19 messages had been published only in this cluster; orders-aside-1 keeps any"),
         "{said}"
     );
     eu.wait_for_messages("orders", 150).await;

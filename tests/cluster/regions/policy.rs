@@ -249,7 +249,10 @@ async fn forced_failover_reports_what_is_missing_and_failback_keeps_diverged_mes
     run(&eu, &format!("gateway add us --allow {RIGHTS}"), 0);
     let (out, err) = run(&eu, "region failback --from us --yes", 0);
     assert!(out.contains("2 of 2 streams"), "{out}");
-    assert!(err.contains("orders-aside-1 keeps 1 message"), "{err}");
+    assert!(
+        err.contains("1 message had been published only in this cluster; orders-aside-1 keeps"),
+        "{err}"
+    );
     assert!(err.contains("were not created in this cluster: outage"), "{err}");
     assert_eq!(run(&eu, "sub orders --raw", 0).0, "both\nfrom-us\n");
     expect(&eu, "sub orders-aside-1 --raw", 0, "only-eu");
