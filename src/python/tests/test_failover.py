@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,7 +13,7 @@ import pytest
 import mainstem
 from mainstem import Client, Consumer, Delivery
 
-from .conftest import Server, cli, until
+from .conftest import Server, cli, program, until
 
 Regions = tuple[Server, Server]
 
@@ -133,3 +134,39 @@ def test_a_watch_and_a_worker_follow_a_diverged_failback(regions: Regions) -> No
             eu.promote_mirror("jobs")
             eu.publish("jobs", "back")
             expect(worker, "back").ack(confirm=True)
+
+
+@pytest.mark.parametrize("role", ["fenced", "mirror"])
+def test_an_outdated_copy_redirects_acks_to_the_writer(regions: Regions, role: str) -> None:
+    with Client(regions[0].address) as eu, Client(regions[1].address) as us:
+        if role == "fenced":
+            cli(regions[1].address, "gateway", "pause", "eu")
+            us.promote_mirror("jobs", force=True)
+            cli(regions[1].address, "gateway", "resume", "eu")
+        else:
+            us.promote_mirror("jobs")
+        until(lambda: [mirror.role for mirror in eu.mirrors()] == [role])
+        # The copy in eu never receives the job.
+        cli(regions[1].address, "gateway", "pause", "eu")
+        us.publish("jobs", "only in us")
+        with Client([server.address for server in regions]) as client, client.consumer("jobs", "worker") as worker:
+            worker.ack([expect(worker, "only in us", fetch=True)])
+            assert us.consumer_info("jobs", "worker").pending == 0
+
+
+def test_failover_commands_report_consumers_and_deleted_messages(regions: Regions) -> None:
+    def status(server: Server, *arguments: str) -> str:
+        command = [program(), "--server", server.address, "mirror", *arguments, "--yes"]
+        return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stderr
+
+    with Client(regions[0].address) as eu:
+        until(lambda: "consumers: 1 followed" in cli(regions[1].address, "mirror", "status", "jobs"))
+        cli(regions[1].address, "gateway", "pause", "eu")
+        eu.publish("jobs", "deleted")
+        cli(regions[0].address, "stream", "purge", "jobs", "--yes")
+        promoted = status(regions[1], "promote", "jobs", "--force")
+        cli(regions[1].address, "gateway", "resume", "eu")
+        until(lambda: [mirror.role for mirror in eu.mirrors()] == ["fenced"])
+        rejoined = status(regions[0], "rejoin", "jobs")
+        assert "1 message had been published only in this cluster; jobs-aside-1 keeps any that were not" in rejoined
+        assert "1 mirrored consumer will continue here" in promoted

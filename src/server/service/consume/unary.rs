@@ -253,9 +253,10 @@ impl DeliveryHandler {
             let what = "an exclusive or keyed consumer delivers to sessions only";
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
-        if request.max_messages > 0 {
-            self.resolver.check_current(&resolved.stream)?;
-        }
+        // Only a copy that serves the consumer may filter or confirm acks. Any other copy would drop the acks of
+        // messages that it does not have, and report success without a redirect to the writer.
+        self.resolver.check_current(&resolved.stream)?;
+        self.directory.check_active(&resolved)?;
         let resumed = super::session::resume::prepare_call(self, &resolved, &mut request).await;
         self.commit_acks(&resolved, request.acks).await?;
         if request.max_messages == 0 {
