@@ -1,5 +1,7 @@
 //! Chooses the runs and objects that a restore reads.
 
+use std::ops::Range;
+
 use super::manifest::{Manifest, RunId, Segment, ShardBackup, StreamBackup};
 use super::object::{Damage, ObjectRef};
 use super::store::Store;
@@ -25,8 +27,8 @@ pub(super) struct ShardPlan {
 pub(super) enum End {
     /// At the state that a run recorded.
     Exact(RestoredShard),
-    /// Before the first batch that was appended after this time.
-    Time(u64),
+    /// Before the first batch that was appended after `at_us`. The sequences from `later_from` come from the later run.
+    Time { at_us: u64, later_from: u64 },
 }
 
 impl ShardPlan {
@@ -41,14 +43,19 @@ impl ShardPlan {
         }
     }
 
-    /// Combines the runs before and after `at_us`. The state always comes from the earlier run, because the later one
-    /// includes deletions and acks from after that time. Also returns what the result is missing.
-    fn at(at_us: u64, earlier: Option<&ShardBackup>, later: &ShardBackup, origin: u64) -> (Self, Option<String>) {
+    /// Combines the runs before and after `at_us`, and keeps every message of the earlier run. The state always comes
+    /// from the earlier run, because the later one includes deletions and acks from after that time.
+    fn at(at_us: u64, earlier: Option<&ShardBackup>, later: &ShardBackup, origin: u64) -> (Self, Option<Missing>) {
         let ancestor = earlier.filter(|earlier| earlier.lineage == later.lineage);
-        let plan = |segments| ShardPlan {
-            segments,
-            state: ancestor.map(|ancestor| ancestor.state.clone()).unwrap_or_default(),
-            end: End::Time(at_us),
+        let later_from = ancestor.map_or(origin, |ancestor| ancestor.tail);
+        let combine = |segments| {
+            let plan = ShardPlan {
+                segments,
+                state: ancestor.map(|ancestor| ancestor.state.clone()).unwrap_or_default(),
+                end: End::Time { at_us, later_from },
+            };
+            let removed = later_from..later.floor;
+            (plan, (!removed.is_empty()).then_some(Missing::Removed(removed)))
         };
         if let Some(ancestor) = ancestor {
             if later.tail == ancestor.tail {
@@ -59,22 +66,70 @@ impl ShardPlan {
                 if next.first_time_us.is_some_and(|us| us > at_us) {
                     return (Self::whole(ancestor), None);
                 }
-                return (plan(ancestor.segments.iter().chain(newer()).cloned().collect()), None);
+                return combine(ancestor.segments.iter().chain(newer()).cloned().collect());
             }
         }
+        let Some(earlier) = earlier else {
+            return combine(later.segments.clone());
+        };
         let first_time_us = later.segments.iter().find_map(|segment| segment.first_time_us);
-        if let Some(earlier) = earlier
-            && first_time_us.is_none_or(|us| us > at_us)
-        {
-            let gap = format!(
-                "the backup has no messages between sequence {} and that time",
-                earlier.tail
-            );
-            return (Self::whole(earlier), (later.tail > earlier.tail).then_some(gap));
+        if first_time_us.is_none_or(|us| us > at_us) {
+            let removed = earlier.tail..later.floor;
+            let missing = (!removed.is_empty()).then_some(Missing::Removed(removed));
+            return (Self::whole(earlier), missing);
         }
-        let first = later.segments.first().map_or(later.tail, |segment| segment.first);
-        let gap = format!("messages before sequence {first} were removed before the next run and are not restored");
-        (plan(later.segments.clone()), (first > origin).then_some(gap))
+        let later_has_all = later.floor <= earlier.floor
+            && later.tail >= earlier.tail
+            && later.messages == Some(later.tail.saturating_sub(later.floor));
+        if earlier.floor == earlier.tail || later_has_all {
+            let (plan, _) = combine(later.segments.clone());
+            let removed = earlier.tail..later.floor;
+            return (plan, (!removed.is_empty()).then_some(Missing::Removed(removed)));
+        }
+        // A shard cannot have a gap between its batches, and runs of different lineages cannot be combined.
+        let missing = Missing::LaterRun {
+            from: earlier.tail,
+            later_floor: later.floor,
+        };
+        (Self::whole(earlier), (later.tail != earlier.tail).then_some(missing))
+    }
+}
+
+/// The messages that may have existed at the selected time and are not restored.
+#[derive(Debug)]
+enum Missing {
+    /// Neither run has these sequences.
+    Removed(Range<u64>),
+    /// All sequences from `from`, because the later run cannot be appended to the earlier one.
+    LaterRun { from: u64, later_floor: u64 },
+}
+
+impl Missing {
+    fn describe(&self, earlier: Option<&Run>, later: &Run) -> String {
+        let removed = |range: Range<u64>| match range.end - range.start {
+            1 => format!("sequence {} was removed before the next run", range.start),
+            _ => format!(
+                "sequences {} to {} were removed before the next run",
+                range.start,
+                range.end - 1
+            ),
+        };
+        match *self {
+            Missing::Removed(ref range) => format!("{} and cannot be restored", removed(range.clone())),
+            Missing::LaterRun { from, later_floor } => {
+                let reason = if later_floor > from {
+                    format!("{}, and a shard cannot have a gap", removed(from..later_floor))
+                } else {
+                    "the next run is a full copy that may lack some of these messages".to_owned()
+                };
+                format!(
+                    "restored only up to {}, before sequence {from}, because {reason}. To restore the later messages \
+                     as another stream, replace --at with `--run {}`",
+                    show_time_s(earlier.unwrap_or(later).manifest.started_us),
+                    later.id.run,
+                )
+            }
+        }
     }
 }
 
@@ -175,12 +230,13 @@ impl Source {
             warnings: Vec::new(),
         };
         for (index, later) in stream.shards.iter().enumerate() {
-            let earlier = earlier.and_then(|(_, stream)| stream.shards.get(index));
-            let (shard, gap) = ShardPlan::at(at_us, earlier, later, plan.spec.first_sequence.max(1));
+            let base = earlier.and_then(|(_, stream)| stream.shards.get(index));
+            let (shard, missing) = ShardPlan::at(at_us, base, later, plan.spec.first_sequence.max(1));
+            let gap = missing.map(|missing| missing.describe(earlier.map(|(run, _)| run), run));
             plan.warnings.extend(gap.map(|gap| format!("shard {index}: {gap}")));
             plan.shards.push(shard);
         }
-        let is_stateless = |shard: &ShardPlan| matches!(shard.end, End::Time(_)) && shard.state.is_empty();
+        let is_stateless = |shard: &ShardPlan| matches!(shard.end, End::Time { .. }) && shard.state.is_empty();
         if stream.shards.iter().any(|shard| shard.consumers > 0) && plan.shards.iter().any(is_stateless) {
             let warning = "consumers are not restored, because no matching run from before that time has them";
             plan.warnings.push(warning.to_owned());

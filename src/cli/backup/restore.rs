@@ -326,8 +326,10 @@ impl Restorer<'_> {
             Failure::from(e).hint(hint)
         })?;
         let mut stream = begun.stream.unwrap_or_default();
+        let mut warnings = plan.warnings.clone();
         if !begun.finished {
-            stream = self.fill(&stream, plan, &begun.tails).await.map_err(|mut failure| {
+            let filled = self.fill(&stream, plan, &begun.tails, &mut warnings).await;
+            stream = filled.map_err(|mut failure| {
                 failure.outcome = format!(
                     "{name} may be incomplete, and rejects publishes and reads until it is complete. Repeat the \
                      command to resume, or abandon the restore with `mainstem stream rm {name}`"
@@ -336,7 +338,6 @@ impl Restorer<'_> {
                 failure
             })?;
         }
-        let mut warnings = plan.warnings.clone();
         if name != plan.spec.name && plan.spec.name.starts_with("KV_") {
             warnings.push(format!(
                 "the keys keep the subjects of the original bucket, so read them with `mainstem sub {name}`"
@@ -357,18 +358,32 @@ impl Restorer<'_> {
     }
 
     /// Restores all shards, and makes the stream available.
-    async fn fill(&self, stream: &Stream, plan: &StreamPlan, tails: &[u64]) -> Result<Stream, Failure> {
+    async fn fill(
+        &self,
+        stream: &Stream,
+        plan: &StreamPlan,
+        tails: &[u64],
+        warnings: &mut Vec<String>,
+    ) -> Result<Stream, Failure> {
         let shards = (0..).zip(&plan.shards).zip(tails);
         let shards = shards.map(|((index, shard), tail)| self.shard(stream, index, shard, *tail));
-        let expected = future::try_join_all(shards).await?;
+        let (expected, missing): (Vec<_>, Vec<_>) = future::try_join_all(shards).await?.into_iter().unzip();
+        warnings.extend(missing.into_iter().flatten());
         Ok(retrying(async || self.client.finish_restore(stream, expected.clone()).await).await?)
     }
 
-    async fn shard(&self, stream: &Stream, index: u32, plan: &ShardPlan, tail: u64) -> Result<RestoredShard, Failure> {
+    /// Restores one shard. Also returns a warning if the later run of a point in time has deleted messages.
+    async fn shard(
+        &self,
+        stream: &Stream,
+        index: u32,
+        plan: &ShardPlan,
+        tail: u64,
+    ) -> Result<(RestoredShard, Option<String>), Failure> {
         let _permit = self.transfers.acquire().await;
-        let until_us = match plan.end {
-            End::Exact(_) => None,
-            End::Time(us) => Some(us),
+        let (until_us, later_from) = match plan.end {
+            End::Exact(_) => (None, u64::MAX),
+            End::Time { at_us, later_from } => (Some(at_us), later_from),
         };
         let mut target = Target {
             stream,
@@ -376,19 +391,37 @@ impl Restorer<'_> {
             tail,
             until_us,
             reached_until: false,
+            later_from,
+            deleted: 0,
         };
         let missing = plan.segments.iter().filter(|segment| segment.end > tail);
         self.transfer(&mut target, missing.map(|segment| &segment.object))
             .await?;
         (target.until_us, target.reached_until) = (None, false);
+        let messages_end = target.tail;
         self.transfer(&mut target, plan.state.iter()).await?;
-        Ok(match plan.end {
+        if target.tail > messages_end {
+            // The state has moved the tail of an empty shard. The consumers precede that piece, so their positions
+            // were capped at the old tail.
+            self.transfer(&mut target, plan.state.iter()).await?;
+        }
+        let deleted = target.deleted.min(target.tail.saturating_sub(later_from));
+        let warning = (deleted > 0).then(|| {
+            format!(
+                "shard {index}: up to {} of the sequences {later_from} to {} may have existed at that time, but cannot \
+                 be restored because of deletions before the next run",
+                show_count(deleted),
+                target.tail - 1,
+            )
+        });
+        let expected = match plan.end {
             End::Exact(expected) => expected,
-            End::Time(_) => RestoredShard {
+            End::Time { .. } => RestoredShard {
                 tail: target.tail,
                 messages: None,
             },
-        })
+        };
+        Ok((expected, warning))
     }
 
     /// Sends the pieces of each object while the next object is downloaded.
@@ -421,6 +454,11 @@ impl Restorer<'_> {
         };
         let cut = pieces.iter().position(is_too_late);
         let mut rest = &pieces[..cut.unwrap_or(pieces.len())];
+        for range in rest.iter().filter_map(|piece| piece.range) {
+            if range.first >= target.later_from {
+                target.deleted += range.end.saturating_sub(range.first).saturating_sub(range.messages);
+            }
+        }
         while !rest.is_empty() && !target.reached_until {
             let (mut count, mut bytes) = (1_usize, rest[0].data.len());
             while let Some(piece) = rest.get(count).filter(|p| bytes + p.data.len() <= REQUEST_BYTES_MAX) {
@@ -451,4 +489,8 @@ struct Target<'a> {
     tail: u64,
     until_us: Option<u64>,
     reached_until: bool,
+    /// The first sequence that comes from the run after the point in time.
+    later_from: u64,
+    /// The number of deleted messages in the pieces of that run. The last piece can extend past the point in time.
+    deleted: u64,
 }

@@ -19,7 +19,7 @@ use super::store::{Location, Store, location};
 use super::{CONCURRENCY, qualified, rate};
 use crate::client::Client;
 use crate::client::model::access::{NamePattern, SYSTEM_NAMESPACE};
-use crate::client::proto::{BackupRecord, Stream, StreamState};
+use crate::client::proto::{BackupRecord, DiscardPolicy, RetentionPolicy, Stream, StreamSpec, StreamState};
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
@@ -298,6 +298,18 @@ fn usable_base<'a>(
     Some(base)
 }
 
+/// Returns whether retention can remove a message that a consumer still needs. Without limits, a work queue or an
+/// interest stream removes only completed messages.
+fn can_remove_unconsumed(spec: &StreamSpec) -> bool {
+    let limits = spec.limits.unwrap_or_default();
+    let has_size_limit = limits.max_bytes.is_some() || limits.max_messages.is_some();
+    !matches!(spec.retention(), RetentionPolicy::WorkQueue | RetentionPolicy::Interest)
+        || (has_size_limit && limits.discard() != DiscardPolicy::New)
+        || limits.max_age_us.is_some()
+        || spec.allow_ttl
+        || spec.max_per_subject > 0
+}
+
 /// Returns `None` if the stream was removed.
 async fn copy_shard(
     exporter: &Exporter<'_>,
@@ -308,7 +320,7 @@ async fn copy_shard(
     let name = format!("shard {index} of {}", name_of(stream));
     match exporter.shard(stream, index, base).await {
         Ok((shard, overtaken)) => {
-            if overtaken > 0 {
+            if overtaken > 0 && stream.spec.as_ref().is_none_or(can_remove_unconsumed) {
                 let count = show_count(overtaken);
                 output::warning(format_args!(
                     "{name}: retention removed {count} messages before they were copied"

@@ -11,10 +11,11 @@ use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
 use crate::{access, units};
 
-/// Hints for an unhealthy cluster, for mirror problems, and for a cluster that does not respond.
+/// Hints for an unhealthy cluster, for mirror problems, for overdue backups, and for a cluster that does not respond.
 const HINT_REPORT: &str = "`mainstem cluster report --problems` shows the affected shards";
 const HINT_MIRRORS: &str = "`mainstem mirror ls` shows the affected streams; --ignore-mirrors checks only this cluster \
     and also ignores overdue backups";
+const HINT_BACKUPS: &str = "`mainstem backup ls` shows the last run of each backup";
 const HINT_UNREACHABLE: &str = "check that the servers are running, or select others with --server ADDRESS";
 
 /// Check cluster health; exits with 0 if healthy, or lists the problems and exits with 10
@@ -47,6 +48,17 @@ fn is_about_mirrors(problem: &Problem) -> bool {
     problem.kind() == ProblemKind::Alarm && problem.node_id.is_none()
 }
 
+fn hint(problems: &[Problem]) -> &'static str {
+    if problems.is_empty() || !problems.iter().all(is_about_mirrors) {
+        HINT_REPORT
+    } else if problems.iter().all(|problem| problem.text.starts_with("backup ")) {
+        // Overdue backups have the same kind as mirror problems.
+        HINT_BACKUPS
+    } else {
+        HINT_MIRRORS
+    }
+}
+
 impl HealthArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let started = Instant::now();
@@ -65,8 +77,7 @@ impl HealthArgs {
                         report.problems.retain(|problem| !is_about_mirrors(problem));
                     }
                     let (healthy, text) = self.describe(&report);
-                    let only_mirrors = !report.problems.is_empty() && report.problems.iter().all(is_about_mirrors);
-                    (healthy, text, if only_mirrors { HINT_MIRRORS } else { HINT_REPORT })
+                    (healthy, text, hint(&report.problems))
                 }
                 // A server that is starting, or has no leader at the moment, is not healthy yet.
                 Err(e) if repeats && is_transient(&e) => (false, self.describe_error(&e), HINT_UNREACHABLE),

@@ -1,6 +1,8 @@
 //! `mainstem backup` with a directory. The tests with an S3 server are in `tests/backup`.
 
 mod failures;
+mod point_in_time;
+mod reporting;
 mod round_trip;
 
 use std::path::PathBuf;

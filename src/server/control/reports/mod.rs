@@ -113,7 +113,8 @@ impl Reporter {
                     messages: at.messages,
                     bytes: at.bytes,
                     first_time_us: at.first_time.map(|t| t.get()),
-                    last_time_us: at.last_time.map(|t| t.get()),
+                    // A restored or mirrored shard can have a tail without ever having stored a batch.
+                    last_time_us: at.last_time.map(|t| t.get()).filter(|us| *us != 0),
                     message_ids: Some(at.ids),
                     revision: at.revision.get(),
                     consumers_omitted: consumers.is_none(),

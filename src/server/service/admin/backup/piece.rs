@@ -173,12 +173,15 @@ impl<'a> Planner<'a> {
     }
 
     fn add_messages(&mut self, messages: pb::PieceMessages) -> Result<(), PieceError> {
-        let mut floor = messages.floor;
-        if let Some(first) = messages.batches.first()
-            && self.tail == self.stream.spec.first_sequence.max(1)
-        {
-            // A backup need not keep the pieces before the shard's first retained message.
-            floor = floor.max(first.base);
+        let (mut floor, mut deleted_below) = (messages.floor, 0);
+        if let Some(first) = messages.batches.first() {
+            if self.tail == self.stream.spec.first_sequence.max(1) {
+                // A backup need not keep the pieces before the shard's first retained message.
+                floor = floor.max(first.base);
+            } else if self.until_us != u64::MAX && first.base <= self.tail {
+                // The floor may be from after the point in time, so it must not remove the messages of earlier pieces.
+                deleted_below = std::mem::take(&mut floor);
+            }
         }
         let (mut batches, mut bytes) = (Vec::new(), 0);
         for mut batch in messages.batches {
@@ -187,6 +190,11 @@ impl<'a> Planner<'a> {
                 break;
             }
             let body_bytes = check_batch(&batch)?;
+            let below = deleted_below.saturating_sub(batch.base).min(stored_count(&batch)) as u32;
+            if below > 0 {
+                let others = batch.deleted.iter().copied().filter(|offset| *offset >= below);
+                batch.deleted = (0..below).chain(others).collect();
+            }
             if !batches.is_empty() && bytes + body_bytes > ENTRY_BYTES {
                 self.add_batches(std::mem::take(&mut batches), std::mem::take(&mut floor))?;
                 bytes = 0;
