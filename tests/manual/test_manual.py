@@ -377,6 +377,7 @@ def test_deployment_and_recovery(terminal: Terminal) -> None:
     hosts.run("recovery", "A stream has lost its quorum", slice(0, 1))
     hosts.run("recovery", "The catalog has lost its quorum")
     hosts.run("recovery", "A stream has lost its quorum", slice(1, None))
+    hosts.run("recovery", "Shards are quarantined")
     assert terminal.shell("mainstem sub orders --raw") == messages
 
     assert not hosts.not_run, "these blocks are marked `hosts`, but this test does not run them"
