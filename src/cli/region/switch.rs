@@ -106,7 +106,7 @@ impl Task {
             Ok(_) if action == Action::Promote => self.phase = Phase::Done,
             Ok(None) => {}
             Ok(Some(rejoined)) => {
-                // Report this at once, because a repeated command would not.
+                // Report the quarantined stream immediately, because a rerun after an interruption skips the rejoin.
                 report_quarantine(&self.stream, &rejoined);
                 self.rejoined = rejoined;
             }

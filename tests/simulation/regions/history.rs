@@ -1,4 +1,4 @@
-//! What the clients have observed, and the invariants that can be checked at each observation.
+//! Records the clients' observations, and checks the invariants that apply to each one.
 
 use std::collections::BTreeMap;
 

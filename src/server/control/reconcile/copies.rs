@@ -1,7 +1,7 @@
 //! Applies the settings of mirrored streams to their shards.
 //!
-//! A region failover changes the roles of many streams at once, and each stream accepts no publishes until its shards
-//! have applied the change. These streams are updated concurrently, so that their log entries share fsyncs.
+//! A region failover changes the roles of many streams together. Each stream rejects publishes until its shards have
+//! applied the change. These streams are updated concurrently, so that their log entries share fsyncs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
