@@ -99,6 +99,19 @@ impl Client {
         pieces: Vec<v1::BackupPiece>,
         until_us: Option<u64>,
     ) -> Result<v1::RestoreShardResponse, ClientError> {
+        self.restore_shard_after(stream, shard, pieces, until_us, None).await
+    }
+
+    /// Like [`restore_shard`](Self::restore_shard), but can be called while the previous call is in flight. See
+    /// [`RestoreShardRequest::after`](v1::RestoreShardRequest::after) for the conditions.
+    pub async fn restore_shard_after(
+        &self,
+        stream: &v1::Stream,
+        shard: u32,
+        pieces: Vec<v1::BackupPiece>,
+        until_us: Option<u64>,
+        after: Option<u64>,
+    ) -> Result<v1::RestoreShardResponse, ClientError> {
         let (namespace, name) = name_of(stream);
         let request = v1::RestoreShardRequest {
             namespace,
@@ -107,9 +120,16 @@ impl Client {
             shard,
             pieces,
             until_us,
+            after,
         };
         let call = async |c| backup(c).restore_shard(self.request(request.clone())).await;
-        self.connection.call(Idempotency::Safe, call).await
+        // Each shard has its own leader.
+        let key = format!("{}/{shard}", stream.stream_id);
+        let response = self.connection.call_leader(&key, Idempotency::Safe, call).await?;
+        if let Some(leader) = &response.leader {
+            self.connection.follow(&key, leader);
+        }
+        Ok(response)
     }
 
     /// Makes a restored stream available, provided that each of its shards is in the expected state.

@@ -373,6 +373,20 @@ impl Connection {
         self.call_with_retries(None, repeat, &mut f).await
     }
 
+    /// Like [`call`](Self::call), but prefers the leader that [`follow`](Self::follow) has cached under `key`.
+    pub(crate) async fn call_leader<T, F, Fut>(
+        &self,
+        key: &str,
+        repeat: Idempotency,
+        mut f: F,
+    ) -> Result<T, ClientError>
+    where
+        F: FnMut(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.call_with_retries(Some(key), repeat, &mut f).await
+    }
+
     /// Makes a call with retries, without following redirects to linked clusters.
     async fn call_with_retries<T, F, Fut>(
         &self,

@@ -11,6 +11,7 @@ mod prune;
 mod restore;
 mod run;
 mod store;
+mod upload;
 mod verify;
 
 use std::time::{Duration, Instant};

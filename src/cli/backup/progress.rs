@@ -45,6 +45,10 @@ impl Progress {
         }
     }
 
+    pub(super) fn is_rate_limited(&self) -> bool {
+        self.rate.is_some()
+    }
+
     /// Records a transfer, prints a progress line if one is due, and waits as long as the rate limit requires.
     pub(super) async fn advance(&self, bytes: usize) {
         if let Some(until) = self.record(bytes as u64) {

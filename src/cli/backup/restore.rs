@@ -8,20 +8,18 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::manifest::{RunId, Selection};
-use super::object::{Inventory, ObjectRef};
+use super::object::Inventory;
 use super::plan::{End, ShardPlan, Source, StreamPlan};
 use super::progress::Progress;
 use super::store::Store;
+use super::upload::ShardUpload;
 use super::{CONCURRENCY, qualified, rate, retrying};
 use crate::client::Client;
-use crate::client::proto::{AccessBackup, BackupPiece, BeginRestoreRequest, RestoredShard, Stream, StreamSpec};
+use crate::client::proto::{AccessBackup, BeginRestoreRequest, RestoredShard, Stream, StreamSpec};
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
 use crate::units::{self, Moment, show_count, show_duration_us, show_quantity, show_time_us};
-
-/// Size limit of a request with more than one piece.
-const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("content").required(true).multiple(true).args(["streams", "all", "all_namespaces", "users"]))]
@@ -385,7 +383,10 @@ impl Restorer<'_> {
             End::Exact(_) => (None, u64::MAX),
             End::Time { at_us, later_from } => (Some(at_us), later_from),
         };
-        let mut target = Target {
+        let mut target = ShardUpload {
+            client: self.client,
+            store: self.store,
+            progress: &self.progress,
             stream,
             index,
             tail,
@@ -395,15 +396,14 @@ impl Restorer<'_> {
             deleted: 0,
         };
         let missing = plan.segments.iter().filter(|segment| segment.end > tail);
-        self.transfer(&mut target, missing.map(|segment| &segment.object))
-            .await?;
+        target.transfer(missing.map(|segment| &segment.object)).await?;
         (target.until_us, target.reached_until) = (None, false);
         let messages_end = target.tail;
-        self.transfer(&mut target, plan.state.iter()).await?;
+        target.transfer(plan.state.iter()).await?;
         if target.tail > messages_end {
             // The state has moved the tail of an empty shard. The consumers precede that piece, so their positions
             // were capped at the old tail.
-            self.transfer(&mut target, plan.state.iter()).await?;
+            target.transfer(plan.state.iter()).await?;
         }
         let deleted = target.deleted.min(target.tail.saturating_sub(later_from));
         let warning = (deleted > 0).then(|| {
@@ -423,74 +423,4 @@ impl Restorer<'_> {
         };
         Ok((expected, warning))
     }
-
-    /// Sends the pieces of each object while the next object is downloaded.
-    async fn transfer<'o>(
-        &self,
-        target: &mut Target<'_>,
-        mut objects: impl Iterator<Item = &'o ObjectRef>,
-    ) -> Result<(), Failure> {
-        let read = async |object: Option<&ObjectRef>| match object {
-            Some(object) => object.read::<BackupPiece>(self.store).await.map(Some),
-            None => Ok(None),
-        };
-        let mut next = read(objects.next()).await?;
-        while let Some(pieces) = next {
-            let (sent, following) = tokio::join!(self.send(target, pieces), read(objects.next()));
-            sent?;
-            if target.reached_until {
-                break;
-            }
-            next = following?;
-        }
-        Ok(())
-    }
-
-    async fn send(&self, target: &mut Target<'_>, mut pieces: Vec<BackupPiece>) -> Result<(), Failure> {
-        pieces.retain(|piece| piece.range.is_none_or(|range| range.end > target.tail));
-        let is_too_late = |piece: &BackupPiece| {
-            let times = piece.range.zip(target.until_us);
-            times.is_some_and(|(range, until_us)| range.first_time_us > until_us)
-        };
-        let cut = pieces.iter().position(is_too_late);
-        let mut rest = &pieces[..cut.unwrap_or(pieces.len())];
-        for range in rest.iter().filter_map(|piece| piece.range) {
-            if range.first >= target.later_from {
-                target.deleted += range.end.saturating_sub(range.first).saturating_sub(range.messages);
-            }
-        }
-        while !rest.is_empty() && !target.reached_until {
-            let (mut count, mut bytes) = (1_usize, rest[0].data.len());
-            while let Some(piece) = rest.get(count).filter(|p| bytes + p.data.len() <= REQUEST_BYTES_MAX) {
-                (count, bytes) = (count + 1, bytes + piece.data.len());
-            }
-            let (batch, remaining) = rest.split_at(count);
-            let (client, stream) = (self.client, target.stream);
-            let call = async || {
-                client
-                    .restore_shard(stream, target.index, batch.to_vec(), target.until_us)
-                    .await
-            };
-            let response = retrying(call).await?;
-            (target.tail, target.reached_until) = (response.tail, response.reached_until);
-            self.progress.advance(bytes).await;
-            rest = remaining;
-        }
-        target.reached_until |= cut.is_some();
-        Ok(())
-    }
-}
-
-/// The progress of one shard.
-#[derive(Debug)]
-struct Target<'a> {
-    stream: &'a Stream,
-    index: u32,
-    tail: u64,
-    until_us: Option<u64>,
-    reached_until: bool,
-    /// The first sequence that comes from the run after the point in time.
-    later_from: u64,
-    /// The number of deleted messages in the pieces of that run. The last piece can extend past the point in time.
-    deleted: u64,
 }

@@ -22,6 +22,9 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time to wait for the entries of one attempt to be applied.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Called when the local replica has queued the entries of an attempt, before they are committed.
+type OnProposed<'a> = &'a (dyn Fn() + Sync);
+
 /// The reason why restored data was not stored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
@@ -40,6 +43,7 @@ impl Broker {
         &self,
         access: &ShardAccess,
         entries: Vec<pb::Mirror>,
+        on_proposed: OnProposed<'_>,
     ) -> Result<Sequence, RestoreError> {
         let mut call = pb::RelayRestore {
             group_id: 0,
@@ -51,7 +55,7 @@ impl Broker {
             // The shard may be moving to another group.
             let group = self.view.owner_of(access.place.shard).unwrap_or(access.place.group);
             call.group_id = group.get();
-            let problem = match self.attempt_restore(group, &call).await {
+            let problem = match self.attempt_restore(group, &call, on_proposed).await {
                 Ok(Reply::Stored(stored)) if stored.more => {
                     progressed = Instant::now();
                     continue;
@@ -69,9 +73,14 @@ impl Broker {
         }
     }
 
-    async fn attempt_restore(&self, group: GroupId, call: &pb::RelayRestore) -> Result<Reply, CallFailure> {
+    async fn attempt_restore(
+        &self,
+        group: GroupId,
+        call: &pb::RelayRestore,
+        on_proposed: OnProposed<'_>,
+    ) -> Result<Reply, CallFailure> {
         match (self.router.route(group), &self.router.peers) {
-            (Route::Local(replica), _) => self.restore_local(&replica, call.entries.clone()).await,
+            (Route::Local(replica), _) => self.restore_local(&replica, call.entries.clone(), on_proposed).await,
             (Route::Remote(node), Some(peers)) => {
                 let payload = call.encode_to_vec().into();
                 let response = peers.call(node, PeerMethod::Restore, payload, ATTEMPT_TIMEOUT).await;
@@ -91,10 +100,15 @@ impl Broker {
     }
 
     /// Proposes the entries to the local replica.
-    async fn restore_local(&self, group: &Group, entries: Vec<pb::Mirror>) -> Result<Reply, CallFailure> {
+    async fn restore_local(
+        &self,
+        group: &Group,
+        entries: Vec<pb::Mirror>,
+        on_proposed: OnProposed<'_>,
+    ) -> Result<Reply, CallFailure> {
         let admitted = self.publishes.admit(group.id);
         admitted.map_err(|error| rejected(error.to_string()))?;
-        match tokio::time::timeout(ATTEMPT_TIMEOUT, self.propose_restored(group, entries)).await {
+        match tokio::time::timeout(ATTEMPT_TIMEOUT, self.propose_restored(group, entries, on_proposed)).await {
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(ProposeError::NotLeader { .. })) => Ok(Reply::Elsewhere(self.router.redirect(group.id))),
             Ok(Err(error)) => Err(rejected(error.to_string())),
@@ -102,11 +116,17 @@ impl Broker {
         }
     }
 
-    async fn propose_restored(&self, group: &Group, entries: Vec<pb::Mirror>) -> Result<Reply, ProposeError> {
+    async fn propose_restored(
+        &self,
+        group: &Group,
+        entries: Vec<pb::Mirror>,
+        on_proposed: OnProposed<'_>,
+    ) -> Result<Reply, ProposeError> {
         let mut proposals = Vec::with_capacity(entries.len());
         for entry in entries {
             proposals.push(self.mirroring.propose_mirror(group, entry).await?);
         }
+        on_proposed();
         let mut stored = pb::RestoreStored::default();
         for proposal in proposals {
             match proposal.outcome().await? {
@@ -128,7 +148,7 @@ pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     broker.view.learn_level(call.feature_level);
     let id = GroupId::new(call.group_id);
     let reply = match broker.groups.get(id).filter(Group::is_leader) {
-        Some(group) => broker.restore_local(&group, call.entries).await?,
+        Some(group) => broker.restore_local(&group, call.entries, &|| ()).await?,
         None => Reply::Elsewhere(broker.router.redirect(id)),
     };
     encoded(&pb::RelayRestored { result: Some(reply) })

@@ -225,6 +225,8 @@ impl Service {
                 streams: streams.clone(),
                 directory: directory.clone(),
                 namespace_quota: namespace_quota.clone(),
+                topology: topology.clone(),
+                proposed_tails: Default::default(),
             }),
             upgrades: Arc::new(UpgradeHandler {
                 upgrades,

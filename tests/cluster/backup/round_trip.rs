@@ -168,3 +168,32 @@ async fn incremental_runs_follow_retention_and_acks() {
     shell.ok("backup verify --from vault --all");
     assert_eq!(shell.ok("consume jobs-2 worker --ack --raw").lines().count(), 25);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pipelined_restore_keeps_the_order_of_messages() {
+    let cluster = Cluster::start(3, Options::plain()).await;
+    for node in &cluster.nodes {
+        wait_for_backup_support(node).await;
+    }
+    let shell = Shell::new(&cluster.nodes[0]);
+    shell.ok("stream create orders --replicas 3");
+    // Several objects, and more requests than fit in the pipeline.
+    shell.publish("orders", 20_000);
+    shell.ok(RUN);
+    let original = shell.messages("orders");
+    for (index, node) in cluster.nodes.iter().enumerate().take(2) {
+        let through = Shell {
+            servers: node.client_addr(),
+            home: tempfile::tempdir().unwrap(),
+        };
+        let vault = shell.home.path().join("vault");
+        // Without node discovery, a node that does not lead the shard must forward every request.
+        let flags = ["", "--no-learn"][index];
+        through.ok(format!(
+            "backup restore orders --from {} --as copy{index} {flags}",
+            vault.display()
+        )
+        .trim());
+        assert!(shell.messages(&format!("copy{index}")) == original);
+    }
+}

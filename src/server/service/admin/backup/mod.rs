@@ -3,12 +3,14 @@
 
 mod export;
 mod piece;
+mod proposed_tails;
 mod restore;
 
 use std::sync::Arc;
 
 use prost::Message;
 
+use self::proposed_tails::ProposedTails;
 use super::streams::{StreamHandler, check_request_id};
 use crate::base::reason;
 use crate::broker::Broker;
@@ -17,6 +19,7 @@ use crate::control::view::StreamView;
 use crate::machine::meta::is_backup_overdue;
 use crate::service::admission::Admission;
 use crate::service::consume::directory::ConsumerDirectory;
+use crate::service::topology::Topology;
 use crate::service::{NamespaceQuotas, Permission, RequestContext, ServiceError};
 use crate::wire::v1;
 
@@ -33,6 +36,8 @@ pub struct BackupHandler {
     pub(in crate::service) streams: Arc<StreamHandler>,
     pub(in crate::service) directory: Arc<ConsumerDirectory>,
     pub(in crate::service) namespace_quota: Arc<NamespaceQuotas>,
+    pub(in crate::service) topology: Arc<Topology>,
+    pub(in crate::service) proposed_tails: ProposedTails,
 }
 
 fn bad_request(message: impl Into<String>) -> ServiceError {

@@ -7,14 +7,16 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::piece::{PieceError, Planner, Step};
+use super::proposed_tails::ProposedTail;
 use super::{BackupHandler, bad_request};
 use crate::base::blocking::run_blocking;
 use crate::base::reason;
 use crate::broker::error::PublishError;
+use crate::broker::mirror::stored_count;
 use crate::broker::restore::RestoreError;
 use crate::broker::{Consistency, ShardAccess, namespace_or_default};
 use crate::control::view::StreamView;
-use crate::model::StreamId;
+use crate::model::{Sequence, StreamId};
 use crate::raft::Positions;
 use crate::service::access::Rate;
 use crate::service::admin::stream_access::redact;
@@ -25,6 +27,9 @@ const RESTORE_KEY_BYTES_MAX: usize = 1_024;
 /// Maximum size and number of the log entries that are proposed together. A larger entry is proposed alone.
 const WINDOW_BYTES: usize = 4 << 20;
 const WINDOW_ENTRIES: usize = 16;
+/// Time that a pipelined call waits for the previous call's entries. Its own entries are then proposed anyway, and the
+/// shard rejects them if they leave a gap.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time to wait for the shards of a stream to be created, or to accept publishes.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -190,15 +195,50 @@ impl BackupHandler {
         context.charge(Rate::Publish, bytes as u64);
         let access = self.broker.replicas().ready(&access, Consistency::Linearizable).await?;
         let tail = access.positions().tail.get();
-        let view = stream.clone();
+        let (view, after) = (stream.clone(), request.after);
+        let proposed = self.proposed_tails.of(access.place.shard);
         let planned = run_blocking(move || {
-            let mut planner = Planner::new(&view, request.shard, tail, request.until_us);
+            let mut planner = Planner::new(&view, request.shard, tail.max(after.unwrap_or(0)), request.until_us);
             request.pieces.iter().try_for_each(|piece| planner.add(&piece.data))?;
             Ok::<_, PieceError>((planner.steps, planner.reached_until))
         });
         let (steps, reached_until) = planned.await.map_err(|_| ServiceError::stopping())??;
-        let tail = self.run_steps(&stream, &access, steps).await?.unwrap_or(tail);
-        Ok(v1::RestoreShardResponse { tail, reached_until })
+        if let Some(after) = after.filter(|after| *after > tail) {
+            self.wait_for_predecessor(&access, &proposed, after).await;
+        }
+        let tail = self
+            .run_steps(&stream, &access, &proposed, steps)
+            .await?
+            .unwrap_or(tail);
+        Ok(v1::RestoreShardResponse {
+            tail,
+            reached_until,
+            leader: self.topology.other_leader_of(&access.place),
+        })
+    }
+
+    /// Waits until the messages below `after` have been proposed by this node, or stored through any node.
+    async fn wait_for_predecessor(&self, access: &ShardAccess, proposed: &ProposedTail, after: u64) {
+        let mut proposed = proposed.subscribe();
+        let is_proposed = async { proposed.wait_for(|tail| *tail >= after).await.is_ok() };
+        tokio::select! {
+            _ = is_proposed => {}
+            () = self.broker.mirroring().wait_for_tail(access, Sequence::new(after)) => {}
+            () = tokio::time::sleep(PREDECESSOR_TIMEOUT) => {}
+        }
+    }
+
+    /// Stores entries, and releases the next pipelined call as soon as they are proposed. Returns the shard's tail.
+    async fn store_window(
+        &self,
+        access: &ShardAccess,
+        proposed: &ProposedTail,
+        entries: Vec<pb::Mirror>,
+    ) -> Result<Sequence, RestoreError> {
+        let last = entries.last().and_then(|entry| entry.batches.last());
+        let end = last.map_or(0, |batch| batch.base + stored_count(batch));
+        let on_proposed = || proposed.send_modify(|tail| *tail = end.max(*tail));
+        self.broker.store_restored(access, entries, &on_proposed).await
     }
 
     /// Runs the steps in order. Returns the shard's tail, unless no step reports it.
@@ -206,6 +246,7 @@ impl BackupHandler {
         &self,
         stream: &StreamView,
         access: &ShardAccess,
+        proposed: &ProposedTail,
         steps: Vec<Step>,
     ) -> Result<Option<u64>, ServiceError> {
         let (mut window, mut bytes, mut tail) = (Vec::new(), 0, None);
@@ -215,7 +256,7 @@ impl BackupHandler {
                 Step::Consumers(_) => WINDOW_BYTES,
             };
             if !window.is_empty() && (bytes + size >= WINDOW_BYTES || window.len() == WINDOW_ENTRIES) {
-                tail = Some(self.broker.store_restored(access, std::mem::take(&mut window)).await?);
+                tail = Some(self.store_window(access, proposed, std::mem::take(&mut window)).await?);
                 bytes = 0;
             }
             match step {
@@ -228,7 +269,7 @@ impl BackupHandler {
             }
         }
         if !window.is_empty() {
-            tail = Some(self.broker.store_restored(access, window).await?);
+            tail = Some(self.store_window(access, proposed, window).await?);
         }
         Ok(tail.map(|tail| tail.get()))
     }
