@@ -13,9 +13,8 @@ use crate::{access, units};
 
 /// Hints for an unhealthy cluster, for mirror problems, for overdue backups, and for a cluster that does not respond.
 const HINT_REPORT: &str = "`mainstem cluster report --problems` shows the affected shards";
-const HINT_MIRRORS: &str = "`mainstem mirror ls` shows the affected streams; --ignore-mirrors checks only this cluster \
-    and also ignores overdue backups";
-const HINT_BACKUPS: &str = "`mainstem backup ls` shows the last run of each backup";
+const HINT_MIRRORS: &str = "`mainstem mirror ls` shows the affected streams; --ignore-mirrors checks only this cluster";
+const HINT_BACKUPS: &str = "`mainstem backup ls` shows the last run of each backup; --ignore-backups skips this check";
 const HINT_UNREACHABLE: &str = "check that the servers are running, or select others with --server ADDRESS";
 
 /// Check cluster health; exits with 0 if healthy, or lists the problems and exits with 10
@@ -30,9 +29,12 @@ pub(super) struct HealthArgs {
     /// Also require at least this many live nodes
     #[arg(long, value_name = "N")]
     nodes: Option<u32>,
-    /// Ignore stalled mirrors and sources, streams that another cluster has taken over, and overdue backups
+    /// Ignore stalled mirrors and sources, and streams that another cluster has taken over
     #[arg(long)]
     ignore_mirrors: bool,
+    /// Ignore overdue backups
+    #[arg(long)]
+    ignore_backups: bool,
     /// Interval between checks
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = units::duration)]
     interval: Duration,
@@ -44,18 +46,22 @@ pub(super) struct HealthArgs {
     format: FormatArg,
 }
 
+fn is_about_backups(problem: &Problem) -> bool {
+    problem.overdue_backup.is_some()
+}
+
 fn is_about_mirrors(problem: &Problem) -> bool {
-    problem.kind() == ProblemKind::Alarm && problem.node_id.is_none()
+    problem.kind() == ProblemKind::Alarm && problem.node_id.is_none() && !is_about_backups(problem)
 }
 
 fn hint(problems: &[Problem]) -> &'static str {
-    if problems.is_empty() || !problems.iter().all(is_about_mirrors) {
+    let is_about_cluster = |problem: &Problem| !is_about_mirrors(problem) && !is_about_backups(problem);
+    if problems.is_empty() || problems.iter().any(is_about_cluster) {
         HINT_REPORT
-    } else if problems.iter().all(|problem| problem.text.starts_with("backup ")) {
-        // Overdue backups have the same kind as mirror problems.
-        HINT_BACKUPS
-    } else {
+    } else if problems.iter().any(is_about_mirrors) {
         HINT_MIRRORS
+    } else {
+        HINT_BACKUPS
     }
 }
 
@@ -75,6 +81,9 @@ impl HealthArgs {
                     }
                     if self.ignore_mirrors {
                         report.problems.retain(|problem| !is_about_mirrors(problem));
+                    }
+                    if self.ignore_backups {
+                        report.problems.retain(|problem| !is_about_backups(problem));
                     }
                     let (healthy, text) = self.describe(&report);
                     (healthy, text, hint(&report.problems))

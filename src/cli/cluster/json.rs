@@ -308,6 +308,7 @@ pub(super) fn problem_json(problem: &Problem) -> ProblemJson {
         ProblemKind::NoQuorum => "no_quorum",
         ProblemKind::UnderReplicated => "under_replicated",
         ProblemKind::Damaged => "damaged",
+        ProblemKind::Alarm if problem.overdue_backup.is_some() => "backup_overdue",
         ProblemKind::Alarm => "alarm",
     };
     ProblemJson {

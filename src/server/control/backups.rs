@@ -34,6 +34,7 @@ pub(super) fn problems(view: &View, now_us: u64) -> impl Iterator<Item = v1::Pro
         ),
         node_id: None,
         group_id: None,
+        overdue_backup: Some(backup.name),
     })
 }
 

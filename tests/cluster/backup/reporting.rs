@@ -44,7 +44,7 @@ async fn jobs_completed_during_a_run_cause_no_warning() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_hint_names_overdue_backups() {
+async fn health_reports_overdue_backups_apart_from_mirrors() {
     let node = start_node().await;
     let shell = Shell::new(&node);
     shell.ok("stream create orders");
@@ -55,4 +55,6 @@ async fn health_hint_names_overdue_backups() {
     })
     .await;
     shell.fails(10, "cluster health", "`mainstem backup ls`");
+    shell.fails(10, "cluster health --ignore-mirrors --json", "\"backup_overdue\"");
+    shell.ok("cluster health --ignore-backups");
 }

@@ -37,6 +37,7 @@ pub(in crate::control) fn problems(
             next: next.to_owned(),
             node_id: node.map(|n| n.get()),
             group_id: group,
+            overdue_backup: None,
         });
     };
     for (node, reason) in &gathered.unresponsive {

@@ -80,5 +80,6 @@ fn problem(text: String, next: String) -> v1::Problem {
         next,
         node_id: None,
         group_id: None,
+        overdue_backup: None,
     }
 }
