@@ -52,7 +52,7 @@ pub(super) struct RestoreArgs {
     #[arg(long)]
     no_placement: bool,
     /// Keep the maximum age, TTLs, schedules and sources. By default they are disabled, because they would delete or add
-    /// messages as soon as the restore finishes
+    /// messages as soon as the restore finishes. A bucket always keeps its maximum age and TTLs
     #[arg(long)]
     keep_settings: bool,
     /// Send at most this many bytes per second to the cluster, such as 20MiB

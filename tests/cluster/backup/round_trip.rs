@@ -197,3 +197,25 @@ async fn pipelined_restore_keeps_the_order_of_messages() {
         assert!(shell.messages(&format!("copy{index}")) == original);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_bucket_expires_keys_and_a_plain_copy_keeps_them() {
+    let (origin, target) = tokio::join!(start_node(), start_node());
+    let mut shell = Shell::new(&origin);
+    shell.ok("kv create leases --max-age 1h");
+    shell.ok("kv put leases owner permanent");
+    shell.ok("kv put leases leader first --ttl 8s");
+    shell.ok(RUN);
+
+    shell.servers = target.client_addr();
+    let restored = shell.json("backup restore leases --from vault");
+    assert_eq!(restored["streams"][0]["disabled_settings"], serde_json::json!([]));
+    shell.ok("backup restore leases --from vault --as copy");
+    until("the key expires", async || {
+        shell.command("kv get leases leader").output().unwrap().status.code() == Some(3)
+    })
+    .await;
+    shell.ok("kv put leases leader second --create --ttl 1h");
+    assert_eq!(shell.ok("kv get leases owner").trim(), "permanent");
+    assert_eq!(shell.ok("sub copy --raw"), "permanent\nfirst\n");
+}

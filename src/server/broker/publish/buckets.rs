@@ -9,10 +9,14 @@ use crate::model::batch::Headers;
 use crate::model::instruction::{EXPIRE_DELETE_MARKERS, KV_OPERATION};
 use crate::wire::v1::StreamSpec;
 
+/// Returns `true` if `spec` describes a bucket.
+pub fn is_bucket(spec: &StreamSpec) -> bool {
+    spec.name.starts_with("KV_") && spec.max_per_subject > 0
+}
+
 /// Returns `true` if `spec` describes a bucket and does not specify whether delete markers expire.
 pub fn needs_marker_policy(spec: &StreamSpec) -> bool {
-    let is_bucket = spec.name.starts_with("KV_") && spec.max_per_subject > 0;
-    is_bucket && spec.delete_marker_ttl_us.is_some() && !spec.metadata.contains_key(EXPIRE_DELETE_MARKERS)
+    is_bucket(spec) && spec.delete_marker_ttl_us.is_some() && !spec.metadata.contains_key(EXPIRE_DELETE_MARKERS)
 }
 
 /// Enables the expiry of delete markers in the spec of a new bucket. If the bucket already exists, copies its setting

@@ -13,6 +13,7 @@ use crate::base::blocking::run_blocking;
 use crate::base::reason;
 use crate::broker::error::PublishError;
 use crate::broker::mirror::stored_count;
+use crate::broker::publish::buckets::is_bucket;
 use crate::broker::restore::RestoreError;
 use crate::broker::{Consistency, ShardAccess, namespace_or_default};
 use crate::control::view::StreamView;
@@ -51,14 +52,20 @@ fn disable_settings(spec: &mut v1::StreamSpec) -> Vec<String> {
         // These settings have no effect on a sealed stream.
         return Vec::new();
     }
-    let max_age = spec.limits.as_mut().and_then(|limits| limits.max_age_us.take());
-    let settings = [
-        ("limits.max_age_us", max_age.is_some()),
-        ("allow_ttl", std::mem::take(&mut spec.allow_ttl)),
-        ("delete_marker_ttl_us", spec.delete_marker_ttl_us.take().is_some()),
+    let mut settings = Vec::new();
+    // Applications rely on the expiry of keys, for example to end a session or release a lock.
+    if !is_bucket(spec) {
+        let max_age = spec.limits.as_mut().and_then(|limits| limits.max_age_us.take());
+        settings.extend([
+            ("limits.max_age_us", max_age.is_some()),
+            ("allow_ttl", std::mem::take(&mut spec.allow_ttl)),
+            ("delete_marker_ttl_us", spec.delete_marker_ttl_us.take().is_some()),
+        ]);
+    }
+    settings.extend([
         ("allow_schedules", std::mem::take(&mut spec.allow_schedules)),
         ("sources", !std::mem::take(&mut spec.sources).is_empty()),
-    ];
+    ]);
     let disabled = settings.into_iter().filter(|(_, was_set)| *was_set);
     disabled.map(|(path, _)| path.to_owned()).collect()
 }
