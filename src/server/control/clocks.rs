@@ -101,9 +101,9 @@ impl LocalNode {
         let requests = others
             .iter()
             .map(|node| self.request_clock(peers, *node, legacy_nodes.contains(node)));
-        let standstills = self.clock.pause_count();
+        let started = std::time::Instant::now();
         let answers = join_all(requests).await;
-        if self.clock.pause_count() != standstills {
+        if self.clock.paused_since(started) {
             return Agreement::Unknown;
         }
         let mut samples = BTreeMap::new();

@@ -278,3 +278,18 @@ fn clock_in_1970_expires_ids_by_peer_time() {
         assert!(clock.dedup_now_us(1_000) >= START);
     }
 }
+
+#[test]
+fn pause_makes_only_earlier_work_stale() {
+    let manual = ManualClock::new(START);
+    let clock = manual.clock();
+    let started = Instant::now();
+    assert!(!clock.paused_since(started) && !clock.has_just_resumed());
+    manual.advance(Duration::from_secs(10));
+    assert!(!clock.paused_since(started));
+    manual.advance(Duration::from_secs(11));
+    // Ensure that the detection has a later `Instant`, even on a coarse system clock.
+    std::thread::sleep(Duration::from_millis(1));
+    assert!(clock.paused_since(started), "detected without a periodic check");
+    assert!(!clock.paused_since(Instant::now()));
+}

@@ -88,7 +88,7 @@ fn has_due_timer(shard: &ShardHandle, expiry: &Expiry) -> bool {
         .positions()
         .due
         .timed
-        .is_some_and(|due| due.get() <= expiry.now_us())
+        .is_some_and(|due| due.get() <= expiry.uncorrected_now_us())
 }
 
 /// Returns `true` if the shard has applied the latest revision of its stream's settings. If it has not, the shard is
@@ -122,7 +122,7 @@ async fn expire(
         revision: if may_age_out { at.revision.get() } else { u64::MAX },
         ids_us: expiry.now_for_age_us(at.duplicate_window_us),
         producers_us: expiry.now_for_age_us(at.producer_idle_us),
-        due_us: at.due.timed.map_or(0, |_| expiry.now_us()),
+        due_us: at.due.timed.map_or(0, |_| expiry.uncorrected_now_us()),
         early: match at.due.timed {
             Some(_) => expiry.too_early().into_iter().map(early).collect(),
             None => Vec::new(),

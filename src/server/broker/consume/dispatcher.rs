@@ -282,7 +282,7 @@ impl Dispatcher {
     }
 
     pub(super) fn now(&self) -> TimeUs {
-        TimeUs::new(self.clock.window_us())
+        TimeUs::new(self.clock.delivery_now_us())
     }
 
     /// Selects the requests for the next log entry: all requests with acks, and as many requests for messages as can be

@@ -27,7 +27,7 @@ impl Consumers {
             return since_request;
         };
         since_request.min(Duration::from_micros(
-            self.clock.window_us().saturating_sub(until.get()),
+            self.clock.delivery_now_us().saturating_sub(until.get()),
         ))
     }
 

@@ -55,7 +55,10 @@ impl Replay {
             if let Step::Deliver(delivery) = reader.step(1, READ_BYTES_MAX).await? {
                 // Credit the time that has passed since the last delivery. Otherwise the delay would restart with each
                 // request, and a client that calls only occasionally would wait forever.
-                let idle_us = consumers.clock.window_us().saturating_sub(consumer.advanced.get());
+                let idle_us = consumers
+                    .clock
+                    .delivery_now_us()
+                    .saturating_sub(consumer.advanced.get());
                 last = Some((Instant::now(), delivery.append_time.plus_us(idle_us)));
             }
         }

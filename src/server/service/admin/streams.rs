@@ -287,7 +287,7 @@ impl StreamHandler {
         request: &v1::PurgeStreamRequest,
     ) -> Result<Vec<(ShardAccess, Sequence)>, ServiceError> {
         let broker = &self.broker;
-        let pauses = broker.clock().pause_count();
+        let started = std::time::Instant::now();
         let mut retries = 0;
         let mut expected_id = request.stream_id.clone();
         loop {
@@ -317,7 +317,7 @@ impl StreamHandler {
             match try_join_all(barriers).await {
                 // This process was paused. During the pause, the client may have repeated the purge on another node and then
                 // published messages, which must not be purged.
-                Ok(_) if broker.clock().pause_count() != pauses => {
+                Ok(_) if broker.clock().paused_since(started) => {
                     let message = "the node has just resumed from a pause; nothing was purged, try again";
                     return Err(ServiceError::new(reason::STOPPING, message));
                 }

@@ -78,8 +78,7 @@ impl ConsumerReconciler {
         });
         let is_unused = join_all(unused).await.into_iter().all(|unused| unused.unwrap_or(false));
         // The result is stale if this process was paused during the check.
-        let resumed = self.broker.clock().last_pause();
-        if !is_unused || resumed.is_some_and(|at| at > started) {
+        if !is_unused || self.broker.clock().paused_since(started) {
             return;
         }
         let name = spec.name;

@@ -80,7 +80,7 @@ pub async fn run(
     let mut reading = true;
     let mut is_done = false;
     let mut broken = None;
-    let pauses = handler.broker.clock().pause_count();
+    let opened = Instant::now();
     while reading || !session.in_flight.is_empty() {
         tokio::select! {
             biased;
@@ -115,7 +115,7 @@ pub async fn run(
             frame = session.next_frame(&mut input), if reading => match frame {
                 // This process was paused. During the pause, the client may have resent the batch to another node, and its
                 // message IDs may have left the deduplication window.
-                Ok(Some(_)) if handler.broker.clock().pause_count() != pauses => {
+                Ok(Some(_)) if handler.broker.clock().paused_since(opened) => {
                     let message = "the node has just resumed from a pause and rejects batches sent before it: open a new session";
                     let _ = output.send(Err(ServiceError::new(reason::STOPPING, message))).await;
                     return;
