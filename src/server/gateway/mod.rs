@@ -23,21 +23,19 @@ mod policy;
 mod retention;
 mod retry;
 mod source;
-mod startup_check;
 mod version;
 
-use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures_util::future::BoxFuture;
-use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::access::AccessControl;
 pub use self::access::CLUSTER_URI;
+use self::failover::Failovers;
 pub use self::forward::{Forwarder, forward};
 pub use self::inbound::{LinkService, admit};
 use self::link::LinkSet;
@@ -54,7 +52,7 @@ use crate::control::Control;
 use crate::control::operations::{LinkError, Links};
 use crate::control::region::RemoteStreams;
 use crate::control::view::StreamView;
-use crate::model::{Sequence, StreamId};
+use crate::model::Sequence;
 use crate::raft::transport::PeerStream;
 use crate::wire::{internal as pb, v1};
 
@@ -75,10 +73,7 @@ pub struct Gateway {
     policies: Arc<Policies>,
     /// Becomes true when the node shuts down, which ends forwarded sessions just like local ones.
     draining: watch::Receiver<bool>,
-    /// For each stream that this cluster has asked to take over, the token of the last promotion request that the
-    /// current writer may have granted. Such a promotion can no longer be cancelled.
-    granting: Mutex<HashMap<StreamId, u64>>,
-    uncommitted_failovers: startup_check::UncommittedFailovers,
+    failovers: Failovers,
     /// Set once [`check_failovers_at_start`](Self::check_failovers_at_start) has finished.
     startup_check_done: AtomicBool,
 }
@@ -110,8 +105,7 @@ impl Gateway {
             local,
             links,
             draining,
-            granting: Mutex::default(),
-            uncommitted_failovers: RwLock::default(),
+            failovers: Failovers::default(),
             startup_check_done: AtomicBool::new(false),
         })
     }
@@ -122,7 +116,7 @@ impl Gateway {
         tasks.spawn("mirrors", self.mirrors.clone().run(tasks.clone(), tasks.token()));
         tasks.spawn("sources", self.sources.clone().run(tasks.clone(), tasks.token()));
         tasks.spawn("copies", self.clone().run_state_exchange(tasks.token()));
-        tasks.spawn("failovers", self.clone().run_promotions(tasks.token()));
+        tasks.spawn("failovers", self.clone().run_failovers(tasks.clone(), tasks.token()));
         tasks.spawn("names", self.names.clone().run(tasks.token()));
         tasks.spawn("policies", self.policies.clone().run(tasks.token()));
     }

@@ -42,6 +42,11 @@ impl View {
         self.dependent(|stream| stream.copy.is_some() && !stream.is_restoring())
     }
 
+    /// Returns the active streams with a planned region failover in progress.
+    pub fn failing_over(&self) -> Vec<StreamId> {
+        self.inner.read().failing_over.iter().copied().collect()
+    }
+
     /// Returns the streams that have sources.
     pub fn streams_with_sources(&self) -> Vec<Arc<StreamView>> {
         self.dependent(|stream| !stream.spec.sources.is_empty())

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
+use super::failover::Phase;
 pub use crate::machine::meta::{AccessView, RoleView, UserView};
 use crate::machine::meta::{AuditQueue, SubjectIndex, activation_waits_for, is_updating, late_shards, shards_behind};
 use crate::machine::placement::{ClusterShape, is_lost};
@@ -50,6 +51,8 @@ struct Inner {
     updating: BTreeSet<StreamId>,
     /// Streams that are mirrors, have been part of a region failover, or have sources.
     copies: BTreeSet<StreamId>,
+    /// Active streams with a planned region failover in progress.
+    failing_over: BTreeSet<StreamId>,
     /// The unparsed catalog record of each stream.
     stream_records: HashMap<StreamId, Arc<pb::StreamRecord>>,
     /// The stream and the owning group of each shard.
@@ -122,6 +125,7 @@ impl Inner {
         self.transitional.remove(&id);
         self.updating.remove(&id);
         self.copies.remove(&id);
+        self.failing_over.remove(&id);
         if let Some(old) = self.streams.remove(&id) {
             old.removal.cancel();
             self.unindex(&old);
@@ -476,6 +480,12 @@ impl MetaObserver for View {
                                 inner.copies.insert(stream.id)
                             } else {
                                 inner.copies.remove(&stream.id)
+                            };
+                            let phase = stream.copy.as_ref().map_or(Phase::Steady, Phase::of);
+                            if stream.state == v1::StreamState::Active && phase != Phase::Steady {
+                                inner.failing_over.insert(stream.id)
+                            } else {
+                                inner.failing_over.remove(&stream.id)
                             };
                             self.touched.lock().insert(stream.id);
                             inner.stream_records.insert(stream.id, record.clone());

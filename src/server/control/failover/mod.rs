@@ -5,9 +5,20 @@
 //! are ordered by number, then by whether the previous writer granted them, then by `mark`, a random token that
 //! identifies the promotion. A writer that learns of a later epoch is *fenced*: it stops accepting publishes.
 //!
-//! All functions are pure, and use no clocks or leases. The caller commits each new failover state to its own catalog,
-//! which rejects the update if the state has changed concurrently. See `docs/internals/regions.md`.
+//! This file has the rules for changing a failover state. [`Machine`] decides when to apply them, and which messages to
+//! send. Both are pure: the gateway performs the I/O and runs the timers. Safety depends on no clock or lease. See
+//! `docs/internals/regions.md`.
 
+mod announcement;
+mod change;
+mod io;
+mod machine;
+mod promotion;
+mod request;
+
+pub use self::change::{Announcement, Candidate, Change};
+pub use self::io::{Action, Context, Event, Operation, OperationId, Outcome, Position};
+pub use self::machine::{FAILOVER_TIMEOUT, Machine};
 use crate::machine::meta::accepts_publishes;
 use crate::wire::internal::{CopyRole, CopyState, StreamCopy, WriterEpoch};
 
@@ -40,6 +51,43 @@ pub enum FailoverError {
     NoOtherWriter,
 }
 
+/// A copy's part in a planned promotion. The variants hold the promotion's token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// No planned promotion is in progress.
+    Steady,
+    /// This mirror has asked to become the writer.
+    Promoting(u64),
+    /// This writer has stopped publishes for another cluster's promotion.
+    Sealed(u64),
+}
+
+impl Phase {
+    /// Decodes the stored form, in which the token 0 means that there is no promotion.
+    pub fn of(copy: &StreamCopy) -> Self {
+        match (copy.role(), copy.hand_over) {
+            (CopyRole::HandingOver, mark) => Self::Sealed(mark),
+            (CopyRole::Mirror, 0) | (CopyRole::Writer | CopyRole::Fenced | CopyRole::Aside, _) => Self::Steady,
+            (CopyRole::Mirror, mark) => Self::Promoting(mark),
+        }
+    }
+}
+
+/// Returns true if a promotion started the epoch. Otherwise it is the first epoch, or only an epoch number that a mirror
+/// has kept; see [`follow`].
+fn is_from_promotion(epoch: Option<WriterEpoch>) -> bool {
+    epoch_of(epoch).mark != FIRST_EPOCH.mark
+}
+
+/// Returns the writer according to the state that `cluster` has announced.
+fn announced_writer<'a>(cluster: &'a str, theirs: &'a CopyState) -> &'a str {
+    match theirs.role() {
+        // During a failover, `theirs.cluster` names the requesting cluster, which is not the writer yet.
+        CopyRole::Writer | CopyRole::HandingOver => cluster,
+        CopyRole::Mirror | CopyRole::Fenced | CopyRole::Aside => &theirs.cluster,
+    }
+}
+
 /// Returns the given writer epoch or, for `None`, the epoch of a stream that has never failed over.
 pub fn epoch_of(epoch: Option<WriterEpoch>) -> WriterEpoch {
     epoch.unwrap_or(FIRST_EPOCH)
@@ -69,23 +117,19 @@ pub fn on_remote_state(
     let missed_switch = own.role() == CopyRole::Mirror
         && theirs.role() == CopyRole::Writer
         && own.cluster != cluster
-        && epoch_of(own.epoch).mark != 0
+        && is_from_promotion(own.epoch)
         && order(own.epoch) == order(theirs.epoch);
     if own.detached || !theirs.exists || !(missed_switch || is_later(theirs.epoch, own.epoch)) {
         return None;
     }
-    let writer = match theirs.role() {
-        // During a failover, `theirs.cluster` names the requesting cluster, which is not the writer yet.
-        CopyRole::Writer | CopyRole::HandingOver => cluster,
-        CopyRole::Mirror | CopyRole::Fenced | CopyRole::Aside => theirs.cluster.as_str(),
-    };
+    let (writer, phase) = (announced_writer(cluster, theirs), Phase::of(own));
     let following = |cluster: &str| {
         let next = StreamCopy {
             cluster: cluster.to_owned(),
             epoch: theirs.epoch,
             ..own.clone()
         };
-        if own.hand_over != 0 && cluster != own.cluster {
+        if phase != Phase::Steady && cluster != own.cluster {
             cancel_promotion(
                 &next,
                 format!("cluster {cluster:?} is now the writer: promote the stream again"),
@@ -95,9 +139,8 @@ pub fn on_remote_state(
         }
     };
     match own.role() {
-        // Ignore an epoch without a promotion token, because it has no writer. It is only an epoch number that a mirror
-        // has kept; see `follow`.
-        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced if epoch_of(theirs.epoch).mark == 0 => None,
+        // Ignore an epoch that has no writer.
+        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced if !is_from_promotion(theirs.epoch) => None,
         // Another cluster was promoted, so stop writing. The announcement may come from the new writer or from any of
         // its mirrors.
         CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced => Some(StreamCopy {
@@ -117,8 +160,8 @@ pub fn on_remote_state(
         // writer, unless the origin may still grant this cluster's own promotion request.
         CopyRole::Mirror => {
             let next = epoch_of(theirs.epoch);
-            let went_elsewhere = next.granted && next.mark != own.hand_over;
-            let may_go = own.hand_over == 0 || went_elsewhere || next.number > epoch_of(own.epoch).number + 1;
+            let went_elsewhere = next.granted && phase != Phase::Promoting(next.mark);
+            let may_go = phase == Phase::Steady || went_elsewhere || next.number > epoch_of(own.epoch).number + 1;
             (theirs.role() == CopyRole::Writer && may_go && may_follow(cluster)).then(|| following(cluster))
         }
         CopyRole::Aside => None,
@@ -128,7 +171,7 @@ pub fn on_remote_state(
 /// Fails if this mirror has asked to become the writer and has no response yet. The old writer may already have granted
 /// the request and stopped writing, so changing the mirror's state could leave the stream without a writer.
 fn check_no_pending_promotion(own: &StreamCopy) -> Result<(), FailoverError> {
-    if own.role() == CopyRole::Mirror && own.hand_over != 0 {
+    if matches!(Phase::of(own), Phase::Promoting(_)) {
         Err(FailoverError::PromotionPending {
             cluster: own.cluster.clone(),
         })
@@ -187,7 +230,11 @@ pub fn request_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, Fail
     match own.role() {
         // A repeated call keeps the token of the pending request.
         CopyRole::Mirror => Ok(StreamCopy {
-            hand_over: if own.hand_over == 0 { mark } else { own.hand_over },
+            hand_over: if let Phase::Promoting(pending) = Phase::of(own) {
+                pending
+            } else {
+                mark
+            },
             refused: String::new(),
             ..own.clone()
         }),
@@ -210,10 +257,7 @@ pub fn cancel_promotion(own: &StreamCopy, refused: String) -> StreamCopy {
 /// Makes this cluster the writer in the epoch that the previous writer has granted to it. Returns `None` if the grant
 /// is for another promotion request or has been superseded.
 pub fn accept_grant(own: &StreamCopy, granted: WriterEpoch) -> Option<StreamCopy> {
-    let is_meant = own.role() == CopyRole::Mirror
-        && own.hand_over != 0
-        && own.hand_over == granted.mark
-        && !is_later(own.epoch, Some(granted));
+    let is_meant = Phase::of(own) == Phase::Promoting(granted.mark) && !is_later(own.epoch, Some(granted));
     is_meant.then(|| StreamCopy {
         role: CopyRole::Writer.into(),
         cluster: String::new(),

@@ -1,0 +1,234 @@
+//! Performs the operations that the failover state machine requests.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::timeout;
+
+use super::exchange::RESPONSE_TIMEOUT;
+use crate::broker::{ShardAccess, ShardSource};
+use crate::control::AdminError;
+use crate::control::failover::{Change, Operation, Outcome, Position};
+use crate::control::view::StreamView;
+use crate::gateway::Gateway;
+use crate::gateway::error::{CallError, PromotionError};
+use crate::machine::MetaRejection;
+use crate::model::{Revision, Sequence, StreamId};
+use crate::wire::internal as pb;
+
+/// Maximum time that the writer waits for its shards to stop. It is below `RESPONSE_TIMEOUT`.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time that a mirror waits to catch up before it asks the writer again, which may have aborted the failover.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for checking that a mirror can switch to a new writer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which a promotion checks the standby consumers of a shard that has no replica on this node.
+const CONSUMER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl Gateway {
+    pub(super) async fn perform(&self, id: StreamId, operation: Operation) -> Outcome {
+        let Some(stream) = self.local.control.view().stream_by_id(id) else {
+            return Outcome::Failed;
+        };
+        self.try_perform(&stream, operation).await.unwrap_or_else(|error| {
+            tracing::debug!(stream = %stream.spec.name, error = error.to_string(), "a failover step failed");
+            Outcome::Failed
+        })
+    }
+
+    async fn try_perform(&self, stream: &StreamView, operation: Operation) -> Result<Outcome, PromotionError> {
+        let shards = || self.local.broker.shards_of(stream, &[]);
+        Ok(match operation {
+            Operation::Sleep(delay) => {
+                tokio::time::sleep(delay).await;
+                Outcome::Done
+            }
+            Operation::Commit(change) => self.commit(stream, &change).await,
+            Operation::Send { cluster, request } => self.send_promotion_request(stream, &cluster, *request).await?,
+            Operation::Probe { cluster, reconnect } => {
+                let id = stream.id.to_string();
+                let allowed = if reconnect {
+                    self.links.may_follow_after_reconnect(&cluster, &id).await
+                } else {
+                    let probe = timeout(PROBE_TIMEOUT, self.links.may_follow(&cluster, &id));
+                    probe.await.unwrap_or(Err(CallError::TimedOut))
+                };
+                allowed.map_or_else(|why| Outcome::Refused(why.to_string()), |()| Outcome::Done)
+            }
+            Operation::ApplySettings { cluster, spec } => {
+                let clusters = (cluster.as_str(), self.local.cluster_name.as_str());
+                let streams = self.local.control.streams();
+                match streams.sync_mirror_spec(stream, &spec, clusters).await {
+                    Ok(()) => Outcome::Done,
+                    Err(AdminError::Refused(MetaRejection::RevisionMismatch { .. })) => Outcome::Failed,
+                    Err(AdminError::Refused(why)) => {
+                        tracing::debug!(stream = %stream.spec.name, %why, "cannot apply the origin's settings");
+                        Outcome::Refused(why.to_string())
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            Operation::ReadPosition => self.read_position(&shards()?, false).await?,
+            Operation::ReadSealed {
+                revision,
+                with_consumers,
+            } => {
+                let shards = shards()?;
+                self.wait_for_revision(stream.id, &shards, Revision::new(revision))
+                    .await?;
+                self.read_position(&shards, with_consumers).await?
+            }
+            Operation::CatchUp(sealed) => {
+                let shards = shards()?;
+                let all = shards
+                    .iter()
+                    .enumerate()
+                    .map(|(index, access)| self.catch_up(access, &sealed, index));
+                match timeout(CATCH_UP_TIMEOUT, try_join_all(all)).await {
+                    Ok(Ok(_)) => self.read_position(&shards, false).await?,
+                    Ok(Err(error)) => return Err(error),
+                    Err(_) => Outcome::Failed,
+                }
+            }
+            Operation::CheckRetention {
+                cluster,
+                consumers_follow,
+            } => {
+                let check = self.retention_check();
+                let conflict = check.compare(stream, &cluster, consumers_follow).await?;
+                conflict.map_or(Outcome::Done, Outcome::Refused)
+            }
+        })
+    }
+
+    async fn commit(&self, stream: &StreamView, change: &Change) -> Outcome {
+        let name = &stream.spec.name;
+        let apply = |own: &pb::StreamCopy| Ok::<_, Infallible>(change.apply(own));
+        match self.local.control.streams().change_copy(stream.id, apply).await {
+            Ok(Ok(Some(changed))) => {
+                if let Some(cluster) = changed.taken_over_by() {
+                    tracing::warn!(stream = %name, cluster, "the stream has failed over to another cluster");
+                } else if matches!(change, Change::Abort { .. }) {
+                    tracing::warn!(stream = %name, "the failover timed out; this cluster has resumed writing the stream");
+                }
+                Outcome::Done
+            }
+            Ok(_) => Outcome::Done,
+            Err(error) => {
+                tracing::info!(stream = %name, %error, "cannot update the failover state; retrying");
+                Outcome::Failed
+            }
+        }
+    }
+
+    async fn send_promotion_request(
+        &self,
+        stream: &StreamView,
+        cluster: &str,
+        mut request: pb::HandOverRequest,
+    ) -> Result<Outcome, CallError> {
+        request.stream_id = stream.id.to_string();
+        let mut client = self.links.client(cluster)?;
+        let response = timeout(RESPONSE_TIMEOUT, client.hand_over(self.local.as_cluster(request))).await;
+        match response.map_err(|_| CallError::TimedOut)? {
+            Ok(response) => {
+                let result = response.into_inner().result;
+                Ok(result.map_or(Outcome::Failed, |result| Outcome::Response(Box::new(result))))
+            }
+            Err(status) if status.code() == tonic::Code::PermissionDenied => {
+                Ok(Outcome::Refused(status.message().to_owned()))
+            }
+            Err(status) => Err(status.into()),
+        }
+    }
+
+    /// Waits until every shard has applied a revision of the stream's settings. Local replicas show that one catalog
+    /// commit earlier than the shard leaders' reports do.
+    async fn wait_for_revision(
+        &self,
+        stream: StreamId,
+        shards: &[ShardAccess],
+        revision: Revision,
+    ) -> Result<(), PromotionError> {
+        let is_reported = |stream: &StreamView| stream.shards.iter().all(|place| place.updated >= revision);
+        let reported = self.local.control.view().stream_when(stream, SEAL_TIMEOUT, is_reported);
+        let applied = join_all(shards.iter().map(|access| applied_locally(access, revision)));
+        tokio::select! {
+            biased;
+            _ = applied => Ok(()),
+            stream = reported => {
+                if stream.is_some_and(|stream| is_reported(&stream)) { Ok(()) } else { Err(PromotionError::NotSealed) }
+            }
+        }
+    }
+
+    /// Waits until a shard has the messages and the consumer state of the sealed writer's shard `index`.
+    async fn catch_up(
+        &self,
+        access: &ShardAccess,
+        sealed: &pb::SealedEnds,
+        index: usize,
+    ) -> Result<(), PromotionError> {
+        let end = sealed.ends.get(index).ok_or(PromotionError::NoShards)?;
+        let mirroring = self.local.broker.mirroring();
+        mirroring.wait_for_tail(access, Sequence::new(end.tail)).await;
+        // There are no digests if consumers do not follow the stream.
+        let Some(digest) = sealed.consumer_digests.get(index) else {
+            return Ok(());
+        };
+        let mut changes = match &access.source {
+            ShardSource::Local { shared, .. } => Some(shared.watch_consumers()),
+            ShardSource::Remote(_) => None,
+        };
+        while self.consumer_digest(access).await? != *digest {
+            let is_notified = match &mut changes {
+                Some(changes) => changes.changed().await.is_ok(),
+                None => false,
+            };
+            if !is_notified {
+                tokio::time::sleep(CONSUMER_POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the digest of a shard's followed consumers. Fails if the shard still accepts acks.
+    async fn consumer_digest(&self, access: &ShardAccess) -> Result<u64, PromotionError> {
+        let summary = self.local.broker.consumers().consumer_summary(access, true).await?;
+        if !summary.follows {
+            return Err(PromotionError::NotSealed);
+        }
+        Ok(summary.digest)
+    }
+
+    async fn shard_end(&self, access: &ShardAccess) -> Result<pb::ShardEnd, PromotionError> {
+        let (epochs, at) = self.local.committed_state(access).await?;
+        Ok(pb::ShardEnd {
+            tail: at.tail.get(),
+            mark: epochs.below(at.tail).newest(),
+            floor: at.floor.get(),
+            messages: at.messages,
+        })
+    }
+
+    async fn read_position(&self, shards: &[ShardAccess], with_consumers: bool) -> Result<Outcome, PromotionError> {
+        let digested = if with_consumers { shards } else { &[] };
+        let (ends, consumer_digests) = tokio::try_join!(
+            try_join_all(shards.iter().map(|access| self.shard_end(access))),
+            try_join_all(digested.iter().map(|access| self.consumer_digest(access))),
+        )?;
+        Ok(Outcome::Position(Position { ends, consumer_digests }))
+    }
+}
+
+/// Completes when this node's replica of a shard has applied `revision`. Never completes without a local replica.
+async fn applied_locally(access: &ShardAccess, revision: Revision) {
+    if let ShardSource::Local { shared, .. } = &access.source {
+        let mut positions = shared.watch();
+        if positions.wait_for(|at| at.revision >= revision).await.is_ok() {
+            return;
+        }
+    }
+    std::future::pending().await
+}
