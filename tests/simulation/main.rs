@@ -170,8 +170,8 @@ fn the_child_process() {
     run::child(scenario);
 }
 
-/// Returns the seeds to run: `SEED` if set, otherwise the first `SEEDS` or `usual` seeds. A debug build is ten times
-/// slower and runs a tenth of `usual`.
+/// Returns the seeds to run: `SEED` if set, otherwise `SEEDS`, which is a count or an inclusive range such as
+/// `1001-2000`. The default is the first `usual` seeds. A debug build is ten times slower and runs a tenth of them.
 fn seeds(usual: u64) -> Vec<u64> {
     if let Ok(seed) = std::env::var("SEED") {
         return vec![seed.parse().expect("SEED is a number")];
@@ -181,8 +181,24 @@ fn seeds(usual: u64) -> Vec<u64> {
     } else {
         usual
     };
-    let count = std::env::var("SEEDS").map_or(usual, |n| n.parse().expect("SEEDS is a number"));
-    (1..=count).collect()
+    let range = std::env::var("SEEDS").unwrap_or_else(|_| usual.to_string());
+    let (first, last) = range.split_once('-').unwrap_or(("1", &range));
+    let parse = |text: &str| text.parse::<u64>().expect("SEEDS is a number or a range FIRST-LAST");
+    (parse(first)..=parse(last)).collect()
+}
+
+/// Calls `run` for each seed, on one thread per CPU.
+fn for_each_seed(seeds: &[u64], run: impl Fn(u64) + Sync) {
+    let next = AtomicUsize::new(0);
+    std::thread::scope(|threads| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, |n| n.get()) {
+            threads.spawn(|| {
+                while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    run(*seed);
+                }
+            });
+        }
+    });
 }
 
 fn last_lines(trace: &str) -> String {
@@ -190,43 +206,35 @@ fn last_lines(trace: &str) -> String {
     lines[lines.len().saturating_sub(60)..].join("\n")
 }
 
-/// Runs the seeds in parallel, one per CPU, and asserts that none violates an invariant. Returns the sums of the
-/// outcomes' statistics.
-fn run_seeds(scenario: &'static str, seeds: &[u64]) -> [u64; 7] {
-    let (next, totals) = (AtomicUsize::new(0), Mutex::new([0; 7]));
-    let at_a_time = std::thread::available_parallelism().map_or(1, |n| n.get());
-    std::thread::scope(|threads| {
-        for _ in 0..at_a_time {
-            threads.spawn(|| {
-                while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let outcome = simulate(*seed, scenario);
-                    if std::env::var_os("DIGESTS").is_some() {
-                        println!("{scenario} {seed} {:016x}", trace::digest(&outcome.trace));
-                    }
-                    if let Some(broken) = &outcome.violation {
-                        let repeats = match first_difference(&outcome.trace, &simulate(*seed, scenario).trace) {
-                            None => "it is reproducible".to_owned(),
-                            Some(at) => format!("a second run differs from line {at} on"),
-                        };
-                        panic!(
-                            "{scenario}, seed {seed}: {broken}\n{repeats}; rerun with: SEED={seed} cargo test \
-                             --workspace --test simulation {scenario}\nend of the trace:\n{}",
-                            last_lines(&outcome.trace)
-                        );
-                    }
-                    let all = [
-                        outcome.acked,
-                        outcome.seconds,
-                        outcome.delivered,
-                        outcome.adoptions,
-                        outcome.snapshots,
-                        outcome.continued,
-                        outcome.promotions,
-                    ];
-                    (totals.lock().iter_mut().zip(all)).for_each(|(total, one)| *total += one);
-                }
-            });
+/// Runs the seeds in parallel, and asserts that none violates an invariant. Returns the sums of the outcomes'
+/// statistics.
+fn run_seeds(scenario: &'static str, seeds: &[u64]) -> [u64; 6] {
+    let totals = Mutex::new([0; 6]);
+    for_each_seed(seeds, |seed| {
+        let outcome = simulate(seed, scenario);
+        if std::env::var_os("DIGESTS").is_some() {
+            println!("{scenario} {seed} {:016x}", trace::digest(&outcome.trace));
         }
+        if let Some(broken) = &outcome.violation {
+            let repeats = match first_difference(&outcome.trace, &simulate(seed, scenario).trace) {
+                None => "it is reproducible".to_owned(),
+                Some(at) => format!("a second run differs from line {at} on"),
+            };
+            panic!(
+                "{scenario}, seed {seed}: {broken}\n{repeats}; rerun with: SEED={seed} cargo test --workspace --test \
+                 simulation {scenario}\nend of the trace:\n{}",
+                last_lines(&outcome.trace)
+            );
+        }
+        let all = [
+            outcome.acked,
+            outcome.seconds,
+            outcome.delivered,
+            outcome.adoptions,
+            outcome.snapshots,
+            outcome.continued,
+        ];
+        (totals.lock().iter_mut().zip(all)).for_each(|(total, one)| *total += one);
     });
     totals.into_inner()
 }
@@ -234,7 +242,7 @@ fn run_seeds(scenario: &'static str, seeds: &[u64]) -> [u64; 7] {
 /// Runs the seeds of a scenario with one cluster.
 fn assert_passes(scenario: &'static str, seeds: &[u64]) {
     let begun = Instant::now();
-    let [acked, seconds, delivered, adoptions, snapshots, continued, _] = run_seeds(scenario, seeds);
+    let [acked, seconds, delivered, adoptions, snapshots, continued] = run_seeds(scenario, seeds);
     // One seed may be uneventful, but several seeds together must exercise the scenario's purpose.
     if seeds.len() > 1 {
         let about = crate::scenario(scenario);

@@ -1,5 +1,6 @@
 //! Runs one simulation from a seed.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +13,7 @@ use crate::workload::admin_burst::ROUNDS;
 use crate::workload::clients::all_idle;
 
 /// The result of a simulation.
-#[derive(Default)]
+#[derive(Default, serde::Serialize, serde::Deserialize)]
 pub struct Outcome {
     pub trace: String,
     /// The violated invariant, if any.
@@ -29,8 +30,8 @@ pub struct Outcome {
     pub snapshots: u64,
     /// Number of message removals that needed another entry.
     pub continued: u64,
-    /// Number of completed promotions of a mirror.
-    pub promotions: u64,
+    /// Number of events of each kind in a simulation of two regions.
+    pub counts: BTreeMap<String, u64>,
 }
 
 /// Environment variables that pass the scenario and the result path to the child process.
@@ -71,26 +72,8 @@ pub fn simulate(seed: u64, scenario: &'static str) -> Outcome {
     let _ = std::fs::remove_dir_all(&dir);
     let text =
         text.unwrap_or_else(|_| panic!("the simulation {scenario} with seed {seed} exited with {child}; {again}"));
-    parse(&text)
-        .unwrap_or_else(|| panic!("the simulation {scenario} with seed {seed} wrote an invalid result; {again}"))
-}
-
-/// Parses a result file: one line of statistics, one line with the violation if any, then the trace.
-fn parse(text: &str) -> Option<Outcome> {
-    let (stats, rest) = text.split_once('\n')?;
-    let (broken, trace) = rest.split_once('\n')?;
-    let mut stats = stats.split(' ').map(|n| n.parse::<u64>().ok());
-    Some(Outcome {
-        acked: stats.next()??,
-        seconds: stats.next()??,
-        delivered: stats.next()??,
-        adoptions: stats.next()??,
-        snapshots: stats.next()??,
-        continued: stats.next()??,
-        promotions: stats.next()??,
-        violation: (!broken.is_empty()).then(|| broken.to_owned()),
-        trace: trace.to_owned(),
-    })
+    serde_json::from_str(&text)
+        .unwrap_or_else(|_| panic!("the simulation {scenario} with seed {seed} wrote an invalid result; {again}"))
 }
 
 /// Runs the simulation if this is a child process, and does nothing otherwise.
@@ -115,18 +98,7 @@ pub fn child(scenario: fn(&str) -> Scenario) {
         .expect("a thread can be started")
         .join()
         .expect("the simulation does not panic");
-    let stats = format!(
-        "{} {} {} {} {} {} {}",
-        ended.acked,
-        ended.seconds,
-        ended.delivered,
-        ended.adoptions,
-        ended.snapshots,
-        ended.continued,
-        ended.promotions
-    );
-    let broken = ended.violation.unwrap_or_default().replace('\n', " ");
-    std::fs::write(outcome, format!("{stats}\n{broken}\n{}", ended.trace)).expect("the outcome can be written");
+    std::fs::write(outcome, serde_json::to_vec(&ended).unwrap()).expect("the outcome can be written");
 }
 
 fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
@@ -151,7 +123,7 @@ fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
         adoptions: world.catalog.adoptions,
         snapshots: world.snapshots,
         continued: world.trims.continued,
-        promotions: 0,
+        counts: BTreeMap::new(),
     };
     for node in &mut world.nodes {
         if let Some(run) = node.run.take() {

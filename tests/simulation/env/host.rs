@@ -81,6 +81,17 @@ pub fn enter(seed: u64) {
     mainstem::base::blocking::run_in_place_on_this_thread();
 }
 
+/// Makes the kernel kill this process after `seconds` of CPU time. Simulated timeouts cannot end a busy loop, because
+/// the simulated time stands still while a node runs.
+pub fn limit_cpu_time(seconds: u64) {
+    let limit = libc::rlimit {
+        rlim_cur: seconds,
+        rlim_max: seconds,
+    };
+    // SAFETY: `limit` is a valid local. The call fails only if a lower limit is already in effect.
+    unsafe { libc::setrlimit(libc::RLIMIT_CPU, &raw const limit) };
+}
+
 /// Sets the simulated time, in nanoseconds since the start.
 pub fn set_now(now_ns: u64) {
     NOW_NS.set(now_ns);
@@ -251,6 +262,19 @@ pub unsafe extern "C" fn write(fd: c_int, data: *const c_void, len: usize) -> is
     }
     // SAFETY: forwards the caller's arguments to the system call.
     unsafe { libc::syscall(libc::SYS_write, c_long::from(fd), data, len) as isize }
+}
+
+/// Skips the preallocation of files. The stores are in memory, where it would clear megabytes at every start of a node.
+///
+/// # Safety
+/// Same contract as the libc function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn fallocate(fd: c_int, mode: c_int, at: libc::off_t, len: libc::off_t) -> c_int {
+    if mode == libc::FALLOC_FL_KEEP_SIZE && SIMULATES.load(Ordering::Relaxed) {
+        return 0;
+    }
+    // SAFETY: forwards the caller's arguments to the system call.
+    unsafe { libc::syscall(libc::SYS_fallocate, c_long::from(fd), c_long::from(mode), at, len) as c_int }
 }
 
 fn file_of(fd: c_int) -> std::io::Result<PathBuf> {

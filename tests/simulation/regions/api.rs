@@ -16,7 +16,9 @@ use v1::cluster_service_client::ClusterServiceClient;
 use v1::consumer_service_client::ConsumerServiceClient;
 use v1::gateway_service_client::GatewayServiceClient;
 use v1::publish_service_client::PublishServiceClient;
+use v1::quarantine_service_client::QuarantineServiceClient;
 use v1::read_service_client::ReadServiceClient;
+use v1::region_service_client::RegionServiceClient;
 use v1::stream_service_client::StreamServiceClient;
 
 use super::Scenario;
@@ -57,6 +59,15 @@ pub struct CallError {
     pub reason: String,
     pub retry: RetryClass,
     pub message: String,
+    pub code: tonic::Code,
+}
+
+/// Converts the error for a missing stream or consumer into `None`.
+pub fn if_found<T>(result: Result<T, CallError>) -> Result<Option<T>, CallError> {
+    match result {
+        Err(error) if error.code == tonic::Code::NotFound => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 impl From<tonic::Status> for CallError {
@@ -69,6 +80,7 @@ impl From<tonic::Status> for CallError {
             reason: info.map(|info| info.reason).unwrap_or_default(),
             retry: retry.unwrap_or(RetryClass::MayHaveHappened),
             message: status.message().to_owned(),
+            code: status.code(),
         }
     }
 }
@@ -125,6 +137,10 @@ impl Api {
         self.history().note(format_args!("{what}"));
     }
 
+    pub fn count(&self, event: &'static str) {
+        self.history().count(event, 1);
+    }
+
     /// Returns whether the clients should stop starting new operations.
     pub fn is_quiet(&self) -> bool {
         self.history().is_quiet
@@ -153,11 +169,14 @@ impl Api {
     calls! {
         StreamServiceClient.create_stream: CreateStreamRequest -> CreateStreamResponse;
         StreamServiceClient.update_stream: UpdateStreamRequest -> UpdateStreamResponse;
+        StreamServiceClient.get_stream: GetStreamRequest -> GetStreamResponse;
+        StreamServiceClient.delete_stream: DeleteStreamRequest -> DeleteStreamResponse;
         ClusterServiceClient.remove_node: RemoveNodeRequest -> RemoveNodeResponse;
         PublishServiceClient.publish: PublishRequest -> PublishResponse;
         ReadServiceClient.fetch: FetchRequest -> FetchResponse;
         ConsumerServiceClient.create_consumer: CreateConsumerRequest -> CreateConsumerResponse;
         ConsumerServiceClient.get_consumer: GetConsumerRequest -> GetConsumerResponse;
+        ConsumerServiceClient.reset_consumer: ResetConsumerRequest -> ResetConsumerResponse;
         ConsumerServiceClient.consume: ConsumeRequest -> ConsumeResponse;
         ConsumerServiceClient.list_dead_letters: ListDeadLettersRequest -> ListDeadLettersResponse;
         GatewayServiceClient.set_remote: SetRemoteRequest -> SetRemoteResponse;
@@ -165,5 +184,9 @@ impl Api {
         GatewayServiceClient.list_mirrors: ListMirrorsRequest -> ListMirrorsResponse;
         GatewayServiceClient.promote_mirror: PromoteMirrorRequest -> PromoteMirrorResponse;
         GatewayServiceClient.rejoin_mirror: RejoinMirrorRequest -> RejoinMirrorResponse;
+        RegionServiceClient.protect_region: ProtectRegionRequest -> ProtectRegionResponse;
+        QuarantineServiceClient.list_quarantined: ListQuarantinedRequest -> ListQuarantinedResponse;
+        QuarantineServiceClient.read_quarantined: ReadQuarantinedRequest -> ReadQuarantinedResponse;
+        QuarantineServiceClient.drop_quarantined: DropQuarantinedRequest -> DropQuarantinedResponse;
     }
 }

@@ -1,6 +1,6 @@
 //! The invariants that are checked against the stored data, once the faults have stopped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mainstem::wire::v1;
@@ -8,8 +8,9 @@ use v1::MirrorRole;
 
 use super::api::{Api, CallError, Region};
 use super::clients::is_poison;
-use super::history::{History, Position, Token, identify};
-use super::operator::{self, BUCKET, CONSUMER, JOBS, ORDERS, STREAMS};
+use super::history::{Contents, History, Token, identify};
+use super::operator::{self, BUCKET, CONSUMED, CONSUMER, JOBS, ORDERS, STREAMS};
+use super::{lifecycle, new_consumers, rescue, retention};
 use crate::invariants::{Verdict, Violation, violation};
 
 pub const CONVERGENCE: &str = "the regions converge";
@@ -25,9 +26,6 @@ pub const FOLLOWING: &str = "a consumer follows its mirror";
 
 /// Time within which the regions must converge.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(45);
-
-/// The messages of one copy of a stream.
-type Contents = BTreeMap<Position, Token>;
 
 impl From<CallError> for Violation {
     fn from(error: CallError) -> Self {
@@ -60,31 +58,52 @@ pub async fn regions_are_independent(api: Api) -> Verdict {
     Ok(())
 }
 
-/// Waits until every stream passes its checks. Returns the last violation if a stream does not pass in time.
+/// Exports the quarantined shards, and checks all streams.
 pub async fn converge(api: Api) -> Verdict {
-    let deadline = Instant::now() + CONVERGE_TIMEOUT;
+    eventually(|| rescue::export_quarantined(&api)).await?;
+    check_streams(&api).await
+}
+
+/// Waits until every stream passes its checks.
+pub async fn check_streams(api: &Api) -> Verdict {
     for stream in STREAMS {
-        while let Err(violation) = check_stream(&api, stream).await {
-            if Instant::now() > deadline {
-                return Err(violation);
-            }
-            tokio::time::sleep(Duration::from_secs(1)).await;
+        eventually(|| check_stream(api, stream)).await?;
+    }
+    eventually(|| lifecycle::check(api)).await
+}
+
+/// Repeats a check until it passes. Returns the last violation if it does not pass in time.
+pub async fn eventually<F: Future<Output = Verdict>>(check: impl Fn() -> F) -> Verdict {
+    let (deadline, mut delay) = (Instant::now() + CONVERGE_TIMEOUT, Duration::from_millis(250));
+    while let Err(violation) = check().await {
+        if Instant::now() > deadline {
+            return Err(violation);
         }
+        tokio::time::sleep(delay).await;
+        delay = (delay * 2).min(Duration::from_secs(2));
     }
     Ok(())
 }
 
 async fn check_stream(api: &Api, stream: &'static str) -> Verdict {
     let writer = find_writer(api, stream).await?;
-    let has_consumer = stream != BUCKET;
+    let has_consumer = CONSUMED.contains(&stream);
     let was_split = api.history().was_split(stream, 0);
     if has_consumer && was_split {
         // A forced promotion may have preceded the arrival of the consumer.
         operator::create_consumer(api, writer, stream).await?;
     }
     let stored = read(api, writer, stream).await?;
-    let mirrored = read(api, writer.other(), stream).await?;
-    let mut quarantined = Vec::new();
+    let mut mirrored = read(api, writer.other(), stream).await?;
+    if was_split {
+        // While both regions were writers, each expired messages by its own clock. A rejoin does not restore them.
+        let history = api.history();
+        let is_expired = |token: &Token| retention::may_have_expired(&history, &history.messages[token]);
+        for (position, token) in stored.iter().filter(|(_, token)| is_expired(token)) {
+            mirrored.entry(*position).or_insert(*token);
+        }
+    }
+    let mut quarantined = api.history().exported.clone();
     for region in Region::BOTH {
         for copy in api
             .list_mirrors(region, v1::ListMirrorsRequest::default())
@@ -112,6 +131,9 @@ async fn check_stream(api: &Api, stream: &'static str) -> Verdict {
     if has_consumer {
         check_consumer(api, writer, stream, &stored).await?;
     }
+    if stream == ORDERS {
+        new_consumers::check(api, writer, &stored).await?;
+    }
     Ok(())
 }
 
@@ -119,8 +141,15 @@ async fn check_stream(api: &Api, stream: &'static str) -> Verdict {
 async fn find_writer(api: &Api, stream: &'static str) -> Result<Region, Violation> {
     let mut roles = Vec::new();
     for region in Region::BOTH {
+        if api.scenario.rescue && region == Region::Eu {
+            rescue::replace_lost_mirror(api, stream).await?;
+        }
         let copy = operator::copy_of(api, region, stream).await?;
-        if copy.role() == MirrorRole::Fenced {
+        // A rescue that loses a promotion leaves a mirror with messages that its origin does not have.
+        let may_have_diverged = api.scenario.rescue
+            && copy.role() == MirrorRole::Mirror
+            && copy.shards.iter().any(|shard| shard.problem.contains("has diverged"));
+        if copy.role() == MirrorRole::Fenced || may_have_diverged {
             operator::rejoin(api, region, stream).await;
         }
         roles.push((copy.role(), copy.promoting));
@@ -137,7 +166,7 @@ async fn find_writer(api: &Api, stream: &'static str) -> Result<Region, Violatio
     }
 }
 
-async fn read(api: &Api, region: Region, stream: &str) -> Result<Contents, CallError> {
+pub async fn read(api: &Api, region: Region, stream: &str) -> Result<Contents, CallError> {
     let (mut contents, mut start) = (Contents::new(), v1::start_position::At::Beginning(v1::Beginning {}));
     loop {
         let request = v1::FetchRequest {
@@ -186,7 +215,8 @@ fn check_contents(history: &History, stream: &str, stored: &Contents, quarantine
         };
         let is_kept = copies().any(|copy| copy.get(&position) == Some(token))
             || (stream == JOBS && message.is_processed)
-            || (stream == BUCKET && copies().any(is_superseded));
+            || (stream == BUCKET && copies().any(is_superseded))
+            || retention::may_have_expired(history, message);
         if !is_kept {
             let what = format!("{region} acknowledged m{token} of {stream} at {position:?}");
             return Err(violation(DURABILITY, what));

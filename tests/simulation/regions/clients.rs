@@ -5,10 +5,15 @@ use mainstem::wire::v1;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-use super::api::{Api, Region};
-use super::history::{Token, identify};
-use super::operator::{BUCKET, CONSUMER, JOBS, ORDERS, STREAMS};
+use super::api::{Api, CallError, Region};
+use super::history::{ConfirmedAck, Token, identify};
+use super::operator::{BUCKET, CONSUMED, CONSUMER, EVENTS, JOBS, ORDERS, STREAMS};
 use crate::env::host;
+
+/// Number of the bucket's keys that publishers overwrite.
+const HOT_KEYS: u64 = 12;
+/// Number of the bucket's keys. The others are written only once, so they are the first that a limit would delete.
+pub const KEYS: u64 = HOT_KEYS + 3;
 
 /// Starts the clients. Returns the publishers' tasks, which end once the history is quiet. Workers never end.
 pub fn spawn(api: &Api, runtime: &Runtime) -> Vec<JoinHandle<()>> {
@@ -16,7 +21,7 @@ pub fn spawn(api: &Api, runtime: &Runtime) -> Vec<JoinHandle<()>> {
     for stream in STREAMS {
         for region in Region::BOTH {
             publishers.push(runtime.spawn(publish(api.clone(), stream, region)));
-            if stream != BUCKET {
+            if CONSUMED.contains(&stream) {
                 runtime.spawn(work(api.clone(), stream, region));
             }
         }
@@ -32,50 +37,86 @@ pub fn is_poison(stream: &str, token: Token) -> bool {
 fn random_subject(api: &Api, stream: &str) -> String {
     match stream {
         // Some keys are rarely overwritten, so that their loss is not masked by a later write.
-        BUCKET => format!("state.{}", api.random(6) * api.random(6)),
+        BUCKET => format!("state.{}", api.random(HOT_KEYS).min(api.random(HOT_KEYS))),
+        EVENTS => "events.new".to_owned(),
         JOBS => "jobs.new".to_owned(),
         _ => format!("orders.{}", api.random(8)),
     }
 }
 
-/// Publishes one message at a time, and follows the writer from region to region.
-///
-/// Half of the messages have an ID and are retried after any error. The others are retried only after an error that
-/// promises that nothing was stored. Either way, a message must be stored at most once.
-async fn publish(api: Api, stream: &'static str, mut region: Region) {
-    while !api.is_quiet() {
-        let subject = random_subject(&api, stream);
-        let token = api.history().new_message(stream, subject.clone());
-        let has_id = api.random(2) == 0;
-        let request = v1::PublishRequest {
-            stream: stream.to_owned(),
-            messages: vec![v1::Message {
+/// A publish request, and the tokens of its messages.
+pub struct Batch {
+    pub request: v1::PublishRequest,
+    pub tokens: Vec<Token>,
+}
+
+impl Batch {
+    /// Creates one message for each subject.
+    pub fn new(api: &Api, stream: &'static str, subjects: Vec<String>, has_ids: bool) -> Self {
+        let (mut tokens, mut messages) = (Vec::new(), Vec::new());
+        for subject in subjects {
+            let token = api.history().new_message(stream, subject.clone());
+            tokens.push(token);
+            messages.push(v1::Message {
                 subject,
                 payload: token.to_be_bytes().to_vec().into(),
-                message_id: has_id.then(|| format!("m{token}")),
+                message_id: has_ids.then(|| format!("m{token}")),
                 ..v1::Message::default()
-            }],
+            });
+        }
+        let request = v1::PublishRequest {
+            stream: stream.to_owned(),
+            messages,
             ..v1::PublishRequest::default()
         };
-        while !api.is_quiet() {
-            let error = match api.publish(region, request.clone()).await {
-                Ok(response) => {
-                    record_ack(&api, region, token, &response.acks[0]);
-                    break;
-                }
-                Err(error) => error,
-            };
-            let is_unknown = error.retry == RetryClass::MayHaveHappened;
-            api.history().message(token).may_be_stored |= is_unknown;
-            if error.reason != "HANDING_OVER" {
-                region = region.other();
+        Self { request, tokens }
+    }
+
+    /// Makes one attempt to publish the batch, and records the result.
+    pub async fn send(&self, api: &Api, region: Region) -> Result<(), CallError> {
+        let result = api.publish(region, self.request.clone()).await;
+        for (index, token) in self.tokens.iter().enumerate() {
+            match &result {
+                Ok(response) => record_ack(api, region, *token, &response.acks[index]),
+                Err(error) => api.history().message(*token).may_be_stored |= error.retry == RetryClass::MayHaveHappened,
             }
-            if is_unknown && !has_id {
-                break;
-            }
-            api.pause(200).await;
         }
-        api.pause(400).await;
+        result.map(drop)
+    }
+}
+
+/// Writes every key of the bucket, which brings it to its message limit.
+pub fn fill_bucket(api: &Api) -> Batch {
+    let keys = (0..KEYS).rev().map(|key| format!("state.{key}"));
+    Batch::new(api, BUCKET, keys.collect(), true)
+}
+
+/// Publishes one small batch at a time, and follows the writer from region to region.
+///
+/// Half of the batches have message IDs. They are retried after any error, and sometimes after a success, as if the
+/// response was lost. The others are retried only after an error that promises that nothing was stored. Either way, a
+/// message must be stored at most once.
+async fn publish(api: Api, stream: &'static str, mut region: Region) {
+    while !api.is_quiet() {
+        let subjects = (0..=api.random(3)).map(|_| random_subject(&api, stream)).collect();
+        let has_ids = api.random(2) == 0;
+        let batch = Batch::new(&api, stream, subjects, has_ids);
+        while !api.is_quiet() {
+            match batch.send(&api, region).await {
+                Ok(()) if has_ids && api.random(4) == 0 => api.pause(1_500).await,
+                Ok(()) => break,
+                Err(error) => {
+                    if error.reason != "HANDING_OVER" {
+                        region = region.other();
+                    }
+                    if error.retry == RetryClass::MayHaveHappened && !has_ids {
+                        break;
+                    }
+                    api.pause(400).await;
+                }
+            }
+        }
+        api.pause(if stream == EVENTS { 2_000 } else { 700 }).await;
     }
 }
 
@@ -83,11 +124,14 @@ fn record_ack(api: &Api, region: Region, token: Token, ack: &v1::MessageAck) {
     let (mut history, position) = (api.history(), (ack.shard, ack.sequence));
     let message = history.message(token);
     message.may_be_stored = true;
-    message.ack = Some((region, position));
+    message.acked_at = Some(host::now());
     let subject = message.subject.clone();
-    history.note(format_args!("{region} stored m{token} on {subject} at {position:?}"));
+    let verb = if ack.duplicate { "already has" } else { "stored" };
+    history.note(format_args!("{region} {verb} m{token} on {subject} at {position:?}"));
+    history.count("duplicates detected", u64::from(ack.duplicate));
     // A duplicate has no sequence if the original was deleted.
     if ack.sequence != 0 {
+        history.message(token).ack = Some((region, position));
         history.observe(region, token, position);
     }
 }
@@ -103,10 +147,10 @@ async fn work(api: Api, stream: &'static str, region: Region) {
         ..v1::ConsumeRequest::default()
     };
     loop {
-        api.pause(300).await;
+        api.pause(600).await;
         let requested = host::now();
         let Ok(response) = api.consume(region, request(10, Vec::new())).await else {
-            api.pause(400).await;
+            api.pause(1_000).await;
             continue;
         };
         let (mut tokens, mut acks) = (Vec::new(), Vec::new());
@@ -127,7 +171,7 @@ async fn work(api: Api, stream: &'static str, region: Region) {
                 v1::AckKind::Done
             };
             api.history().message(token).is_processed = true;
-            tokens.push(token);
+            tokens.push((token, position));
             acks.push(v1::Ack {
                 shard: stored.shard,
                 sequence: stored.sequence,
@@ -139,12 +183,16 @@ async fn work(api: Api, stream: &'static str, region: Region) {
             continue;
         }
         api.pause(100).await;
-        let sent = host::now();
+        let sent_at = host::now();
         match api.consume(region, request(0, acks)).await {
             Ok(_) => {
                 api.note(format!("{region} confirmed the acks of {stream} {tokens:?}"));
-                for token in tokens {
-                    api.history().message(token).confirmed = Some((sent, host::now()));
+                for (token, position) in tokens {
+                    api.history().message(token).confirmed = Some(ConfirmedAck {
+                        position,
+                        sent_at,
+                        confirmed_at: host::now(),
+                    });
                 }
             }
             Err(error) => api.note(format!(

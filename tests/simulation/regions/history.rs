@@ -6,6 +6,8 @@ use mainstem::wire::v1;
 
 use super::Scenario;
 use super::api::Region;
+use super::lifecycle::Incarnation;
+use super::new_consumers::NewConsumer;
 use crate::env::host;
 use crate::invariants::{Violation, violation};
 use crate::trace::Trace;
@@ -17,6 +19,8 @@ pub const NO_REDELIVERY: &str = "a confirmed ack is final";
 pub type Token = u64;
 /// A shard and a sequence.
 pub type Position = (u32, u64);
+/// The messages of one copy of a stream.
+pub type Contents = BTreeMap<Position, Token>;
 
 /// Returns the token and the position of a stored message.
 pub fn identify(stored: &v1::StoredMessage) -> (Token, Position) {
@@ -31,13 +35,25 @@ pub fn identify(stored: &v1::StoredMessage) -> (Token, Position) {
 pub struct Message {
     pub stream: &'static str,
     pub subject: String,
+    /// The time before the first attempt to publish the message.
+    pub created_at: u64,
+    /// When the message was last acknowledged.
+    pub acked_at: Option<u64>,
     /// Whether any attempt to publish the message may have stored it.
     pub may_be_stored: bool,
     pub ack: Option<(Region, Position)>,
     /// Whether a worker has sent an ack or made the message a dead letter.
     pub is_processed: bool,
-    /// When the first such request that was confirmed was sent, and when it was confirmed.
-    pub confirmed: Option<(u64, u64)>,
+    pub confirmed: Option<ConfirmedAck>,
+}
+
+/// A worker's ack that the server has confirmed.
+#[derive(Debug, Clone, Copy)]
+pub struct ConfirmedAck {
+    /// A retried job can be stored again after a promotion, if it was deleted before it was mirrored.
+    pub position: Position,
+    pub sent_at: u64,
+    pub confirmed_at: u64,
 }
 
 /// The period from the request for a forced promotion until the stream has one writer and one mirror again.
@@ -51,7 +67,18 @@ pub struct History {
     pub trace: Trace,
     pub violation: Option<Violation>,
     pub is_quiet: bool,
-    pub promotions: u64,
+    /// Number of events of each kind.
+    pub counts: BTreeMap<&'static str, u64>,
+    /// When to inject a fault that the operator has aimed at a promotion.
+    pub aimed_fault_at: Option<u64>,
+    /// Upper bound of the difference between two nodes' times.
+    pub clock_error: u64,
+    /// The latest time at which a rejoin or a rescue may have replaced a region's copy of a stream.
+    pub replaced_at: BTreeMap<(Region, &'static str), u64>,
+    pub new_consumers: Vec<NewConsumer>,
+    pub incarnations: Vec<Incarnation>,
+    /// The messages that the operator has exported from quarantined shards.
+    pub exported: Vec<Contents>,
     pub messages: BTreeMap<Token, Message>,
     positions: BTreeMap<(&'static str, Position), Token>,
     splits: Vec<Split>,
@@ -66,7 +93,13 @@ impl History {
             trace,
             violation: None,
             is_quiet: false,
-            promotions: 0,
+            counts: BTreeMap::new(),
+            aimed_fault_at: None,
+            clock_error: 0,
+            replaced_at: BTreeMap::new(),
+            new_consumers: Vec::new(),
+            incarnations: Vec::new(),
+            exported: Vec::new(),
             messages: BTreeMap::new(),
             positions: BTreeMap::new(),
             splits: Vec::new(),
@@ -75,6 +108,10 @@ impl History {
 
     pub fn note(&mut self, what: std::fmt::Arguments<'_>) {
         self.trace.note(host::now(), what);
+    }
+
+    pub fn count(&mut self, event: &'static str, n: u64) {
+        *self.counts.entry(event).or_default() += n;
     }
 
     pub fn fail(&mut self, invariant: &'static str, what: String) {
@@ -86,6 +123,8 @@ impl History {
         let message = Message {
             stream,
             subject,
+            created_at: host::now(),
+            acked_at: None,
             may_be_stored: false,
             ack: None,
             is_processed: false,
@@ -115,9 +154,11 @@ impl History {
     pub fn delivered(&mut self, region: Region, token: Token, position: Position, requested: u64) {
         self.observe(region, token, position);
         let Message { stream, confirmed, .. } = *self.message(token);
-        if let Some((sent, confirmed)) = confirmed
-            && confirmed < requested
-            && !self.was_split(stream, sent)
+        self.count("deliveries", 1);
+        if let Some(ack) = confirmed
+            && ack.position == position
+            && ack.confirmed_at < requested
+            && !self.was_split(stream, ack.sent_at)
         {
             let what = format!("{region} redelivered m{token} of {stream} at {position:?}");
             self.fail(NO_REDELIVERY, what);

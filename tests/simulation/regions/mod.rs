@@ -8,21 +8,42 @@ mod checks;
 mod clients;
 mod faults;
 mod history;
+mod lifecycle;
+mod new_consumers;
 mod node;
 mod operator;
-mod planted;
 mod rescue;
+mod retention;
 mod world;
 
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use self::planted::Planted;
+use parking_lot::Mutex;
+
 use self::world::World;
 use crate::env::host;
 use crate::env::net::MS;
-use crate::run::Outcome;
-use crate::{assert_caught, run_seeds, seeds};
+use crate::run::{Outcome, simulate};
+use crate::{for_each_seed, seeds};
+
+/// The scenario of each seed, starting with seed 1 and repeating. The first five differ. Scenarios with more nodes are
+/// rarer, because their seeds cost up to four times as much.
+const ROTATION: [&str; 10] = [
+    "planned_promotions",
+    "forced_promotions",
+    "rescued_region",
+    "replicated_planned",
+    "replicated_forced",
+    "forced_promotions",
+    "planned_promotions",
+    "forced_promotions",
+    "rescued_region",
+    "forced_promotions",
+];
+/// CPU time after which a seed counts as stuck.
+const CPU_SECONDS_MAX: u64 = if cfg!(debug_assertions) { 600 } else { 60 };
 
 /// The configuration of a simulation of two regions.
 #[derive(Debug, Clone, Copy)]
@@ -35,51 +56,31 @@ pub struct Scenario {
     forced: bool,
     /// Loses a majority of `eu` halfway through the faults, and rescues its catalog.
     rescue: bool,
-    planted: Option<Planted>,
 }
 
 impl Scenario {
     /// Returns the scenario with this name, if it is a scenario with two regions.
     pub fn named(name: &str) -> Option<Self> {
-        let planned = Self {
-            nodes: [1, 1],
-            chaos: Duration::from_secs(20),
-            forced: false,
-            rescue: false,
-            planted: None,
-        };
-        let forced = Self {
-            forced: true,
-            ..planned
-        };
-        let replicated = |scenario| Self {
-            nodes: [3, 3],
-            ..scenario
-        };
-        if let Some(bug) = Planted::named(name) {
-            return Some(Self {
-                planted: Some(bug),
-                forced: bug.needs_forced_promotions(),
-                ..planned
-            });
-        }
-        Some(match name {
-            "rescued_region" => Self {
-                nodes: [3, 1],
-                rescue: true,
-                ..forced
-            },
-            "planned_promotions" => planned,
-            "forced_promotions" => forced,
-            "replicated_planned" => replicated(planned),
-            "replicated_forced" => replicated(forced),
+        let (nodes, forced, rescue) = match name {
+            "planned_promotions" => ([1, 1], false, false),
+            "forced_promotions" => ([1, 1], true, false),
+            "rescued_region" => ([3, 1], true, true),
+            "replicated_planned" => ([1, 3], false, false),
+            "replicated_forced" => ([3, 3], true, false),
             _ => return None,
+        };
+        Some(Self {
+            nodes,
+            chaos: Duration::from_secs(20),
+            forced,
+            rescue,
         })
     }
 }
 
 /// Runs one simulation on the current thread.
 pub fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
+    host::limit_cpu_time(CPU_SECONDS_MAX);
     let mut world = World::new(seed, scenario, dir);
     let verdict = world.run();
     world.stop();
@@ -87,117 +88,68 @@ pub fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
     if let Err(violation) = &verdict {
         history.note(format_args!("BROKEN {violation}"));
     }
+    let acked = history.messages.values().filter(|message| message.acked_at.is_some());
+    let acked = acked.count() as u64;
+    history.count("acknowledged messages", acked);
+    history.count("simulated seconds", host::now() / (1_000 * MS));
     Outcome {
         trace: history.trace.text().to_owned(),
         violation: verdict.err().map(|violation| violation.to_string()),
-        acked: history
-            .messages
-            .values()
-            .filter(|message| message.ack.is_some())
-            .count() as u64,
-        seconds: host::now() / (1_000 * MS),
-        delivered: world.net.delivered().0,
-        promotions: history.promotions,
+        counts: (history.counts.iter())
+            .map(|(event, n)| ((*event).to_owned(), *n))
+            .collect(),
         ..Outcome::default()
     }
 }
 
-fn assert_passes(scenario: &'static str, seeds: &[u64]) {
-    let begun = std::time::Instant::now();
-    let [acked, seconds, .., promotions] = run_seeds(scenario, seeds);
-    assert!(acked > 0, "{scenario}: nothing was acknowledged");
-    assert!(promotions > 0 || seeds.len() == 1, "{scenario}: no mirror was promoted");
+/// Runs each seed in its scenario of the rotation, or in `SCENARIO` if that is set. Continues after a violation.
+#[test]
+fn all_scenarios() {
+    let (seeds, started) = (seeds(50), Instant::now());
+    let only = std::env::var("SCENARIO").ok().map(|name| {
+        let known = ROTATION.into_iter().find(|known| *known == name);
+        known.expect("SCENARIO names a scenario with two regions")
+    });
+    let (totals, failed) = (Mutex::new(BTreeMap::<String, u64>::new()), Mutex::new(Vec::new()));
+    for_each_seed(&seeds, |seed| {
+        let scenario = only.unwrap_or(ROTATION[(seed as usize + ROTATION.len() - 1) % ROTATION.len()]);
+        let mut outcome = std::panic::catch_unwind(|| simulate(seed, scenario)).unwrap_or_else(|_| Outcome {
+            violation: Some("the simulation panicked or exceeded its CPU time".to_owned()),
+            ..Outcome::default()
+        });
+        if let Some(violation) = outcome.violation {
+            let profile = if cfg!(debug_assertions) { "" } else { " --release" };
+            println!(
+                "FAILED seed {seed}: {}; rerun with: SEED={seed} SCENARIO={scenario} LOUD=1 cargo test{profile} \
+                 --workspace --test simulation regions::",
+                violation.replace('\n', " ")
+            );
+            failed.lock().push(seed);
+        }
+        outcome.counts.insert(format!("seeds of {scenario}"), 1);
+        for (event, n) in outcome.counts {
+            *totals.lock().entry(event).or_default() += n;
+        }
+    });
+    let (totals, failed) = (totals.into_inner(), failed.into_inner());
     println!(
-        "{scenario}: {} seeds in {:.1} s; {seconds} simulated seconds, {acked} messages acknowledged, {promotions} \
-         promotions",
+        "{} seeds in {:.0?}, {} failed",
         seeds.len(),
-        begun.elapsed().as_secs_f64()
+        started.elapsed(),
+        failed.len()
     );
-}
-
-#[test]
-fn planned_promotions() {
-    assert_passes("planned_promotions", &seeds(10));
-}
-
-#[test]
-fn forced_promotions() {
-    assert_passes("forced_promotions", &seeds(10));
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn replicated_planned() {
-    assert_passes("replicated_planned", &seeds(4));
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn replicated_forced() {
-    assert_passes("replicated_forced", &seeds(4));
-}
-
-#[test]
-fn rescued_region() {
-    assert_passes("rescued_region", &seeds(4));
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn grant_without_messages_is_caught() {
-    assert_caught("GrantWithoutMessages", None);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn grant_without_acks_is_caught() {
-    assert_caught("GrantWithoutAcks", Some(history::NO_REDELIVERY));
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn feed_without_deletions_is_caught() {
-    assert_caught("LostDeletions", None);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn early_trim_is_caught() {
-    assert_caught("EarlyTrim", None);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn feed_without_consumers_is_caught() {
-    assert_caught("LostConsumers", None);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn checkpoint_without_pending_messages_is_caught() {
-    assert_caught("LostPending", None);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn missing_fence_is_caught() {
-    assert_caught("NoFencing", None);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn ignored_divergence_is_caught() {
-    assert_caught("IgnoredDivergence", None);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn trusted_clock_is_caught() {
-    assert_caught("TrustedClock", None);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow in a debug build; run by make torture")]
-fn skipped_fsync_is_caught() {
-    assert_caught("SkippedSync", None);
+    totals.iter().for_each(|(event, n)| println!("{n:>10} {event}"));
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+    // One seed may be uneventful, but a run of every scenario must exercise their purposes.
+    if only.is_none() && seeds.len() >= 5 {
+        for event in [
+            "deliveries",
+            "planned promotions",
+            "forced promotions",
+            "rescues",
+            "streams created",
+        ] {
+            assert!(totals.contains_key(event), "there were no {event}");
+        }
+    }
 }

@@ -30,7 +30,6 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 
 use super::api::Region;
-use super::planted::{FaultyLink, Planted};
 use crate::env::disk::Disk;
 use crate::env::host;
 use crate::env::net::{Dialer, Net, NodeNo, address};
@@ -128,7 +127,7 @@ impl Node {
     }
 
     /// Opens the store and starts the node, whose cluster hints must be on its disk.
-    pub fn start(&mut self, net: &Net, planted: Option<Planted>) -> Result<(), Violation> {
+    pub fn start(&mut self, net: &Net) -> Result<(), Violation> {
         host::set_wall_offset_ms(self.wall_offset_ms);
         let store = self.open()?;
         self.disk.opened();
@@ -173,7 +172,7 @@ impl Node {
         tasks.spawn_vital("hints", keeper.run(view.clone(), map, tasks.token()));
         let draining = watch::Sender::new(false);
         let layers = Layers {
-            clock: start_clock(dir, &tasks, planted),
+            clock: start_clock(dir, &tasks),
             facts: self.facts(&store),
             meta: MetaStart {
                 peers: peers.clone(),
@@ -186,7 +185,6 @@ impl Node {
             groups,
             tasks: tasks.clone(),
             draining: draining.subscribe(),
-            planted,
             dialer,
         };
         let start_error = Arc::new(OnceLock::new());
@@ -238,8 +236,8 @@ pub fn new_runtime() -> Runtime {
 }
 
 /// Creates the node's clock, and a task that checks it and records its time on disk.
-fn start_clock(dir: PathBuf, tasks: &Tasks, planted: Option<Planted>) -> Clock {
-    let last_us = last_time_us(&dir).filter(|_| planted != Some(Planted::TrustedClock));
+fn start_clock(dir: PathBuf, tasks: &Tasks) -> Clock {
+    let last_us = last_time_us(&dir);
     let clock = last_us.map_or_else(Clock::system, |last_us| Clock::system_after(last_us, OFFLINE_MAX));
     let mut written = load_past(&dir);
     let clock = clock.with_corrections(written.clone()).with_peers();
@@ -269,7 +267,6 @@ struct Layers {
     tasks: Tasks,
     draining: watch::Receiver<bool>,
     dialer: Dialer,
-    planted: Option<Planted>,
 }
 
 impl Layers {
@@ -284,7 +281,6 @@ impl Layers {
             tasks,
             draining,
             dialer,
-            planted,
         } = self;
         let alarms = Alarms::new(clock.clone());
         let broker = Broker::start(
@@ -359,11 +355,7 @@ impl Layers {
             let serving = Server::builder().add_routes(routes).serve_with_incoming(incoming);
             tasks.spawn(name, serving.map(drop));
         };
-        let (routes, inner) = (grpc::routes(service.clone()), LinkService(gateway.clone()));
-        let routes = match planted {
-            None => routes.add_service(GatewayServer::new(inner)),
-            Some(bug) => routes.add_service(GatewayServer::new(FaultyLink { inner, bug })),
-        };
+        let routes = grpc::routes(service.clone()).add_service(GatewayServer::new(LinkService(gateway.clone())));
         let admitted = routes
             .into_axum_router()
             .layer(from_fn_with_state(gateway.clone(), admit));

@@ -8,23 +8,32 @@ use v1::{MirrorRole, RemoteRight};
 use super::api::{Api, CallError, Region};
 use super::node::GATEWAY_PORT;
 use super::rescue::{SURVIVOR, zone};
+use super::{clients, lifecycle, new_consumers};
+use crate::env::host;
+use crate::env::net::MS;
 use crate::invariants::{Verdict, violation};
 
 /// A stream of two shards with a maximum age that no simulation reaches.
 pub const ORDERS: &str = "orders";
 /// A work queue.
 pub const JOBS: &str = "jobs";
-/// A bucket, which keeps the last message of each subject.
+/// A bucket, which keeps the last message of each subject. It is always at its message limit.
 pub const BUCKET: &str = "KV_state";
-/// The mirrored streams.
-pub const STREAMS: [&str; 3] = [ORDERS, BUCKET, JOBS];
+/// A stream whose messages expire during the simulation.
+pub const EVENTS: &str = "events";
+pub const EVENTS_MAX_AGE: u64 = 6_000 * MS;
+/// The streams that move between the regions.
+pub const STREAMS: [&str; 4] = [ORDERS, BUCKET, JOBS, EVENTS];
+/// The streams that have workers.
+pub const CONSUMED: [&str; 2] = [ORDERS, JOBS];
 pub const CONSUMER: &str = "workers";
 
 const HOUR_US: u64 = 3_600_000_000;
 /// Maximum number of attempts of a command that must succeed.
 const ATTEMPTS_MAX: usize = 100;
 
-fn spec(api: &Api, stream: &str) -> v1::StreamSpec {
+/// Returns the settings of a stream that is created in `eu`.
+pub fn spec(api: &Api, stream: &str) -> v1::StreamSpec {
     let mut spec = v1::StreamSpec {
         name: stream.to_owned(),
         subjects: vec![format!("{}.>", stream.trim_start_matches("KV_"))],
@@ -37,12 +46,17 @@ fn spec(api: &Api, stream: &str) -> v1::StreamSpec {
         spec.placement.get_or_insert_default().zones = vec![zone(SURVIVOR)];
     }
     match stream {
-        BUCKET => spec.max_per_subject = 1,
+        BUCKET => {
+            spec.max_per_subject = 1;
+            spec.limits.get_or_insert_default().max_messages = Some(clients::KEYS);
+        }
+        EVENTS => spec.limits.get_or_insert_default().max_age_us = Some(EVENTS_MAX_AGE / 1_000),
         JOBS => spec.set_retention(v1::RetentionPolicy::WorkQueue),
-        _ => {
+        ORDERS => {
             spec.shards = 2;
             spec.limits.get_or_insert_default().max_age_us = Some(HOUR_US);
         }
+        _ => {}
     }
     spec
 }
@@ -91,18 +105,30 @@ pub async fn set_up(api: Api) -> Verdict {
             ..v1::CreateStreamRequest::default()
         };
         retry(&api, NAME, || api.create_stream(Region::Eu, request.clone())).await?;
-        if stream != BUCKET {
+        if CONSUMED.contains(&stream) {
             retry(&api, NAME, || create_consumer(&api, Region::Eu, stream)).await?;
         }
-        let request = v1::CreateMirrorRequest {
-            name: stream.to_owned(),
-            cluster: Region::Eu.to_string(),
-            replicas: nodes[1] as u32,
-            ..v1::CreateMirrorRequest::default()
-        };
-        retry(&api, NAME, || api.create_mirror(Region::Us, request.clone())).await?;
+        retry(&api, NAME, || create_mirror(&api, Region::Us, stream)).await?;
     }
-    Ok(())
+    let keys = clients::fill_bucket(&api);
+    retry(&api, NAME, || keys.send(&api, Region::Eu)).await?;
+    retry(&api, NAME, || lifecycle::protect(&api)).await
+}
+
+pub async fn create_mirror(api: &Api, region: Region, stream: &str) -> Result<(), CallError> {
+    let ours = spec(api, stream);
+    let (replicas, placement) = match region {
+        Region::Eu => (ours.replicas, ours.placement),
+        Region::Us => (api.scenario.nodes[1] as u32, None),
+    };
+    let request = v1::CreateMirrorRequest {
+        name: stream.to_owned(),
+        cluster: region.other().to_string(),
+        replicas,
+        placement,
+        ..v1::CreateMirrorRequest::default()
+    };
+    api.create_mirror(region, request).await.map(drop)
 }
 
 pub async fn create_consumer(api: &Api, region: Region, stream: &str) -> Result<(), CallError> {
@@ -142,6 +168,14 @@ async fn operate(api: Api, stream: &'static str) {
         match copy_of(&api, region, stream).await.map(|copy| copy.role()) {
             Ok(MirrorRole::Mirror) => {
                 let force = api.scenario.forced && api.random(3) != 0;
+                if stream == ORDERS && api.random(3) != 0 {
+                    new_consumers::create_or_reset(&api, region.other()).await;
+                }
+                if api.random(6) == 0 {
+                    let delay = api.random(250) * MS;
+                    api.history().aimed_fault_at = Some(host::now() + delay);
+                }
+                api.pause(100).await;
                 promote(&api, region, stream, force).await;
             }
             Ok(MirrorRole::Fenced) => rejoin(&api, region, stream).await,
@@ -169,7 +203,14 @@ pub async fn promote(api: &Api, region: Region, stream: &'static str, force: boo
         Ok(_) => {
             api.note(format!("{what} is done"));
             let mut history = api.history();
-            history.promotions += 1;
+            history.count(
+                if force {
+                    "forced promotions"
+                } else {
+                    "planned promotions"
+                },
+                1,
+            );
             // A planned promotion transfers the whole state, so the regions agree again.
             if !force {
                 history.end_splits(stream);
@@ -179,12 +220,22 @@ pub async fn promote(api: &Api, region: Region, stream: &'static str, force: boo
     }
 }
 
-pub async fn rejoin(api: &Api, region: Region, stream: &str) {
+pub async fn rejoin(api: &Api, region: Region, stream: &'static str) {
     let request = v1::RejoinMirrorRequest {
         name: stream.to_owned(),
         ..v1::RejoinMirrorRequest::default()
     };
+    // After an error, the rejoin may still take effect at any time.
+    api.history().replaced_at.insert((region, stream), u64::MAX);
     let rejoined = api.rejoin_mirror(region, request).await;
+    if let Ok(response) = &rejoined {
+        api.history().replaced_at.insert((region, stream), host::now());
+        api.count(if response.aside.is_empty() {
+            "rejoins"
+        } else {
+            "rejoins of diverged copies"
+        });
+    }
     let rejoined = rejoined.map(|response| (response.aside, response.aside_from));
     api.note(format!("rejoin of {stream} in {region}: {rejoined:?}"));
 }

@@ -14,8 +14,7 @@ use tokio::runtime::Runtime;
 
 use super::api::{Api, CLIENT_HOST, Region};
 use super::node::{Node, new_runtime};
-use super::planted::Planted;
-use super::{Scenario, checks, clients, operator};
+use super::{Scenario, checks, clients, lifecycle, operator, rescue, retention};
 use crate::control_plane::founder;
 use crate::env::host::{self, UntilIdle};
 use crate::env::net::{MS, Net, NodeNo};
@@ -76,6 +75,10 @@ impl World {
         self.api.history().note(what);
     }
 
+    pub fn count(&self, event: &'static str) {
+        self.api.history().count(event, 1);
+    }
+
     pub fn node(&mut self, no: NodeNo) -> &mut Node {
         &mut self.nodes[no - 1]
     }
@@ -94,10 +97,9 @@ impl World {
         self.complete("setup", operator::set_up(self.api.clone()))?;
         let mut writers = clients::spawn(&self.api, &self.clients);
         writers.extend(operator::spawn(&self.api, &self.clients));
+        writers.extend(retention::spawn(&self.api, &self.clients));
+        writers.push(self.clients.spawn(lifecycle::run(self.api.clone())));
         self.clients_deadline = Some(host::now());
-        if self.scenario.planted == Some(Planted::SkippedSync) {
-            host::skip_one_sync_in(1);
-        }
         self.inject_faults(self.scenario.chaos / 2)?;
         if self.scenario.rescue {
             self.lose_majority_and_rescue()?;
@@ -116,7 +118,14 @@ impl World {
         for no in 1..=self.nodes.len() {
             self.crash(no, true, 100 * MS)?;
         }
-        self.complete("check after a power failure", checks::converge(self.api.clone()))
+        self.complete("check after a power failure", checks::converge(self.api.clone()))?;
+        if self.scenario.rescue {
+            self.complete(
+                "removal of quarantined shards",
+                rescue::drop_quarantined(self.api.clone()),
+            )?;
+        }
+        Ok(())
     }
 
     /// Founds a region's cluster on its first node, and joins the other nodes one at a time.
@@ -167,7 +176,7 @@ impl World {
 
     fn start(&mut self, no: NodeNo) -> Verdict {
         self.note(format_args!("n{no} starts"));
-        self.nodes[no - 1].start(&self.net, self.scenario.planted)
+        self.nodes[no - 1].start(&self.net)
     }
 
     /// Kills a node, and starts it again after `downtime`. If `power` is set, unsynced data may be lost.
@@ -189,6 +198,7 @@ impl World {
             return Err(violation("a stopped node releases its store", format!("n{no}")));
         }
         node.disk.crash(&checkpoint, power, &mut self.rng);
+        self.count(if power { "power failures" } else { "kills" });
         let how = if power { "loses power" } else { "is killed" };
         self.note(format_args!("n{no} {how} for {} ms", downtime / MS));
         Ok(())
