@@ -9,6 +9,7 @@ use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
 use mainstem::wire::spec::normalise;
 use mainstem::wire::v1::{Limits, StreamSpec};
 
+use super::driver::Node;
 use super::invariants::Shard;
 use crate::support::Store;
 use crate::support::copies::Copy;
@@ -34,8 +35,7 @@ pub struct Cluster {
     pub stream: Arc<pb::StreamRecord>,
     /// All shards that were ever created, indexed by [`slot_of`].
     pub shards: Vec<Shard>,
-    /// The number of the last failover request. Responses to earlier requests are ignored.
-    pub call: u64,
+    pub node: Node,
 }
 
 impl Cluster {
@@ -47,7 +47,7 @@ impl Cluster {
             limits,
             stream: Arc::default(),
             shards: Vec::new(),
-            call: 0,
+            node: Node::default(),
         };
         cluster.propose(Op::InitCluster(pb::InitCluster {
             cluster_id: CLUSTERS[number].into(),

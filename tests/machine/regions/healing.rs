@@ -1,5 +1,6 @@
 //! The final phase of a schedule. The links are repaired, and the clusters run until nothing changes. Then exactly one
-//! cluster must be the writer, and the others must mirror it and have the same messages.
+//! cluster must be the writer, and the others must mirror it and have the same messages. Another planned promotion
+//! must then succeed without a retry.
 
 use mainstem::wire::internal::v1::CopyRole;
 
@@ -43,7 +44,27 @@ impl World {
         for at in (0..CLUSTERS.len()).filter(|at| *at != writer) {
             self.check_follows(at, writer);
         }
+        if self.schedule.promotions == Promotions::ByAgreement {
+            self.check_promotion_is_direct(writer, (writer + 1) % CLUSTERS.len());
+        }
+        for at in 0..CLUSTERS.len() {
+            self.check_idle(at);
+        }
         self.check_all();
+    }
+
+    /// Checks that a lagging mirror is promoted with two requests, and without any timer.
+    fn check_promotion_is_direct(&mut self, writer: usize, mirror: usize) {
+        self.now += 1;
+        self.publish_id(writer, 0, self.now);
+        let requests = |world: &Self| world.seen.get("requested").copied().unwrap_or(0);
+        let before = requests(self);
+        self.promote(mirror);
+        self.deliver();
+        let cluster = &self.clusters[mirror];
+        let is_promoted = cluster.role() == CopyRole::Writer && cluster.is_settled();
+        assert!(is_promoted, "a promotion without faults stalls: {}", self.roles());
+        assert_eq!(requests(self) - before, 2, "requests in a promotion without faults");
     }
 
     /// Lets each cluster act, and returns whether anything changed.
@@ -72,8 +93,12 @@ impl World {
     fn talk(&mut self, at: usize) {
         self.reconcile(at);
         self.send_state(at, (at + 1) % CLUSTERS.len(), true);
-        self.request_failover(at, false);
         self.deliver();
+        // The first pass times out lost operations, and the second one ends the retry delays that follow.
+        for _ in 0..2 {
+            self.time_out(at, 100);
+            self.deliver();
+        }
         let own = self.clusters[at].copy();
         if own.role() == CopyRole::Mirror {
             for index in 0..SHARDS {

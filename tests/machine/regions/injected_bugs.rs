@@ -1,11 +1,10 @@
 //! Injected bugs that show that the search can detect protocol errors. Each bug removes one safeguard.
 
 use mainstem::control::failover;
-use mainstem::control::failover::PromotionDecision;
+use mainstem::control::failover::Change;
 use mainstem::machine::{Epochs, ShardMachine};
 use mainstem::wire::internal::v1::{self as pb, CopyRole};
 
-use super::messages::Request;
 use super::schedule::Promotions;
 use super::world::World;
 use super::{SEEDS, run};
@@ -50,33 +49,21 @@ impl World {
         }
     }
 
-    pub fn accept(&self, own: &pb::StreamCopy, granted: pb::WriterEpoch) -> Option<pb::StreamCopy> {
-        match self.planted {
-            Some(Planted::LateGrant) => failover::accept_grant(
-                &pb::StreamCopy {
-                    epoch: None,
-                    ..own.clone()
-                },
-                granted,
-            ),
-            _ => failover::accept_grant(own, granted),
+    /// Applies a change of the failover state machine, to a state that hides the reason to skip it if a bug is planted.
+    pub fn apply_change(&self, change: &Change, own: &pb::StreamCopy) -> Option<pb::StreamCopy> {
+        let mut own = own.clone();
+        match (self.planted, change) {
+            (Some(Planted::LateGrant), Change::Accept(_)) => own.epoch = None,
+            (Some(Planted::ReopenRace), Change::Grant(candidate))
+                if own.role() == CopyRole::Writer && own.given_up.last() == Some(&candidate.mark) =>
+            {
+                own.given_up.pop();
+                own.set_role(CopyRole::HandingOver);
+                (own.cluster, own.hand_over) = (candidate.cluster.clone(), candidate.mark);
+            }
+            _ => {}
         }
-    }
-
-    /// Returns the copy if it is still sealed for this request.
-    pub fn still_sealed(&self, own: pb::StreamCopy, cluster: &str, request: Request) -> Option<pb::StreamCopy> {
-        let Request { mark, epoch, .. } = request;
-        if self.planted == Some(Planted::ReopenRace)
-            && own.role() == CopyRole::Writer
-            && own.given_up.last() == Some(&mark)
-        {
-            return Some(pb::StreamCopy {
-                cluster: cluster.into(),
-                hand_over: mark,
-                ..own
-            });
-        }
-        (failover::on_promotion_request(&own, cluster, mark, epoch) == PromotionDecision::Sealed).then_some(own)
+        change.apply(&own)
     }
 }
 

@@ -1,17 +1,17 @@
-//! The messages between clusters and their handlers. This models the part of the gateway that connects the state
-//! machines.
+//! The messages between clusters and their handlers. This models the feeds, which connect the shards.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use mainstem::control::failover;
-use mainstem::control::failover::PromotionDecision;
+use mainstem::control::failover::{Announcement, Change, Event, Outcome};
 use mainstem::machine::shard::PurgesSent;
 use mainstem::machine::{Epochs, FEATURE_LEVEL, MetaOutcome, MirrorOutcome, MirrorRejection};
 use mainstem::model::{Sequence, StreamId};
 use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
 
 use super::cluster::{CLUSTERS, SHARDS, number_of, slot_of};
+use super::driver::Ticket;
 use super::invariants::Ledger;
 use super::schedule::Rng;
 use super::world::World;
@@ -40,40 +40,31 @@ pub enum Message {
         part: Box<pb::Mirror>,
     },
     Compare {
-        theirs: Box<pb::CopyState>,
+        theirs: Box<Announcement>,
         asks: bool,
     },
-    HandOver(Request),
-    Sealed {
-        call: u64,
-        ends: [pb::ShardEnd; SHARDS],
+    /// A request for a planned failover.
+    HandOver {
+        ticket: Ticket,
+        request: Box<pb::HandOverRequest>,
     },
-    /// Proposes a grant to the catalog, after the shard ends were found equal.
-    Grant {
-        to: usize,
-        request: Request,
+    /// The response to `HandOver`.
+    Response {
+        ticket: Ticket,
+        outcome: Outcome,
     },
-    Granted(pb::WriterEpoch),
-    Rejected {
-        call: u64,
-        mark: u64,
+    /// Starts an operation of the failover state machine.
+    Perform(Ticket),
+    /// Proposes a change of the failover state to the catalog.
+    Commit {
+        ticket: Ticket,
+        change: Change,
     },
     /// Proposes a rejoin to the catalog, after the copy `stream` was compared with its new origin.
     Rejoin {
         stream: Arc<pb::StreamRecord>,
         has_more: bool,
     },
-}
-
-/// A request for a planned failover.
-#[derive(Debug, Clone, Copy)]
-pub struct Request {
-    call: u64,
-    pub mark: u64,
-    pub epoch: Option<pb::WriterEpoch>,
-    /// The mirror's shard ends. A grant requires them, and the mirror sends them only once it knows that the stream is
-    /// sealed.
-    ends: Option<[pb::ShardEnd; SHARDS]>,
 }
 
 /// The sender, the receiver, and the message.
@@ -111,7 +102,16 @@ impl Links {
         }
     }
 
-    fn joins(&self, one: usize, other: usize) -> bool {
+    pub fn is_mended(&self) -> bool {
+        self.is_mended
+    }
+
+    /// Sends a message within a cluster, without faults.
+    pub fn send_promptly(&mut self, at: usize, message: Message) {
+        self.prompt.push_back((at, at, message));
+    }
+
+    pub fn joins(&self, one: usize, other: usize) -> bool {
         one != other && !self.cut[one][other] && !self.cut[other][one]
     }
 }
@@ -144,6 +144,7 @@ impl World {
                 Message::Update { stream, index } => {
                     self.update(at, &stream, index);
                     self.send(at, at, Message::Updated);
+                    self.wake(at);
                 }
                 Message::Updated => self.report(at),
                 Message::Follow {
@@ -156,30 +157,20 @@ impl World {
                         self.send(at, from, Message::Part { stream, index, part });
                     }
                 }
-                Message::Part { stream, index, part } => self.store(at, &stream, index, *part),
+                Message::Part { stream, index, part } => {
+                    self.store(at, &stream, index, *part);
+                    self.wake(at);
+                }
                 Message::Compare { theirs, asks } => {
-                    self.receive_state(at, from, &theirs);
+                    self.dispatch(at, Event::Announced(theirs), None);
                     if asks {
                         self.send_state(at, from, false);
                     }
                 }
-                Message::HandOver(request) => self.handle_failover_request(at, from, request),
-                Message::Sealed { call, ends } if call == self.clusters[at].call => self.catch_up(at, &ends),
-                Message::Rejected { call, mark } if call == self.clusters[at].call => {
-                    let own = self.clusters[at].copy();
-                    if own.hand_over == mark {
-                        self.trace(at, format_args!("is rejected by {}", CLUSTERS[from]));
-                        self.change(at, failover::cancel_promotion(&own, "no".into()));
-                    }
-                }
-                Message::Sealed { .. } | Message::Rejected { .. } => {}
-                Message::Grant { to, request } => self.grant(at, to, request),
-                Message::Granted(epoch) => {
-                    if let Some(copy) = self.accept(&self.clusters[at].copy(), epoch) {
-                        self.change(at, copy);
-                        self.saw("handed over");
-                    }
-                }
+                Message::HandOver { ticket, request } => self.receive_request(at, (from, ticket), request),
+                Message::Response { ticket, outcome } => self.complete(at, ticket, outcome),
+                Message::Perform(ticket) => self.perform(at, ticket),
+                Message::Commit { ticket, change } => self.commit(at, ticket, &change),
                 Message::Rejoin { stream, has_more } => self.commit_rejoin(at, &stream, has_more),
             }
         }
@@ -277,90 +268,16 @@ impl World {
 
     /// Sends this cluster's copy state to another cluster.
     pub fn send_state(&mut self, at: usize, to: usize, asks: bool) {
-        let stream = &self.clusters[at].stream;
-        let theirs = Box::new(failover::copy_state(&stream.stream_id, stream.copy.as_ref()));
+        let theirs = self.announcement(at);
         self.send(at, to, Message::Compare { theirs, asks });
     }
 
-    fn receive_state(&mut self, at: usize, from: usize, theirs: &pb::CopyState) {
-        let own = self.clusters[at].copy();
-        let may_follow = |writer: &str| self.links.joins(at, number_of(writer));
-        if let Some(copy) = failover::on_remote_state(&own, CLUSTERS[from], theirs, may_follow) {
-            let (role, epoch) = (theirs.role(), failover::epoch_of(theirs.epoch).number);
-            let (from, named) = (CLUSTERS[from], &theirs.cluster);
-            self.trace(
-                at,
-                format_args!("learns that {from} is {role:?} ({named:?}, epoch {epoch})"),
-            );
-            if copy.role() == CopyRole::Fenced {
-                self.saw("fenced");
-            }
-            self.change(at, copy);
-        }
-    }
-
-    /// Sends the failover request of a mirror that is being promoted to its origin.
-    pub fn request_failover(&mut self, at: usize, is_sealed: bool) {
-        let cluster = &mut self.clusters[at];
-        let own = cluster.copy();
-        if own.role() == CopyRole::Mirror && own.hand_over != 0 {
-            cluster.call += 1;
-            let request = Request {
-                call: cluster.call,
-                mark: own.hand_over,
-                epoch: own.epoch,
-                ends: is_sealed.then(|| cluster.ends()),
-            };
-            self.send(at, number_of(&own.cluster), Message::HandOver(request));
-        }
-    }
-
-    /// Catches up with an origin that is sealed at `ends`.
-    fn catch_up(&mut self, at: usize, ends: &[pb::ShardEnd; SHARDS]) {
-        let own = self.clusters[at].ends();
-        for index in (0..SHARDS).filter(|index| own[*index] != ends[*index]) {
-            self.follow(at, index);
-        }
-        if own.iter().zip(ends).all(|(own, end)| own.tail >= end.tail) {
-            self.request_failover(at, true);
-        }
-    }
-
-    fn handle_failover_request(&mut self, at: usize, from: usize, request: Request) {
-        let Request {
-            call,
-            mark,
-            epoch,
-            ends,
-        } = request;
-        let cluster = &self.clusters[at];
-        match failover::on_promotion_request(&cluster.copy(), CLUSTERS[from], mark, epoch) {
-            PromotionDecision::EpochMismatch => {}
-            PromotionDecision::Seal(copy) => {
-                self.change(at, *copy);
-                // The origin responds after its shards have had time to stop.
-                self.deliver();
-                self.handle_failover_request(at, from, request);
-            }
-            PromotionDecision::Sealed if !cluster.is_settled() => self.reconcile(at),
-            PromotionDecision::Sealed => match (ends, cluster.ends()) {
-                (None, ends) => self.send(at, from, Message::Sealed { call, ends }),
-                (Some(theirs), ends) if theirs == ends => self.send(at, at, Message::Grant { to: from, request }),
-                (Some(_), _) => {}
-            },
-            PromotionDecision::Granted(epoch) => self.send(at, from, Message::Granted(epoch)),
-            PromotionDecision::Rejected(_) => self.send(at, from, Message::Rejected { call, mark }),
-        }
-    }
-
-    fn grant(&mut self, at: usize, to: usize, request: Request) {
-        if let Some(sealed) = self.still_sealed(self.clusters[at].copy(), CLUSTERS[to], request) {
-            let (copy, epoch) = failover::grant(&sealed);
-            self.change(at, copy);
-            self.ledger.grant(epoch.mark);
-            self.saw("granted");
-            self.send(at, to, Message::Granted(epoch));
-        }
+    pub fn announcement(&self, at: usize) -> Box<Announcement> {
+        let stream = &self.clusters[at].stream;
+        Box::new(Announcement {
+            cluster: CLUSTERS[at].to_owned(),
+            state: failover::copy_state(&stream.stream_id, stream.copy.as_ref()),
+        })
     }
 
     /// An operator makes a copy mirror the cluster that has taken over the stream.

@@ -1,4 +1,5 @@
-//! Simulates one stream replicated across three clusters, each with its own catalog and shards.
+//! Simulates one stream replicated across three clusters, each with its own catalog, shards and failover state
+//! machine.
 //!
 //! Messages between the clusters are delayed, duplicated, reordered or lost. Under planned and forced promotions, no
 //! acknowledged message may be lost, and copies that count as equal must be equal. The design is in
@@ -7,6 +8,7 @@
 //! `SEED=s` runs one schedule and prints its steps. `SEEDS=n` makes each test search `n` schedules, from `SEED` on if that is set.
 
 mod cluster;
+mod driver;
 mod healing;
 mod injected_bugs;
 mod invariants;
@@ -95,6 +97,7 @@ fn search(promotions: Promotions, part: u64) {
         "granted",
         "handed over",
         "reopened",
+        "cancelled",
         "restarted",
         "removed",
         "jumped",

@@ -54,8 +54,8 @@ pub enum Step {
     Follow,
     Compare,
     Promote,
-    /// A mirror repeats its failover request.
-    AskAgain,
+    /// Retry delays end, and operations of the failover state machine time out.
+    Timeout,
     Reopen,
     Force,
     Rejoin,
@@ -74,7 +74,7 @@ const WEIGHTS: [(Step, usize); 14] = [
     (Step::Follow, 10),
     (Step::Compare, 8),
     (Step::Promote, 3),
-    (Step::AskAgain, 6),
+    (Step::Timeout, 6),
     (Step::Reopen, 2),
     (Step::Force, 2),
     (Step::Rejoin, 6),

@@ -3,13 +3,14 @@
 use std::fmt;
 use std::sync::Arc;
 
-use mainstem::control::failover;
+use mainstem::control::failover::{self, Event, Phase};
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MetaOutcome, PublishRejection};
 use mainstem::model::Term;
 use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
 
 use super::EventCounts;
 use super::cluster::{CLUSTERS, Cluster, SHARDS, slot_of};
+use super::driver::Ticket;
 use super::injected_bugs::Planted;
 use super::invariants::{Ledger, PRODUCERS};
 use super::messages::{Links, Message};
@@ -24,6 +25,7 @@ pub struct World {
     pub ledger: Ledger,
     /// Increases with each step, so that no two batches have the same append time.
     pub now: u64,
+    pub last_ticket: Ticket,
     pub planted: Option<Planted>,
     pub seen: EventCounts,
     is_traced: bool,
@@ -42,6 +44,7 @@ impl World {
             links: Links::default(),
             ledger: Ledger::new(),
             now: 0,
+            last_ticket: 0,
             planted,
             seen: EventCounts::new(),
             is_traced,
@@ -72,11 +75,13 @@ impl World {
         let takes_messages = |cluster: &Cluster| !cluster.shard(index).copy.machine.follows();
         // Clients with a stale view also publish to mirror shards.
         let has_stale_view = self.rng.percent(15);
+        // Most timeouts hit a cluster that takes part in a planned promotion.
+        let is_any_cluster = self.rng.percent(15);
         let at = self.pick_cluster(|cluster| match step {
             Step::Publish | Step::Expire => has_stale_view || takes_messages(cluster),
             Step::Purge => takes_messages(cluster),
             Step::Follow | Step::Promote => cluster.role() == CopyRole::Mirror,
-            Step::AskAgain => cluster.role() == CopyRole::Mirror && cluster.copy().hand_over != 0,
+            Step::Timeout => is_any_cluster || Phase::of(&cluster.copy()) != Phase::Steady,
             Step::Reopen => cluster.role() == CopyRole::HandingOver,
             Step::Force | Step::Rejoin => matches!(cluster.role(), CopyRole::Mirror | CopyRole::Fenced),
             Step::Reconcile | Step::Compare | Step::Restart | Step::CutOrMend | Step::Deliver => true,
@@ -91,7 +96,7 @@ impl World {
             Step::Follow => self.follow(at, index),
             Step::Compare => self.send_state(at, other, true),
             Step::Promote => self.promote(at),
-            Step::AskAgain => self.request_failover(at, false),
+            Step::Timeout => self.time_out(at, 70),
             Step::Reopen => self.reopen(at),
             Step::Force => self.force(at),
             Step::Rejoin => self.rejoin(at),
@@ -116,6 +121,7 @@ impl World {
         if cluster.stream.copy_revision == cluster.stream.revision {
             self.reconcile(at);
         }
+        self.dispatch(at, Event::CatalogChanged, None);
     }
 
     /// Proposes the stream's settings to the shards that have not reported them.
@@ -237,14 +243,13 @@ impl World {
         self.check_shard(at, slot, false);
     }
 
-    fn promote(&mut self, at: usize) {
+    pub fn promote(&mut self, at: usize) {
         let own = self.clusters[at].copy();
-        if own.hand_over == 0 {
+        if Phase::of(&own) == Phase::Steady {
             let mark = self.rng.next();
             self.ledger.mint(at, mark);
             self.change(at, failover::request_promotion(&own, mark).unwrap());
         }
-        self.request_failover(at, false);
     }
 
     fn force(&mut self, at: usize) {
@@ -255,15 +260,7 @@ impl World {
         self.saw("forced");
     }
 
-    /// Reopens the stream after a failover has timed out.
-    pub fn reopen(&mut self, at: usize) {
-        if let Some(copy) = failover::abort_failover(&self.clusters[at].copy()) {
-            self.change(at, copy);
-            self.saw("reopened");
-        }
-    }
-
-    /// Reloads the catalog and one shard from their stored state.
+    /// Reloads the catalog and one shard from their stored state, and replaces the failover state machine.
     fn restart(&mut self, at: usize, index: usize) {
         let cluster = &mut self.clusters[at];
         cluster.restart_catalog();
@@ -271,6 +268,7 @@ impl World {
         let copy = &mut cluster.shards[slot].copy;
         copy.machine = copy.store.load();
         self.check_shard(at, slot, false);
+        self.restart_node(at);
         self.saw("restarted");
     }
 }
