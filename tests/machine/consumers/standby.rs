@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mainstem::machine::{ConsumerStatus, GroupOutcome};
 use mainstem::wire::internal::v1::{self as pb, ImportStatus, SettledKind, group_command::Op};
-use mainstem::wire::v1::{ConsumerSharing, ConsumerSpec, RetentionPolicy};
+use mainstem::wire::v1::{ConsumerSharing, ConsumerSpec, Limits, RetentionPolicy};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -443,4 +443,62 @@ fn deferred_messages_survive_an_import() {
         delivered.extend(held.iter().copied());
     }
     assert!(delivered.into_iter().eq(1..=MESSAGES));
+}
+
+/// Promotes a mirror in a new writer epoch.
+fn promote_in_epoch(replica: &mut Replica, epoch_mark: u64, limits: Limits) {
+    replica.apply(Op::UpdateShard(pb::UpdateShard {
+        shard_id: SHARD.get(),
+        revision: replica.shard().revision().get() + 1,
+        config: Some(pb::ShardConfig {
+            follows: false,
+            epoch_mark,
+            limits: Some(limits),
+            ..replica.shard().config().clone()
+        }),
+        rescued_revision: 0,
+    }));
+}
+
+/// The first shard imported a consumer that starts at sequence 9 in another shard, which has only four messages.
+#[test]
+fn inherited_start_skips_no_message_of_the_new_writer() {
+    for is_reset in [false, true] {
+        let mut origin = writer(RetentionPolicy::Limits, 8);
+        origin.set(1, 1, 9, spec("c"));
+        let mut lagging = mirror(RetentionPolicy::Limits, 4);
+        let mut parts = checkpoint(&origin, 1);
+        if is_reset {
+            import(&mut lagging, &parts);
+        }
+        let record = parts[0].consumer.as_mut().unwrap();
+        record.starts = vec![9, 9];
+        if is_reset {
+            (record.revision, record.reset_revision) = (2, 2);
+        }
+        let mut first = mirror(RetentionPolicy::Limits, 8);
+        import(&mut first, &parts);
+        for shard in [&mut first, &mut lagging] {
+            promote_in_epoch(shard, 7, Limits::default());
+            shard.restart();
+        }
+        lagging.publish(6, NOW);
+        lagging.apply(Op::SetConsumer(pb::SetConsumer {
+            shard_id: SHARD.get(),
+            consumer: Some(status(&first, 1).consumer),
+            next: 9,
+            ..pb::SetConsumer::default()
+        }));
+        assert_eq!(take(&mut lagging, NOW, 10), [5, 6, 7, 8, 9, 10], "reset: {is_reset}");
+    }
+}
+
+#[test]
+fn aborted_promotion_leaves_start_positions_unchanged() {
+    let mut replica = mirror(RetentionPolicy::Limits, 0);
+    promote_in_epoch(&mut replica, 7, Limits::default());
+    replica.set(1, 1, 1, spec("c"));
+    set_role(&mut replica, true, true);
+    promote(&mut replica);
+    assert_eq!(status(&replica, 1).consumer.starts_before_epoch, 0);
 }

@@ -287,6 +287,17 @@ impl ConsumerState {
         self.imported = ImportProgress::default();
     }
 
+    /// Records that the writer epoch `mark` has begun, and so follows the consumer's start positions.
+    pub fn begin_epoch(&mut self, mark: u64) {
+        let record = &mut self.consumer;
+        if record.starts_before_epoch == 0 {
+            record.starts_before_epoch = mark;
+        }
+        if record.created_before_epoch == 0 && !record.created_starts.is_empty() {
+            record.created_before_epoch = mark;
+        }
+    }
+
     /// Returns the origin's consumer that is not imported because it has the same name as this local consumer.
     pub fn shadowed(&self) -> Option<pb::ShadowedConsumer> {
         self.shadowed

@@ -50,6 +50,12 @@ impl Epochs {
         self.all().get(at + 1).map(|next| next.start)
     }
 
+    /// Returns the first sequence of the writer epoch `mark`. Returns `None` for the first epoch and for unknown epochs.
+    pub(super) fn start(&self, mark: u64) -> Option<Sequence> {
+        let epoch = self.0.iter().find(|epoch| mark != 0 && epoch.mark == mark)?;
+        Some(Sequence::new(epoch.start))
+    }
+
     /// Returns the ID of the current writer epoch, or 0 if the stream has never failed over.
     pub fn newest(&self) -> u64 {
         self.all().last().map_or(0, |epoch| epoch.mark)

@@ -442,8 +442,10 @@ impl ShardMachine {
         self.last_messages.clear();
         let did_follow = std::mem::replace(&mut self.config, config).follows;
         self.init_first_sequence();
+        let old_epoch = self.epochs.newest();
         self.begin_epoch(did_follow);
-        self.switch_consumers(sink, level, did_follow);
+        let new_epoch = (level >= 3 && self.epochs.newest() != old_epoch).then(|| self.epochs.newest());
+        self.switch_consumers(sink, level, did_follow, new_epoch);
         if did_follow && !self.config.follows {
             self.schedules.take_over(self.clock);
         }

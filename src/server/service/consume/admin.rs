@@ -81,6 +81,8 @@ impl ConsumerHandler {
                         reset_revision: 0,
                         reset_start: None,
                         created_starts: Vec::new(),
+                        starts_before_epoch: 0,
+                        created_before_epoch: 0,
                         spec: Some(spec.clone()),
                         created_us: self.broker.clock().now_us(),
                     };
@@ -280,12 +282,15 @@ impl ConsumerHandler {
         check_start(&resolved.stream, &spec, request.start.as_ref())?;
         if resolved.record.created_starts.is_empty() {
             resolved.record.created_starts = resolved.record.starts.clone();
+            resolved.record.created_before_epoch = resolved.record.starts_before_epoch;
         }
         let created = resolved.record.created_starts.clone();
         resolved.record.reset_start = request.start.clone();
         resolved.record.starts = if request.start.is_none() && !spec.last_per_subject && !created.is_empty() {
+            resolved.record.starts_before_epoch = resolved.record.created_before_epoch;
             created
         } else {
+            resolved.record.starts_before_epoch = 0;
             self.directory
                 .starts_of(&resolved.stream, &mut resolved.shards, &spec, request.start)
                 .await?

@@ -71,9 +71,11 @@ impl ShardMachine {
             self.drop_consumer(sink, other.id);
         }
         let (id, shard) = (consumer.id, self.shard);
+        // If this shard was lagging at a forced promotion, the start can lie among the new writer's messages.
+        let latest = self.epochs.start(consumer.starts_before_epoch).unwrap_or(self.tail);
         let begin = match set.next {
             0 => self.tail,
-            next => Sequence::new(next).clamp(self.floor, self.tail),
+            next => Sequence::new(next).min(latest).clamp(self.floor, self.tail),
         };
         match self.consumers.get_mut(id) {
             // This revision or a newer one was already applied, so there is nothing to do.

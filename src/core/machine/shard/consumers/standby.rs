@@ -54,11 +54,13 @@ impl ShardMachine {
     }
 
     /// Activates the consumers when the shard starts to accept publishes, and puts them on standby when it stops.
+    /// `new_epoch` is the writer epoch that the same log entry began, if any.
     pub(in crate::machine::shard) fn switch_consumers(
         &mut self,
         sink: &mut dyn ShardSink,
         level: u32,
         did_follow: bool,
+        new_epoch: Option<u64>,
     ) {
         let follows = self.config.follows;
         if follows == did_follow || (follows && !self.config.consumers_follow) {
@@ -72,6 +74,9 @@ impl ShardMachine {
         for id in ids {
             if let Some(state) = self.consumers.get_mut(id) {
                 state.set_standby(follows);
+                if let Some(mark) = new_epoch {
+                    state.begin_epoch(mark);
+                }
             }
             self.write_consumer(sink, id);
         }
