@@ -502,3 +502,47 @@ fn aborted_promotion_leaves_start_positions_unchanged() {
     promote(&mut replica);
     assert_eq!(status(&replica, 1).consumer.starts_before_epoch, 0);
 }
+
+/// The mirror holds ten messages, because it missed the deletion of four that made space for the last ones.
+#[test]
+fn promotion_deletes_no_message_to_meet_the_limits() {
+    let message_bytes = writer(RetentionPolicy::Limits, 1).shard().bytes();
+    for (max_messages, max_bytes) in [(Some(6), None), (None, Some(6 * message_bytes))] {
+        let limits = Limits {
+            max_messages,
+            max_bytes,
+            ..Limits::default()
+        };
+        let promoted = || {
+            let mut copy = mirror(RetentionPolicy::Limits, 10);
+            promote_in_epoch(&mut copy, 7, limits);
+            copy.restart();
+            copy.expire(NOW, &[]);
+            copy
+        };
+        let retained = |copy: &Replica| (copy.shard().floor().get(), copy.shard().messages());
+        let mut copy = promoted();
+        assert_eq!(retained(&copy), (1, 10));
+        copy.publish(2, NOW);
+        assert_eq!(retained(&copy), (3, 10), "a publish displaces only as much as it adds");
+        copy.publish(8, NOW);
+        assert_eq!(retained(&copy), (15, 6), "the surplus ends with the inherited messages");
+
+        let mut copy = promoted();
+        copy.apply(Op::Purge(pb::Purge {
+            shard_id: SHARD.get(),
+            before_sequence: Some(5),
+            ..pb::Purge::default()
+        }));
+        copy.publish(1, NOW);
+        assert_eq!(retained(&copy), (6, 6), "deletions use up the surplus");
+
+        let mut copy = promoted();
+        let lowered = Limits {
+            max_messages: Some(5),
+            ..limits
+        };
+        promote_in_epoch(&mut copy, 7, lowered);
+        assert_eq!(retained(&copy), (6, 5), "new limits apply in full");
+    }
+}

@@ -47,6 +47,7 @@ use moving::MoveState;
 use publish::producers::Producers;
 use publish::rollup::RollupState;
 use publish::sources::SourcePositions;
+use retention::surplus::Surplus;
 use retention::trim::{Head, Rule, Trimmed, WorkBudget};
 use retention::ttl::{ExpiredSubjects, TtlIndex};
 use schedules::ScheduleIndex;
@@ -130,6 +131,8 @@ pub struct ShardMachine {
     consumers: ConsumerTable,
     /// Sequences that remain to be scanned for messages that no consumer needs.
     unchecked: Range<u64>,
+    /// How far the shard may exceed its size limits after a promotion.
+    surplus: Surplus,
     /// Cache: the oldest retained batch.
     head: Option<Head>,
     /// Cache: the location of the last message of recently written subjects.
@@ -181,6 +184,7 @@ impl ShardMachine {
             expired_marker: 0,
             consumers: ConsumerTable::default(),
             unchecked: 0..0,
+            surplus: Surplus::default(),
             head: None,
             last_messages: LastMessageCache::default(),
             written: PendingWrites::default(),
@@ -256,6 +260,10 @@ impl ShardMachine {
             expired_marker: record.expired_marker,
             consumers: ConsumerTable::with_removed(record.removed_consumers),
             unchecked: record.unchecked_from..record.unchecked_upto,
+            surplus: Surplus {
+                messages: record.surplus_messages,
+                bytes: record.surplus_bytes,
+            },
             head: None,
             last_messages: LastMessageCache::default(),
             written: PendingWrites::default(),
@@ -439,6 +447,9 @@ impl ShardMachine {
         }
         self.revision = revision;
         self.bounds = Bounds::of(&config);
+        if config.limits != self.config.limits {
+            self.surplus = Surplus::default();
+        }
         self.last_messages.clear();
         let did_follow = std::mem::replace(&mut self.config, config).follows;
         self.init_first_sequence();
@@ -446,6 +457,9 @@ impl ShardMachine {
         self.begin_epoch(did_follow);
         let new_epoch = (level >= 3 && self.epochs.newest() != old_epoch).then(|| self.epochs.newest());
         self.switch_consumers(sink, level, did_follow, new_epoch);
+        if new_epoch.is_some() {
+            self.surplus = self.over_limits();
+        }
         if did_follow && !self.config.follows {
             self.schedules.take_over(self.clock);
         }
@@ -543,6 +557,10 @@ impl ShardMachine {
         self.written.replaced.clear();
         self.ttls.discard_pending();
         self.schedules.discard_pending();
+        // A sealed shard has no limits, but needs its surplus again if the promotion is aborted.
+        if !self.config.follows {
+            self.surplus = self.remaining_surplus();
+        }
         sink.put_shard(self.shard, self.group, &self.record().encode_to_vec());
     }
 
@@ -565,6 +583,8 @@ impl ShardMachine {
             removed_consumers: self.consumers.removed().to_vec(),
             unchecked_from: self.unchecked.start,
             unchecked_upto: self.unchecked.end,
+            surplus_messages: self.surplus.messages,
+            surplus_bytes: self.surplus.bytes,
             next_due_us: self.ttls.next_deadline().map(TimeUs::get),
             next_delivery_us: self.schedules.next_delivery().map(TimeUs::get),
             repeated_until_us: self.schedules.repeated_until().get(),

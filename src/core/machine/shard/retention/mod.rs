@@ -5,5 +5,6 @@ mod erase;
 mod markers;
 pub(crate) mod purge;
 pub(crate) mod quota;
+pub(crate) mod surplus;
 pub(crate) mod trim;
 pub(crate) mod ttl;

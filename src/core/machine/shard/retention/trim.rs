@@ -177,18 +177,6 @@ pub(crate) struct Trimmed {
 }
 
 impl ShardMachine {
-    /// Returns the number of messages and bytes by which the shard exceeds its limits.
-    fn excess(&self) -> (u64, u64) {
-        if self.bounds.discard_new {
-            return (0, 0);
-        }
-        let over = |value: u64, max: Option<u64>| value.saturating_sub(max.unwrap_or(u64::MAX));
-        (
-            over(self.messages, self.bounds.max_messages),
-            over(self.bytes, self.bounds.max_bytes),
-        )
-    }
-
     /// Deletes the oldest messages as far as `rule` requires and the budget allows, and drops the batches that become
     /// empty.
     pub(crate) fn trim(
