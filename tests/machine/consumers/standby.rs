@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use mainstem::machine::{ConsumerStatus, GroupOutcome};
+use mainstem::model::TimeUs;
 use mainstem::wire::internal::v1::{self as pb, ImportStatus, SettledKind, group_command::Op};
 use mainstem::wire::v1::{ConsumerSharing, ConsumerSpec, Limits, RetentionPolicy};
 use rand::rngs::StdRng;
@@ -545,4 +546,30 @@ fn promotion_deletes_no_message_to_meet_the_limits() {
         promote_in_epoch(&mut copy, 7, lowered);
         assert_eq!(retained(&copy), (6, 5), "new limits apply in full");
     }
+}
+
+/// The origin's clock is ahead by less than the gap that is corrected after a leader change.
+#[test]
+fn imported_times_follow_the_local_clock() {
+    const AHEAD: u64 = NOW + 11_000_000;
+    let mut origin = writer(RetentionPolicy::Limits, 2);
+    origin.set(1, 1, 1, spec("c"));
+    take(&mut origin, AHEAD, 1);
+    let delayed = pb::Settled {
+        delay_us: 50,
+        ..settled(SettledKind::Returned, (1, 1))
+    };
+    origin.consume(entry(AHEAD, vec![delayed], vec![]));
+    let mut copy = mirror(RetentionPolicy::Limits, 2);
+    import(&mut copy, &checkpoint(&origin, 1));
+    promote(&mut copy);
+    copy.restart();
+    assert!(
+        status(&copy, 1).is_due(TimeUs::new(NOW)),
+        "the leader corrects the times"
+    );
+    assert_eq!(take(&mut copy, NOW, 10), [2]);
+    assert!(!status(&copy, 1).is_due(TimeUs::new(NOW - 1)));
+    assert_eq!(take(&mut copy, NOW + 50, 10), [1], "the delay has ended");
+    assert_eq!(take(&mut copy, NOW + WAIT, 10), [2], "the ack wait has expired");
 }

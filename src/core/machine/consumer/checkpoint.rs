@@ -262,6 +262,7 @@ impl ConsumerState {
         self.consumer = part.consumer.clone();
         (self.delivered, self.acknowledged, self.skipped) = (source.delivered, source.acknowledged, source.skipped);
         self.time = TimeUs::new(source.time_us);
+        self.has_imported_time = true;
         self.level = self.level.max(3);
         self.sessions.clear();
         self.holder = 0;

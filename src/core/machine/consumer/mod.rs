@@ -149,6 +149,8 @@ pub struct ConsumerState {
     /// Number of messages that were deleted before their delivery.
     skipped: u64,
     time: TimeUs,
+    /// Whether `time` and the times of the runs come from another cluster's clock.
+    has_imported_time: bool,
     /// Time at which `next` last increased.
     advanced: TimeUs,
     /// Cached list of the first dead letters.
@@ -187,6 +189,7 @@ impl ConsumerState {
             acknowledged: 0,
             skipped: 0,
             time: TimeUs::new(0),
+            has_imported_time: false,
             advanced: TimeUs::new(0),
             dead_letters: Arc::default(),
             reasons: Reasons::default(),
@@ -236,6 +239,7 @@ impl ConsumerState {
                 acknowledged: state.acknowledged,
                 skipped: state.skipped,
                 time: TimeUs::new(state.time_us),
+                has_imported_time: state.has_imported_time,
                 advanced: TimeUs::new(state.advanced_us),
                 dead_letters: Arc::default(),
                 reasons: Reasons::default(),
@@ -285,6 +289,7 @@ impl ConsumerState {
             holder: self.holder,
             generation: self.generation,
             time_us: self.time.get(),
+            has_imported_time: self.has_imported_time,
             advanced_us: self.advanced.get(),
             level: self.level,
             new_first: self.new_first,
@@ -367,6 +372,7 @@ impl ConsumerState {
             last_deadline: self.runs.last_deadline(),
             refill_from: refill,
             time: self.time,
+            has_imported_time: self.has_imported_time,
             advanced: self.advanced,
             has_capacity: self.can_read_more(),
             standby: self.standby,
@@ -512,7 +518,8 @@ impl ConsumerState {
     }
 
     fn advance(&mut self, time: TimeUs) {
-        if time.plus_us(CLOCK_REGRESSION_LIMIT_US) >= self.time {
+        let is_imported = std::mem::take(&mut self.has_imported_time);
+        if !was_ahead(self.time, is_imported, time) {
             self.time = self.time.max(time);
             return;
         }
@@ -598,6 +605,13 @@ impl ConsumerState {
             done,
         )
     }
+}
+
+/// Returns whether a consumer's latest timestamp came from a clock that was ahead of `now`, so that its deadlines must be
+/// moved back. Small differences are tolerated only within a cluster, whose leaders have similar clocks.
+fn was_ahead(latest: TimeUs, is_imported: bool, now: TimeUs) -> bool {
+    let tolerance_us = if is_imported { 0 } else { CLOCK_REGRESSION_LIMIT_US };
+    now.plus_us(tolerance_us) < latest
 }
 
 fn spec_of(consumer: &pb::ConsumerRecord) -> &ConsumerSpec {

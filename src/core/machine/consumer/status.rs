@@ -44,6 +44,8 @@ pub struct ConsumerStatus {
     pub refill_from: Option<u64>,
     /// Timestamp of the last log entry that was applied to this consumer.
     pub time: TimeUs,
+    /// Whether `time` comes from another cluster's clock.
+    pub has_imported_time: bool,
     /// Time at which the consumer last advanced to new messages.
     pub advanced: TimeUs,
     /// Whether the consumer's limits allow it to take new messages.
@@ -98,7 +100,7 @@ impl ConsumerStatus {
     /// Returns whether the leader should apply a command to this consumer at `now`: either a redelivery is due, or the
     /// ack deadlines came from a clock that was ahead and need correcting.
     pub fn is_due(&self, now: TimeUs) -> bool {
-        let was_ahead = self.pending > 0 && now.plus_us(super::CLOCK_REGRESSION_LIMIT_US) < self.time;
+        let was_ahead = self.pending > 0 && super::was_ahead(self.time, self.has_imported_time, now);
         was_ahead || self.next_time.is_some_and(|time| time <= now)
     }
 
