@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::{MetaMachine, MetaOutcome, MetaRejection, spec_of};
 use crate::machine::port::{MetaKind, ShardSink};
-use crate::model::{GroupId, ShardId};
+use crate::model::{GroupId, NodeId, ReplicaId, ShardId};
 use crate::wire::internal::v1 as pb;
 
 /// The first cluster version that records tombstones.
@@ -58,6 +58,15 @@ impl pb::ClusterRecord {
     pub fn dropped_shards(&self) -> impl Iterator<Item = (ShardId, GroupId)> {
         let dropped = self.tombstones.iter().flat_map(|tombstones| &tombstones.shards);
         dropped.map(|tombstone| (ShardId::new(tombstone.shard_id), GroupId::new(tombstone.group_id)))
+    }
+}
+
+impl pb::GroupRecord {
+    /// Returns whether the group records the removal of this replica from this node. The record is the replica's
+    /// tombstone, and stays until the node confirms the deletion.
+    pub fn has_removed(&self, replica: ReplicaId, node: NodeId) -> bool {
+        let mut removed = self.removed.iter();
+        removed.any(|gone| gone.replica_id == replica.get() && gone.node_id == node.get())
     }
 }
 

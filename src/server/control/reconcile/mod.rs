@@ -378,8 +378,8 @@ fn is_leader(control: &Control, group: &Group) -> bool {
 /// Stops replicas that were removed from their groups, deletes their data, and reports the deletion to the catalog. The
 /// node can then receive a new replica of the same group.
 ///
-/// Data is deleted only if the catalog shows that the replica was removed. Replicas that are merely unknown to the
-/// catalog are kept.
+/// Data is deleted only if the replica has a tombstone, or if the group's leader confirms that a majority of the listed
+/// voters is up to date without it.
 async fn delete_removed_replicas(control: &Control) -> Progress {
     let (mut cleared, mut done) = (0, Progress::Idle);
     for (group, owner) in control.local.groups.stored_replicas() {
@@ -396,9 +396,9 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
         if is_still_member && (control.catalog.barrier().await.is_err() || !is_removed(control, group, owner)) {
             continue;
         }
-        // Keep the replica until a majority of the other voters is caught up. It may have run again since its removal
-        // was planned, and may hold entries that the others are missing.
-        if let Some(owner) = owner.filter(|owner| is_still_member || control.local.is_forgotten_replica(group, *owner))
+        // Without a tombstone, keep the replica until a majority of the other voters is caught up, because it may hold
+        // entries that they are missing.
+        if let Some(owner) = owner.filter(|owner| !has_tombstone(control, group, *owner))
             && !control.catalog.liveness.has_majority_without(group, owner).await
         {
             tracing::debug!(%group, %owner, "keeping a removed replica until a majority of the others has caught up");
@@ -518,9 +518,8 @@ fn is_local(control: &Control, replica: &pb::ReplicaRecord) -> bool {
 
 /// Returns true if this node's copy of the catalog shows that the replica was removed from its group.
 ///
-/// A group that the catalog does not list needs a tombstone. In a listed group, a replica was removed if its id has been
-/// assigned but is absent from the group's record. That does not hold for replicas from before a rescue, so the caller
-/// keeps them until a majority of the listed replicas is up to date.
+/// A group that the catalog does not list needs a tombstone. In a listed group, a replica counts as removed if its id
+/// has been assigned but is not a member. That alone never permits a deletion; see [`has_tombstone`].
 fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bool {
     // This is the common case, and it needs no copy of the cluster record.
     if let Some(owner) = owner.filter(|owner| is_member(&control.local, group, *owner)) {
@@ -539,17 +538,22 @@ fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bo
         Some(owner) if owner.get() >= cluster.next_replica_id || is_member(&control.local, group, owner) => false,
         // After a rescue has rolled the catalog back, the replica may belong to a forgotten group that had the same id.
         // Keep such a replica unless the catalog lists it as removed.
-        Some(owner) => {
-            record
-                .removed
-                .iter()
-                .any(|gone| gone.replica_id == owner.get() && is_local(control, gone))
-                || !control.local.holds_forgotten(group)
-        }
+        Some(owner) => record.has_removed(owner, control.local.facts.node) || !control.local.holds_forgotten(group),
         // Older versions quarantined a replica's data without recording its replica id, but only if the replica had
         // been removed.
         None => control.local.groups.is_quarantined(group),
     }
+}
+
+/// Returns true if the catalog explicitly records that the local replica's data must be deleted. A record does not count
+/// if a rescue may have lost a later change of the group.
+fn has_tombstone(control: &Control, group: GroupId, owner: ReplicaId) -> bool {
+    let local = &control.local;
+    let is_recorded = match local.view.group_record(group) {
+        Some(record) => record.has_removed(owner, local.facts.node),
+        None => local.view.cluster().is_some_and(|it| it.has_deleted_group(group)),
+    };
+    is_recorded && !local.is_forgotten_replica(group, owner)
 }
 
 pub(super) fn is_member(local: &LocalNode, group: GroupId, replica: ReplicaId) -> bool {
