@@ -11,15 +11,17 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::broker::error::ReadError;
-use crate::broker::{Broker, ShardAccess};
+use crate::broker::{Broker, ShardAccess, ShardSource};
+use crate::control::view::StreamView;
 use crate::model::{Sequence, micros};
 use crate::wire::internal as pb;
 
 /// Minimum interval between exports. All changes within the interval are coalesced into one checkpoint per consumer.
-const EXPORT_INTERVAL: Duration = Duration::from_millis(100);
+const EXPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// Additional delay per exported KiB, which limits a feed's checkpoints to about 4 MiB per second.
 const DELAY_PER_KIB: Duration = Duration::from_micros(250);
 /// Maximum additional delay after a large export. It must be well below the time that a planned promotion may take.
@@ -64,23 +66,56 @@ pub(super) struct ConsumerFeed {
     access: ShardAccess,
     state: State,
     round: Round,
+    /// Created before the current round's first export, so that it detects every seal that the round may have missed.
+    seal: SealWatch,
     /// The mirror has been sent every change before this time.
     complete_at: Option<Instant>,
     /// The last round found no changes.
     is_idle: bool,
 }
 
+/// Detects that the shard was sealed for a planned promotion. The stream is then paused until the mirror has the final
+/// checkpoints, so they must not wait for the next export interval.
+enum SealWatch {
+    Local(watch::Receiver<()>),
+    /// Another node holds the shard, so the seal is visible only in the catalog, as a later revision of the stream.
+    Remote(Option<Arc<StreamView>>),
+}
+
+impl SealWatch {
+    fn new(broker: &Broker, access: &ShardAccess) -> Self {
+        match &access.source {
+            ShardSource::Local { shared, .. } => Self::Local(shared.watch_standby()),
+            ShardSource::Remote(_) => Self::Remote(broker.view().stream_of(access.place.shard)),
+        }
+    }
+
+    /// Waits for `delay`, or until the shard may have been sealed since this watch was created.
+    async fn wait(self, broker: &Broker, delay: Duration) {
+        match self {
+            Self::Local(mut standby) => drop(tokio::time::timeout(delay, standby.changed()).await),
+            Self::Remote(Some(before)) => {
+                let is_applied = |now: &StreamView| {
+                    now.is_copy_settled() && (now.copy_revision > before.copy_revision || !before.is_copy_settled())
+                };
+                broker.view().stream_when(before.id, delay, is_applied).await;
+            }
+            Self::Remote(None) => tokio::time::sleep(delay).await,
+        }
+    }
+}
+
 fn export(
     broker: &Arc<Broker>,
     access: &ShardAccess,
     since: pb::ConsumerCursor,
-    delay: Duration,
+    delay: Option<(Duration, SealWatch)>,
     wait: Duration,
 ) -> State {
     let (broker, access) = (broker.clone(), access.clone());
     State::Exporting(Box::pin(async move {
-        if !delay.is_zero() {
-            tokio::time::sleep(delay).await;
+        if let Some((delay, seal)) = delay {
+            seal.wait(&broker, delay).await;
         }
         broker.consumers().changed_consumers(&access, since, wait).await
     }))
@@ -93,7 +128,8 @@ impl ConsumerFeed {
             ..Round::default()
         };
         Self {
-            state: export(&broker, &access, round.since, Duration::ZERO, Duration::ZERO),
+            seal: SealWatch::new(&broker, &access),
+            state: export(&broker, &access, round.since, None, Duration::ZERO),
             broker,
             access,
             round,
@@ -163,7 +199,7 @@ impl ConsumerFeed {
     /// Starts the export that follows the one that ended at `cursor`.
     fn start_export(&mut self, cursor: pb::ConsumerCursor, more: bool) {
         if more {
-            self.state = export(&self.broker, &self.access, cursor, Duration::ZERO, Duration::ZERO);
+            self.state = export(&self.broker, &self.access, cursor, None, Duration::ZERO);
             return;
         }
         let round = std::mem::take(&mut self.round);
@@ -177,6 +213,7 @@ impl ConsumerFeed {
         let kib = u32::try_from(round.bytes >> 10).unwrap_or(u32::MAX);
         let delay = EXPORT_INTERVAL + (DELAY_PER_KIB * kib).min(DELAY_MAX);
         let wait = if self.is_idle { IDLE_WAIT } else { Duration::ZERO };
-        self.state = export(&self.broker, &self.access, self.round.since, delay, wait);
+        let seal = std::mem::replace(&mut self.seal, SealWatch::new(&self.broker, &self.access));
+        self.state = export(&self.broker, &self.access, self.round.since, Some((delay, seal)), wait);
     }
 }
