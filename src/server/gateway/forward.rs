@@ -17,7 +17,7 @@ use tower::{Service as _, ServiceExt as _};
 
 use super::body::{RequestBody, ResponseBody, is_session};
 use super::error::LinkDown;
-use super::link::Link;
+use super::link::{Lane, Link};
 use super::{Gateway, caller};
 use crate::base::retry::cause;
 use crate::base::{ForwardedCaller, ForwardedMode, error_chain, metric_names as names, reason};
@@ -148,14 +148,12 @@ async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) 
         let message = format!("cluster {cluster:?} is unreachable: {why}; the request was not sent");
         ServiceError::new(reason::CLUSTER_UNREACHABLE, message)
     };
-    let permit = link.call_permits.clone().try_acquire_owned().map_err(|_| {
+    let (lane, permit) = link.admit(Lane::preferred_for(request.uri().path())).ok_or_else(|| {
         let message =
             format!("too many requests to cluster {cluster:?} are in flight; the request was not sent; try again");
         ServiceError::new(reason::OVERLOADED, message)
     })?;
-    let method = request.uri().path().rsplit('/').next();
-    let is_bulk = matches!(method, Some("ReadSession" | "ConsumeSession"));
-    let (mut channel, wide_window) = link.channel_for(is_bulk).map_err(|LinkDown(why)| unreachable(why))?;
+    let mut channel = link.channel_for(lane).map_err(|LinkDown(why)| unreachable(why))?;
     let mode = context.mode();
     let caller = identify(&context, mode, &link, cluster)?;
     metrics::counter!(names::GATEWAY_FORWARDED_REQUESTS_TOTAL).increment(1);
@@ -204,5 +202,5 @@ async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) 
         };
         interrupted(why, is_session)
     };
-    Ok(response.map(|body| ResponseBody::until(end, is_session, (permit, wide_window, ends_request), body)))
+    Ok(response.map(|body| ResponseBody::until(end, is_session, (permit, ends_request), body)))
 }

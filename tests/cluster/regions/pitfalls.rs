@@ -237,3 +237,22 @@ async fn stalled_forwarded_readers_do_not_block_mirrors() {
     assert_eq!(link.open_calls, READERS, "the readers stayed stalled: {link:?}");
     drop(readers);
 }
+
+/// After a region failover, every session of the previous writer is forwarded.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_node_forwards_hundreds_of_sessions() {
+    const READERS: u32 = 300;
+    let (eu, us) = two_regions().await;
+    let client = us.client().of_cluster("eu").unwrap();
+    let (eu, us) = (&eu.node, &us.node);
+    create(eu, spec(ORDERS)).await;
+    let mut readers = Vec::new();
+    for _ in 0..READERS {
+        readers.push(client.reader(ORDERS).open().await.unwrap());
+    }
+    assert_eq!(links(us).await[0].open_calls, READERS);
+    publish(&History::default(), eu, ORDERS, 1).await.unwrap();
+    for reader in &mut readers {
+        assert!(reader.next().await.unwrap().is_some());
+    }
+}

@@ -2,6 +2,7 @@
 //! reconnection.
 
 mod identity;
+mod lanes;
 mod set;
 
 use std::error::Error;
@@ -14,13 +15,15 @@ use std::time::{Duration, Instant};
 use futures_util::TryFutureExt as _;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::identity::check_identity;
+pub(super) use self::lanes::Lane;
+use self::lanes::Lanes;
 pub(super) use self::set::{LinkSet, follow_request};
 use super::error::{CallError, LinkDown};
 use super::liveness::{LastReceived, Liveness, RemoteFeed};
@@ -52,19 +55,6 @@ const PREFERRED_ADDRESS_DELAY: Duration = Duration::from_secs(60);
 /// checks.
 const PARTITIONED_CHECKS: u32 = 2;
 const PARTITIONED_RETRY_CHECKS: u32 = 12;
-/// Maximum number of calls in flight over a link. Each call may buffer up to [`STREAM_WINDOW`] unread bytes.
-pub const CALLS_MAX: usize = 128;
-const STREAM_WINDOW: u32 = 1 << 20;
-/// The HTTP/2 flow-control window of the connection for forwarded calls. It is large enough that calls with unread
-/// responses cannot block other calls.
-const CONNECTION_WINDOW: u32 = (CALLS_MAX as u32 + 1) * STREAM_WINDOW;
-/// Maximum number of read and consume sessions that get a larger flow-control window on a separate connection.
-///
-/// HTTP/2 delivers one window per round trip, so [`STREAM_WINDOW`] allows only 7 MB/s with a round trip of 150 ms. A
-/// large window for every call would use too much memory.
-const WIDE_SESSIONS_MAX: usize = 16;
-const WIDE_STREAM_WINDOW: u32 = 8 << 20;
-const WIDE_CONNECTION_WINDOW: u32 = (WIDE_SESSIONS_MAX as u32 + 1) * WIDE_STREAM_WINDOW;
 /// HTTP/2 flow-control windows for mirrored shards. The per-shard window lets one shard saturate a fast link with a 150
 /// ms round trip. The connection window bounds the total memory of all shards.
 const MIRROR_WINDOW: u32 = 16 << 20;
@@ -108,9 +98,9 @@ struct Connection {
 /// The data connections of a link.
 #[derive(Clone)]
 struct Channels {
-    calls: Channel,
-    /// The connection for read and consume sessions that get the larger flow-control window, [`WIDE_STREAM_WINDOW`].
     wide: Channel,
+    normal: Channel,
+    narrow: Channel,
     /// The connection for mirroring and failover calls, which slow clients must never block.
     mirrors: Channel,
 }
@@ -136,8 +126,7 @@ pub(super) struct Link {
     /// Notified when reconnecting may succeed, because the other cluster has just called this node, or because the
     /// links in the catalog have changed.
     retry_now: Notify,
-    pub(super) call_permits: Arc<Semaphore>,
-    wide_sessions: Arc<Semaphore>,
+    lanes: Lanes,
     calls: AtomicU64,
     /// Set once the other cluster has reported that it checks the grants of forwarded users.
     enforces_users: AtomicBool,
@@ -161,8 +150,7 @@ impl Link {
             ended: CancellationToken::new(),
             retry_now: Notify::new(),
             broken: Notify::new(),
-            call_permits: Arc::new(Semaphore::new(CALLS_MAX)),
-            wide_sessions: Arc::new(Semaphore::new(WIDE_SESSIONS_MAX)),
+            lanes: Lanes::new(),
             calls: AtomicU64::new(0),
             enforces_users: AtomicBool::new(false),
             last_bulk: LastReceived::default(),
@@ -216,26 +204,30 @@ impl Link {
             since_us: state.since_us,
             connects: state.connects,
             calls: self.calls.load(Ordering::Relaxed),
-            open_calls: u32::try_from(CALLS_MAX - self.call_permits.available_permits()).unwrap_or(0),
+            open_calls: u32::try_from(self.lanes.open_calls()).unwrap_or(u32::MAX),
             remote_nodes: u32::try_from(state.learned.len()).unwrap_or(u32::MAX),
         }
     }
 
-    /// Returns the connection for calls, or the reason why the link is down.
+    /// Returns the connection for this cluster's own calls, or the reason why the link is down.
     fn channel(&self) -> Result<Channel, LinkDown> {
-        Ok(self.channel_for(false)?.0)
+        self.channel_for(Lane::Normal)
     }
 
-    /// Like [`channel`](Self::channel), but puts a read or consume session (`is_bulk`) on the connection with large
-    /// flow-control windows, unless that connection has reached its session limit. Hold the returned permit until the
-    /// call ends.
-    pub(super) fn channel_for(&self, is_bulk: bool) -> Result<(Channel, Option<OwnedSemaphorePermit>), LinkDown> {
+    /// Admits a forwarded call, unless too many are in flight. Hold the permit until the call ends.
+    pub(super) fn admit(&self, preferred: Lane) -> Option<(Lane, OwnedSemaphorePermit)> {
+        self.lanes.admit(preferred)
+    }
+
+    /// Returns the connection of a lane, or the reason why the link is down.
+    pub(super) fn channel_for(&self, lane: Lane) -> Result<Channel, LinkDown> {
         let channels = self.channels()?;
         self.calls.fetch_add(1, Ordering::Relaxed);
-        if is_bulk && let Ok(permit) = self.wide_sessions.clone().try_acquire_owned() {
-            return Ok((channels.wide, Some(permit)));
-        }
-        Ok((channels.calls, None))
+        Ok(match lane {
+            Lane::Wide => channels.wide,
+            Lane::Normal => channels.normal,
+            Lane::Narrow => channels.narrow,
+        })
     }
 
     /// Returns a client on the mirror connection, or the reason why the link is down.
@@ -480,8 +472,9 @@ impl Link {
             hello,
             channels: Channels {
                 // Connect eagerly, so that the first call does not wait.
-                calls: connect().await?,
-                wide: connect_lazily(WIDE_STREAM_WINDOW, WIDE_CONNECTION_WINDOW),
+                normal: connect().await?,
+                wide: connect_lazily(Lane::Wide.stream_window(), Lane::Wide.connection_window()),
+                narrow: connect_lazily(Lane::Narrow.stream_window(), Lane::Narrow.connection_window()),
                 mirrors: connect_lazily(MIRROR_WINDOW, MIRRORS_WINDOW),
             },
             welcome,
@@ -569,8 +562,8 @@ fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     Ok(endpoint
         .connect_timeout(RESPONSE_TIMEOUT)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_stream_window_size(Lane::Normal.stream_window())
+        .initial_connection_window_size(Lane::Normal.connection_window())
         .http2_keep_alive_interval(HEALTH_CHECK_INTERVAL)
         .keep_alive_timeout(RESPONSE_TIMEOUT)
         .keep_alive_while_idle(true)
