@@ -51,9 +51,9 @@ async fn wait_for_consumer(client: &Client, stream: &str) -> Result<()> {
 }
 
 /// Publishes until stopped, and returns the longest time that a message waited for its ack.
-async fn publish(client: &Client, stream: &str, stop: &CancellationToken) -> Result<Duration> {
+async fn publish(client: &Client, stream: &str, payloads: &Payloads, stop: &CancellationToken) -> Result<Duration> {
     let publisher = client.publisher(stream).open().await?;
-    let message = Message::new(format!("{stream}.0"), Payloads::new(MESSAGE_BYTES, 0).nth(0));
+    let message = Message::new(format!("{stream}.0"), payloads.nth(0));
     let mut longest = Duration::ZERO;
     tokio::time::sleep(PUBLISH_INTERVAL.mul_f64(rand::random())).await;
     while !stop.is_cancelled() {
@@ -99,7 +99,7 @@ async fn fail_over(lab: &Lab, streams: &[String]) -> Result<[Duration; 3]> {
         wait_for_consumer(&us, stream).await?;
     }
 
-    let stop = CancellationToken::new();
+    let (stop, payloads) = (CancellationToken::new(), Payloads::new(MESSAGE_BYTES, 0));
     let planned = async {
         let _stop = stop.drop_guard_ref();
         tokio::time::sleep(lab.warmup * 2).await;
@@ -110,7 +110,7 @@ async fn fail_over(lab: &Lab, streams: &[String]) -> Result<[Duration; 3]> {
         tokio::time::sleep(lab.warmup * 2).await;
         anyhow::Ok(took)
     };
-    let publishers = try_join_all(streams.iter().map(|stream| publish(&eu, stream, &stop)));
+    let publishers = try_join_all(streams.iter().map(|stream| publish(&eu, stream, &payloads, &stop)));
     let workers = try_join_all(streams.iter().map(|stream| work(&eu, stream, &stop)));
     let (planned, pauses, _) = tokio::try_join!(planned, publishers, workers)?;
 
