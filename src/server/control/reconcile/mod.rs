@@ -6,7 +6,6 @@
 //!
 //! Every step is idempotent and derived from the current state, so the reconciler can be interrupted at any point.
 
-mod copies;
 mod create;
 mod dropped;
 
@@ -14,6 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 
 use self::create::{CreationChecks, create};
@@ -38,6 +38,10 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of replicas deleted in one run of the reconciler. Each deletion takes several fsyncs and delays
 /// stream creation.
 const CLEARED_PER_ROUND_MAX: usize = 16;
+
+/// Maximum number of active streams that are updated concurrently, so that their log entries share fsyncs. A region
+/// failover changes many streams at once, and each rejects publishes until its shards have applied the change.
+const CONCURRENT_UPDATES_MAX: usize = 64;
 
 /// Scans of all streams use at most 1/N of the reconciler's time, where N is this value. With 10,000 streams that
 /// allows about one scan per second.
@@ -126,42 +130,45 @@ async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, Pro
     if control.local.peers.is_some() {
         purge_to_floors(control).await;
     }
-    let mut copies = Vec::new();
-    for id in queue.streams.clone() {
-        let Some(stream) = control.local.view.stream_by_id(id) else {
-            queue.streams.remove(&id);
-            continue;
-        };
+    let queued = queue
+        .streams
+        .iter()
+        .filter_map(|id| control.local.view.stream_by_id(*id));
+    let streams: Vec<_> = queued.collect();
+    let active = streams.iter().filter(|stream| stream.state == v1::StreamState::Active);
+    futures_util::stream::iter(active)
+        .for_each_concurrent(CONCURRENT_UPDATES_MAX, |stream| async move {
+            finish_step(control, stream, update(control, stream).await).await;
+        })
+        .await;
+    for stream in &streams {
         let result = match stream.state {
-            v1::StreamState::Creating => create(control, &stream, &mut queue.checks).await.map(|created| {
+            v1::StreamState::Creating => create(control, stream, &mut queue.checks).await.map(|created| {
                 if created == Progress::Pending {
                     done = created;
                 }
             }),
-            v1::StreamState::Active if stream.copy.is_some() => {
-                copies.push(stream);
-                continue;
-            }
-            v1::StreamState::Active => update(control, &stream).await,
-            v1::StreamState::Removed => delete_removed_stream(control, &stream).await,
-            v1::StreamState::Unspecified => Ok(()),
+            v1::StreamState::Removed => delete_removed_stream(control, stream).await,
+            v1::StreamState::Active | v1::StreamState::Unspecified => continue,
         };
-        let result = result.and(report_updated_shards(control, &stream).await);
-        if let Err(error) = result {
-            // If leadership changed, the next leader repeats the step. A failed group must block only its own streams.
-            tracing::debug!(stream = %stream.spec.name, %error, "cannot reconcile the stream; retrying");
-        }
-        if is_reconciled(control, &stream) {
-            queue.streams.remove(&id);
-        }
+        finish_step(control, stream, result).await;
     }
-    copies::update_copies(control, &copies, &mut queue.streams).await;
+    let unfinished = streams.iter().filter(|stream| !is_reconciled(control, stream));
+    queue.streams = unfinished.map(|stream| stream.id).collect();
     if all {
         report_unknown_shards(control);
         queue.schedule_full_scan(begun.elapsed());
         delete_dropped_shards(control).await;
     }
     Ok(done)
+}
+
+/// Reports the shards that a step has updated, and logs a failure. A failed group must block only its own streams. If
+/// leadership changed, the next leader repeats the step.
+async fn finish_step(control: &Control, stream: &StreamView, result: Result<(), ProposeError>) {
+    if let Err(error) = result.and(report_updated_shards(control, stream).await) {
+        tracing::debug!(stream = %stream.spec.name, %error, "cannot reconcile the stream; retrying");
+    }
 }
 
 /// Returns true if this node has nothing left to do for the stream. New work arises only if the stream's catalog record
