@@ -281,9 +281,10 @@ fn describe(plan: &StreamPlan, restored: &RestoredStream) {
     if !restored.disabled_settings.is_empty() {
         output::warning(format_args!(
             "{name}: settings that would delete or add messages at once are disabled; to enable them, run `mainstem \
-             stream edit {} {}`",
+             stream edit {} {} --namespace {}`",
             restored.stream,
             Vec::from_iter(flags).join(" "),
+            restored.namespace,
         ));
     }
 }
@@ -330,7 +331,8 @@ impl Restorer<'_> {
             stream = filled.map_err(|mut failure| {
                 failure.outcome = format!(
                     "{name} may be incomplete, and rejects publishes and reads until it is complete. Repeat the \
-                     command to resume, or abandon the restore with `mainstem stream rm {name}`"
+                     command to resume, or abandon the restore with `mainstem stream rm {name} --namespace \
+                     {namespace}`"
                 )
                 .into();
                 failure
@@ -338,7 +340,8 @@ impl Restorer<'_> {
         }
         if name != plan.spec.name && plan.spec.name.starts_with("KV_") {
             warnings.push(format!(
-                "the keys keep the subjects of the original bucket, so read them with `mainstem sub {name}`"
+                "the keys keep the subjects of the original bucket, so read them with `mainstem sub {name} \
+                 --namespace {namespace}`"
             ));
         }
         Ok(RestoredStream {

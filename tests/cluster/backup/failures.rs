@@ -46,6 +46,7 @@ async fn damaged_backup_never_yields_a_usable_stream_and_the_restore_resumes_aft
     fs::write(&segment, flipped).unwrap();
     shell.fails(1, VERIFY, "does not match its SHA-256 digest");
     shell.fails(1, RESTORE, "does not match its SHA-256 digest");
+    shell.fails(1, RESTORE, "`mainstem stream rm copy --namespace default`");
     for line in ["sub copy --retry-for 0s", "pub copy x"] {
         let output = shell.command(line).output().unwrap();
         let error = String::from_utf8_lossy(&output.stderr);
