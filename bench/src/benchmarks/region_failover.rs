@@ -20,8 +20,8 @@ use crate::report::{Goal, Row};
 
 const CONSUMER: &str = "workers";
 const STREAMS: usize = 200;
-/// Interval between the messages of each stream during a failover.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
+/// Messages per second and stream during a failover.
+const RATES: [u32; 2] = [1, 5];
 const MESSAGES_PER_TICK: u64 = 100;
 const TICK: Duration = Duration::from_millis(10);
 /// Interval at which the consumer's position is read in each region.
@@ -51,16 +51,22 @@ async fn wait_for_consumer(client: &Client, stream: &str) -> Result<()> {
 }
 
 /// Publishes until stopped, and returns the longest time that a message waited for its ack.
-async fn publish(client: &Client, stream: &str, payloads: &Payloads, stop: &CancellationToken) -> Result<Duration> {
+async fn publish(
+    client: &Client,
+    stream: &str,
+    payloads: &Payloads,
+    interval: Duration,
+    stop: &CancellationToken,
+) -> Result<Duration> {
     let publisher = client.publisher(stream).open().await?;
     let message = Message::new(format!("{stream}.0"), payloads.nth(0));
     let mut longest = Duration::ZERO;
-    tokio::time::sleep(PUBLISH_INTERVAL.mul_f64(rand::random())).await;
+    tokio::time::sleep(interval.mul_f64(rand::random())).await;
     while !stop.is_cancelled() {
         let begin = Instant::now();
         publisher.publish(&message).await?.await?;
         longest = longest.max(begin.elapsed());
-        tokio::time::sleep(PUBLISH_INTERVAL).await;
+        tokio::time::sleep(interval).await;
     }
     publisher.close().await?;
     Ok(longest)
@@ -81,9 +87,18 @@ async fn work(client: &Client, stream: &str, stop: &CancellationToken) -> Result
     Ok(consumer.close().await?)
 }
 
-/// Runs one planned failover under load, and then a forced one in the other direction with the link cut. Returns their
-/// durations, and the longest pause of a stream in the planned one.
-async fn fail_over(lab: &Lab, streams: &[String]) -> Result<[Duration; 3]> {
+/// The result of one round.
+struct Round {
+    planned: Duration,
+    /// The longest time that a message waited for its ack.
+    pause: Duration,
+    forced: Duration,
+    /// Number of cores that the nodes used before the failover.
+    cores: f64,
+}
+
+/// Runs one planned failover under load, and then a forced one in the other direction with the link cut.
+async fn fail_over(lab: &Lab, streams: &[String], interval: Duration) -> Result<Round> {
     let regions = Regions::start(lab).await?;
     let (eu, us) = (regions.eu.client().await?, regions.us.client().await?);
     create_streams(&eu, streams.len()).await?;
@@ -103,39 +118,65 @@ async fn fail_over(lab: &Lab, streams: &[String]) -> Result<[Duration; 3]> {
     let planned = async {
         let _stop = stop.drop_guard_ref();
         tokio::time::sleep(lab.warmup * 2).await;
+        let cpu = || anyhow::Ok(regions.eu.cpu()? + regions.us.cpu()?);
+        let (before, begin) = (cpu()?, Instant::now());
+        tokio::time::sleep(lab.warmup).await;
+        let cores = cpu()?.saturating_sub(before).div_duration_f64(begin.elapsed());
         let begin = Instant::now();
         let command = ["region", "failover", "--from", "eu", "--yes"];
         regions.us.command(lab, &command).await?;
         let took = begin.elapsed();
         tokio::time::sleep(lab.warmup * 2).await;
-        anyhow::Ok(took)
+        anyhow::Ok((took, cores))
     };
-    let publishers = try_join_all(streams.iter().map(|stream| publish(&eu, stream, &payloads, &stop)));
+    let publishers = try_join_all(
+        streams
+            .iter()
+            .map(|stream| publish(&eu, stream, &payloads, interval, &stop)),
+    );
     let workers = try_join_all(streams.iter().map(|stream| work(&eu, stream, &stop)));
-    let (planned, pauses, _) = tokio::try_join!(planned, publishers, workers)?;
+    let ((planned, cores), pauses, _) = tokio::try_join!(planned, publishers, workers)?;
 
     regions.gate.send_replace(false);
     let begin = Instant::now();
     let command = ["region", "failover", "--from", "us", "--force", "--yes"];
     regions.eu.command(lab, &command).await?;
-    Ok([planned, pauses.into_iter().max().unwrap_or_default(), begin.elapsed()])
+    Ok(Round {
+        planned,
+        pause: pauses.into_iter().max().unwrap_or_default(),
+        forced: begin.elapsed(),
+        cores,
+    })
 }
 
 pub async fn many_streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let count = if lab.quick { STREAMS / 10 } else { STREAMS };
     let streams: Vec<String> = (0..count).map(|n| format!("s{n}")).collect();
-    let mut rounds = Vec::new();
-    for _ in 0..lab.rounds.min(3) {
-        rounds.push(fail_over(lab, &streams).await?);
-    }
-    let mut rows = rows_of(lab, name, rounds.len());
+    let round_count = lab.rounds.min(3);
+    let mut rows = rows_of(lab, name, round_count);
     rows.condition("streams", count);
-    rows.condition("load", "5 messages a second and one worker per stream");
-    let targets = [("planned", 10.0), ("pause", 1.0), ("forced", 5.0)];
-    for (at, (row, limit)) in targets.into_iter().enumerate() {
-        let seconds: Vec<f64> = rounds.iter().map(|round| round[at].as_secs_f64()).collect();
-        let goal = Some(Goal::ValueBelow(limit));
-        rows.push(&format!("{name}/{row}"), "s", &seconds, None, goal, None);
+    for rate in RATES {
+        let mut rounds = Vec::new();
+        for _ in 0..round_count {
+            rounds.push(fail_over(lab, &streams, Duration::from_secs(1) / rate).await?);
+        }
+        rows.condition("load", format!("{rate} msg/s and one worker per stream"));
+        let mut push = |row: &str, unit, limit: Option<f64>, value: fn(&Round) -> f64| {
+            let values: Vec<f64> = rounds.iter().map(value).collect();
+            let goal = limit.map(Goal::ValueBelow);
+            rows.push(
+                &format!("{name}/{rate}-per-second/{row}"),
+                unit,
+                &values,
+                None,
+                goal,
+                None,
+            );
+        };
+        push("planned", "s", Some(10.0), |round| round.planned.as_secs_f64());
+        push("pause", "s", Some(1.0), |round| round.pause.as_secs_f64());
+        push("forced", "s", Some(5.0), |round| round.forced.as_secs_f64());
+        push("load", "cores", None, |round| round.cores);
     }
     Ok(rows.done())
 }
