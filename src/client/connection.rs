@@ -11,7 +11,7 @@ pub(crate) mod liveness;
 pub(crate) mod redirect;
 mod version;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -64,6 +64,8 @@ pub(crate) struct Connection {
     bearer: Option<Bearer>,
     /// Forwarding connections for streams that live in linked clusters, by stream name.
     remote_streams: Mutex<HashMap<String, Arc<Connection>>>,
+    /// The addresses at which a call has succeeded. Forwarding connections share the set with their parent.
+    accepted: Arc<Mutex<HashSet<String>>>,
     /// Whether the cluster is known to run at version 2 or later.
     has_version_2: AtomicBool,
 }
@@ -112,7 +114,7 @@ impl Address {
 
 impl Connection {
     pub(crate) fn new(config: ClientConfig) -> Result<Arc<Self>, ClientError> {
-        Self::build(None, None, config)
+        Self::build(None, None, config, Arc::default())
     }
 
     /// Creates a connection whose calls are forwarded to the linked cluster with this name.
@@ -125,14 +127,19 @@ impl Connection {
             learn_nodes: false,
             ..self.config.clone()
         };
-        let linked = Self::build(Some(cluster.parse().map_err(bad)?), self.bearer.clone(), config)?;
+        let linked = Self::build(
+            Some(cluster.parse().map_err(bad)?),
+            self.bearer.clone(),
+            config,
+            Arc::clone(&self.accepted),
+        )?;
         linked.inherit_failures(self);
         Ok(linked)
     }
 
     /// Creates a connection to the same cluster that authenticates with this key.
     pub(crate) fn with_bearer(&self, bearer: Bearer) -> Result<Arc<Self>, ClientError> {
-        let connection = Self::build(self.linked.clone(), Some(bearer), self.config.clone())?;
+        let connection = Self::build(self.linked.clone(), Some(bearer), self.config.clone(), Arc::default())?;
         for address in &connection.config.addresses {
             connection.endpoint(address)?;
         }
@@ -143,6 +150,7 @@ impl Connection {
         linked: Option<MetadataValue<Ascii>>,
         bearer: Option<Bearer>,
         config: ClientConfig,
+        accepted: Arc<Mutex<HashSet<String>>>,
     ) -> Result<Arc<Self>, ClientError> {
         config.check()?;
         let addresses = config.addresses.iter().map(|name| Address::new(name)).collect();
@@ -155,6 +163,7 @@ impl Connection {
             linked,
             bearer,
             remote_streams: Mutex::default(),
+            accepted,
             has_version_2: AtomicBool::new(false),
         }))
     }
@@ -192,6 +201,7 @@ impl Connection {
         let index = self.choose(Some(stream));
         self.check_forwarding(index)
             .await
+            .map_err(|error| self.check_rejection(index, error))
             .inspect_err(|e| self.fail_over(index, e))?;
         let channel = self.channel(&self.address(index).name)?;
         Ok((index, InterceptedService::new(channel, self.destination(index))))
@@ -267,12 +277,13 @@ impl Connection {
         good.or_else(wanted).unwrap_or(0)
     }
 
-    /// Clears the failure state of the address at `index`.
+    /// Records that a call to the address at `index` has succeeded.
     pub(crate) fn mark_reachable(&self, index: usize) {
         let address = self.address(index);
-        let mut failed = address.failed.lock();
-        if failed.is_some() {
-            *failed = None;
+        *address.failed.lock() = None;
+        let mut accepted = self.accepted.lock();
+        if !accepted.contains(&address.name) {
+            accepted.insert(address.name.clone());
         }
     }
 

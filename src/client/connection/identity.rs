@@ -129,8 +129,26 @@ impl Connection {
         if error.retry == RetryClass::CannotWork && self.is_foreign(index, channel).await {
             self.foreign_server_error(index)
         } else {
-            error
+            self.check_rejection(index, error)
         }
+    }
+
+    /// Makes the rejection of a key retryable if only other servers have accepted the key. The configured addresses can
+    /// include another region, in which the key is not valid.
+    pub(super) fn check_rejection(&self, index: usize, error: ClientError) -> ClientError {
+        if error.reason != reason::BAD_CREDENTIAL || !self.is_configured(index) {
+            return error;
+        }
+        let address = self.address(index);
+        let accepted = self.accepted.lock();
+        if accepted.is_empty() || accepted.contains(&address.name) {
+            return error;
+        }
+        let message = format!(
+            "the server at {} rejects a key that other servers have accepted: {}",
+            address.name, error.message
+        );
+        ClientError::local(Code::Unavailable, reason::NOT_THIS_CLUSTER, message)
     }
 
     /// Checks the result of opening a session. Fails with `NOT_THIS_CLUSTER` if the server does not belong to the

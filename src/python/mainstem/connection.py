@@ -78,6 +78,8 @@ class Connection(Live):
         self._leaders: dict[str, Address] = {}
         self._linked: dict[str, Connection] = {}
         self._cluster_id = ""
+        # The addresses at which a call has succeeded.
+        self._accepted: set[str] = set()
         self._discovered_at = -_DISCOVERY_INTERVAL
         self._has_version_2 = False
         self._has_skipped_address = False
@@ -200,7 +202,7 @@ class Connection(Live):
             self._linked[cluster] = Connection(config, is_redirect=True)
         linked = self._linked[cluster]
         # It calls the same nodes as this connection.
-        linked._cluster_id = self._cluster_id
+        linked._cluster_id, linked._accepted = self._cluster_id, self._accepted
         known = {address.name: address for address in linked._addresses}
         for address in self._addresses:
             if address.name not in known:
@@ -229,6 +231,25 @@ class Connection(Live):
             return None
         self._addresses.append(Address(name, given=False))
         return self._addresses[-1]
+
+    def check_rejection(self, address: Address, error: MainstemError) -> MainstemError:
+        """Makes the rejection of a key retryable if only other servers have accepted the key.
+
+        The configured addresses can include another region, in which the key is not valid.
+        """
+        only_others_accepted = bool(self._accepted) and address.name not in self._accepted
+        if error.reason != "BAD_CREDENTIAL" or not address.given or not only_others_accepted:
+            return error
+        return Unavailable(
+            f"the server at {address.name} rejects a key that other servers have accepted: {error}",
+            reason="NOT_THIS_CLUSTER",
+            retry=Retry.DID_NOT_HAPPEN,
+            code=StatusCode.UNAVAILABLE,
+        )
+
+    def _mark_reachable(self, address: Address) -> None:
+        address.failed_at = -AVOID_SECONDS
+        self._accepted.add(address.name)
 
     def move_on(self, address: Address, error: MainstemError) -> None:
         """Records a failure. The next attempt goes to the node that the error names, or else to another address."""
@@ -357,7 +378,7 @@ class Connection(Live):
             answer: A = await call(request, timeout=timeout, metadata=self._metadata(address, here=here))
             return answer
         except grpc.aio.AioRpcError as error:
-            raise self._closed_or(error_of_rpc(error)) from None
+            raise self._closed_or(self.check_rejection(address, error_of_rpc(error))) from None
         except asyncio.CancelledError:
             # Closing the channel cancels its calls.
             if self._closed:
@@ -442,7 +463,7 @@ class Connection(Live):
                         raise after_all(first, repeat, may_have) from None
                     await asyncio.sleep(pause)
             else:
-                address.failed_at = -AVOID_SECONDS
+                self._mark_reachable(address)
                 await self._discover_nodes(address)
                 return answer
 
@@ -526,7 +547,7 @@ class Connection(Live):
         if kind != "opened":
             session.cancel()
             raise MainstemError("the first frame of the session was not `opened`", reason="BAD_ANSWER")
-        address.failed_at = -AVOID_SECONDS
+        self._mark_reachable(address)
         session.name = f"{method.path.rpartition('/')[2]} of {stream}"
         _log.info("%s is connected to %s", session.name, address.name)
         try:

@@ -115,7 +115,7 @@ class Session(Generic[Q, A]):
             try:
                 response: A = reading.result()
             except grpc.aio.AioRpcError as error:
-                raise self.failed(error_of_rpc(error)) from None
+                raise self.failed(self._connection.check_rejection(self.address, error_of_rpc(error))) from None
             except asyncio.CancelledError:
                 raise self.failed(lost("the session was cancelled")) from None
             if response is grpc.aio.EOF:

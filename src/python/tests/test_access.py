@@ -8,6 +8,7 @@ import secrets
 import subprocess
 import traceback
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -162,6 +163,19 @@ def test_a_denial_does_not_mark_a_node_as_failed(closed: ClosedCluster) -> None:
             assert await client._connection.answers(address)
 
     asyncio.run(main())
+
+
+def test_servers_of_another_cluster_are_skipped(closed: ClosedCluster, server: Server, stream: str) -> None:
+    create_resources(closed.admin, stream)
+    for index in range(len(operations(closed.admin, stream))):
+        with ExitStack() as first:
+            proxy = first.enter_context(Proxy(closed.address))
+            servers = [proxy.address, server.address, closed.address]
+            with Client(servers, key_file=closed.admin_key_file, learn=False) as client:
+                client.whoami()
+                first.close()
+                operations(client, stream)[index]()
+                assert client.whoami().user == "admin"
 
 
 def test_whoami(closed: ClosedCluster, client: Client, stream: str) -> None:

@@ -252,3 +252,28 @@ async fn revoked_key_ends_sessions_on_discovered_nodes() {
     denied(bad_key, app.reader("s").open()).await;
     denied(bad_key, app.get_stream("s")).await;
 }
+
+/// An application lists the servers of two regions, and its key is valid in only the first.
+#[tokio::test]
+async fn servers_of_another_cluster_are_skipped() {
+    let (mut home, other) = tokio::join!(Node::start(Options::plain()), Node::start(Options::plain()));
+    let admin = close(&home).await;
+    admin.create_stream(StreamConfig::new("s").build()).await.unwrap();
+    let mut config = ClientConfig::new([home.client_addr(), other.client_addr()]);
+    config.retry_for = Duration::from_secs(1);
+    let key = create_app(&admin, ">").await;
+    let client = Client::new(config).unwrap().with_key(key.clone()).unwrap();
+    client.who_am_i().await.unwrap();
+
+    home.set_client_listen(&home.client_addr());
+    home.kill9().await;
+    let error = client.who_am_i().await.unwrap_err();
+    assert!(!error.is_access_denied(), "{error}");
+    let restart = async {
+        home.launch();
+        home.ready().await;
+    };
+    let (publisher, ()) = tokio::join!(client.publisher("s").open(), restart);
+    publisher.unwrap().close().await.unwrap();
+    assert_eq!(client.who_am_i().await.unwrap().credential_id, key.id());
+}
