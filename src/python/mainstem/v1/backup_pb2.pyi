@@ -139,28 +139,32 @@ class BeginRestoreResponse(_message.Message):
     def __init__(self, stream: _Optional[_Union[_types_pb2.Stream, _Mapping]] = ..., tails: _Optional[_Iterable[int]] = ..., disabled_settings: _Optional[_Iterable[str]] = ..., resumed: bool = ..., finished: bool = ...) -> None: ...
 
 class RestoreShardRequest(_message.Message):
-    __slots__ = ("namespace", "name", "stream_id", "shard", "pieces", "until_us")
+    __slots__ = ("namespace", "name", "stream_id", "shard", "pieces", "until_us", "after")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     PIECES_FIELD_NUMBER: _ClassVar[int]
     UNTIL_US_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     stream_id: str
     shard: int
     pieces: _containers.RepeatedCompositeFieldContainer[BackupPiece]
     until_us: int
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., shard: _Optional[int] = ..., pieces: _Optional[_Iterable[_Union[BackupPiece, _Mapping]]] = ..., until_us: _Optional[int] = ...) -> None: ...
+    after: int
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., shard: _Optional[int] = ..., pieces: _Optional[_Iterable[_Union[BackupPiece, _Mapping]]] = ..., until_us: _Optional[int] = ..., after: _Optional[int] = ...) -> None: ...
 
 class RestoreShardResponse(_message.Message):
-    __slots__ = ("tail", "reached_until")
+    __slots__ = ("tail", "reached_until", "leader")
     TAIL_FIELD_NUMBER: _ClassVar[int]
     REACHED_UNTIL_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
     tail: int
     reached_until: bool
-    def __init__(self, tail: _Optional[int] = ..., reached_until: bool = ...) -> None: ...
+    leader: _types_pb2.ShardLeader
+    def __init__(self, tail: _Optional[int] = ..., reached_until: bool = ..., leader: _Optional[_Union[_types_pb2.ShardLeader, _Mapping]] = ...) -> None: ...
 
 class FinishRestoreRequest(_message.Message):
     __slots__ = ("namespace", "name", "stream_id", "shards")

@@ -420,18 +420,20 @@ class ShardMoveReport(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., stream: _Optional[str] = ..., from_group: _Optional[int] = ..., to_group: _Optional[int] = ..., step: _Optional[str] = ..., started_us: _Optional[int] = ..., namespace: _Optional[str] = ..., index: _Optional[int] = ...) -> None: ...
 
 class Problem(_message.Message):
-    __slots__ = ("kind", "text", "next", "node_id", "group_id")
+    __slots__ = ("kind", "text", "next", "node_id", "group_id", "overdue_backup")
     KIND_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_ID_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_BACKUP_FIELD_NUMBER: _ClassVar[int]
     kind: ProblemKind
     text: str
     next: str
     node_id: int
     group_id: int
-    def __init__(self, kind: _Optional[_Union[ProblemKind, str]] = ..., text: _Optional[str] = ..., next: _Optional[str] = ..., node_id: _Optional[int] = ..., group_id: _Optional[int] = ...) -> None: ...
+    overdue_backup: str
+    def __init__(self, kind: _Optional[_Union[ProblemKind, str]] = ..., text: _Optional[str] = ..., next: _Optional[str] = ..., node_id: _Optional[int] = ..., group_id: _Optional[int] = ..., overdue_backup: _Optional[str] = ...) -> None: ...
 
 class SilentNode(_message.Message):
     __slots__ = ("node_id", "name", "reason", "last_heard_us")
