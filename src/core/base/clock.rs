@@ -1,4 +1,4 @@
-//! The node's clock. Choose the method by what the time is used for:
+//! The node's clock. Each method serves one purpose:
 //!
 //! | purpose | method | while the clock is in doubt |
 //! |---|---|---|

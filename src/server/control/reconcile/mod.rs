@@ -40,7 +40,7 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(5);
 const CLEARED_PER_ROUND_MAX: usize = 16;
 
 /// Maximum number of active streams that are updated concurrently, so that their log entries share fsyncs. A region
-/// failover changes many streams at once, and each rejects publishes until its shards have applied the change.
+/// failover changes many streams together, and each rejects publishes until its shards have applied the change.
 const CONCURRENT_UPDATES_MAX: usize = 64;
 
 /// Scans of all streams use at most 1/N of the reconciler's time, where N is this value. With 10,000 streams that
