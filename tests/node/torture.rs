@@ -53,8 +53,8 @@ fn shape_of_round(round: u64) -> Shape {
     }
 }
 
-/// For about half of the starts, returns flags for buffers so small that flushes, compactions and log purges run
-/// constantly.
+/// Returns the flags for a start: the defaults, buffers so small that flushes, compactions and log purges run
+/// constantly, or payload files for every commit.
 fn buffers(rng: &mut StdRng) -> Vec<String> {
     let small = [
         "--storage-log-write-buffer",
@@ -66,10 +66,10 @@ fn buffers(rng: &mut StdRng) -> Vec<String> {
         "--storage-blob-file",
         "1MiB",
     ];
-    if rng.random_bool(0.5) {
-        small.map(String::from).to_vec()
-    } else {
-        Vec::new()
+    match rng.random_range(0..3) {
+        0 => small.map(String::from).to_vec(),
+        1 => Options::plain().with_payload_files().flags,
+        _ => Vec::new(),
     }
 }
 

@@ -111,6 +111,10 @@ impl Node {
             log_write_buffer_bytes: 8 << 20,
             state_write_buffer_bytes: 8 << 20,
             block_cache_bytes: 1 << 20,
+            // Odd nodes use payload files for nearly all entries, and even nodes only for large ones.
+            payload_min_bytes: 0,
+            min_blob_bytes: if self.no % 2 == 1 { 96 } else { 1 << 10 },
+            blob_file_bytes: 64 << 10,
             ..StoreOptions::default()
         };
         Store::open(options, Some(NodeId::new(self.no as u64)))

@@ -17,10 +17,10 @@ use mainstem_harness::faults;
 const GROUP: GroupId = GroupId::new(7);
 
 /// A test directory. The fault library watches `data`, and `from` holds the snapshot sender's store.
-struct TestDir(PathBuf);
+pub(super) struct TestDir(pub PathBuf);
 
 impl TestDir {
-    fn data(&self) -> PathBuf {
+    pub fn data(&self) -> PathBuf {
         self.0.join("data")
     }
 
@@ -28,13 +28,13 @@ impl TestDir {
         self.0.join("from")
     }
 
-    fn command(&self, line: &str) {
+    pub fn command(&self, line: &str) {
         let response = faults::command(&self.0.join("socket"), line);
         assert!(matches!(response, Some(Ok(_))), "{line}: {response:?}");
     }
 
     /// Runs a role in a child process under the fault library. Returns its output and the result that it printed.
-    fn run(&self, role: &str, fault: &str) -> (Output, String) {
+    pub fn run(&self, role: &str, fault: &str) -> (Output, String) {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
             .args([
@@ -71,6 +71,7 @@ fn a_role() {
         "look" => append_then_lose_power(&dir, &fault),
         "install" => install(&dir, &fault),
         "work" => work(&dir, &fault),
+        "payload" => super::payload::crashes::workload(&dir, &fault),
         "open" => {
             dir.command(&fault);
             match open(&dir.data()) {

@@ -324,11 +324,11 @@ fn open_checks_lock_node_and_format() {
         "a failed open must not increment the incarnation"
     );
     drop(store);
-    let body = "mainstem-data 2\n";
+    let body = "mainstem-data 3\n";
     let text = format!("{body}crc {:08x}\n", crc32fast::hash(body.as_bytes()));
     std::fs::write(dir.path().join("FORMAT"), text).unwrap();
     match Store::open(options(dir.path()), None).map(|_| ()) {
-        Err(OpenError::NewerFormat { found: 2, known: 1, .. }) => {}
+        Err(OpenError::NewerFormat { found: 3, known: 2, .. }) => {}
         other => panic!("{other:?}"),
     }
 }

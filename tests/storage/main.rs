@@ -7,6 +7,7 @@ mod embedded_wal;
 mod failed_syncs;
 mod ingest_benchmark;
 mod log;
+mod payload;
 mod space;
 mod state;
 mod torn_manifest;

@@ -68,6 +68,7 @@ fn store_options(config: &Config) -> StoreOptions {
         reclaim_interval: storage.reclaim_interval,
         garbage_ratio_max: storage.garbage_ratio_max,
         garbage_min_bytes: storage.garbage_min.0,
+        payload_min_bytes: storage.payload_min.as_usize(),
     }
 }
 

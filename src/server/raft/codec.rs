@@ -7,8 +7,10 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::impls::EmptyNode;
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::types::{Entry, LeaderId, LogId, Membership, Proposal, StoredMembership, Vote};
+use crate::storage::EntryBytes;
 use crate::wire::internal as pb;
 
 fn invalid_data(what: &str, why: impl std::fmt::Display) -> io::Error {
@@ -107,8 +109,22 @@ pub fn entry_to_pb(entry: &Entry) -> pb::LogEntry {
     }
 }
 
-pub fn encode_entry(entry: &Entry) -> Bytes {
-    entry_to_pb(entry).encode_to_vec().into()
+/// Encodes a `LogEntry` without copying its command, which is the last field and becomes the entry's body.
+pub fn encode_entry(entry: &Entry) -> EntryBytes {
+    let (head, body) = entry_parts(entry);
+    EntryBytes::new(head.into(), body)
+}
+
+fn entry_parts(entry: &Entry) -> (Vec<u8>, Bytes) {
+    const COMMAND_FIELD: u32 = 3;
+    let EntryPayload::Normal(Proposal(command)) = &entry.payload else {
+        return (entry_to_pb(entry).encode_to_vec(), Bytes::new());
+    };
+    let id = Some(log_id_to_pb(&entry.log_id));
+    let mut head = pb::LogEntry { id, payload: None }.encode_to_vec();
+    encode_key(COMMAND_FIELD, WireType::LengthDelimited, &mut head);
+    encode_varint(command.len() as u64, &mut head);
+    (head, command.clone())
 }
 
 pub fn decode_entry(raw: Bytes) -> io::Result<Entry> {
@@ -209,7 +225,10 @@ mod tests {
                 log_id: id(3, 7, 42),
                 payload,
             };
-            assert_eq!(decode_entry(encode_entry(&entry)).unwrap(), entry);
+            let (mut encoded, body) = entry_parts(&entry);
+            encoded.extend_from_slice(&body);
+            assert_eq!(encoded, entry_to_pb(&entry).encode_to_vec());
+            assert_eq!(decode_entry(encoded.into()).unwrap(), entry);
         }
         let stored = StoredMembership::new(Some(id(1, 1, 1)), joint);
         let marker = AppliedMarker {

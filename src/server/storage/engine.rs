@@ -270,6 +270,7 @@ pub fn is_stale(floors: &FloorTable, key: &[u8], value: &[u8]) -> bool {
         | Key::IdFloor(_)
         | Key::Meta(..)
         | Key::Flush
+        | Key::PayloadReference(..)
         | Key::Batch(..)
         | Key::Entry(..)
         | Key::Vote(_)

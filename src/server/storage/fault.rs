@@ -27,6 +27,15 @@ pub(super) fn of_engine(error: &rocksdb::Error) -> Fault {
     classify(error.kind(), error.as_ref())
 }
 
+/// Classifies an error from reading bytes that are known to have been fsynced.
+pub(super) fn of_read(error: &io::Error) -> Fault {
+    if [io::ErrorKind::NotFound, io::ErrorKind::UnexpectedEof].contains(&error.kind()) {
+        Fault::Damage
+    } else {
+        Fault::System
+    }
+}
+
 fn classify(kind: ErrorKind, text: &str) -> Fault {
     let failed_check = match kind {
         ErrorKind::Corruption => true,

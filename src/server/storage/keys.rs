@@ -15,8 +15,9 @@
 //! | state | index   | 0x0B | shard, consumer, part          | consumer: part 0 is its state, other parts are runs of messages |
 //! | state | index   | 0x0C | shard, time, sequence          | messages whose TTL expires at that time, keyed by the first sequence |
 //! | state | index   | 0x0D | shard, time, sequence          | messages scheduled for that time, keyed by the first sequence |
+//! | state | index   | 0x0E | payload file, offset           | payload reference: shard, base and size of the batch stored there |
 //! | state | batches | 0x10 | shard, base                    | batch envelope (see `envelope`) |
-//! | log   | default | 0x21 | group, log index               | entry |
+//! | log   | default | 0x21 | group, log index               | entry, or a pointer to its body followed by its head |
 //! | log   | default | 0x22 | group                          | vote |
 //! | log   | default | 0x23 | group                          | committed log ID, a hint |
 //! | log   | default | 0x24 | group                          | purge marker: log index, log ID |
@@ -44,6 +45,7 @@ const FLUSH: u8 = 0x0A;
 const CONSUMER: u8 = 0x0B;
 const DUE: u8 = 0x0C;
 const WAITING: u8 = 0x0D;
+const PAYLOAD_REFERENCE: u8 = 0x0E;
 const BATCH: u8 = 0x10;
 const ENTRY: u8 = 0x21;
 const VOTE: u8 = 0x22;
@@ -71,6 +73,7 @@ pub enum Key<'a> {
     Consumer(ShardId, u64, u64),
     Due(ShardId, TimeUs, Sequence),
     Waiting(ShardId, TimeUs, Sequence),
+    PayloadReference(u64, u64),
     Batch(ShardId, Sequence),
     Entry(GroupId, LogIndex),
     Vote(GroupId),
@@ -132,6 +135,7 @@ impl<'a> Key<'a> {
                 two(out, WAITING, s.get(), at.get());
                 out.extend_from_slice(&first.get().to_be_bytes());
             }
+            Key::PayloadReference(file, offset) => two(out, PAYLOAD_REFERENCE, file, offset),
             Key::Batch(s, q) => two(out, BATCH, s.get(), q.get()),
             Key::Entry(g, i) => two(out, ENTRY, g.get(), i.get()),
             Key::Vote(g) => one(out, VOTE, g.get()),
@@ -195,6 +199,10 @@ impl<'a> Key<'a> {
                 let (at, first) = pair(rest)?;
                 Key::Waiting(ShardId::new(s), TimeUs::new(at), Sequence::new(first))
             }
+            PAYLOAD_REFERENCE => {
+                let (file, offset) = pair(rest)?;
+                Key::PayloadReference(file, offset)
+            }
             BATCH => {
                 let (s, q) = pair(rest)?;
                 Key::Batch(ShardId::new(s), Sequence::new(q))
@@ -232,6 +240,7 @@ impl<'a> Key<'a> {
             Key::Applied(_)
             | Key::Meta(..)
             | Key::Flush
+            | Key::PayloadReference(..)
             | Key::Entry(..)
             | Key::Vote(_)
             | Key::Committed(_)
@@ -260,6 +269,7 @@ impl<'a> Key<'a> {
             Key::Consumer(..) => "consumer record",
             Key::Due(..) => "TTL deadline record",
             Key::Waiting(..) => "scheduled delivery record",
+            Key::PayloadReference(..) => "payload reference",
             Key::Batch(..) => "batch",
             Key::Entry(..) => "entry",
             Key::Vote(_) => "vote",
@@ -292,6 +302,7 @@ impl std::fmt::Display for Key<'_> {
             Key::Ids(s, q) | Key::Holes(s, q) | Key::Batch(s, q) => write!(f, "{s}/{q}"),
             Key::Posting(s, subject, q) => write!(f, "{s}/{}/{q}", String::from_utf8_lossy(subject)),
             Key::Meta(kind, key) => write!(f, "{kind}/{}", key.escape_ascii()),
+            Key::PayloadReference(file, offset) => write!(f, "{file:016x}/{offset}"),
             Key::Flush | Key::BatchRecord => Ok(()),
             Key::Entry(g, i) => write!(f, "{g}/{i}"),
         }
@@ -445,6 +456,18 @@ pub fn all_batch_floors() -> KeyRange {
 /// The key range of the records that hold each shard's first retained block of message IDs.
 pub fn all_id_floors() -> KeyRange {
     prefix_range(vec![ID_FLOOR])
+}
+
+/// The key range of the references to one payload file.
+pub fn references_of(file: u64) -> KeyRange {
+    let mut prefix = Vec::with_capacity(9);
+    one(&mut prefix, PAYLOAD_REFERENCE, file);
+    prefix_range(prefix)
+}
+
+/// The key range of the references to all payload files.
+pub fn all_references() -> KeyRange {
+    prefix_range(vec![PAYLOAD_REFERENCE])
 }
 
 /// The key range of all catalog records.

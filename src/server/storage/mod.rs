@@ -2,7 +2,8 @@
 //!
 //! Each node has two databases. `log/` holds the Raft entries and votes of all groups, and every write to it is
 //! fsynced. `state/` holds the result of applying those entries. It has no write-ahead log of its own: after a crash,
-//! the Raft log is replayed. [`Store`] opens both and hands out [`LogDb`] and [`StateDb`].
+//! the Raft log is replayed. Both can point to large values in the files of `payload/`. [`Store`] opens all of them and
+//! hands out [`LogDb`] and [`StateDb`].
 //!
 //! See `docs/internals/storage.md` for the design and the layout of a data directory.
 
@@ -16,6 +17,7 @@ pub mod keys;
 mod log;
 pub mod metric_names;
 mod options;
+mod payload;
 mod reclaim;
 mod shared;
 mod snapshot;
@@ -31,9 +33,11 @@ pub use datadir::identity::{IDENTITY_FILE, Identity, STARTS_MAX};
 pub use datadir::rebuild::{Rebuild, record_damage, recorded_damage};
 pub use datadir::upgrade_hold::UpgradeHold;
 pub use error::{Area, OpenError, Poison, StorageError};
+pub use log::bodies::EntryBytes;
 pub use log::queue::Done;
 pub use log::{LogDb, LogMeta};
 pub use options::StoreOptions;
+pub use payload::SyncedBody;
 pub use shared::DamageReport;
 pub use snapshot::compare::Comparison;
 pub use snapshot::export::{Exported, ExportedShards, GroupView};
@@ -44,7 +48,7 @@ pub use state::StateDb;
 pub use state::apply_view::ApplyView;
 pub use state::batch::StateBatch;
 pub use state::floors::Floors;
-pub use state::lookups::Lookups;
+pub use state::lookups::{Lookups, StoredRecord};
 pub use state::next_match::NextMatch;
 pub use state::read::BatchScan;
 pub use state::select::Selected;

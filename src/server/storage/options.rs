@@ -32,17 +32,21 @@ pub struct StoreOptions {
     /// call [`commit_waiting`](super::Store::commit_waiting), flush `state/`, and explicitly measure and reclaim space.
     pub threads: bool,
     /// Values in `state/` of at least this size are stored in blob files, which compaction does not rewrite.
+    /// Smaller entries and batches are never stored in payload files either.
     pub min_blob_bytes: u64,
-    /// A blob file is closed at this size.
+    /// A blob or payload file is closed at this size.
     pub blob_file_bytes: u64,
     /// How often free space is measured.
     pub space_interval: Duration,
     /// Minimum interval between passes that free the disk space of removed messages.
     pub reclaim_interval: Duration,
-    /// Blob files are garbage collected when deleted data exceeds this fraction of their total size.
+    /// Blob and payload files are garbage collected when deleted data exceeds this fraction of their total size.
     pub garbage_ratio_max: f64,
-    /// Minimum bytes of deleted data in blob files for which garbage collection runs.
+    /// Minimum bytes of deleted data in blob or payload files for which garbage collection runs.
     pub garbage_min_bytes: u64,
+    /// A group commit uses a payload file, which costs a second fsync, only if its large entries add up to this size.
+    /// The threshold rises in proportion on a disk with slow fsyncs.
+    pub payload_min_bytes: usize,
 }
 
 const MIB: usize = 1 << 20;
@@ -66,6 +70,7 @@ impl Default for StoreOptions {
             reclaim_interval: Duration::from_secs(10),
             garbage_ratio_max: 0.2,
             garbage_min_bytes: 16 * MIB as u64,
+            payload_min_bytes: 192 << 10,
         }
     }
 }

@@ -11,6 +11,7 @@
 //!    can only collect the oldest files, so the task picks as few of those as necessary. Collection is enabled only
 //!    during this pass, so that an append-only workload rewrites nothing.
 //! 4. Compacts a shard's index if much of it is stale or the shard was dropped.
+//! 5. Deletes or rewrites payload files. See [`payload::reclaim`](super::payload::reclaim).
 //!
 //! RocksDB would not do this work on its own once writes stop, for example on a full disk.
 
@@ -30,6 +31,7 @@ use super::log::LogDb;
 use super::log::wal_check::wal_files;
 use super::metric_names as names;
 use super::options::StoreOptions;
+use super::payload::reclaim::GarbageLimits;
 use super::snapshot::stage::STAGED_IDLE_TIMEOUT;
 use super::space::SpaceMeter;
 use super::state::StateDb;
@@ -168,7 +170,18 @@ impl Reclaim {
             self.compact_indexes();
             self.shorten_idle_log();
         }
-        Ok(())
+        let limits = self.garbage_limits(quiet);
+        let mut payload = self.state.0.garbage.payload.lock();
+        payload.step((&self.log, &self.state), limits, &self.stop)
+    }
+
+    fn garbage_limits(&self, quiet: bool) -> GarbageLimits {
+        GarbageLimits {
+            ratio_max: self.opts.garbage_ratio_max * if quiet || self.is_low { QUIET_SHARE } else { 1.0 },
+            bytes_min: self.opts.garbage_min_bytes,
+            // Use at most half of the free space, because rewritten data exists twice during the pass.
+            moved_bytes_max: self.state.free().map_or(0, |free| MOVED_BYTES_MAX.min(free / 2)),
+        }
     }
 
     /// Flushes `state/` if removed batches have been waiting for a flush, which must precede their physical deletion.
@@ -297,10 +310,8 @@ impl Reclaim {
     fn collect_garbage(&mut self, quiet: bool) -> Result<(), StorageError> {
         let files = blob_files(&self.state);
         metrics::gauge!(names::BLOB_GARBAGE_BYTES).set(files.iter().map(|f| f.garbage_bytes).sum::<u64>() as f64);
-        let allowed = self.opts.garbage_ratio_max * if quiet || self.is_low { QUIET_SHARE } else { 1.0 };
-        // Use at most half of the free space, because rewritten data exists twice during the pass.
-        let moved_max = self.state.free().map_or(0, |free| MOVED_BYTES_MAX.min(free / 2));
-        let count = files_to_collect(&files, allowed, self.opts.garbage_min_bytes, moved_max);
+        let limits = self.garbage_limits(quiet);
+        let count = files_to_collect(&files, limits.ratio_max, limits.bytes_min, limits.moved_bytes_max);
         if count == 0 {
             return Ok(());
         }
@@ -446,7 +457,7 @@ fn parse_blob_line(line: &str) -> Option<BlobFile> {
     })
 }
 
-/// Measures the size of both databases, and how much of it is live.
+/// Measures the size of both databases and the payload files, and how much of it is live.
 pub(super) fn measure(log: &LogDb, state: &StateDb, meter: &SpaceMeter) {
     let inner = &*state.0;
     let index = |name: &str| {
@@ -477,6 +488,9 @@ pub(super) fn measure(log: &LogDb, state: &StateDb, meter: &SpaceMeter) {
         index(TABLE_BYTES) + batches(TABLE_BYTES) + batches("rocksdb.total-blob-file-size") + logs(TABLE_BYTES) + wal;
     // The estimate includes the live bytes in blob files.
     let live = index(LIVE) + batches(LIVE) + logs(LIVE);
+    let payload: u64 = inner.payload.sizes().values().sum();
+    let payload_live = payload.saturating_sub(inner.garbage.payload.lock().garbage_bytes);
+    let (held, live) = (held + payload, live + payload_live);
     meter.held.store(held, Ordering::Relaxed);
     meter.live.store(live, Ordering::Relaxed);
     metrics::gauge!(names::SPACE_HELD_BYTES).set(held as f64);

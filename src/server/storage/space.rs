@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::error::Area;
 use super::metric_names as names;
+use super::payload::{self, PAYLOAD_DIR};
 use super::shared::Shared;
 use super::state::StateDb;
 
@@ -26,7 +27,7 @@ pub struct Space {
     pub low_for: Duration,
     /// Free space required for `low` to be cleared.
     pub needed: u64,
-    /// Size of both databases on disk.
+    /// Size of both databases and the payload files.
     pub held: u64,
     /// Estimated size of the live data within `held`.
     pub live_estimate: u64,
@@ -128,9 +129,9 @@ impl StateDb {
     }
 }
 
-/// Returns the size of both databases in a data directory, and the free space of its file system. Blocks briefly.
+/// Returns the size of the databases and payload files, and the free space of their file system. Blocks briefly.
 pub fn held_and_free(dir: &Path) -> std::io::Result<(u64, u64)> {
-    let mut held = 0;
+    let mut held = payload::file::list(&dir.join(PAYLOAD_DIR))?.values().sum();
     for area in [Area::Log, Area::State] {
         for entry in std::fs::read_dir(dir.join(area.as_str()))? {
             match entry?.metadata() {

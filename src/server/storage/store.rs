@@ -1,6 +1,6 @@
 //! [`Store`], which owns a node's two databases and their background threads.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
@@ -20,6 +20,7 @@ use super::log::wal_check::Expected;
 use super::log::witness::{WITNESS_FILE, Witness, WitnessFault, WriteMark};
 use super::log::{LogDb, LogInner};
 use super::options::StoreOptions;
+use super::payload::PayloadFiles;
 use super::reclaim::Reclaim;
 use super::shared::{DamageReport, Shared};
 use super::space::{Space, SpaceMeter};
@@ -96,12 +97,14 @@ impl Store {
             store_id: identity.store_id,
             witness: contents.mark,
         };
-        let opened = open::open(&opts, &cache, expected)?;
+        let payload = PayloadFiles::open(&opts, &identity)?;
+        let opened = open::open(&opts, &cache, expected, &payload).map_err(|e| payload.explain(e))?;
         let meter = Arc::new(SpaceMeter::default());
         meter
             .measure(&opts.dir, &shared)
             .map_err(|e| io("measuring free space", e))?;
-        let state = state_open::open(&opts, &opened.groups, &cache, &shared, &meter, &lock)?;
+        let state = state_open::open(&opts, &opened.groups, &cache, &shared, &meter, &payload, &lock)
+            .map_err(|e| payload.explain(e))?;
         witness.persist(opened.mark).map_err(|e| io("writing the witness", e))?;
         identity.record_start(rand::random());
         identity::write_atomically(&opts.dir, IDENTITY_FILE, &identity.to_text())
@@ -113,6 +116,9 @@ impl Store {
             queue: Arc::new(Queue::default()),
             groups: Arc::new(Mutex::new(opened.groups)),
             shared: shared.clone(),
+            has_committer_thread: opts.threads,
+            payload,
+            expected_from: Arc::new(AtomicUsize::new(usize::MAX)),
             written: Arc::new(AtomicU64::new(0)),
             _lock: lock,
         }));
@@ -132,7 +138,7 @@ impl Store {
     }
 
     fn start_threads(&self, witness: Witness, mark: WriteMark) -> Result<(), OpenError> {
-        let committer = Committer::new(&self.log.0, witness, mark, self.opts.commit_batch_bytes_max);
+        let committer = Committer::new(&self.log.0, witness, mark, &self.opts);
         let committer = Arc::new(Mutex::new(committer));
         if !self.opts.threads {
             // Cannot fail, because a store is started only once.

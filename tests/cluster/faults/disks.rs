@@ -24,7 +24,11 @@ struct LoadedCluster {
 
 impl LoadedCluster {
     async fn start(seed: u64) -> Self {
-        let cluster = Cluster::networked(3, Options::plain()).await;
+        Self::with(seed, Options::plain()).await
+    }
+
+    async fn with(seed: u64, options: Options) -> Self {
+        let cluster = Cluster::networked(3, options).await;
         let streams = streams(&cluster, false).await;
         let names = streams.iter().map(name_of).collect();
         let history = Arc::new(History::default());
@@ -137,10 +141,10 @@ async fn disk_from_two_starts_ago_is_rejected() {
 }
 
 /// A node with a corrupt log or state quarantines its data and is rebuilt from the other nodes automatically.
-async fn assert_rebuilt(part: Part) {
+async fn assert_rebuilt(part: Part, options: Options) {
     const VICTIM: usize = 1;
     let seed = seed("assert_rebuilt");
-    let mut busy = LoadedCluster::start(seed).await;
+    let mut busy = LoadedCluster::with(seed, options).await;
     busy.wait_for_progress(300).await;
     busy.cluster.kill(VICTIM).await;
     busy.wait_for_progress(100).await;
@@ -171,12 +175,21 @@ async fn assert_rebuilt(part: Part) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_corrupt_log_is_rebuilt() {
-    assert_rebuilt(Part::Log).await;
+    assert_rebuilt(Part::Log, Options::plain()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_corrupt_state_is_rebuilt() {
-    assert_rebuilt(Part::State).await;
+    assert_rebuilt(Part::State, Options::plain()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_corrupt_payload_file_is_rebuilt() {
+    // Without flushes the entries stay in the log, whose bodies are verified at startup.
+    let options = Options::plain()
+        .flag("--storage-payload-min", "0")
+        .flag("--storage-flush-interval", "1h");
+    assert_rebuilt(Part::Payload, options.flag("--storage-min-blob", "256")).await;
 }
 
 /// A rebuild needs space for both the quarantined data and the new copy. Without it, the node must not ask the cluster

@@ -215,7 +215,12 @@ pub async fn run(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed);
     let mut victims = Victims::new(&schedule.victims);
     let begun = Instant::now();
-    let mut cluster = Cluster::networked(schedule.nodes, Options::powered()).await;
+    let options = if seed.is_multiple_of(2) {
+        Options::powered().with_payload_files()
+    } else {
+        Options::powered()
+    };
+    let mut cluster = Cluster::networked(schedule.nodes, options).await;
     let streams = streams(&cluster, schedule.victims.is_empty()).await;
     let names: Vec<String> = streams.iter().map(name_of).collect();
     let workers = Workers::start(&cluster.addresses()).await;

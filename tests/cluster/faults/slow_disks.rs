@@ -88,6 +88,8 @@ async fn hung_disk_triggers_a_leadership_transfer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_state_disk_triggers_a_leadership_transfer() {
     let options = Options::faulty().flag("--storage-state-write-buffer", "4MiB");
+    // Batches in payload files would not fill the buffers.
+    let options = options.flag("--storage-payload-min", "1GiB");
     let mut cluster = Cluster::start(3, options).await;
     let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
     create_replicated(&client).await;
@@ -104,4 +106,37 @@ async fn hung_state_disk_triggers_a_leadership_transfer() {
         );
     }
     assert!(cluster[leader].has_logged(&["the disk has not completed an fsync"]));
+}
+
+/// Applying an entry waits only briefly for the local payload file, and then stores the batch inline.
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_payload_file_of_the_leader_does_not_stop_acks() {
+    const PAYLOAD_BYTES: usize = 100_000;
+    let mut cluster = Cluster::start(3, Options::powered().flag("--storage-payload-min", "0")).await;
+    let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
+    create_replicated(&client).await;
+    cluster.wait().settled().await;
+    let leader = cluster.wait().leader("s").await;
+    let publisher = client.publisher("s").open().await.unwrap();
+    let payloads: Vec<Vec<u8>> = (0..20)
+        .map(|_| (0..PAYLOAD_BYTES).map(|_| rand::random()).collect())
+        .collect();
+    for (n, payload) in payloads.iter().enumerate() {
+        if n == 10 {
+            let written = cluster[leader].metric("storage_state_write_bytes_total").await;
+            assert!(written < (10 * PAYLOAD_BYTES) as f64, "every batch was written twice");
+            cluster[leader].faults("sync-delay-us 600000000 /payload/");
+        }
+        publisher
+            .publish(&Message::new("s", payload.clone()))
+            .await
+            .unwrap()
+            .await
+            .unwrap();
+    }
+    assert!(!cluster[leader].has_logged(&["the disk has not completed an fsync"]));
+    cluster.power_fail(&[leader], 1).await;
+    cluster[leader].restart().await;
+    let stored = super::verify::read_all(&cluster, leader, "s").await;
+    assert!(stored.iter().map(|message| &message.record.payload).eq(&payloads));
 }

@@ -10,7 +10,9 @@ use rand::seq::IndexedRandom;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     Log,
+    /// `state/`, and the payload files that it points to.
     State,
+    Payload,
     /// The top-level files, such as the identity, the witness and the clock.
     TopLevel,
 }
@@ -34,7 +36,8 @@ fn files_of(data: &Path, part: Part) -> Vec<PathBuf> {
     };
     let all = match part {
         Part::Log => below("log"),
-        Part::State => below("state"),
+        Part::State => [below("state"), below("payload")].concat(),
+        Part::Payload => below("payload"),
         Part::TopLevel => {
             let entries = std::fs::read_dir(data).into_iter().flatten().flatten();
             entries.map(|e| e.path()).filter(|path| path.is_file()).collect()
@@ -57,10 +60,10 @@ pub fn flip_bit(data: &Path, part: Part, rng: &mut StdRng) -> Option<Damage> {
     flip_in(files_of(data, part), rng)
 }
 
-/// Flips one bit in a blob file, which the startup checks do not read.
+/// Flips one bit in a blob or payload file, which the startup checks do not read.
 pub fn flip_blob_bit(data: &Path, rng: &mut StdRng) -> Option<Damage> {
     let mut files = files_of(data, Part::State);
-    files.retain(|file| file.extension().is_some_and(|end| end == "blob"));
+    files.retain(|file| file.extension().is_some_and(|end| end == "blob" || end == "payload"));
     flip_in(files, rng)
 }
 

@@ -61,6 +61,17 @@ impl Options {
         self
     }
 
+    /// Makes even a light load write payload files, and reclaims them constantly.
+    pub fn with_payload_files(self) -> Self {
+        self.flag("--storage-payload-min", "0")
+            .flag("--storage-min-blob", "256")
+            .flag("--storage-blob-file", "1MiB")
+            .flag("--storage-reclaim-interval", "200ms")
+            .flag("--storage-garbage-min", "0")
+            .flag("--storage-flush-interval", "500ms")
+            .flag("--storage-flush-min", "0")
+    }
+
     pub fn run(mut self, command: &str) -> Self {
         self.run.push(command.to_string());
         self

@@ -1,8 +1,7 @@
 //! A data directory written by an earlier version can be opened, read completely, and written to.
 //!
 //! `tests/golden/data-v1.tar.gz` contains the directory of a killed node (`data/`) and the data that it served
-//! (`expected.tsv`). Format 1 is released, so this archive must not change. A later format gets its own archive,
-//! written by `cargo test --workspace --test node golden::data -- --ignored`.
+//! (`expected.tsv`). Format 1 is released, so this archive must not change. Each later format has its own archive.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

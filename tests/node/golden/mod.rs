@@ -2,4 +2,5 @@
 
 pub(super) mod consumers;
 pub(super) mod data;
+mod payload;
 pub(super) mod upgrade;

@@ -17,7 +17,7 @@ use super::subject::SubjectError;
 
 pub use build::{BatchBuilder, BuildError, RecordFields, content_bytes, erased_batch};
 pub use record::{Headers, RecordBrief, RecordView};
-pub use view::{BatchView, Briefs, Records, select_few};
+pub use view::{BatchView, Briefs, Records, encoded_records, select_few};
 
 /// Size of the batch header.
 pub const HEADER_BYTES: usize = 24;

@@ -1,6 +1,7 @@
 //! Batch validation and zero-copy iteration over records.
 
 use std::cell::RefCell;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -261,9 +262,7 @@ pub fn select_few(encoded: &[u8], mut wanted: impl FnMut(u32, &[u8]) -> bool) ->
     let mut chosen = BatchBuilder::new();
     for raw in raws {
         let (position, raw) = raw?;
-        let brief = record::decode_brief(&raw[RECORD_PREFIX_BYTES..]);
-        let (subject, _) = brief.map_err(|error| BatchError::Record { position, error })?;
-        if wanted(position, subject) {
+        if wanted(position, subject_of(position, raw)?) {
             if chosen.bytes() + raw.len() > encoded.len() / 2 {
                 return Ok(None);
             }
@@ -271,6 +270,42 @@ pub fn select_few(encoded: &[u8], mut wanted: impl FnMut(u32, &[u8]) -> bool) ->
         }
     }
     Ok(Some(chosen.build(Codec::None).unwrap_or_default()))
+}
+
+/// Iterates over the position and encoding of each record in `part`, a slice of an uncompressed body that holds exactly
+/// the records at `positions`.
+#[doc(hidden)]
+pub fn encoded_records(part: &[u8], positions: Range<u32>) -> impl Iterator<Item = Result<(u32, &[u8]), BatchError>> {
+    RawRecords {
+        rest: part,
+        position: positions.start,
+        count: positions.end,
+    }
+}
+
+impl BatchBuilder {
+    /// Copies the records of `part` for which `wanted(position, subject)` is `true`. See [`encoded_records`].
+    #[doc(hidden)]
+    pub fn push_selected(
+        &mut self,
+        part: &[u8],
+        positions: Range<u32>,
+        mut wanted: impl FnMut(u32, &[u8]) -> bool,
+    ) -> Result<(), BatchError> {
+        for raw in encoded_records(part, positions) {
+            let (position, raw) = raw?;
+            if wanted(position, subject_of(position, raw)?) {
+                self.push_raw(raw);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[inline]
+fn subject_of(position: u32, raw: &[u8]) -> Result<&[u8], BatchError> {
+    let brief = record::decode_brief(&raw[RECORD_PREFIX_BYTES..]);
+    Ok(brief.map_err(|error| BatchError::Record { position, error })?.0)
 }
 
 /// Iterates over the encoded records (length, CRC and content). Checks only the lengths and the record count.

@@ -13,10 +13,9 @@ use crate::broker::error::ReadError;
 use crate::broker::router::{READ_RETRY_DELAY, READ_TIMEOUT};
 use crate::broker::{ShardAccess, ShardSource};
 use crate::control::view::StreamView;
-use crate::machine::port::ViewError;
 use crate::model::batch::BatchView;
 use crate::model::subject::FilterSet;
-use crate::model::{Sequence, ShardId, StoredBatch, TimeUs};
+use crate::model::{Sequence, ShardId, TimeUs};
 use crate::raft::{Positions, ShardHandle};
 use crate::storage::{self, StateDb};
 use crate::wire::internal as pb;
@@ -50,7 +49,8 @@ pub struct FoundMessage {
 
 type StoredMessage = (Sequence, TimeUs, OwnedRecord);
 
-/// Fast path: looks up a message in the local replica, which may change concurrently.
+/// Fast path: looks up a message in the local replica, which may change concurrently. Also returns the first sequence
+/// of the message's batch.
 ///
 /// On `None`, the caller falls back to the slow path, which finds the message or reports the exact error, and records
 /// any corruption.
@@ -58,7 +58,7 @@ fn find(
     (state, lookups): (&StateDb, &mut storage::Lookups<'_>),
     (shard, at): (ShardId, &Positions),
     wanted: &MessageSelector,
-) -> Option<StoredMessage> {
+) -> Option<(Sequence, StoredMessage)> {
     let sequence = match wanted {
         MessageSelector::Sequence(sequence) if *sequence < at.tail => *sequence,
         // The newest message of a subject is usually still retained.
@@ -68,32 +68,19 @@ fn find(
     if sequence < at.floor {
         return None;
     }
-    let batch = lookups.batch_of(sequence).ok()??;
-    message_in(state, shard, batch, sequence).ok()?
+    let stored = lookups.record(sequence).ok()??;
+    if !is_retained(state, shard, stored.base, sequence) {
+        return None;
+    }
+    let records = BatchView::trusted(stored.batch).ok()?;
+    let record = records.records_from(stored.position).next()?.ok()?;
+    Some((stored.base, (sequence, stored.append_time, OwnedRecord::of(&record))))
 }
 
-/// Extracts a message from a stored batch. Returns `None` if the message was deleted or the batch has been trimmed.
-pub(crate) fn message_in(
-    view: &StateDb,
-    shard: ShardId,
-    batch: StoredBatch,
-    sequence: Sequence,
-) -> Result<Option<StoredMessage>, ViewError> {
-    let offset = sequence.since(batch.base);
-    let deleted = view.deleted_offsets(shard, batch.base)?;
-    if deleted.is_none_or(|deleted| deleted.iter().any(|hole| u64::from(*hole) == offset)) {
-        return Ok(None);
-    }
-    let records = BatchView::trusted(batch.batch).map_err(|error| ViewError(error.to_string()))?;
-    // Convert the sequence offset to a record position, skipping the rejected records, which have no sequence.
-    let position = batch.rejected.iter().fold(offset, |position, rejected| {
-        position + u64::from(u64::from(*rejected) <= position)
-    });
-    let record = records
-        .records_from(u32::try_from(position).unwrap_or(u32::MAX))
-        .next()
-        .and_then(Result::ok);
-    Ok(record.map(|record| (sequence, batch.append_time, OwnedRecord::of(&record))))
+/// Returns whether a message in the batch at `base` is known to be neither deleted nor in a trimmed batch.
+pub(super) fn is_retained(state: &StateDb, shard: ShardId, base: Sequence, sequence: Sequence) -> bool {
+    let offset = sequence.since(base) as u32;
+    matches!(state.deleted_offsets(shard, base), Ok(Some(deleted)) if deleted.binary_search(&offset).is_err())
 }
 
 /// Reads individual messages.
@@ -196,6 +183,7 @@ impl PointReads {
             let (mut lookups, mut bytes) = (state.lookups(shard), 0);
             let found = wanted.iter().map_while(|wanted| {
                 let found = (bytes <= bytes_max).then(|| find((&state, &mut lookups), (shard, &at), wanted))?;
+                let found = found.map(|(_, message)| message);
                 bytes += found.as_ref().map_or(0, |(_, _, record)| record.bytes());
                 Some(found)
             });

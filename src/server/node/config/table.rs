@@ -273,17 +273,20 @@ settings! {
     storage.commit_batch_max: ByteSize, "storage-commit-batch-max", "MAINSTEM_STORAGE_COMMIT_BATCH_MAX", Some(("64KiB", "64MiB")),
         "Maximum size of one group commit (one fsync). A larger request is written on its own.";
     storage.min_blob: ByteSize, "storage-min-blob", "MAINSTEM_STORAGE_MIN_BLOB", Some(("0", "64MiB")),
-        "Batches of at least this size are stored in blob files, which compaction does not rewrite.";
+        "Batches of at least this size are stored in blob or payload files, which compaction does not rewrite.";
     storage.blob_file: ByteSize, "storage-blob-file", "MAINSTEM_STORAGE_BLOB_FILE", Some(("1MiB", "16GiB")),
-        "Target size of a blob file.";
+        "Target size of a blob or payload file.";
+    storage.payload_min: ByteSize, "storage-payload-min", "MAINSTEM_STORAGE_PAYLOAD_MIN", Some(("0", "1GiB")),
+        "A group commit of at least this size is written once, to a payload file, at the cost of a second fsync. \
+         The threshold rises in proportion if the disk's fastest fsync takes more than 0.2 ms.";
     storage.space_interval: Duration, "storage-space-interval", "MAINSTEM_STORAGE_SPACE_INTERVAL", Some(("10ms", "1m")),
         "Interval between checks of free disk space.";
     storage.reclaim_interval: Duration, "storage-reclaim-interval", "MAINSTEM_STORAGE_RECLAIM_INTERVAL", Some(("100ms", "1h")),
         "Minimum interval between runs that reclaim the space of removed messages.";
     storage.garbage_ratio_max: f64, "storage-garbage-ratio-max", "MAINSTEM_STORAGE_GARBAGE_RATIO_MAX", Some(("0.01", "1.0")),
-        "Collect blob garbage when it exceeds this fraction of all blob bytes and is at least garbage_min.";
+        "Collect garbage in blob or payload files when it exceeds this fraction of their size and is at least garbage_min.";
     storage.garbage_min: ByteSize, "storage-garbage-min", "MAINSTEM_STORAGE_GARBAGE_MIN", Some(("0", "1TiB")),
-        "Minimum amount of blob garbage for a collection; see garbage_ratio_max.";
+        "Minimum amount of garbage for a collection; see garbage_ratio_max.";
 
     raft.pool_groups: u32, "raft-pool-groups", "MAINSTEM_RAFT_POOL_GROUPS", Some(("1", "256")),
         "Number of Raft groups shared by the shards of non-dedicated streams. Read only when the data directory is \

@@ -5,6 +5,7 @@
 
 pub(super) mod lag_history;
 mod laggards;
+mod payload;
 pub(super) mod purge;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,7 +22,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::codec;
 use super::types::{Entry, LeaderId, LogId, Mainstem, Membership, StoredMembership, Vote};
@@ -101,6 +102,8 @@ pub struct GroupLog {
     group: GroupId,
     db: LogDb,
     tail: Arc<Mutex<Tail>>,
+    /// Notified when a write has completed.
+    written: Arc<Notify>,
 }
 
 impl GroupLog {
@@ -148,6 +151,7 @@ impl GroupLog {
             group,
             db,
             tail: Arc::new(Mutex::new(tail)),
+            written: Arc::default(),
         })
     }
 
@@ -512,7 +516,7 @@ impl RaftLogStorage<Mainstem> for GroupLog {
             callback.io_completed(Ok(()));
             return Ok(());
         };
-        let tail = self.tail.clone();
+        let (tail, written) = (self.tail.clone(), self.written.clone());
         let done = Box::new(move |res: Result<(), StorageError>| {
             if res.is_ok() {
                 let mut tail = tail.lock();
@@ -521,6 +525,7 @@ impl RaftLogStorage<Mainstem> for GroupLog {
                 tail.synced = tail.synced.max(Some(upto.min(last)));
                 tail.trim();
             }
+            written.notify_waiters();
             callback.io_completed(res.map_err(io_error));
         });
         // A leader sends the entries to its followers next. Write in the background so that the local write and the

@@ -463,7 +463,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                 );
                 return Err(machine_error(self.group, &id, why));
             }
-            let batch = self.context.state.batch();
+            let mut batch = self.context.state.batch();
             let applied = match entry.payload {
                 EntryPayload::Blank => {
                     self.write_applied(&id, batch)?;
@@ -476,8 +476,16 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                 }
                 EntryPayload::Normal(proposal) => {
                     let command =
-                        pb::GroupCommand::decode(proposal.0).map_err(|e| machine_error(self.group, &id, e))?;
+                        pb::GroupCommand::decode(proposal.0.clone()).map_err(|e| machine_error(self.group, &id, e))?;
                     self.wait_for_dependency(&command).await?;
+                    self.log.record_feature_level(command.feature_level);
+                    if let Some(synced) = self
+                        .log
+                        .synced_body(id.index, proposal.0.len(), responder.is_some())
+                        .await
+                    {
+                        batch.set_source(proposal.0, synced);
+                    }
                     self.apply_command(&id, &command, batch)?
                 }
             };

@@ -127,7 +127,12 @@ pub(crate) fn create(opts: &StoreOptions, node_id: NodeId, cache: &Cache) -> Res
             fs::remove_dir_all(&path).map_err(io)?;
         }
     }
-    identity::write_atomically(dir, FORMAT_FILE, &identity::format_text()).map_err(io)?;
+    identity::write_atomically(
+        dir,
+        FORMAT_FILE,
+        &identity::format_text(identity::INITIAL_FORMAT_VERSION),
+    )
+    .map_err(io)?;
     let rebuild = Rebuild::load(dir).map_err(io)?;
     let identity = Identity {
         store_id: rebuild.map_or_else(rand::random, |rebuild| rebuild.store_id),

@@ -10,8 +10,11 @@ use std::path::Path;
 use crate::model::NodeId;
 use crate::storage::error::OpenError;
 
-/// Format version of the data directory.
-pub const FORMAT_VERSION: u32 = 1;
+/// The newest format of the data directory. Format 2 adds payload files.
+pub const FORMAT_VERSION: u32 = 2;
+/// The format of a new directory. It is raised before the first payload file is written, so that a node can be rolled
+/// back until then.
+pub const INITIAL_FORMAT_VERSION: u32 = 1;
 /// Name of the version file.
 pub const FORMAT_FILE: &str = "FORMAT";
 /// Name of the identity file.
@@ -45,8 +48,8 @@ pub enum TextFault {
 }
 
 /// Returns the contents of `FORMAT`.
-pub fn format_text() -> String {
-    seal(format!("mainstem-data {FORMAT_VERSION}\n"))
+pub fn format_text(version: u32) -> String {
+    seal(format!("mainstem-data {version}\n"))
 }
 
 /// Parses `FORMAT` and returns the version.

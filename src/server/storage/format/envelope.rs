@@ -3,12 +3,15 @@
 //! Payload layout, little endian: base sequence (8), append time (8), term (8), record count (4), length of the list of
 //! rejected records (4), that list (see `offsets`), an optional producer number, and the batch. The producer number is
 //! present if the top bit of the list length is set. It consists of the producer ID (8), then the epoch and sequence as
-//! varints. The frame's CRC covers the whole payload.
+//! varints. The frame's CRC covers the whole payload. In the external layout, a `pointer` replaces the batch.
 
 use bytes::Bytes;
 
 use super::offsets;
-use super::record::{FRAME_BYTES, corrupt, frame_into, put_varint, take_u32, take_u64, take_varint, unframe};
+use super::pointer::Pointer;
+use super::record::{
+    FRAME_BYTES, Layout, corrupt, frame_as, frame_into, put_varint, take_u32, take_u64, take_varint, unframe_any,
+};
 use crate::model::{ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::storage::error::{Area, StorageError};
 use crate::storage::keys::Key;
@@ -18,44 +21,63 @@ const HEAD_BYTES: usize = 32;
 const NUMBERED: u32 = 1 << 31;
 const NUMBER_BYTES: usize = 28;
 
+/// The location of a stored batch's bytes.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Body<'v> {
+    Inline(&'v [u8]),
+    External(Pointer),
+}
+
+impl Body<'_> {
+    /// Returns the size of the batch.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Body::Inline(bytes) => bytes.len(),
+            Body::External(pointer) => pointer.bytes(),
+        }
+    }
+}
+
 /// Encodes a batch for its key into a reusable buffer.
 pub fn encode_into(out: &mut Vec<u8>, key: &[u8], batch: &StoredBatch) {
     out.reserve(FRAME_BYTES + HEAD_BYTES + NUMBER_BYTES + batch.rejected.len() + batch.batch.len() + 8);
     frame_into(out, key, |out| {
-        out.extend_from_slice(&batch.base.get().to_le_bytes());
-        out.extend_from_slice(&batch.append_time.get().to_le_bytes());
-        out.extend_from_slice(&batch.term.get().to_le_bytes());
-        out.extend_from_slice(&batch.record_count.to_le_bytes());
-        let at = out.len();
-        out.extend_from_slice(&[0; 4]);
-        if !batch.rejected.is_empty() {
-            offsets::encode(out, &batch.rejected);
-        }
-        let mut list = (out.len() - at - 4) as u32;
-        if let Some(number) = &batch.producer {
-            list |= NUMBERED;
-            out.extend_from_slice(&number.producer.to_le_bytes());
-            put_varint(out, number.epoch);
-            put_varint(out, number.sequence);
-        }
-        out[at..at + 4].copy_from_slice(&list.to_le_bytes());
+        put_head(out, batch);
         out.extend_from_slice(&batch.batch);
     });
 }
 
-/// Verifies and decodes a value, copying the batch out of RocksDB's buffer once.
-pub fn decode(key: &[u8], value: &[u8]) -> Result<StoredBatch, StorageError> {
-    let (head, batch) = decode_head(key, value)?;
-    Ok(StoredBatch {
-        batch: Bytes::copy_from_slice(batch),
-        ..head
-    })
+/// Encodes a batch whose bytes are in a payload file.
+pub fn encode_external_into(out: &mut Vec<u8>, key: &[u8], batch: &StoredBatch, pointer: &Pointer) {
+    frame_as(Layout::External, out, key, |out| {
+        put_head(out, batch);
+        pointer.encode(out);
+    });
 }
 
-/// Verifies a stored batch without copying it. Returns the header, with an empty `batch` field, and the bytes of the
-/// batch.
-pub fn decode_head<'v>(key: &[u8], value: &'v [u8]) -> Result<(StoredBatch, &'v [u8]), StorageError> {
-    let payload = unframe(Area::State, key, value)?;
+fn put_head(out: &mut Vec<u8>, batch: &StoredBatch) {
+    out.extend_from_slice(&batch.base.get().to_le_bytes());
+    out.extend_from_slice(&batch.append_time.get().to_le_bytes());
+    out.extend_from_slice(&batch.term.get().to_le_bytes());
+    out.extend_from_slice(&batch.record_count.to_le_bytes());
+    let at = out.len();
+    out.extend_from_slice(&[0; 4]);
+    if !batch.rejected.is_empty() {
+        offsets::encode(out, &batch.rejected);
+    }
+    let mut list = (out.len() - at - 4) as u32;
+    if let Some(number) = &batch.producer {
+        list |= NUMBERED;
+        out.extend_from_slice(&number.producer.to_le_bytes());
+        put_varint(out, number.epoch);
+        put_varint(out, number.sequence);
+    }
+    out[at..at + 4].copy_from_slice(&list.to_le_bytes());
+}
+
+/// Verifies a stored batch without copying it. Returns the header, with an empty `batch` field, and the body.
+pub fn decode<'v>(key: &[u8], value: &'v [u8]) -> Result<(StoredBatch, Body<'v>), StorageError> {
+    let (layout, payload) = unframe_any(Area::State, key, value)?;
     let bad = |detail: &str| corrupt(Area::State, key, detail);
     let mut rest = payload;
     let (base, append_time, term, record_count, list) = (
@@ -93,7 +115,11 @@ pub fn decode_head<'v>(key: &[u8], value: &'v [u8]) -> Result<(StoredBatch, &'v 
         batch: Bytes::new(),
         producer,
     };
-    Ok((head, batch))
+    let body = match layout {
+        Layout::Inline => Body::Inline(batch),
+        Layout::External => Body::External(Pointer::take(&mut batch).ok_or_else(|| bad("invalid pointer"))?),
+    };
+    Ok((head, body))
 }
 
 fn take_number(bytes: &mut &[u8]) -> Option<ProducerNumber> {

@@ -4,18 +4,28 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::envelope;
+use super::envelope::{self, Body};
 use super::offsets;
+use super::pointer::Pointer;
 use super::record::{frame, put_varint, take_varint, unframe};
 use crate::model::{GroupId, LogIndex, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::storage::datadir::identity::{FORMAT_VERSION, Identity, TextFault, format_text, parse_format};
-use crate::storage::error::Area;
+use crate::storage::error::{Area, StorageError};
 use crate::storage::keys::{self, Key};
 use crate::storage::log::committer::{decode_batch_record, encode_batch_record, next_digest};
 use crate::storage::log::witness::{WriteMark, encode_slot};
+use crate::storage::payload::{self, references::Reference};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
+}
+
+fn decode_inline(key: &[u8], value: &[u8]) -> Result<StoredBatch, StorageError> {
+    let (head, Body::Inline(bytes)) = envelope::decode(key, value)? else {
+        panic!("not inline")
+    };
+    let batch = Bytes::copy_from_slice(bytes);
+    Ok(StoredBatch { batch, ..head })
 }
 
 #[test]
@@ -44,6 +54,7 @@ fn key_encoding_is_stable() {
             Key::Waiting(s, TimeUs::new(9), q),
             "0d000000000000030400000000000000090000000000000506",
         ),
+        (Key::PayloadReference(1, 2), "0e00000000000000010000000000000002"),
         (Key::Batch(s, q), "1000000000000003040000000000000506"),
         (Key::Entry(g, LogIndex::new(7)), "2100000000000001020000000000000007"),
         (Key::Vote(g), "220000000000000102"),
@@ -79,7 +90,7 @@ fn value_encoding_is_stable() {
     let mut value = Vec::new();
     envelope::encode_into(&mut value, &key, &batch);
     assert_eq!(hex(&value), GOLDEN_BATCH);
-    assert_eq!(envelope::decode(&key, &value).expect("good"), batch);
+    assert_eq!(decode_inline(&key, &value).expect("good"), batch);
     let numbered = StoredBatch {
         producer: Some(ProducerNumber {
             producer: 0x0708,
@@ -90,7 +101,26 @@ fn value_encoding_is_stable() {
     };
     envelope::encode_into(&mut value, &key, &numbered);
     assert_eq!(hex(&value), GOLDEN_NUMBERED);
-    assert_eq!(envelope::decode(&key, &value).expect("good"), numbered);
+    assert_eq!(decode_inline(&key, &value).expect("good"), numbered);
+    let pointer = Pointer::to_batch(7, 300, &numbered.batch);
+    envelope::encode_external_into(&mut value, &key, &numbered, &pointer);
+    assert_eq!(hex(&value), GOLDEN_EXTERNAL);
+    assert_eq!(envelope::decode(&key, &value).expect("good").1, Body::External(pointer));
+    assert!(
+        unframe(Area::State, &key, &value).is_err(),
+        "a snapshot must not accept pointers"
+    );
+    assert_eq!(hex(&payload::file::header(0x0A0B, 7)), GOLDEN_PAYLOAD_HEADER);
+    let reference = Reference {
+        file: 7,
+        offset: 300,
+        shard: ShardId::new(2),
+        base: numbered.base,
+        bytes: 8,
+    };
+    value.clear();
+    reference.encode(&mut value);
+    assert_eq!(hex(&value), "020a08");
     let mark = WriteMark { number: 7, digest: 8 };
     assert_eq!(hex(&encode_slot(0x0A0B, mark)), GOLDEN_SLOT);
     let key = Key::BatchRecord.encode();
@@ -113,14 +143,16 @@ const GOLDEN_VOTE: &str = "0109b6ebaf6869";
 const GOLDEN_BATCH: &str =
     "0161c484c80a0000000000000000401e18240a06000300000000000000050000000300000000010270726f6475636572";
 const GOLDEN_NUMBERED: &str = "01f6b69da60a0000000000000000401e18240a060003000000000000000500000003000080000102080700000000000001ac0270726f6475636572";
+const GOLDEN_EXTERNAL: &str = "02253941c00a0000000000000000401e18240a060003000000000000000500000003000080000102080700000000000001ac0207ac02010008dc496497";
+const GOLDEN_PAYLOAD_HEADER: &str = "4d535041594c4f44010000000b0a00000000000000000000000000000700000000000000345f7e11";
 const GOLDEN_SLOT: &str = "4d535749544e45530100000000b02a1b0b0a00000000000000000000000000000700000000000000080000000000000000000000000000000000000000000000";
 const GOLDEN_RECORD: &str = "0196fb986507000000000000000800000000000000";
 const GOLDEN_DIGEST: u64 = 354_506_267_425_228_083;
 
 #[test]
 fn text_file_encoding_is_stable() {
-    assert_eq!(FORMAT_VERSION, 1);
-    assert_eq!(format_text(), GOLDEN_FORMAT);
+    assert_eq!(FORMAT_VERSION, 2);
+    assert_eq!(format_text(1), GOLDEN_FORMAT);
     assert_eq!(parse_format(GOLDEN_FORMAT), Ok(1));
     assert!(matches!(
         parse_format(&GOLDEN_FORMAT.replace('1', "2")),
@@ -296,12 +328,12 @@ proptest! {
         let key = envelope::key(ShardId::new(4), batch.base);
         let mut value = Vec::new();
         envelope::encode_into(&mut value, &key, &batch);
-        prop_assert_eq!(envelope::decode(&key, &value).expect("good"), batch);
+        prop_assert_eq!(decode_inline(&key, &value).expect("good"), batch);
         let bit = bit.index(value.len() * 8);
         value[bit / 8] ^= 1 << (bit % 8);
-        prop_assert!(envelope::decode(&key, &value).is_err());
+        prop_assert!(decode_inline(&key, &value).is_err());
         value.truncate(bit / 8);
-        prop_assert!(envelope::decode(&key, &value).is_err());
+        prop_assert!(decode_inline(&key, &value).is_err());
     }
 }
 

@@ -5,8 +5,15 @@
 use crate::storage::error::{Area, StorageError};
 use crate::storage::keys::Key;
 
-/// The current version, and the only one so far.
-pub const VERSION: u8 = 1;
+/// The version byte of a value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Layout {
+    /// The value is complete.
+    Inline = 1,
+    /// The value points to a payload file. Valid only for log entries and batches, and never sent to another node.
+    External = 2,
+}
+
 /// Size of the header (version and CRC) that precedes the payload of a stored value.
 pub const FRAME_BYTES: usize = 5;
 
@@ -19,11 +26,16 @@ pub fn frame(key: &[u8], payload_bytes: usize, payload: impl FnOnce(&mut Vec<u8>
 
 /// Like [`frame`], but reuses a buffer.
 pub fn frame_into(out: &mut Vec<u8>, key: &[u8], payload: impl FnOnce(&mut Vec<u8>)) {
+    frame_as(Layout::Inline, out, key, payload);
+}
+
+/// Like [`frame_into`], with an explicit layout.
+pub fn frame_as(layout: Layout, out: &mut Vec<u8>, key: &[u8], payload: impl FnOnce(&mut Vec<u8>)) {
     out.clear();
-    out.push(VERSION);
+    out.push(layout as u8);
     out.extend_from_slice(&[0; 4]);
     payload(out);
-    let crc = checksum(key, VERSION, &out[FRAME_BYTES..]);
+    let crc = checksum(key, layout as u8, &out[FRAME_BYTES..]);
     out[1..FRAME_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
@@ -37,6 +49,14 @@ fn checksum(key: &[u8], version: u8, payload: &[u8]) -> u32 {
 
 /// Verifies the version and CRC of a stored value, and returns its payload.
 pub fn unframe<'v>(area: Area, key: &[u8], value: &'v [u8]) -> Result<&'v [u8], StorageError> {
+    match unframe_any(area, key, value)? {
+        (Layout::Inline, payload) => Ok(payload),
+        (Layout::External, _) => Err(corrupt(area, key, "unexpected pointer")),
+    }
+}
+
+/// Like [`unframe`], but accepts either layout.
+pub fn unframe_any<'v>(area: Area, key: &[u8], value: &'v [u8]) -> Result<(Layout, &'v [u8]), StorageError> {
     let Some((head, payload)) = value.split_at_checked(FRAME_BYTES) else {
         return Err(corrupt(
             area,
@@ -44,13 +64,11 @@ pub fn unframe<'v>(area: Area, key: &[u8], value: &'v [u8]) -> Result<&'v [u8], 
             format!("the value is only {} bytes long", value.len()),
         ));
     };
-    if head[0] != VERSION {
-        return Err(corrupt(
-            area,
-            key,
-            format!("unknown frame version {}, expected {VERSION}", head[0]),
-        ));
-    }
+    let layout = match head[0] {
+        1 => Layout::Inline,
+        2 => Layout::External,
+        unknown => return Err(corrupt(area, key, format!("unknown frame version {unknown}"))),
+    };
     let stored = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);
     let computed = checksum(key, head[0], payload);
     if stored != computed {
@@ -60,7 +78,7 @@ pub fn unframe<'v>(area: Area, key: &[u8], value: &'v [u8]) -> Result<&'v [u8], 
             format!("CRC {computed:08x} instead of {stored:08x}"),
         ));
     }
-    Ok(payload)
+    Ok((layout, payload))
 }
 
 /// Builds a corruption error for the given key.

@@ -4,6 +4,9 @@
 //! witness file, and then completes the requests in order. There is no batching timer: the first request is written
 //! immediately, and the next batch accumulates during the fsync. A failed write or fsync poisons the store.
 //!
+//! Large entry bodies are first written to a payload file. That file is fsynced before the WAL is written, so a record
+//! never exists without its body.
+//!
 //! The committer normally runs on its own thread. On a fast disk, a single small append is committed inline by its
 //! caller.
 
@@ -17,15 +20,18 @@ use parking_lot::Mutex;
 use rocksdb::{DB, WriteBatch};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::bodies::{BodyWriter, EntryBytes};
 use super::queue::{CommitBatch, Done, Op, Queue, Request};
 use super::witness::{Witness, WriteMark};
 use super::{LogInner, LogState, LogStates};
 use crate::model::{GroupId, LogIndex, ReplicaId};
 use crate::storage::engine;
 use crate::storage::error::StorageError;
-use crate::storage::format::record::{frame, frame_into};
+use crate::storage::format::record::frame;
 use crate::storage::keys::{self, Key};
 use crate::storage::metric_names as names;
+use crate::storage::options::StoreOptions;
+use crate::storage::payload::SyncedBody;
 use crate::storage::shared::Shared;
 
 /// Size of a RocksDB write batch header: sequence (8) and count (4). RocksDB fills it in later.
@@ -72,12 +78,14 @@ enum Change {
         first: u64,
         last: u64,
         new_first: bool,
+        bodies: Vec<(LogIndex, SyncedBody)>,
     },
+    StoredInline(Vec<LogIndex>),
     Voted(Bytes),
     Truncated {
         next: Option<u64>,
     },
-    Purged,
+    Purged(LogIndex),
     Quarantined,
     Cleared(Option<ReplicaId>),
     Owned(ReplicaId),
@@ -94,6 +102,15 @@ struct Outcome {
     done: Done,
 }
 
+/// Handles for the metrics that every commit updates.
+struct CommitMetrics {
+    wait: metrics::Histogram,
+    sync: metrics::Histogram,
+    bytes: metrics::Histogram,
+    requests: metrics::Histogram,
+    queue_bytes: metrics::Gauge,
+}
+
 pub(crate) struct Committer {
     db: Arc<DB>,
     queue: Arc<Queue>,
@@ -101,6 +118,8 @@ pub(crate) struct Committer {
     shared: Arc<Shared>,
     written: Arc<AtomicU64>,
     witness: Witness,
+    bodies: BodyWriter,
+    metrics: CommitMetrics,
     /// The last fsynced write.
     mark: WriteMark,
     batch_bytes_max: usize,
@@ -115,7 +134,7 @@ pub(crate) struct Committer {
 }
 
 impl Committer {
-    pub fn new(log: &LogInner, witness: Witness, mark: WriteMark, batch_bytes_max: usize) -> Committer {
+    pub fn new(log: &LogInner, witness: Witness, mark: WriteMark, opts: &StoreOptions) -> Committer {
         let plans = log.groups.lock().iter().map(|(g, log)| (*g, Plan::of(log))).collect();
         Committer {
             db: log.db.clone(),
@@ -125,7 +144,15 @@ impl Committer {
             written: log.written.clone(),
             witness,
             mark,
-            batch_bytes_max,
+            bodies: BodyWriter::new(log.payload.clone(), opts.payload_min_bytes, log.expected_from.clone()),
+            metrics: CommitMetrics {
+                wait: metrics::histogram!(names::COMMIT_WAIT_SECONDS),
+                sync: metrics::histogram!(names::SYNC_SECONDS),
+                bytes: metrics::histogram!(names::COMMIT_BYTES),
+                requests: metrics::histogram!(names::COMMIT_REQUESTS),
+                queue_bytes: metrics::gauge!(names::COMMIT_QUEUE_BYTES),
+            },
+            batch_bytes_max: opts.commit_batch_bytes_max,
             plans,
             buffer: Vec::new(),
             key: Vec::new(),
@@ -203,11 +230,25 @@ impl Committer {
         result
     }
 
-    fn commit_inner(&mut self, taken: CommitBatch) -> Result<(), ()> {
+    fn commit_inner(&mut self, mut taken: CommitBatch) -> Result<(), ()> {
         let started = Instant::now();
         if let Some(first) = taken.requests.first() {
-            metrics::histogram!(names::COMMIT_WAIT_SECONDS).record(started - first.queued_at);
+            self.metrics.wait.record(started - first.queued_at);
         }
+        self.metrics.queue_bytes.set(taken.queued_bytes as f64);
+        let body_bytes = match self.write_bodies(&mut taken.requests) {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                for request in taken.requests {
+                    (request.done)(Err(error.clone()));
+                }
+                return Err(());
+            }
+        };
+        // Rewrites are checked against the log as it is on disk, so they must precede this commit's other changes.
+        taken
+            .requests
+            .sort_by_key(|request| !matches!(request.op, Op::StoreInline(..)));
         let requests = taken.requests.len();
         let mut batch = WriteBatch::default();
         // The store ID comes first so that `wal_check` can find it without parsing the batch. `put_log_data` writes
@@ -225,7 +266,7 @@ impl Committer {
         if batch.is_empty() {
             // There is nothing to write. A truncation hides entries from readers while it is queued, so it must still
             // be marked as complete even if it removed nothing.
-            self.publish(&outcomes, BTreeMap::new());
+            self.publish(&mut outcomes, BTreeMap::new());
             finish(outcomes);
             return Ok(());
         }
@@ -237,7 +278,7 @@ impl Committer {
             return Err(());
         }
         let mark = self.seal(&mut batch);
-        let bytes = batch.size_in_bytes();
+        let bytes = batch.size_in_bytes() + body_bytes;
         if let Err(what) = self.write(batch, mark) {
             let poison = self.shared.poison(what.0, what.1);
             for outcome in outcomes {
@@ -249,15 +290,25 @@ impl Committer {
         }
         let took = started.elapsed();
         self.average_sync = (self.average_sync * 7 + took) / 8;
-        metrics::histogram!(names::SYNC_SECONDS).record(took);
-        metrics::histogram!(names::COMMIT_BYTES).record(bytes as f64);
-        metrics::histogram!(names::COMMIT_REQUESTS).record(requests as f64);
+        self.metrics.sync.record(took);
+        self.metrics.bytes.record(bytes as f64);
+        self.metrics.requests.record(requests as f64);
         self.shared.accepted_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.written.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.publish(&outcomes, taken.committed);
+        self.publish(&mut outcomes, taken.committed);
         finish(outcomes);
         self.resolve_range_deletes();
         Ok(())
+    }
+
+    fn write_bodies(&mut self, requests: &mut [Request]) -> Result<usize, StorageError> {
+        self.shared.check()?;
+        let written = self.bodies.write(requests);
+        written.map_err(|e| {
+            self.shared
+                .poison("writing and syncing the log's payload file", e)
+                .into()
+        })
     }
 
     /// Ends a group commit with a trailer (the "batch record") that holds the commit's number and a rolling digest of
@@ -273,9 +324,11 @@ impl Committer {
     }
 
     fn write(&mut self, batch: WriteBatch, mark: WriteMark) -> Result<(), (&'static str, String)> {
+        let started = Instant::now();
         self.db
             .write_opt(batch, &engine::synced())
             .map_err(|e| ("writing and syncing the log", e.to_string()))?;
+        self.bodies.record_sync(started.elapsed());
         self.mark = mark;
         // Update the `witness` file before completing any request. Otherwise, if the process were killed in between and
         // the tail of the log were then corrupted, acknowledged entries could be lost undetected.
@@ -291,6 +344,7 @@ impl Committer {
         let rejected = match request.op {
             Op::Truncate(_) => Change::TruncationRejected,
             Op::Append(_)
+            | Op::StoreInline(..)
             | Op::Vote(_)
             | Op::Purge(..)
             | Op::Quarantine
@@ -298,11 +352,12 @@ impl Committer {
             | Op::SetOwner(_)
             | Op::Sync => Change::Rejected,
         };
-        let planned = if plan.quarantined && !matches!(request.op, Op::Clear(_)) {
+        let planned = if plan.quarantined && !matches!(request.op, Op::Clear(_) | Op::StoreInline(..)) {
             Err(StorageError::Quarantined(group))
         } else {
             match request.op {
                 Op::Append(entries) => self.plan_append(batch, group, &mut plan, &entries),
+                Op::StoreInline(file, entries) => Ok(self.plan_store_inline(batch, group, file, entries)),
                 Op::Vote(vote) => {
                     put(batch, &Key::Vote(group), &vote);
                     Ok(Change::Voted(vote))
@@ -361,7 +416,7 @@ impl Committer {
         batch: &mut WriteBatch,
         group: GroupId,
         plan: &mut Plan,
-        entries: &[(LogIndex, Bytes)],
+        entries: &[(LogIndex, EntryBytes)],
     ) -> Result<Change, StorageError> {
         let first = entries.first().map_or(0, |(i, _)| i.get());
         let mut expected = plan.next.unwrap_or(first);
@@ -380,10 +435,12 @@ impl Committer {
             plan.low = first;
             put(batch, &Key::First(group), &first.to_le_bytes());
         }
+        let mut bodies = Vec::new();
         for (index, entry) in entries {
             self.key.clear();
             Key::Entry(group, *index).encode_into(&mut self.key);
-            frame_into(&mut self.buffer, &self.key, |out| out.extend_from_slice(entry));
+            entry.encode_into(&mut self.buffer, &self.key);
+            bodies.extend(entry.synced.clone().map(|body| (*index, body)));
             batch.put(&self.key, &self.buffer);
         }
         plan.next = Some(expected);
@@ -391,7 +448,25 @@ impl Committer {
             first,
             last: expected - 1,
             new_first,
+            bodies,
         })
+    }
+
+    fn plan_store_inline(
+        &self,
+        batch: &mut WriteBatch,
+        group: GroupId,
+        file: u64,
+        mut entries: Vec<(LogIndex, Bytes)>,
+    ) -> Change {
+        let groups = self.groups.lock();
+        let file_of = |index| Some(groups.get(&group)?.bodies.get(index)?.file());
+        entries.retain(|(index, _)| file_of(*index) == Some(file));
+        drop(groups);
+        for (index, entry) in &entries {
+            put(batch, &Key::Entry(group, *index), entry);
+        }
+        Change::StoredInline(entries.into_iter().map(|(index, _)| index).collect())
     }
 
     fn plan_truncate(
@@ -435,7 +510,7 @@ impl Committer {
             plan.low = after;
             plan.next = Some(plan.next.unwrap_or(0).max(after));
         }
-        Change::Purged
+        Change::Purged(upto)
     }
 
     /// Removes entries in [from, to).
@@ -462,26 +537,42 @@ impl Committer {
     }
 
     /// Makes the written entries visible to readers.
-    fn publish(&self, outcomes: &[Outcome], committed: BTreeMap<GroupId, Bytes>) {
+    fn publish(&self, outcomes: &mut [Outcome], committed: BTreeMap<GroupId, Bytes>) {
         let mut groups = self.groups.lock();
         for outcome in outcomes {
             if matches!(outcome.change, Change::Rejected) && !groups.contains_key(&outcome.group) {
                 continue;
             }
             let log = groups.entry(outcome.group).or_default();
-            match &outcome.change {
-                Change::Appended { first, last, new_first } => {
+            match &mut outcome.change {
+                Change::Appended {
+                    first,
+                    last,
+                    new_first,
+                    bodies,
+                } => {
+                    for (index, body) in bodies.drain(..) {
+                        log.bodies.push(index, body);
+                    }
                     if *new_first {
                         log.first = Some(LogIndex::new(*first));
                     }
                     log.last = Some(LogIndex::new(*last));
                 }
+                Change::StoredInline(indexes) => {
+                    for index in indexes {
+                        log.bodies.remove(*index, index.next());
+                    }
+                }
                 Change::Voted(vote) => log.vote = Some(vote.clone()),
                 Change::Truncated { next } => {
                     log.truncating.pop_front();
+                    log.bodies
+                        .remove(LogIndex::new(next.unwrap_or(0)), LogIndex::new(u64::MAX));
                     log.last = next.and_then(|n| n.checked_sub(1)).map(LogIndex::new);
                 }
-                Change::Purged => {
+                Change::Purged(upto) => {
+                    log.bodies.remove(LogIndex::new(0), upto.next());
                     let purged = log.purged.as_ref().map(|(i, _)| *i);
                     log.last = log.last.max(purged);
                 }
@@ -540,8 +631,8 @@ pub(crate) fn decode_batch_record(mut payload: &[u8]) -> Option<WriteMark> {
 mod tests {
     use super::super::wal_check::wal_files;
     use super::*;
+    use crate::storage::Store;
     use crate::storage::background;
-    use crate::storage::{Store, StoreOptions};
 
     /// RocksDB blocks even a flush with `wait = false` until the previous one is done.
     #[test]

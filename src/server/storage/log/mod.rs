@@ -1,5 +1,6 @@
 //! The Raft logs of all groups on a node: entries, votes and purge markers.
 
+pub(super) mod bodies;
 pub(super) mod committer;
 pub(super) mod open;
 pub(super) mod queue;
@@ -7,7 +8,7 @@ pub(super) mod wal_check;
 pub(super) mod witness;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -16,10 +17,12 @@ use rocksdb::{DB, ReadOptions};
 
 use super::datadir::lock::DirLock;
 use super::error::{Area, StorageError};
-use super::format::record::{corrupt, unframe};
+use super::format::record::corrupt;
 use super::keys::{self, Key};
+use super::payload::PayloadFiles;
 use super::shared::{Shared, read_error};
 use crate::model::{GroupId, LogIndex, ReplicaId};
+use bodies::{Bodies, EntryBytes, EntryRecord};
 use committer::Committer;
 use queue::{Done, Op, Queue};
 
@@ -61,6 +64,7 @@ pub(super) struct LogState {
     /// For each truncation that is queued but not yet written, the first index that it removes. Entries from that index
     /// on are hidden from readers.
     pub truncating: VecDeque<u64>,
+    pub bodies: Bodies,
 }
 
 impl LogState {
@@ -108,7 +112,11 @@ pub(super) struct LogInner {
     pub queue: Arc<Queue>,
     pub groups: Arc<LogStates>,
     pub shared: Arc<Shared>,
-    /// Bytes written to `log/` since the store was opened.
+    pub has_committer_thread: bool,
+    pub payload: Arc<PayloadFiles>,
+    /// The body size from which an entry is likely to go to a payload file.
+    pub expected_from: Arc<AtomicUsize>,
+    /// Bytes written to `log/` and `payload/` since the store was opened.
     pub written: Arc<AtomicU64>,
     pub _lock: Arc<DirLock>,
 }
@@ -120,19 +128,19 @@ pub struct LogDb(pub(super) Arc<LogInner>);
 impl LogDb {
     /// Appends entries, which must follow the last entry without a gap. The entries become readable, and `done` is
     /// called, after the fsync. Requests of one group are written in order.
-    pub fn append(&self, group: GroupId, entries: Vec<(LogIndex, Bytes)>, done: Done) {
+    pub fn append(&self, group: GroupId, entries: Vec<(LogIndex, impl Into<EntryBytes>)>, done: Done) {
         if entries.is_empty() {
             done(self.0.shared.check());
             return;
         }
-        self.submit(group, Op::Append(entries), done);
+        self.submit(group, Op::append(entries), done);
     }
 
     /// Like [`append`](Self::append), but always queues the write for the committer thread, so the caller is never
     /// blocked on the disk.
-    pub fn append_queued(&self, group: GroupId, entries: Vec<(LogIndex, Bytes)>, done: Done) {
+    pub fn append_queued(&self, group: GroupId, entries: Vec<(LogIndex, impl Into<EntryBytes>)>, done: Done) {
         match self.0.shared.check() {
-            Ok(()) if !entries.is_empty() => self.0.queue.push(group, Op::Append(entries), done),
+            Ok(()) if !entries.is_empty() => self.0.queue.push(group, Op::append(entries), done),
             checked => done(checked),
         }
     }
@@ -256,6 +264,7 @@ impl LogDb {
         bytes_max: usize,
     ) -> Result<Vec<(LogIndex, Bytes)>, StorageError> {
         let (start, end) = keys::entries_of(group, from, Some(to));
+        let reader = self.0.payload.reader(Area::Log);
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(end);
         options.set_readahead_size(256 << 10);
@@ -265,17 +274,17 @@ impl LogDb {
         let mut bytes = 0;
         let mut expected = from;
         while let Some((key, value)) = iter.item() {
-            let payload = unframe(Area::Log, key, value)?;
+            let record = EntryRecord::decode(key, value)?;
             match Key::decode(key) {
                 Some(Key::Entry(g, index)) if g == group && index == expected => {}
                 Some(_) => return Err(StorageError::Hole { group, index: expected }),
                 None => return Err(corrupt(Area::Log, key, "invalid key")),
             }
-            if !entries.is_empty() && bytes + payload.len() > bytes_max {
+            if !entries.is_empty() && bytes + record.bytes() > bytes_max {
                 return Ok(entries);
             }
-            bytes += payload.len();
-            entries.push((expected, Bytes::copy_from_slice(payload)));
+            bytes += record.bytes();
+            entries.push((expected, record.read(&reader)?));
             expected = expected.next();
             iter.next();
         }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use rocksdb::{Cache, DB, ReadOptions};
 
 use super::LogState;
+use super::bodies::EntryRecord;
 use super::committer::decode_batch_record;
 use super::wal_check::{self, Expected, WalFault};
 use super::witness::{WITNESS_FILE, WriteMark};
@@ -18,6 +19,7 @@ use crate::storage::fault::{self, Fault};
 use crate::storage::format::record::{corrupt, take_u64, unframe};
 use crate::storage::keys::{self, Key, KeyRange};
 use crate::storage::options::StoreOptions;
+use crate::storage::payload::{self, PayloadFiles};
 use crate::storage::shared::read_error;
 
 /// A log that has passed verification.
@@ -27,7 +29,12 @@ pub(crate) struct OpenedLog {
     pub mark: WriteMark,
 }
 
-pub(crate) fn open(opts: &StoreOptions, cache: &Cache, expected: Expected) -> Result<OpenedLog, OpenError> {
+pub(in crate::storage) fn open(
+    opts: &StoreOptions,
+    cache: &Cache,
+    expected: Expected,
+    files: &PayloadFiles,
+) -> Result<OpenedLog, OpenError> {
     let (dir, witness) = (opts.dir.join(Area::Log.as_str()), expected.witness);
     // An I/O error does not mean that the log is corrupt.
     let failed = |what, fault, e: &dyn std::fmt::Display| match fault {
@@ -67,7 +74,7 @@ pub(crate) fn open(opts: &StoreOptions, cache: &Cache, expected: Expected) -> Re
             format!("write {} does not match the digest in the witness file", mark.number),
         ));
     }
-    let groups = walk(&db).map_err(|e| failed("reading log/", e.fault(), &e))?;
+    let groups = walk(&db, files).map_err(|e| failed("reading log/", e.fault(), &e))?;
     Ok(OpenedLog { db, groups, mark })
 }
 
@@ -99,7 +106,7 @@ fn last_mark(db: &DB) -> Result<WriteMark, StorageError> {
 }
 
 /// Reads every record and rebuilds the state of each group's log.
-fn walk(db: &DB) -> Result<BTreeMap<GroupId, LogState>, StorageError> {
+fn walk(db: &DB, files: &PayloadFiles) -> Result<BTreeMap<GroupId, LogState>, StorageError> {
     let mut groups: BTreeMap<GroupId, LogState> = BTreeMap::new();
     // Read the per-group records, such as purge markers, first, because they define where each group's entries must
     // start. Their keys sort after all entry keys.
@@ -135,7 +142,7 @@ fn walk(db: &DB) -> Result<BTreeMap<GroupId, LogState>, StorageError> {
     }
     iter.status()
         .map_err(|e| read_error(Area::Log, "reading markers", &e))?;
-    walk_entries(db, &mut groups)?;
+    walk_entries(db, files, &mut groups)?;
     for log in groups.values_mut() {
         let purged = log.purged.as_ref().map(|(i, _)| *i);
         log.last = log.last.max(purged);
@@ -143,10 +150,11 @@ fn walk(db: &DB) -> Result<BTreeMap<GroupId, LogState>, StorageError> {
     Ok(groups)
 }
 
-fn walk_entries(db: &DB, groups: &mut BTreeMap<GroupId, LogState>) -> Result<(), StorageError> {
+fn walk_entries(db: &DB, files: &PayloadFiles, groups: &mut BTreeMap<GroupId, LogState>) -> Result<(), StorageError> {
+    let reader = files.reader(Area::Log);
     let mut iter = scan(db, (vec![], keys::all_entries().1));
     while let Some((key, value)) = iter.item() {
-        unframe(Area::Log, key, value)?;
+        let record = EntryRecord::decode(key, value)?;
         let Some(Key::Entry(group, index)) = Key::decode(key) else {
             return Err(corrupt(Area::Log, key, "invalid log key"));
         };
@@ -159,6 +167,11 @@ fn walk_entries(db: &DB, groups: &mut BTreeMap<GroupId, LogState>) -> Result<(),
         };
         if index != expected {
             return Err(StorageError::Hole { group, index: expected });
+        }
+        if let Some(pointer) = &record.pointer {
+            let missing = || payload::file::damaged(Area::Log, pointer.file, "the file is missing");
+            log.bodies.push(index, files.pin(pointer).ok_or_else(missing)?);
+            record.read(&reader)?;
         }
         log.last = Some(index);
         iter.next();

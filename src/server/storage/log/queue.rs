@@ -7,9 +7,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
+use super::bodies::EntryBytes;
 use crate::model::{GroupId, LogIndex, ReplicaId};
 use crate::storage::error::StorageError;
-use crate::storage::metric_names;
 
 /// Completion callback. Called once, normally on the committer thread, or immediately on the caller's thread if the
 /// store is closed. It must return quickly, because it delays every group.
@@ -18,7 +18,9 @@ pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 /// A write operation on a group's log.
 #[derive(Debug)]
 pub(crate) enum Op {
-    Append(Vec<(LogIndex, Bytes)>),
+    Append(Vec<(LogIndex, EntryBytes)>),
+    /// Rewrites these entries as inline records, provided that their bodies are still in this closed payload file.
+    StoreInline(u64, Vec<(LogIndex, Bytes)>),
     Vote(Bytes),
     /// Removes all entries after this index, or all entries if `None`.
     Truncate(Option<LogIndex>),
@@ -33,10 +35,20 @@ pub(crate) enum Op {
 }
 
 impl Op {
+    pub fn append(entries: Vec<(LogIndex, impl Into<EntryBytes>)>) -> Self {
+        Op::Append(
+            entries
+                .into_iter()
+                .map(|(index, entry)| (index, entry.into()))
+                .collect(),
+        )
+    }
+
     pub fn bytes(&self) -> usize {
         const OVERHEAD: usize = 64;
         match self {
-            Op::Append(entries) => entries.iter().map(|(_, e)| e.len() + OVERHEAD).sum(),
+            Op::Append(entries) => entries.iter().map(|(_, e)| e.bytes() + OVERHEAD).sum(),
+            Op::StoreInline(_, entries) => entries.iter().map(|(_, e)| e.len() + OVERHEAD).sum(),
             Op::Vote(b) | Op::Purge(_, b) => b.len() + OVERHEAD,
             Op::Truncate(_) | Op::Quarantine | Op::Clear(_) | Op::SetOwner(_) | Op::Sync => OVERHEAD,
         }
@@ -78,6 +90,8 @@ struct QueueState {
 pub(crate) struct CommitBatch {
     pub requests: Vec<Request>,
     pub committed: BTreeMap<GroupId, Bytes>,
+    /// Size of the requests that remain in the queue.
+    pub queued_bytes: usize,
 }
 
 #[derive(Default)]
@@ -152,8 +166,8 @@ impl Queue {
             let committed = std::mem::take(&mut waiting.committed);
             // Write the remaining committed log IDs before closing.
             return (!committed.is_empty()).then(|| CommitBatch {
-                requests: Vec::new(),
                 committed,
+                ..CommitBatch::default()
             });
         }
         let mut taken = CommitBatch::default();
@@ -161,7 +175,7 @@ impl Queue {
         waiting.take_urgent(&mut taken.requests, &mut bytes, bytes_max);
         waiting.take_in_turn(&mut taken.requests, &mut bytes, bytes_max);
         taken.committed = std::mem::take(&mut waiting.committed);
-        metrics::gauge!(metric_names::COMMIT_QUEUE_BYTES).set(waiting.bytes as f64);
+        taken.queued_bytes = waiting.bytes;
         Some(taken)
     }
 
@@ -251,13 +265,14 @@ mod tests {
     }
 
     fn entry(index: u64, bytes: usize) -> Op {
-        Op::Append(vec![(LogIndex::new(index), Bytes::from(vec![0; bytes]))])
+        Op::Append(vec![(LogIndex::new(index), Bytes::from(vec![0; bytes]).into())])
     }
 
     fn taken(queue: &Queue, bytes_max: usize) -> Vec<(u64, &'static str)> {
         let taken = queue.take(bytes_max).expect("a request is queued");
         let name = |op: &Op| match op {
             Op::Append(_) => "append",
+            Op::StoreInline(..) => "inline",
             Op::Vote(_) => "vote",
             Op::Truncate(_) => "truncate",
             Op::Purge(..) => "purge",

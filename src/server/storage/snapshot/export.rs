@@ -3,7 +3,7 @@
 //!
 //! Values keep their version and CRC header, and both sender and receiver verify the CRC, so corruption is never
 //! propagated. The index is exported before the batches, each in key order. Records that retention has removed are
-//! omitted.
+//! omitted. Pointers to payload files are resolved, so the export does not depend on where a replica keeps its batches.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,9 @@ use crate::model::{GroupId, LogIndex, Sequence, ShardId};
 use crate::storage::engine;
 use crate::storage::error::{Area, StorageError};
 use crate::storage::format::envelope;
-use crate::storage::format::record::{corrupt, take_u64, unframe};
+use crate::storage::format::record::{Layout, corrupt, take_u64, unframe, unframe_any};
 use crate::storage::keys::{self, Key, KeyRange};
+use crate::storage::payload::PayloadReader;
 use crate::storage::shared::read_error;
 use crate::storage::state::StateDb;
 use crate::storage::state::floors::{FloorPin, FloorTable, Floors};
@@ -40,6 +41,7 @@ pub struct GroupView<'a> {
     snapshot: rocksdb::Snapshot<'a>,
     applied: Option<(LogIndex, Bytes)>,
     shards: ExportedShards,
+    payload: PayloadReader<'a>,
     _pin: FloorPin<'a>,
 }
 
@@ -70,12 +72,14 @@ fn ranges_of(group: GroupId, shards: &ExportedShards) -> Vec<(Family, KeyRange)>
 impl<'a> GroupView<'a> {
     fn new(db: &'a StateDb, group: GroupId) -> Result<Self, StorageError> {
         let pin = db.0.floors.pin();
+        let payload = db.0.payload.reader(Area::State);
         let mut view = Self {
             db,
             group,
             snapshot: db.0.db.snapshot(),
             applied: None,
             shards: ExportedShards::new(),
+            payload,
             _pin: pin,
         };
         if let Some(value) = view.get(&Key::Applied(group))? {
@@ -163,6 +167,7 @@ impl<'a> GroupView<'a> {
         mut visit: impl FnMut(Visited<'_>) -> bool,
     ) -> Result<bool, StorageError> {
         let inner = &*self.db.0;
+        let mut resolved = Vec::new();
         let floors: FloorTable = shards.iter().map(|(shard, floors)| (*shard, *floors)).collect();
         for (family, (mut from, mut to)) in ranges_of(self.group, shards) {
             if family < range.from.family || (family == range.from.family && to[..] <= range.from.key[..]) {
@@ -192,7 +197,15 @@ impl<'a> GroupView<'a> {
             iter.seek(from);
             while let Some((key, value)) = iter.item() {
                 // Verify even the records that retention has removed, so that corruption in them is detected.
-                let keep_going = match unframe(Area::State, key, value) {
+                let keep_going = match unframe_any(Area::State, key, value) {
+                    Ok((Layout::External, _)) if self.is_trimmed(key) => true,
+                    Ok((Layout::External, _)) => match self.payload.batch(key, value) {
+                        Ok(batch) => {
+                            envelope::encode_into(&mut resolved, key, &batch);
+                            visit(Visited::Record(family, key, &resolved))
+                        }
+                        Err(error) => visit(Visited::Damaged(family, key, error)),
+                    },
                     Err(error) => visit(Visited::Damaged(family, key, error)),
                     Ok(_) if engine::is_stale(&floors, key, value) => true,
                     Ok(_) => visit(Visited::Record(family, key, value)),
@@ -206,6 +219,14 @@ impl<'a> GroupView<'a> {
                 .map_err(|e| read_error(Area::State, "reading a group", &e))?;
         }
         Ok(true)
+    }
+
+    /// Returns whether a key belongs to a batch that this replica has trimmed, whose payload file may no longer exist.
+    fn is_trimmed(&self, key: &[u8]) -> bool {
+        let Some(Key::Batch(shard, base)) = Key::decode(key) else {
+            return false;
+        };
+        self.shards.get(&shard).is_some_and(|floors| base < floors.batches)
     }
 
     fn get(&self, key: &Key<'_>) -> Result<Option<Vec<u8>>, StorageError> {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use rocksdb::{DBRawIterator, ReadOptions};
 
 use super::StateDb;
+use super::cursor::BatchCursor;
 use super::read::decode_posting;
 use crate::machine::port::{Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
@@ -28,7 +29,7 @@ const CACHED_OFFSETS_MAX: usize = 1 << 22;
 pub struct ApplyView<'a> {
     db: &'a StateDb,
     postings: RefCell<Option<(ShardId, DBRawIterator<'a>)>>,
-    batches: RefCell<Option<(ShardId, DBRawIterator<'a>)>>,
+    batches: RefCell<Option<(ShardId, BatchCursor<'a>)>>,
     holes: RefCell<HashMap<(ShardId, Sequence), Vec<u32>>>,
     cached_offsets: Cell<usize>,
 }
@@ -47,11 +48,7 @@ impl StateDb {
 }
 
 /// Returns the cached iterator for a shard, opening it on first use.
-fn shared<'s, 'a>(
-    slot: &'s mut Option<(ShardId, DBRawIterator<'a>)>,
-    shard: ShardId,
-    open: impl FnOnce() -> DBRawIterator<'a>,
-) -> &'s mut DBRawIterator<'a> {
+fn shared<T>(slot: &mut Option<(ShardId, T)>, shard: ShardId, open: impl FnOnce() -> T) -> &mut T {
     slot.take_if(|(of, _)| *of != shard);
     &mut slot.get_or_insert_with(|| (shard, open())).1
 }
@@ -59,9 +56,9 @@ fn shared<'s, 'a>(
 impl ShardView for ApplyView<'_> {
     fn batch_at_or_before(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
         let mut slot = self.batches.borrow_mut();
-        let iter = shared(&mut slot, shard, || self.db.batch_iter(shard, 0));
-        iter.seek_for_prev(envelope::key(shard, sequence));
-        self.db.view(StateDb::batch_here(iter))
+        let cursor = shared(&mut slot, shard, || self.db.batch_cursor(shard, 0));
+        cursor.iter.seek_for_prev(envelope::key(shard, sequence));
+        self.db.view(cursor.batch())
     }
 
     fn batch(&self, shard: ShardId, base: Sequence) -> Result<Option<StoredBatch>, ViewError> {

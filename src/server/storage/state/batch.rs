@@ -1,5 +1,6 @@
 //! Collects the effects of one Raft log entry and the group's new applied index into one atomic write.
 
+use bytes::Bytes;
 use rocksdb::WriteBatch;
 
 use super::StateDb;
@@ -8,8 +9,11 @@ use crate::machine::port::{Location, MetaKind, ShardSink, TimerKind};
 use crate::model::{GroupId, LogIndex, Sequence, ShardId, StoredBatch, TimeUs};
 use crate::storage::format::envelope;
 use crate::storage::format::offsets;
+use crate::storage::format::pointer::Pointer;
 use crate::storage::format::record::frame_into;
 use crate::storage::keys::{self, Key, KeyRange};
+use crate::storage::payload::SyncedBody;
+use crate::storage::payload::references::Reference;
 
 /// A change to the in-memory state, applied in order once the batch has been written.
 pub(crate) enum Effect {
@@ -17,6 +21,8 @@ pub(crate) enum Effect {
     Floors(ShardId, Floors),
     DropShard(ShardId),
     DropApplied(GroupId),
+    /// Batches were trimmed, replaced or dropped.
+    DeletedBatches,
 }
 
 /// A set of writes to `state/` that take effect atomically.
@@ -24,6 +30,8 @@ pub struct StateBatch {
     db: StateDb,
     writes: WriteBatch,
     effects: Vec<Effect>,
+    /// The body of the log entry that is being applied, and its location in a payload file.
+    source: Option<(Bytes, SyncedBody)>,
     key: Vec<u8>,
     value: Vec<u8>,
 }
@@ -34,13 +42,28 @@ impl StateBatch {
             db,
             writes: WriteBatch::default(),
             effects: Vec::new(),
+            source: None,
             key: Vec::new(),
             value: Vec::new(),
         }
     }
 
-    pub(crate) fn into_parts(self) -> (WriteBatch, Vec<Effect>) {
-        (self.writes, self.effects)
+    pub(crate) fn into_parts(self) -> (WriteBatch, Vec<Effect>, Option<SyncedBody>) {
+        (self.writes, self.effects, self.source.map(|(_, synced)| synced))
+    }
+
+    /// Declares that `body` is stored at `synced`. Large batches that are slices of `body` are then stored as pointers.
+    pub fn set_source(&mut self, body: Bytes, synced: SyncedBody) {
+        if body.len() == synced.bytes {
+            self.source = Some((body, synced));
+        }
+    }
+
+    fn pointer_to(&self, batch: &[u8]) -> Option<Pointer> {
+        let (body, synced) = self.source.as_ref()?;
+        let start = batch.as_ptr().addr().checked_sub(body.as_ptr().addr())?;
+        let is_eligible = start + batch.len() <= body.len() && batch.len() >= self.db.0.payload.value_bytes_min;
+        is_eligible.then(|| Pointer::to_batch(synced.file(), synced.offset + start as u64, batch))
     }
 
     /// Returns the size of the batch in bytes.
@@ -97,7 +120,7 @@ impl StateBatch {
             from.clone_from(end);
         }
         drop(&from, &to);
-        self.effects.push(Effect::DropShard(shard));
+        self.effects.extend([Effect::DropShard(shard), Effect::DeletedBatches]);
     }
 
     fn delete(&mut self, key: &Key<'_>) {
@@ -118,7 +141,11 @@ impl StateBatch {
             match effect {
                 Effect::Floors(s, floors) if *s == shard => return *floors,
                 Effect::DropShard(s) if *s == shard => return Floors::default(),
-                Effect::Applied(..) | Effect::Floors(..) | Effect::DropShard(_) | Effect::DropApplied(_) => {}
+                Effect::Applied(..)
+                | Effect::Floors(..)
+                | Effect::DropShard(_)
+                | Effect::DropApplied(_)
+                | Effect::DeletedBatches => {}
             }
         }
         self.db.0.floors.get(shard)
@@ -129,12 +156,27 @@ impl ShardSink for StateBatch {
     fn put_batch(&mut self, shard: ShardId, batch: &StoredBatch) {
         self.key.clear();
         Key::Batch(shard, batch.base).encode_into(&mut self.key);
-        envelope::encode_into(&mut self.value, &self.key, batch);
+        let pointer = self.pointer_to(&batch.batch);
+        match &pointer {
+            Some(pointer) => envelope::encode_external_into(&mut self.value, &self.key, batch, pointer),
+            None => envelope::encode_into(&mut self.value, &self.key, batch),
+        }
         self.writes.put_cf(self.db.0.batches(), &self.key, &self.value);
+        if let Some(Pointer { file, offset, .. }) = pointer {
+            let reference = Reference {
+                file,
+                offset,
+                shard,
+                base: batch.base,
+                bytes: batch.batch.len() as u64,
+            };
+            self.put(&reference.key(), |out| reference.encode(out));
+        }
     }
 
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch) {
         self.put_batch(shard, batch);
+        self.effects.push(Effect::DeletedBatches);
     }
 
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, list: &[u32]) {
@@ -218,7 +260,8 @@ impl ShardSink for StateBatch {
             self.put(&Key::BatchFloor(shard), |out| {
                 out.extend_from_slice(&to.get().to_le_bytes());
             });
-            self.effects.push(Effect::Floors(shard, floors));
+            self.effects
+                .extend([Effect::Floors(shard, floors), Effect::DeletedBatches]);
         }
     }
 

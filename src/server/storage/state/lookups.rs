@@ -1,12 +1,15 @@
 //! Point lookups of messages in a shard. The lookups of one request share their iterators, because opening an iterator
 //! costs more than a seek.
 
+use bytes::Bytes;
 use rocksdb::{DBRawIterator, ReadOptions};
 
 use super::StateDb;
-use crate::model::{Sequence, ShardId, StoredBatch};
+use super::cursor::BatchCursor;
+use crate::model::batch::{BatchBuilder, Codec};
+use crate::model::{Sequence, ShardId, TimeUs};
 use crate::storage::error::{Area, StorageError};
-use crate::storage::format::envelope;
+use crate::storage::format::envelope::{self, Body};
 use crate::storage::format::offsets;
 use crate::storage::format::record::{corrupt, unframe};
 use crate::storage::keys::{self, Key};
@@ -18,7 +21,18 @@ pub struct Lookups<'a> {
     db: &'a StateDb,
     shard: ShardId,
     postings: Option<DBRawIterator<'a>>,
-    batches: Option<DBRawIterator<'a>>,
+    batches: Option<BatchCursor<'a>>,
+}
+
+/// A message as it is stored. It may have been deleted.
+#[derive(Debug, Clone)]
+pub struct StoredRecord {
+    /// The first sequence of the message's batch.
+    pub base: Sequence,
+    pub append_time: TimeUs,
+    /// An encoded batch that has the message at `position`. Other records may have been left out.
+    pub batch: Bytes,
+    pub position: u32,
 }
 
 impl StateDb {
@@ -58,10 +72,33 @@ impl Lookups<'_> {
         Ok(list.last().map(|offset| base.plus(u64::from(*offset))))
     }
 
-    /// Returns the batch that contains `sequence`.
-    pub fn batch_of(&mut self, sequence: Sequence) -> Result<Option<StoredBatch>, StorageError> {
-        let iter = self.batches.get_or_insert_with(|| self.db.batch_iter(self.shard, 0));
-        iter.seek_for_prev(envelope::key(self.shard, sequence));
-        Ok(StateDb::batch_here(iter)?.filter(|batch| batch.end() > sequence))
+    /// Returns the message with this sequence. Reads only one block if the batch is divided into blocks.
+    pub fn record(&mut self, sequence: Sequence) -> Result<Option<StoredRecord>, StorageError> {
+        let cursor = self.batches.get_or_insert_with(|| self.db.batch_cursor(self.shard, 0));
+        cursor.iter.seek_for_prev(envelope::key(self.shard, sequence));
+        let Some((head, body)) = cursor.head()? else {
+            return Ok(None);
+        };
+        let Some(position) = head.position_of(sequence) else {
+            return Ok(None);
+        };
+        let (base, append_time) = (head.base, head.append_time);
+        let (batch, position) = if let Body::External(pointer) = &body
+            && let Some(block) = pointer.block_of(position)
+        {
+            let mut single = BatchBuilder::new();
+            cursor
+                .payload
+                .select(pointer, block, &mut single, |at, _| at == position)?;
+            (single.build(Codec::None).unwrap_or_default(), 0)
+        } else {
+            (cursor.payload.complete(head, &body)?.batch, position)
+        };
+        Ok(Some(StoredRecord {
+            base,
+            append_time,
+            batch,
+            position,
+        }))
     }
 }

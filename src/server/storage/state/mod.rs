@@ -11,6 +11,7 @@
 
 pub(super) mod apply_view;
 pub(super) mod batch;
+mod cursor;
 pub(super) mod floors;
 mod flush;
 pub(super) mod lookups;
@@ -21,7 +22,7 @@ pub(super) mod select;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -32,7 +33,8 @@ use super::engine;
 use super::error::{Area, StorageError};
 use super::format::record::{corrupt, take_u64, unframe};
 use super::keys::{self, Key};
-use super::metric_names as names;
+use super::payload::PayloadFiles;
+use super::payload::reclaim::PayloadReclaim;
 use super::shared::{Shared, read_error};
 use super::space::SpaceMeter;
 use crate::machine::port::ShardSink as _;
@@ -41,16 +43,24 @@ use batch::{Effect, StateBatch};
 use floors::{FloorTable, FloorTracker};
 use flush::FlushControl;
 
+/// Bytes in payload files count towards the next flush at this fraction. They do not fill the write buffer, but the log
+/// is purged only after a flush, and a restart verifies and replays everything that is not purged.
+const PAYLOAD_BYTES_PER_DIRTY_BYTE: usize = 4;
+
 /// Deleted data whose disk space has not been reclaimed yet. Shared between writers and the reclaim task.
 #[derive(Default)]
 pub(super) struct Garbage {
-    /// Held exclusively while dropping a shard or deleting trimmed batches, so that neither deletes data that was just
-    /// written. All other writers hold it shared.
+    /// Held exclusively while dropping a shard, deleting trimmed batches or rewriting a batch from a payload file, so
+    /// that none of these undoes a concurrent write. All other writers hold it shared.
     pub gate: RwLock<()>,
     /// For each shard, the sequence below which trimmed batches have been physically deleted. Not persisted.
     pub removed: Mutex<HashMap<ShardId, u64>>,
     /// Dropped shards whose ranges have not been compacted yet.
     pub dropped: Mutex<BTreeSet<ShardId>>,
+    /// Number of writes that have trimmed, replaced or dropped batches.
+    pub deletions: AtomicU64,
+    /// Locked during a pass over the payload files.
+    pub payload: Mutex<PayloadReclaim>,
 }
 
 impl Garbage {
@@ -67,6 +77,8 @@ pub(super) struct StateInner {
     pub floors: FloorTracker,
     pub flush: FlushControl,
     pub garbage: Garbage,
+    pub payload: Arc<PayloadFiles>,
+    written_bytes: metrics::Counter,
     /// Applied index of each group, including unflushed writes.
     applied: Mutex<BTreeMap<GroupId, LogIndex>>,
     /// Applied index of each group as of the last flush.
@@ -115,7 +127,8 @@ impl StateDb {
             return Ok(());
         }
         let bytes = batch.bytes();
-        let (writes, effects) = batch.into_parts();
+        // The entry's payload file must stay pinned until the pointers to it are written.
+        let (writes, effects, source) = batch.into_parts();
         let drops_shard = effects.iter().any(|e| matches!(e, Effect::DropShard(_)));
         inner.writes_started.fetch_add(1, Ordering::Relaxed);
         let exclusive = drops_shard.then(|| inner.garbage.gate.write());
@@ -125,10 +138,17 @@ impl StateDb {
         written.map_err(|e| inner.shared.poison("writing state/", e))?;
         self.take_effect(effects);
         drop((exclusive, shared));
-        metrics::counter!(names::STATE_WRITE_BYTES).increment(bytes as u64);
-        inner.shared.accepted_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        inner.flush.add_dirty(bytes);
+        self.record_write(bytes, source.map_or(0, |body| body.bytes));
         Ok(())
+    }
+
+    /// Accounts for a write of `bytes` that applied `payload_bytes` from a payload file.
+    pub(super) fn record_write(&self, bytes: usize, payload_bytes: usize) {
+        self.0.written_bytes.increment(bytes as u64);
+        self.0.shared.accepted_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.0
+            .flush
+            .add_dirty(bytes + payload_bytes / PAYLOAD_BYTES_PER_DIRTY_BYTE);
     }
 
     /// Returns the number of completed writes if a write is in progress, and `None` otherwise. If repeated calls return
@@ -149,6 +169,9 @@ impl StateDb {
                 }
                 Effect::Floors(shard, floors) => {
                     self.0.floors.set(shard, floors);
+                }
+                Effect::DeletedBatches => {
+                    self.0.garbage.deletions.fetch_add(1, Ordering::Release);
                 }
                 Effect::DropShard(shard) => {
                     self.0.floors.remove(shard);

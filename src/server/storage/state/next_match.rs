@@ -165,7 +165,7 @@ fn subject_here(iter: &DBRawIterator<'_>) -> Result<Option<String>, StorageError
 }
 
 /// The first message of exactly this subject at or after `from`.
-fn next_of(
+pub(super) fn next_of(
     iter: &mut DBRawIterator<'_>,
     shard: ShardId,
     subject: &str,

@@ -27,18 +27,21 @@ use crate::storage::fault::{self, Fault};
 use crate::storage::format::record::{take_u64, unframe};
 use crate::storage::keys::Key;
 use crate::storage::log::LogState;
+use crate::storage::metric_names;
 use crate::storage::options::StoreOptions;
+use crate::storage::payload::PayloadFiles;
 use crate::storage::shared::Shared;
 use crate::storage::snapshot::stage::{INCOMING_DIR, INSTALL_FILE};
 use crate::storage::space::SpaceMeter;
 
 /// Opens `state/`. `logs` holds the log state of every group on this node.
-pub(crate) fn open(
+pub(in crate::storage) fn open(
     opts: &StoreOptions,
     logs: &BTreeMap<GroupId, LogState>,
     cache: &Cache,
     shared: &Arc<Shared>,
     meter: &Arc<SpaceMeter>,
+    payload: &Arc<PayloadFiles>,
     lock: &Arc<DirLock>,
 ) -> Result<StateDb, OpenError> {
     let dir = opts.dir.join(Area::State.as_str());
@@ -76,6 +79,8 @@ pub(crate) fn open(
         shared: shared.clone(),
         floors: FloorTracker::new(durable_floors),
         flush: FlushControl::new(opts.state_write_buffer_bytes),
+        payload: payload.clone(),
+        written_bytes: metrics::counter!(metric_names::STATE_WRITE_BYTES),
         garbage: Garbage::default(),
         applied: Mutex::default(),
         durable_applied: RwLock::default(),
@@ -88,6 +93,7 @@ pub(crate) fn open(
     }));
     let loaded = state.load().and_then(|()| state.recover_incoming());
     let loaded = loaded.and_then(|()| state.check_installed());
+    let loaded = loaded.and_then(|()| state.check_payload_files());
     loaded.map_err(|e| failed("reading state/", e.fault(), e.to_string()))?;
     check(&state.applied_groups().into_iter().collect(), logs, opts)?;
     Ok(state)

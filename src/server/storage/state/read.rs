@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use rocksdb::{DBRawIterator, ReadOptions};
+use rocksdb::ReadOptions;
 
 use super::StateDb;
 use crate::machine::port::{MetaKind, Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
@@ -17,9 +17,6 @@ use crate::storage::shared::read_error;
 
 /// Number of bytes that a `BatchScan` reads at a time.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Bounds for the readahead size. Many disks need large reads to reach full throughput.
-const READ_MIN: usize = 64 << 10;
-const READ_MAX: usize = 2 << 20;
 /// Each record counts as at least this many bytes towards a read's byte limit. A batch of deleted messages is tiny on
 /// disk, but the response still lists one offset per record.
 const RECORD_BYTES_MIN: usize = 3;
@@ -50,31 +47,6 @@ impl StateDb {
         self.0.shared.last_damage()
     }
 
-    /// Opens an iterator over a shard's batches, with a readahead of about `bytes`.
-    pub(crate) fn batch_iter(&self, shard: ShardId, bytes: usize) -> DBRawIterator<'_> {
-        self.batch_iter_to(shard, keys::batches_of(shard).1, bytes)
-    }
-
-    /// Like `batch_iter`, but limited to keys below `end`.
-    pub(crate) fn batch_iter_to(&self, shard: ShardId, end: Vec<u8>, bytes: usize) -> DBRawIterator<'_> {
-        let mut options = ReadOptions::default();
-        // Hide the batches that retention has removed, because they may not have been physically deleted yet.
-        options.set_iterate_lower_bound(envelope::key(shard, self.batch_floor(shard)));
-        options.set_iterate_upper_bound(end);
-        options.set_readahead_size(bytes.clamp(READ_MIN, READ_MAX));
-        self.0.db.raw_iterator_cf_opt(self.0.batches(), options)
-    }
-
-    pub(crate) fn batch_here(iter: &DBRawIterator<'_>) -> Result<Option<StoredBatch>, StorageError> {
-        match iter.item() {
-            Some((key, value)) => envelope::decode(key, value).map(Some),
-            None => iter
-                .status()
-                .map(|()| None)
-                .map_err(|e| read_error(Area::State, "reading batches", &e)),
-        }
-    }
-
     /// Returns the first sequence of the shard's first retained batch, or 0 if retention has never removed a batch.
     pub fn batch_floor(&self, shard: ShardId) -> Sequence {
         self.0.floors.get(shard).batches
@@ -97,45 +69,30 @@ impl StateDb {
         from: Sequence,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, StorageError> {
-        let result = self.read_batches_inner(shard, from, bytes_max);
-        self.0.shared.track_damage(result)
-    }
-
-    fn read_batches_inner(
-        &self,
-        shard: ShardId,
-        from: Sequence,
-        bytes_max: usize,
-    ) -> Result<Vec<StoredBatch>, StorageError> {
-        let mut iter = self.batch_iter(shard, bytes_max);
-        iter.seek_for_prev(envelope::key(shard, from));
-        let mut next = match Self::batch_here(&iter)? {
-            Some(batch) if batch.end() > from => Some(batch),
-            Some(_) => {
-                iter.next();
-                Self::batch_here(&iter)?
+        let mut cursor = self.batch_cursor(shard, bytes_max);
+        let (mut out, mut bytes) = (Vec::new(), 0);
+        let mut read = || {
+            cursor.iter.seek_for_prev(envelope::key(shard, from));
+            if !cursor.iter.valid() && cursor.iter.status().is_ok() {
+                cursor.iter.seek(envelope::key(shard, from));
             }
-            None => {
-                iter.seek(envelope::key(shard, from));
-                Self::batch_here(&iter)?
+            while let Some((head, body)) = cursor.head()? {
+                if head.end() > from {
+                    bytes += body.bytes().max(head.record_count as usize * RECORD_BYTES_MIN);
+                    if !out.is_empty() && bytes > bytes_max {
+                        break;
+                    }
+                    out.push(cursor.payload.complete(head, &body)?);
+                }
+                cursor.iter.next();
             }
+            Ok(())
         };
-        let mut out = Vec::new();
-        let mut bytes = 0;
-        while let Some(batch) = next {
-            bytes += batch.batch.len().max(batch.record_count as usize * RECORD_BYTES_MIN);
-            if !out.is_empty() && bytes > bytes_max {
-                break;
-            }
-            out.push(batch);
-            iter.next();
-            next = Self::batch_here(&iter).unwrap_or_else(|error| {
-                // Return the intact batches. The next read starts at the corrupt batch and gets the error.
-                self.0.shared.record_error(&error);
-                None
-            });
+        match self.0.shared.track_damage(read()) {
+            Err(error) if out.is_empty() => Err(error),
+            // Return the intact batches. The next read starts at the corrupt batch and gets the error.
+            Ok(()) | Err(_) => Ok(out),
         }
-        Ok(out)
     }
 
     /// Returns the offsets of the deleted records in the batch that starts at sequence `base`. Returns `None` if
@@ -190,9 +147,9 @@ impl StateDb {
     }
 
     fn bisect_time(&self, shard: ShardId, time: TimeUs) -> Result<Option<StoredBatch>, StorageError> {
-        let mut iter = self.batch_iter(shard, READ_MIN);
-        iter.seek_to_last();
-        let Some(last) = Self::batch_here(&iter)? else {
+        let mut cursor = self.batch_cursor(shard, 0);
+        cursor.iter.seek_to_last();
+        let Some(last) = cursor.batch()? else {
             return Ok(None);
         };
         if last.append_time < time {
@@ -203,8 +160,8 @@ impl StateDb {
         let mut low = 0;
         while low < found.base.get() {
             let middle = low + (found.base.get() - low) / 2;
-            iter.seek(envelope::key(shard, Sequence::new(middle)));
-            let Some(batch) = Self::batch_here(&iter)? else {
+            cursor.iter.seek(envelope::key(shard, Sequence::new(middle)));
+            let Some(batch) = cursor.batch()? else {
                 return Err(StorageError::Engine {
                     what: "searching by time",
                     detail: format!("{shard} lost batch {}", found.base),
@@ -216,8 +173,8 @@ impl StateDb {
                 found = batch;
             } else {
                 // There is nothing between the middle and `found`: search before the middle.
-                iter.prev();
-                match Self::batch_here(&iter)? {
+                cursor.iter.prev();
+                match cursor.batch()? {
                     Some(before) if before.append_time >= time => found = before,
                     _ => return Ok(Some(found)),
                 }
@@ -398,26 +355,27 @@ impl StateDb {
 
 impl ShardView for StateDb {
     fn batch_at_or_before(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
-        let mut iter = self.batch_iter(shard, READ_MIN);
-        iter.seek_for_prev(envelope::key(shard, sequence));
-        self.view(Self::batch_here(&iter))
+        let mut cursor = self.batch_cursor(shard, 0);
+        cursor.iter.seek_for_prev(envelope::key(shard, sequence));
+        self.view(cursor.batch())
     }
 
     /// Uses a point lookup, because an iterator would open every file.
     fn batch(&self, shard: ShardId, base: Sequence) -> Result<Option<StoredBatch>, ViewError> {
+        let payload = self.0.payload.reader(Area::State);
         if base < self.batch_floor(shard) {
             return Ok(None);
         }
         let key = envelope::key(shard, base);
         let found = self.0.db.get_pinned_cf(self.0.batches(), &key);
         let found = found.map_err(|e| read_error(Area::State, "reading a batch", &e));
-        self.view(found.and_then(|value| value.map(|value| envelope::decode(&key, &value)).transpose()))
+        self.view(found.and_then(|value| value.map(|value| payload.batch(&key, &value)).transpose()))
     }
 
     fn batch_at_or_after(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
-        let mut iter = self.batch_iter(shard, READ_MIN);
-        iter.seek(envelope::key(shard, sequence));
-        self.view(Self::batch_here(&iter))
+        let mut cursor = self.batch_cursor(shard, 0);
+        cursor.iter.seek(envelope::key(shard, sequence));
+        self.view(cursor.batch())
     }
 
     fn holes(&self, shard: ShardId, base: Sequence) -> Result<Vec<u32>, ViewError> {

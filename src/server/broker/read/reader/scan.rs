@@ -20,7 +20,7 @@ pub(super) struct Scan {
     parts: VecDeque<JoinHandle<Result<Vec<Selected>, StorageError>>>,
     /// The sequence after the last range that is being searched.
     end: Option<Sequence>,
-    /// Average message size in the last read.
+    /// Average number of bytes read per message in the last read.
     message_bytes: usize,
 }
 
@@ -43,7 +43,7 @@ impl Scan {
             match found.first() {
                 Some(first) if first.batch.base > next => break,
                 Some(_) => {
-                    let sizes = found.iter().map(|one| (one.stored_bytes, one.batch.stored_count()));
+                    let sizes = found.iter().map(|one| (one.scanned_bytes, one.batch.stored_count()));
                     self.record_sizes(sizes);
                     return found.into_iter().map(Prefetched::from).collect();
                 }
@@ -57,7 +57,7 @@ impl Scan {
     /// Updates the average message size from the `(bytes, messages)` of the batches just read.
     pub(super) fn record_sizes(&mut self, sizes: impl Iterator<Item = (usize, u64)>) {
         let (bytes, messages) = sizes.fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1 as usize));
-        self.message_bytes = bytes / messages.max(1);
+        self.message_bytes = bytes.div_ceil(messages.max(1));
     }
 
     /// Starts searching the ranges between `read_to` and `until`.

@@ -301,11 +301,9 @@ async fn point_read_hides_deleted_message_of_trimmed_batch() {
     let batch = state.batch_at_or_before(SHARD, deleted).unwrap().unwrap();
     lab.publish(&["a"], 0).await;
     lab.purge(Some(4), "").await;
-    assert!(
-        crate::broker::read::get::message_in(&state, SHARD, batch, deleted)
-            .unwrap()
-            .is_none()
-    );
+    assert!(!crate::broker::read::get::is_retained(
+        &state, SHARD, batch.base, deleted
+    ));
     drop(state);
     lab.shutdown().await;
 }

@@ -1,0 +1,119 @@
+//! Resolves pointers. Every byte is verified before it is returned.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{PayloadFiles, file};
+use crate::model::StoredBatch;
+use crate::model::batch::{BatchBuilder, HEADER_BYTES};
+use crate::storage::error::{Area, StorageError};
+use crate::storage::fault::{self, Fault};
+use crate::storage::format::envelope::{self, Body};
+use crate::storage::format::pointer::{Block, Pointer};
+
+/// Reads payload files. Create the reader before the RocksDB iterator, snapshot or lookup that yields the pointers, and
+/// drop it soon, because it delays the deletion of reclaimed files.
+pub(in crate::storage) struct PayloadReader<'a> {
+    files: &'a PayloadFiles,
+    /// The database that holds the pointers.
+    area: Area,
+    _epoch: Arc<()>,
+}
+
+impl PayloadFiles {
+    pub fn reader(&self, area: Area) -> PayloadReader<'_> {
+        PayloadReader {
+            files: self,
+            area,
+            _epoch: self.epoch.read().clone(),
+        }
+    }
+}
+
+impl PayloadReader<'_> {
+    /// Returns `prefix` followed by the data that `pointer` refers to.
+    pub fn read(&self, prefix: &[u8], pointer: &Pointer) -> Result<Bytes, StorageError> {
+        let mut data = vec![0; prefix.len() + pointer.bytes()];
+        let (head, body) = data.split_at_mut(prefix.len());
+        head.copy_from_slice(prefix);
+        self.read_blocks(pointer, &pointer.blocks, body)?;
+        Ok(data.into())
+    }
+
+    /// Decodes a stored batch, wherever its bytes are.
+    pub fn batch(&self, key: &[u8], value: &[u8]) -> Result<StoredBatch, StorageError> {
+        let (head, body) = envelope::decode(key, value)?;
+        self.complete(head, &body)
+    }
+
+    /// Adds the bytes of a batch to its decoded header.
+    pub fn complete(&self, head: StoredBatch, body: &Body<'_>) -> Result<StoredBatch, StorageError> {
+        let batch = match body {
+            Body::Inline(bytes) => Bytes::copy_from_slice(bytes),
+            Body::External(pointer) => self.read(&[], pointer)?,
+        };
+        Ok(StoredBatch { batch, ..head })
+    }
+
+    /// Reads one block of a batch, and adds the records for which `wanted(position, subject)` is true to `out`.
+    pub fn select(
+        &self,
+        pointer: &Pointer,
+        block: &Block,
+        out: &mut BatchBuilder,
+        wanted: impl FnMut(u32, &[u8]) -> bool,
+    ) -> Result<(), StorageError> {
+        let mut data = vec![0; block.bytes.len()];
+        self.read_blocks(pointer, std::slice::from_ref(block), &mut data)?;
+        let header = HEADER_BYTES.saturating_sub(block.bytes.start);
+        out.push_selected(data.get(header..).unwrap_or_default(), block.records.clone(), wanted)
+            .map_err(|error| file::damaged(self.area, pointer.file, error.to_string()))
+    }
+
+    /// Fills `data` with adjacent blocks.
+    fn read_blocks(&self, pointer: &Pointer, blocks: &[Block], data: &mut [u8]) -> Result<(), StorageError> {
+        let start = blocks.first().map_or(0, |first| first.bytes.start);
+        self.open(pointer.file)?
+            .read_exact_at(data, pointer.offset + start as u64)
+            .map_err(|error| self.read_error(pointer.file, &error))?;
+        for block in blocks {
+            let crc = crc32fast::hash(&data[block.bytes.start - start..block.bytes.end - start]);
+            if crc != block.crc {
+                let offset = pointer.offset + block.bytes.start as u64;
+                let detail = format!("CRC {crc:08x} instead of {:08x} at offset {offset}", block.crc);
+                return Err(file::damaged(self.area, pointer.file, detail));
+            }
+        }
+        Ok(())
+    }
+
+    fn open(&self, number: u64) -> Result<Arc<File>, StorageError> {
+        if let Some(open) = self.files.open.get(number) {
+            return Ok(open);
+        }
+        let failed = |error| self.read_error(number, &error);
+        let opened = Arc::new(File::open(self.files.path(number)).map_err(failed)?);
+        let mut header = [0; file::HEADER_BYTES];
+        opened.read_exact_at(&mut header, 0).map_err(failed)?;
+        if header[..] != file::header(self.files.store_id, number) {
+            let detail = "the header is corrupt, or belongs to another file or store";
+            return Err(file::damaged(self.area, number, detail));
+        }
+        self.files.open.insert(number, opened.clone());
+        Ok(opened)
+    }
+
+    fn read_error(&self, number: u64, error: &io::Error) -> StorageError {
+        match fault::of_read(error) {
+            Fault::Damage => file::damaged(self.area, number, "the file is missing or truncated"),
+            Fault::System => StorageError::Engine {
+                what: "reading a payload file",
+                detail: format!("{}: {error}", file::name(number)),
+            },
+        }
+    }
+}
