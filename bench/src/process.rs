@@ -115,9 +115,20 @@ impl Process {
         field(&self.proc_file("io")?, "write_bytes:")
     }
 
-    /// Returns the CPU time of all threads so far.
+    /// Returns the CPU time of all threads so far, including threads that have exited. Reads the process's CPU clock,
+    /// because /proc rounds to 10 ms.
     pub fn cpu(&self) -> Result<Duration> {
-        cpu_of(&self.proc_file("stat")?)
+        let mut clock = 0;
+        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        // SAFETY: both calls only fill their out-parameters, which live on this stack.
+        #[allow(unsafe_code)]
+        let failed = unsafe {
+            libc::clock_getcpuclockid(self.pid, &mut clock) != 0 || libc::clock_gettime(clock, &mut time) != 0
+        };
+        if failed {
+            bail!("cannot read the CPU clock of process {}", self.pid);
+        }
+        Ok(Duration::new(time.tv_sec.try_into()?, time.tv_nsec.try_into()?))
     }
 
     /// Returns the last lines of the child's output.
@@ -273,19 +284,6 @@ fn field(text: &str, name: &str) -> Result<u64> {
         .with_context(|| format!("no {name} in /proc"))
 }
 
-fn cpu_of(stat: &str) -> Result<Duration> {
-    // The command name may contain any character, so parse from its closing parenthesis.
-    let fields: Vec<_> = stat
-        .rsplit_once(')')
-        .context("/proc stat")?
-        .1
-        .split_whitespace()
-        .collect();
-    let ticks = |n: usize| fields.get(n).and_then(|f| f.parse::<u64>().ok()).context("/proc stat");
-    // utime and stime, in ticks of 10 ms (USER_HZ is 100 on every Linux that this runs on).
-    Ok(Duration::from_millis((ticks(11)? + ticks(12)?) * 10))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -308,6 +306,7 @@ mod tests {
             .unwrap();
         assert!(process.resident_bytes().unwrap() > 0);
         assert!(disk_held_bytes(dir.path()).unwrap() >= 3 << 20);
+        assert!(process.cpu().unwrap() > Duration::ZERO);
         let pid = process.pid();
         let ended = process.terminate(Duration::from_secs(10)).await.unwrap();
         assert_eq!(ended.status.code(), Some(7));
