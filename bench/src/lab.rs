@@ -7,13 +7,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 
 use crate::nats::NatsBinary;
 use crate::report::median;
 
+/// System name of the server binary under test.
+pub const MAINSTEM: &str = "mainstem";
+/// System name of the server binary given with `--baseline`.
+pub const BASELINE: &str = "baseline";
+
 /// The environment and settings that every benchmark receives.
+#[derive(Clone)]
 pub struct Lab {
     pub rounds: usize,
     pub warmup: Duration,
@@ -25,6 +31,8 @@ pub struct Lab {
     pub nats: Option<NatsBinary>,
     /// Path to the server binary.
     pub mainstem: PathBuf,
+    /// The same environment with the baseline as its server binary.
+    baseline: Option<Box<Lab>>,
     /// Path to the preload library that slows down fsync.
     pub faults: PathBuf,
     /// Median latency of an fdatasync after a 4 KiB append in the scratch directory.
@@ -41,6 +49,7 @@ pub struct Settings {
     pub only: Vec<String>,
     pub nats: Option<PathBuf>,
     pub mainstem: Option<PathBuf>,
+    pub baseline: Option<PathBuf>,
     pub faults: Option<PathBuf>,
     pub scratch: Option<PathBuf>,
 }
@@ -51,7 +60,7 @@ impl Lab {
         let scratch = settings.scratch.unwrap_or_else(|| binaries.join("bench-data"));
         std::fs::create_dir_all(&scratch).with_context(|| scratch.display().to_string())?;
         let seconds = settings.seconds.unwrap_or(if settings.quick { 1.0 } else { 6.0 });
-        Ok(Self {
+        let mut lab = Self {
             rounds: settings.rounds.unwrap_or(if settings.quick { 1 } else { 5 }).max(1),
             warmup: Duration::from_secs_f64(seconds / 4.0),
             measure: Duration::from_secs_f64(seconds),
@@ -59,13 +68,34 @@ impl Lab {
             only: settings.only,
             nats: NatsBinary::find(settings.nats)?,
             mainstem: settings.mainstem.unwrap_or_else(|| binaries.join("mainstem")),
+            baseline: None,
             faults: settings
                 .faults
                 .unwrap_or_else(|| binaries.join("libmainstem_faults.so")),
             sync: sync_latency(&scratch)?,
             run: SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
             scratch,
-        })
+        };
+        if let Some(path) = settings.baseline {
+            ensure!(path.is_file(), "no baseline server at {}", path.display());
+            // A bare file name would be looked up in PATH.
+            let mainstem = std::path::absolute(path)?;
+            lab.baseline = Some(Box::new(Self {
+                mainstem,
+                ..lab.clone()
+            }));
+        } else if lab.only.iter().any(|name| name == BASELINE) {
+            bail!("--only baseline requires --baseline PATH");
+        }
+        Ok(lab)
+    }
+
+    /// Returns the selected Mainstem builds, each with its system name and the environment that starts its binary.
+    pub fn builds(&self) -> Vec<(&'static str, &Self)> {
+        let mut builds = vec![(MAINSTEM, self)];
+        builds.extend(self.baseline.as_deref().map(|lab| (BASELINE, lab)));
+        builds.retain(|(name, _)| self.includes(name));
+        builds
     }
 
     /// Creates an empty directory that is deleted on drop.

@@ -43,7 +43,7 @@ struct Args {
     /// Run one short round with little data as a smoke test. The results are not meaningful.
     #[arg(long)]
     quick: bool,
-    /// Run only these systems: mainstem, nats-default, nats-always, storage-limit.
+    /// Run only these systems: mainstem, baseline, nats-default, nats-always, storage-limit.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// List the benchmarks and their targets.
@@ -55,6 +55,9 @@ struct Args {
     /// Path to the mainstem binary. Default: the one next to this binary.
     #[arg(long, env = "MAINSTEM_BENCH_SERVER")]
     mainstem: Option<PathBuf>,
+    /// Path to a second mainstem binary, which runs as the system `baseline` in the same rounds.
+    #[arg(long)]
+    baseline: Option<PathBuf>,
     /// Path to the preload library that slows down fsync. Default: the one next to this binary.
     #[arg(long, env = "MAINSTEM_BENCH_FAULTS")]
     faults: Option<PathBuf>,
@@ -109,6 +112,7 @@ fn run(args: Args) -> Result<bool> {
         only: args.only,
         nats: args.nats_server,
         mainstem: args.mainstem,
+        baseline: args.baseline,
         faults: args.faults,
         scratch: args.data,
     })?;

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use futures_util::future::BoxFuture;
 
+use crate::compare::RunResult;
 use crate::lab::Lab;
 use crate::process::settle_disk;
-use crate::report::number;
 
 /// A timed workload that publishes random messages asynchronously to a new stream on a new server.
 #[derive(Debug, Clone)]
@@ -76,60 +76,10 @@ impl PublishLoad {
     }
 }
 
-/// The result of one run: operations per second, and details for the report.
-pub struct RunResult {
-    pub rate: f64,
-    pub details: BTreeMap<String, String>,
-}
-
 pub trait System: Send + Sync {
     /// Returns the system's name in the report.
     fn name(&self) -> &'static str;
     fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<RunResult>>;
-}
-
-/// Each system's rate in every round, and the details of its last run.
-pub struct Outcome {
-    pub rates: Vec<Vec<f64>>,
-    pub details: BTreeMap<String, String>,
-}
-
-/// Runs every system once per round, rotating the order between rounds.
-pub async fn alternate(lab: &Lab, load: &PublishLoad, systems: &[&dyn System]) -> Result<Outcome> {
-    let mut outcome = Outcome {
-        rates: vec![Vec::new(); systems.len()],
-        details: BTreeMap::new(),
-    };
-    for round in 0..lab.rounds {
-        for place in 0..systems.len() {
-            let which = (round + place) % systems.len();
-            let system = systems[which];
-            if !lab.includes(system.name()) {
-                continue;
-            }
-            settle(lab.scratch()).await?;
-            let result = system.publish(lab, load).await?;
-            eprintln!(
-                "  round {}: {:<16} {:>12} msg/s",
-                round + 1,
-                system.name(),
-                number(result.rate)
-            );
-            outcome.rates[which].push(result.rate);
-            for (name, value) in result.details {
-                outcome.details.insert(format!("{}.{name}", system.name()), value);
-            }
-        }
-    }
-    Ok(outcome)
-}
-
-/// Adds the servers' CPU time per message, given readings from the start and the end of the measurement.
-pub fn add_cpu(details: &mut BTreeMap<String, String>, readings: Vec<Result<Duration>>, messages: u64) {
-    if let [Ok(before), Ok(after)] = readings.as_slice() {
-        let micros = (*after - *before).as_secs_f64() * 1e6 / messages.max(1) as f64;
-        details.insert("server_cpu".to_owned(), format!("{micros:.2} µs per message"));
-    }
 }
 
 /// See [`settle_disk`].

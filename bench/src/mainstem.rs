@@ -11,8 +11,9 @@ use mainstem::client::proto::{Limits, StreamSpec};
 use mainstem::client::{Client, Message, Publisher, Start};
 use tokio::task::JoinSet;
 
+use crate::compare::RunResult;
 use crate::lab::Lab;
-use crate::load::{Meter, PublishLoad, RunResult, System, add_cpu};
+use crate::load::{Meter, PublishLoad, System};
 use crate::node::Node;
 use crate::payload::{Payloads, Subjects};
 use crate::process::{Exit, Process, free_ports};
@@ -428,27 +429,32 @@ impl Mainstem {
             load.record_sync_bytes(bytes as u64);
             add_detail("per_sync", format!("{bytes:.0} bytes, {requests:.1} appends"));
         }
-        add_cpu(&mut details, cpu, messages);
-        Ok(RunResult { rate, details })
+        RunResult::new(rate).with_details(details).with_cpu(cpu, messages)
     }
 
     /// Runs [`one_at_a_time`] against a new server.
-    pub async fn one_at_a_time(lab: &Lab, load: &PublishLoad) -> Result<Histogram<u64>> {
+    pub async fn one_at_a_time(lab: &Lab, load: &PublishLoad) -> Result<RunResult> {
         let server = Server::for_load(lab, load).await?;
-        one_at_a_time(&server.client().await?, load).await
+        let mut cpu = Vec::new();
+        let times = one_at_a_time(&server.client().await?, load, || cpu.push(server.cpu())).await?;
+        RunResult::from_latencies(&times).with_cpu(cpu, times.len())
     }
 }
 
 /// Publishes sequentially, waiting for each ack, and returns the latencies after the warm-up in microseconds. There
-/// must be no other publisher.
-pub async fn one_at_a_time(client: &Client, load: &PublishLoad) -> Result<Histogram<u64>> {
+/// must be no other publisher. Calls `at_edge` at the start and the end of the measured interval.
+pub async fn one_at_a_time(client: &Client, load: &PublishLoad, mut at_edge: impl FnMut()) -> Result<Histogram<u64>> {
     let publisher = client.publisher(STREAM).open().await?;
     let payloads = Payloads::new(load.message_bytes, 0);
     let subjects = Subjects::new(STREAM, load.subjects);
-    let mut times = Histogram::new(3)?;
+    let mut times = Histogram::<u64>::new(3)?;
     let begin = Instant::now();
     let (mut sent, mut last) = (0, None);
     while begin.elapsed() < load.warmup + load.measure {
+        let measuring = begin.elapsed() >= load.warmup;
+        if measuring && times.is_empty() {
+            at_edge();
+        }
         let message = Message::new(subjects.nth(sent), payloads.nth(sent));
         let one = Instant::now();
         let ack = publisher.publish(&message).await?.await?;
@@ -460,10 +466,11 @@ pub async fn one_at_a_time(client: &Client, load: &PublishLoad) -> Result<Histog
             "message {sent} was stored at {sequence}, the one before it at {last:?}"
         );
         last = Some(sequence);
-        if begin.elapsed() > load.warmup {
+        if measuring {
             times.record(u64::try_from(time.as_micros())?)?;
         }
     }
+    at_edge();
     publisher.close().await?;
     Ok(times)
 }

@@ -178,7 +178,15 @@ pub fn write(path: &Path, fresh: &[Row]) -> Result<()> {
 pub fn table(rows: &[Row]) -> String {
     let mut lines = vec![
         [
-            "name", "value", "unit", "against", "baseline", "ratio", "target", "met", "spread",
+            "name",
+            "value",
+            "unit",
+            "against",
+            "its value",
+            "ratio",
+            "target",
+            "met",
+            "spread",
         ]
         .map(str::to_owned)
         .to_vec(),

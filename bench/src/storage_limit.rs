@@ -16,8 +16,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, FlushOptions, Options, WriteBatch, WriteOptions};
 
+use crate::compare::RunResult;
 use crate::lab::Lab;
-use crate::load::{PublishLoad, RunResult, System};
+use crate::load::{PublishLoad, System};
 use crate::payload::Payloads;
 use crate::process::own_written_bytes;
 
@@ -74,9 +75,9 @@ impl System for StorageLimit {
                 async move { tokio::task::spawn_blocking(move || run(&dir, &load)).await? }
             });
             let mut results: Vec<RunResult> = futures_util::future::try_join_all(pairs).await?;
-            let rate = results.iter().map(|turn| turn.rate).sum::<f64>() / results.len() as f64;
+            let rate = results.iter().map(|result| result.value).sum::<f64>() / results.len() as f64;
             let details = results.pop().context("no replica was measured")?.details;
-            Ok(RunResult { rate, details })
+            Ok(RunResult::new(rate).with_details(details))
         })
     }
 }
@@ -141,7 +142,7 @@ fn run(dir: &Path, load: &PublishLoad) -> Result<RunResult> {
         "written_per_byte",
         format!("{:.2}", written as f64 / published.max(1) as f64),
     );
-    Ok(RunResult { rate, details })
+    Ok(RunResult::new(rate).with_details(details))
 }
 
 fn log_key(index: u64) -> [u8; 16] {

@@ -9,12 +9,12 @@ use mainstem::client::Client;
 use mainstem::client::proto::ConsumerSpec;
 use tokio::task::JoinSet;
 
-use crate::compare::{Measure, run_alternating};
+use crate::compare::{Rounds, RunResult};
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
 use crate::nats::{NatsServer, unavailable_reason};
 use crate::payload::Payloads;
-use crate::report::{Baseline, Goal, Row, Rows};
+use crate::report::{Goal, Row, Rows};
 
 const MESSAGE_BYTES: usize = 128;
 const NODES: usize = 3;
@@ -36,24 +36,30 @@ pub async fn with_acks(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         started.fill(&Payloads::new(MESSAGE_BYTES, 0), messages).await?;
         nats = Some(started);
     }
-    let mainstem_run = server.as_ref().map(|server| -> Measure<'_> {
-        Box::new(move |round| Box::pin(async move { consume(server, &format!("c{round}"), messages).await }))
-    });
-    let nats_run = nats.as_ref().map(|nats| -> Measure<'_> {
-        Box::new(move |round| Box::pin(async move { nats.consume(&format!("c{round}"), CLIENTS, messages).await }))
-    });
-    let [own, its] = run_alternating(lab, "msg/s", mainstem_run, nats_run).await?;
+    let mut rounds = Rounds::default();
+    if let Some(server) = &server {
+        rounds.add("mainstem", move |round| async move {
+            consume(server, &format!("c{round}"), messages)
+                .await
+                .map(RunResult::new)
+        });
+    }
+    if let Some(nats) = &nats {
+        rounds.add("nats-default", move |round| async move {
+            nats.consume(&format!("c{round}"), CLIENTS, messages)
+                .await
+                .map(RunResult::new)
+        });
+    }
+    let outcome = rounds.run(lab, "msg/s").await?;
+
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
     rows.condition("messages", messages);
     rows.condition("replicas", NODES);
     rows.condition("clients", format!("{CLIENTS}, each with its own connection"));
-    let against = Some(Baseline {
-        name: "nats-default",
-        rounds: &its,
-    });
-    let (bar, stretch) = (Goal::RatioAtLeast(3.0), Goal::RatioAtLeast(10.0));
-    rows.push(name, "msg/s", &own, against, Some(bar), Some(stretch));
+    let (target, stretch) = (Goal::RatioAtLeast(3.0), Goal::RatioAtLeast(10.0));
+    outcome.push(&mut rows, name, "nats-default", Some(target), Some(stretch));
     if let Some(why) = nats_missing {
         rows.note(why);
     }

@@ -5,8 +5,8 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use mainstem::client::Start;
 
-use crate::compare::{Measure, run_alternating};
-use crate::lab::Lab;
+use crate::compare::{Rounds, RunResult};
+use crate::lab::{Lab, MAINSTEM};
 use crate::mainstem::{STREAM, Server};
 use crate::nats::{NatsServer, unavailable_reason};
 use crate::payload::{Payloads, Subjects};
@@ -23,13 +23,13 @@ pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let subjects = Subjects::new("s", SUBJECTS);
     let wanted = (0..messages).filter(|n| subjects.nth(*n) == WANTED).count() as u64;
     let nats_missing = unavailable_reason(lab, false);
-    let mut server = None;
-    if lab.includes("mainstem") {
+    let mut servers = Vec::new();
+    for (system, lab) in lab.builds() {
         let started = Server::with_stream(lab, 1).await?;
         started
             .fill_subjects(STREAM, MESSAGE_BYTES, messages, 1, SUBJECTS)
             .await?;
-        server = Some(started);
+        servers.push((system, started));
     }
     let mut nats = None;
     if lab.includes("nats-default") && nats_missing.is_none() {
@@ -38,15 +38,20 @@ pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         started.fill_subjects(&payloads, messages, SUBJECTS).await?;
         nats = Some(started);
     }
-    let mainstem_run = server
-        .as_ref()
-        .map(|server| -> Measure<'_> { Box::new(move |_| Box::pin(read(server, wanted))) });
-    let nats_run = nats
-        .as_ref()
-        .map(|nats| -> Measure<'_> { Box::new(move |_| Box::pin(nats.read_subject(WANTED, wanted))) });
-    let [own, its] = run_alternating(lab, "msg/s", mainstem_run, nats_run).await?;
+    let mut rounds = Rounds::default();
+    for (system, server) in &servers {
+        rounds.add(system, move |_| read(server, wanted));
+    }
+    if let Some(nats) = &nats {
+        rounds.add("nats-default", move |_| async move {
+            let before = nats.cpu();
+            let rate = nats.read_subject(WANTED, wanted).await?;
+            RunResult::new(rate).with_cpu(vec![before, nats.cpu()], wanted)
+        });
+    }
+    let outcome = rounds.run(lab, "msg/s").await?;
     let mut all = Vec::new();
-    if let Some(server) = &server {
+    if let Some((MAINSTEM, server)) = servers.first() {
         let payloads = Payloads::new(MESSAGE_BYTES, 0);
         all.push(server.read(&payloads, messages).await?);
     }
@@ -55,26 +60,31 @@ pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("messages", messages);
     rows.condition("subjects", SUBJECTS);
     rows.condition("of_the_subject_read", wanted);
-    let against = |name, rounds| Some(Baseline { name, rounds });
-    let bar = Some(Goal::RatioAtLeast(10.0));
-    let its = against("nats-default", &its[..]);
-    rows.push(name, "msg/s", &own, its, bar, None);
+    let (target, stretch) = (Goal::RatioAtLeast(10.0), Goal::RatioAtLeast(15.0));
+    outcome.push(&mut rows, name, "nats-default", Some(target), Some(stretch));
     if let Some(why) = nats_missing {
         rows.note(why);
     }
+    outcome.push_cpu(&mut rows, name, "nats-default");
+    outcome.push_baseline(&mut rows, name);
     // The rate at which the filtered read covers the whole stream, for comparison with an unfiltered read.
-    let scan_rates: Vec<f64> = own
+    let scan_rates: Vec<f64> = outcome
+        .values(MAINSTEM)
         .iter()
         .map(|rate| messages as f64 / wanted.max(1) as f64 * rate)
         .collect();
-    let all = against("reading everything", &all[..]);
+    let all = Some(Baseline {
+        name: "reading everything",
+        rounds: &all,
+    });
     rows.push(&format!("{name}/skipping"), "msg/s", &scan_rates, all, None, None);
     rows.note("messages covered, whether read or skipped");
     Ok(rows.done())
 }
 
-async fn read(server: &Server, wanted: u64) -> Result<f64> {
+async fn read(server: &Server, wanted: u64) -> Result<RunResult> {
     let client = server.client().await?;
+    let before = server.cpu();
     let begin = Instant::now();
     let reader = client.reader(STREAM).from(Start::Beginning).filter(WANTED);
     let mut reader = reader.stop_at_tail().open().await?;
@@ -85,5 +95,5 @@ async fn read(server: &Server, wanted: u64) -> Result<f64> {
     }
     let elapsed = begin.elapsed();
     ensure!(found == wanted, "{found} messages of {wanted}");
-    Ok(wanted as f64 / elapsed.as_secs_f64())
+    RunResult::new(wanted as f64 / elapsed.as_secs_f64()).with_cpu(vec![before, server.cpu()], wanted)
 }

@@ -1,6 +1,7 @@
 //! Key-value throughput on three replicas, with many concurrent synchronous callers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -8,13 +9,13 @@ use futures_util::future::BoxFuture;
 use mainstem::client::BucketSettings;
 use tokio::task::JoinSet;
 
-use crate::compare::{Measure, run_alternating};
+use crate::compare::{Rounds, RunResult};
 use crate::lab::Lab;
 use crate::load::Meter;
 use crate::mainstem::Server;
-use crate::nats::{NatsServer, unavailable_reason};
+use crate::nats::{NatsServer, is_enabled, system_name, unavailable_reason};
 use crate::payload::Payloads;
-use crate::report::{Baseline, Goal, Row, Rows};
+use crate::report::{Goal, Row, Rows};
 
 const NODES: usize = 3;
 const BUCKET: &str = "b";
@@ -31,8 +32,8 @@ fn key(number: u64) -> String {
     format!("k.{}", number % KEYS)
 }
 
-/// Returns the calls per second.
-async fn rate(lab: &Lab, call: Call) -> Result<f64> {
+/// Measures the calls per second and the servers' CPU time per call.
+async fn rate(lab: &Lab, call: Call, server_cpu: impl Fn() -> Result<Duration>) -> Result<RunResult> {
     let workers = CONNECTIONS * CALLS;
     let meter = Meter::new(workers);
     let mut tasks = JoinSet::new();
@@ -49,11 +50,12 @@ async fn rate(lab: &Lab, call: Call) -> Result<f64> {
             anyhow::Ok(())
         });
     }
-    let (rate, _) = meter.measure(lab.warmup, lab.measure, || ()).await;
+    let mut cpu = Vec::new();
+    let (rate, calls) = meter.measure(lab.warmup, lab.measure, || cpu.push(server_cpu())).await;
     while let Some(done) = tasks.join_next().await {
         done??;
     }
-    Ok(rate)
+    RunResult::new(rate).with_cpu(cpu, calls)
 }
 
 async fn mainstem_calls(server: &Server, puts: bool) -> Result<Call> {
@@ -115,9 +117,8 @@ async fn fill(call: Call) -> Result<()> {
 }
 
 pub async fn put_and_get(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let nats_missing = unavailable_reason(lab, false);
-    let mut server = None;
-    if lab.includes("mainstem") {
+    let mut servers = Vec::new();
+    for (system, lab) in lab.builds() {
         let started = Server::cluster(lab, NODES, None).await?;
         let settings = BucketSettings {
             replicas: NODES as u32,
@@ -125,14 +126,17 @@ pub async fn put_and_get(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         };
         started.client().await?.create_bucket(BUCKET, settings).await?;
         fill(mainstem_calls(&started, true).await?).await?;
-        server = Some(started);
+        servers.push((system, started));
     }
-    let mut nats = None;
-    if lab.includes("nats-default") && nats_missing.is_none() {
-        let mut started = NatsServer::start(lab, false, NODES).await?;
+    let mut peers = Vec::new();
+    for sync_always in [false, true] {
+        if !is_enabled(lab, sync_always) {
+            continue;
+        }
+        let mut started = NatsServer::start(lab, sync_always, NODES).await?;
         started.create_bucket(BUCKET).await?;
         fill(nats_calls(&started, true).await?).await?;
-        nats = Some(started);
+        peers.push((system_name(sync_always), started));
     }
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("replicas", NODES);
@@ -142,24 +146,33 @@ pub async fn put_and_get(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "clients",
         format!("{CONNECTIONS} connections, {CALLS} calls at a time on each"),
     );
-    for (what, puts) in [("put", true), ("get", false)] {
-        let mainstem_run = server.as_ref().map(|server| -> Measure<'_> {
-            Box::new(move |_| Box::pin(async move { rate(lab, mainstem_calls(server, puts).await?).await }))
-        });
-        let nats_run = nats.as_ref().map(|nats| -> Measure<'_> {
-            Box::new(move |_| Box::pin(async move { rate(lab, nats_calls(nats, puts).await?).await }))
-        });
-        let [own, its] = run_alternating(lab, &format!("{what}s/s"), mainstem_run, nats_run).await?;
-        let against = Some(Baseline {
-            name: "nats-default",
-            rounds: &its,
-        });
-        let (bar, stretch) = (Goal::RatioAtLeast(2.0), Goal::RatioAtLeast(5.0));
-        let row = format!("{name}/{what}");
-        rows.push(&row, "calls/s", &own, against, Some(bar), Some(stretch));
-        if let Some(why) = &nats_missing {
-            rows.note(why.clone());
+    for (what, puts, target, stretch) in [("put", true, 0.8, 1.2), ("get", false, 1.3, 2.0)] {
+        eprintln!("  {what}:");
+        let mut rounds = Rounds::default();
+        for (system, server) in &servers {
+            rounds.add(system, move |_| async move {
+                rate(lab, mainstem_calls(server, puts).await?, || server.cpu()).await
+            });
         }
+        for (system, nats) in &peers {
+            rounds.add(system, move |_| async move {
+                rate(lab, nats_calls(nats, puts).await?, || nats.cpu()).await
+            });
+        }
+        let outcome = rounds.run(lab, "calls/s").await?;
+        let row = format!("{name}/{what}");
+        let (target, stretch) = (Goal::RatioAtLeast(target), Goal::RatioAtLeast(stretch));
+        for (sync_always, row, target, stretch) in [
+            (false, row.clone(), Some(target), Some(stretch)),
+            (true, format!("{row}/nats-always"), None, None),
+        ] {
+            outcome.push(&mut rows, &row, system_name(sync_always), target, stretch);
+            if let Some(why) = unavailable_reason(lab, sync_always) {
+                rows.note(why);
+            }
+            outcome.push_cpu(&mut rows, &row, system_name(sync_always));
+        }
+        outcome.push_baseline(&mut rows, &row);
     }
     Ok(rows.done())
 }

@@ -42,7 +42,7 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let rounds = lab.rounds.min(3);
     for round in 0..rounds {
         settle(lab.scratch()).await?;
-        published.push(Mainstem.publish(lab, &load).await?.rate);
+        published.push(Mainstem.publish(lab, &load).await?.value);
         settle(lab.scratch()).await?;
         let regions = Regions::start(lab).await?;
         regions.create().await?;

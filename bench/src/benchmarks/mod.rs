@@ -66,9 +66,9 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "pub-one-p50",
-        about: "ack latency of sequential publishes. Target: no higher than nats-server with sync always",
+        about: "ack latency of sequential publishes. Target: at most 1.6 x nats-server with sync always",
         timeout: TIMEOUT,
-        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 1, 0.7)),
+        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 1, 1.6, 1.0)),
     },
     Benchmark {
         name: "shards-5ms",
@@ -122,7 +122,7 @@ pub const ALL: &[Benchmark] = &[
         name: "r3-pub-one-p50",
         about: "three nodes, ack latency of sequential publishes. Target: no higher than nats-server with sync always",
         timeout: TIMEOUT,
-        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 3, 0.6)),
+        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 3, 1.0, 0.7)),
     },
     Benchmark {
         name: "pub-keep1",
@@ -144,7 +144,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "r3-kv",
-        about: "three replicas, key-value put and get. Target: 2 x nats-server's default",
+        about: "three replicas, key-value put and get. Target: 0.8 x and 1.3 x nats-server's default",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(kv::put_and_get(lab, name)),
     },

@@ -1,12 +1,15 @@
 //! Throughput of asynchronous publishing.
 
+use std::sync::Arc;
+
 use anyhow::Result;
 
-use crate::lab::Lab;
-use crate::load::{PublishLoad, System, alternate};
+use crate::compare::Rounds;
+use crate::lab::{BASELINE, Lab};
+use crate::load::{PublishLoad, System};
 use crate::mainstem::Mainstem;
 use crate::nats::{Nats, unavailable_reason};
-use crate::report::{Baseline, Goal, Row, Rows};
+use crate::report::{Goal, Row, Rows};
 use crate::storage_limit::StorageLimit;
 
 const UNIT: &str = "msg/s";
@@ -74,6 +77,8 @@ struct Comparison {
     stretch: Option<Goal>,
     /// The reason why the system cannot be measured, if there is one.
     unavailable: Option<String>,
+    /// Whether the system has server processes whose CPU time is measured.
+    is_server: bool,
 }
 
 impl Comparison {
@@ -83,6 +88,7 @@ impl Comparison {
             target,
             stretch,
             unavailable: unavailable_reason(lab, sync_always),
+            is_server: true,
         }
     }
 
@@ -92,50 +98,47 @@ impl Comparison {
             target: Some(target),
             stretch,
             unavailable: None,
+            is_server: false,
         }
     }
 }
 
-/// Runs the load and returns one row per comparison.
+/// Runs the load and returns the rows of each comparison.
 async fn compare(lab: &Lab, name: &str, load: &PublishLoad, comparisons: &[Comparison]) -> Result<Vec<Row>> {
-    let mut systems: Vec<&dyn System> = vec![&Mainstem];
-    systems.extend(
-        comparisons
-            .iter()
-            .filter(|r| r.unavailable.is_none())
-            .map(|r| &*r.system),
-    );
-    let outcome = alternate(lab, load, &systems).await?;
-    let rates_of = |system: &str| {
-        let which = systems.iter().position(|c| c.name() == system);
-        which.map_or(&[][..], |n| &outcome.rates[n])
+    // The storage limit matches the bytes per fsync of the binary under test, so the baseline must not record its own.
+    let baseline_load = PublishLoad {
+        sync_bytes: Arc::default(),
+        ..load.clone()
     };
+    let mut rounds = Rounds::default();
+    for (system, lab) in lab.builds() {
+        let load = if system == BASELINE { &baseline_load } else { load };
+        rounds.add(system, move |_| Mainstem.publish(lab, load));
+    }
+    for comparison in comparisons {
+        let system = comparison.system.name();
+        if lab.includes(system) && comparison.unavailable.is_none() {
+            rounds.add(system, move |_| comparison.system.publish(lab, load));
+        }
+    }
+    let outcome = rounds.run(lab, UNIT).await?;
 
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     for (what, value) in load.conditions() {
         rows.condition(&what, value);
     }
-    for (what, value) in &outcome.details {
-        rows.condition(what, value);
-    }
-    let own = rates_of(Mainstem.name());
+    outcome.push_details(&mut rows);
     for comparison in comparisons {
-        let system_name = comparison.system.name();
-        let against = Baseline {
-            name: system_name,
-            rounds: rates_of(system_name),
-        };
-        rows.push(
-            &format!("{name}/{system_name}"),
-            UNIT,
-            own,
-            Some(against),
-            comparison.target,
-            comparison.stretch,
-        );
+        let peer = comparison.system.name();
+        let row = format!("{name}/{peer}");
+        outcome.push(&mut rows, &row, peer, comparison.target, comparison.stretch);
         if let Some(why) = &comparison.unavailable {
             rows.note(why);
         }
+        if comparison.is_server {
+            outcome.push_cpu(&mut rows, &row, peer);
+        }
     }
+    outcome.push_baseline(&mut rows, name);
     Ok(rows.done())
 }

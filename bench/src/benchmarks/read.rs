@@ -2,12 +2,12 @@
 
 use anyhow::Result;
 
-use crate::compare::{Measure, run_alternating};
+use crate::compare::{Rounds, RunResult};
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
 use crate::nats::{NatsServer, unavailable_reason};
 use crate::payload::Payloads;
-use crate::report::{Baseline, Goal, Row, Rows};
+use crate::report::{Goal, Row, Rows};
 
 const MESSAGE_BYTES: usize = 128;
 
@@ -38,13 +38,18 @@ pub async fn from_the_beginning(lab: &Lab, name: &str, nodes: usize) -> Result<V
     }
 
     let payloads = &payloads;
-    let mainstem_run = server
-        .as_ref()
-        .map(|server| -> Measure<'_> { Box::new(move |_| Box::pin(server.read(payloads, messages))) });
-    let nats_run = nats
-        .as_ref()
-        .map(|nats| -> Measure<'_> { Box::new(move |_| Box::pin(nats.read(payloads, messages, pull))) });
-    let [own, its] = run_alternating(lab, "msg/s", mainstem_run, nats_run).await?;
+    let mut rounds = Rounds::default();
+    if let Some(server) = &server {
+        rounds.add("mainstem", move |_| async move {
+            server.read(payloads, messages).await.map(RunResult::new)
+        });
+    }
+    if let Some(nats) = &nats {
+        rounds.add("nats-default", move |_| async move {
+            nats.read(payloads, messages, pull).await.map(RunResult::new)
+        });
+    }
+    let outcome = rounds.run(lab, "msg/s").await?;
 
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
@@ -58,18 +63,8 @@ pub async fn from_the_beginning(lab: &Lab, name: &str, nodes: usize) -> Result<V
         if pull { "ordered, pulled" } else { "ordered, pushed" },
     );
     rows.condition("mainstem.credit", "the reader's default: 16 MiB");
-    let against = Some(Baseline {
-        name: "nats-default",
-        rounds: &its,
-    });
-    rows.push(
-        name,
-        "msg/s",
-        &own,
-        against,
-        Some(Goal::RatioAtLeast(5.0)),
-        Some(Goal::RatioAtLeast(10.0)),
-    );
+    let (target, stretch) = (Goal::RatioAtLeast(5.0), Goal::RatioAtLeast(10.0));
+    outcome.push(&mut rows, name, "nats-default", Some(target), Some(stretch));
     if let Some(why) = nats_missing {
         rows.note(why);
     }

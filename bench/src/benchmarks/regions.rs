@@ -32,7 +32,7 @@ pub async fn remote_publish(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     regions.create().await?;
     let client = regions.us.client().await?.of_cluster("eu")?;
     let round_trip = millis(measured_round_trip(&regions.gate).await?);
-    let times = one_at_a_time(&client, &load_of(lab, lab.measure)).await?;
+    let times = one_at_a_time(&client, &load_of(lab, lab.measure), || ()).await?;
     let beyond = times.value_at_quantile(0.5) as f64 / 1e3 - round_trip;
     let mut rows = rows_of(lab, name, 1);
     rows.condition("measured_round_trip", format!("{round_trip:.2} ms"));
@@ -70,7 +70,7 @@ pub async fn remote_offline(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             let other = [RemoteState::Healthy, RemoteState::Stopped, RemoteState::Cut][which];
             pause(other == RemoteState::Stopped);
             regions.gate.send_replace(other != RemoteState::Cut);
-            let times = one_at_a_time(&client, &load_of(lab, lab.measure / 2)).await;
+            let times = one_at_a_time(&client, &load_of(lab, lab.measure / 2), || ()).await;
             pause(false);
             regions.gate.send_replace(true);
             let times = times?;

@@ -17,8 +17,9 @@ use tempfile::TempDir;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
+use crate::compare::RunResult;
 use crate::lab::Lab;
-use crate::load::{Meter, PublishLoad, RunResult, System, add_cpu};
+use crate::load::{Meter, PublishLoad, System};
 use crate::payload::{Payloads, Subjects};
 use crate::process::{Process, free_ports};
 use regions::placement;
@@ -98,6 +99,15 @@ pub fn unavailable_reason(lab: &Lab, sync_always: bool) -> Option<String> {
         )),
         Some(_) => None,
     }
+}
+
+pub fn system_name(sync_always: bool) -> &'static str {
+    if sync_always { "nats-always" } else { "nats-default" }
+}
+
+/// Returns whether nats-server is selected and can be measured.
+pub fn is_enabled(lab: &Lab, sync_always: bool) -> bool {
+    lab.includes(system_name(sync_always)) && unavailable_reason(lab, sync_always).is_none()
 }
 
 /// A running nats-server or cluster that started with an empty store.
@@ -454,42 +464,43 @@ impl Nats {
             "its default: every 2 minutes"
         };
         details.insert("sync".to_owned(), sync.to_owned());
-        add_cpu(&mut details, cpu, messages);
-        Ok(RunResult { rate, details })
+        RunResult::new(rate).with_details(details).with_cpu(cpu, messages)
     }
 
-    /// Publishes sequentially, waiting for each ack, and returns the latencies in microseconds.
-    pub async fn one_at_a_time(&self, lab: &Lab, load: &PublishLoad) -> Result<Histogram<u64>> {
+    /// Publishes sequentially, waiting for each ack, and measures the latency.
+    pub async fn one_at_a_time(&self, lab: &Lab, load: &PublishLoad) -> Result<RunResult> {
         let mut server = NatsServer::start(lab, self.sync_always, load.replicas as usize).await?;
         let mut stream = server.stream("s").await?;
         let context = server.context(16).await?;
         let payloads = Payloads::new(load.message_bytes, 0);
         let subjects = Subjects::new("s", load.subjects);
-        let mut times = Histogram::new(3)?;
+        let mut times = Histogram::<u64>::new(3)?;
         let begin = Instant::now();
         let mut sent = 0;
+        let mut cpu = Vec::new();
         while begin.elapsed() < load.warmup + load.measure {
+            let measuring = begin.elapsed() >= load.warmup;
+            if measuring && times.is_empty() {
+                cpu.push(server.cpu());
+            }
             let one = Instant::now();
             let subject = subjects.nth(sent).to_owned();
             context.publish(subject, payloads.nth(sent)).await?.await?;
             sent += 1;
-            if begin.elapsed() > load.warmup {
+            if measuring {
                 times.record(one.elapsed().as_nanos() as u64 / 1_000)?;
             }
         }
+        cpu.push(server.cpu());
         let stored = stream.info().await?.state.messages;
         ensure!(stored == sent, "{stored} messages stored, {sent} acknowledged");
-        Ok(times)
+        RunResult::from_latencies(&times).with_cpu(cpu, times.len())
     }
 }
 
 impl System for Nats {
     fn name(&self) -> &'static str {
-        if self.sync_always {
-            "nats-always"
-        } else {
-            "nats-default"
-        }
+        system_name(self.sync_always)
     }
 
     fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<RunResult>> {
@@ -504,7 +515,7 @@ impl System for Nats {
                     };
                     let mut best = (0.0, WINDOWS[0]);
                     for window in WINDOWS {
-                        let rate = self.run(lab, &trial, window).await?.rate;
+                        let rate = self.run(lab, &trial, window).await?.value;
                         if rate > best.0 {
                             best = (rate, window);
                         }
