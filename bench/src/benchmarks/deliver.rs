@@ -2,109 +2,207 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use async_nats::jetstream::{self, consumer::pull};
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use hdrhistogram::Histogram;
-use mainstem::client::Message;
 use mainstem::client::proto::ConsumerSpec;
+use mainstem::client::{Consumer, Message, Publisher};
 use tokio::sync::mpsc;
 
-use crate::lab::Lab;
-use crate::mainstem::{STREAM, Server};
+use crate::compare::{Rounds, RunResult};
+use crate::lab::{Lab, MAINSTEM};
+use crate::load::PublishLoad;
+use crate::mainstem::{Mainstem, STREAM, Server};
+use crate::nats::{NatsServer, is_enabled, unavailable_reason};
 use crate::payload::Payloads;
 use crate::report::{Goal, Row, Rows};
 
 const NODES: usize = 3;
 const MESSAGE_BYTES: usize = 128;
+const SUBJECT: &str = "s.0";
+const CONSUMER: &str = "c";
 /// Interval between messages.
 const TICK: Duration = Duration::from_millis(1);
+const MAX_IN_FLIGHT: usize = 100_000;
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const NATS: &str = "nats-always";
+/// The name under which Mainstem runs the workload of `r3-pub-one-p50`.
+const SINGLE_PUBLISH: &str = "single-publish";
 
 pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let single = &PublishLoad {
+        replicas: NODES as u32,
+        ..PublishLoad::new(lab, MESSAGE_BYTES, 1)
+    };
+    let mut rounds = Rounds::default();
+    for (system, lab) in lab.builds() {
+        rounds.add(system, move |_| run_mainstem(lab));
+    }
+    if is_enabled(lab, true) {
+        rounds.add(NATS, move |_| run_nats(lab));
+    }
+    if lab.includes(MAINSTEM) {
+        rounds.add(SINGLE_PUBLISH, move |_| Mainstem::one_at_a_time(lab, single));
+    }
+    let outcome = rounds.run(lab, "ms").await?;
+
+    let mut rows = Rows::new(name, lab.run, lab.conditions());
+    rows.condition("replicas", NODES);
+    rows.condition("load", "1,000 messages of 128 B a second");
+    rows.condition("nats-always.consumer", "durable, pull, three replicas, explicit acks");
+    let row = |suffix: &str| format!("{name}/{suffix}");
+    outcome.push(&mut rows, &row("p50"), NATS, None, None);
+    if let Some(why) = unavailable_reason(lab, true) {
+        rows.note(why);
+    }
+    let (target, stretch) = (Some(Goal::RatioAtMost(2.5)), Some(Goal::RatioAtMost(1.5)));
+    outcome.push(&mut rows, &row(SINGLE_PUBLISH), SINGLE_PUBLISH, target, stretch);
+    outcome.push_extra(&mut rows, &row("p99"), "p99", NATS, Some(Goal::ValueBelow(15.0)));
+    outcome.push_extra(&mut rows, &row("ack-p50"), "ack-p50", NATS, None);
+    rows.note("time until the publisher's ack, a lower bound for delivery");
+    outcome.push_cpu(&mut rows, name, NATS);
+    outcome.push_baseline(&mut rows, name);
+    Ok(rows.done())
+}
+
+async fn run_mainstem(lab: &Lab) -> Result<RunResult> {
     let server = Server::with_stream(lab, NODES).await?;
     let client = server.client().await?;
     let spec = ConsumerSpec {
-        name: "c".to_owned(),
+        name: CONSUMER.to_owned(),
         ..ConsumerSpec::default()
     };
     client.create_consumer(STREAM, spec).await?;
-    let mut consumer = client.consumer(STREAM, "c").open().await?;
+    let mut consumer = client.consumer(STREAM, CONSUMER).open().await?;
     let publisher = server.client().await?.publisher(STREAM).open().await?;
-    let begun = Instant::now();
-    let (warmup, all) = (lab.warmup, lab.warmup + lab.measure * 3);
-    let (acks, mut pending_acks) = mpsc::channel(100_000);
-    // Use a dedicated thread, because the runtime's timers fire up to 2 ms late, which would count as latency.
-    let runtime = tokio::runtime::Handle::current();
-    let publishing = tokio::task::spawn_blocking(move || {
-        let payloads = Payloads::new(MESSAGE_BYTES - 8, 0);
-        let mut number = 0;
-        while TICK * number < all {
-            let due = TICK * number;
-            std::thread::sleep(due.saturating_sub(begun.elapsed()));
-            let mut payload = u64::try_from(due.as_micros())?.to_le_bytes().to_vec();
-            payload.extend_from_slice(&payloads.nth(number.into()));
-            let message = Message::new(format!("{STREAM}.0"), payload);
-            let _ = acks.blocking_send((due, runtime.block_on(publisher.publish(&message))?));
-            number += 1;
-        }
-        runtime.block_on(publisher.close())?;
-        anyhow::Ok(number)
-    });
-    let acknowledged = tokio::spawn(async move {
-        let mut times = Histogram::<u64>::new(3)?;
-        while let Some((due, ack)) = pending_acks.recv().await {
-            ack.await?;
-            if due > warmup {
-                times.record(u64::try_from(begun.elapsed().saturating_sub(due).as_micros())?)?;
+    let sender = Sender::Mainstem(Box::new(publisher));
+    let result = measure(lab, sender, Receiver::Mainstem(&mut consumer), || server.cpu()).await?;
+    consumer.close().await?;
+    Ok(result)
+}
+
+async fn run_nats(lab: &Lab) -> Result<RunResult> {
+    let mut server = NatsServer::start(lab, true, NODES).await?;
+    let mut messages = server.create_stream_with_consumer(CONSUMER).await?;
+    let sender = Sender::Nats(Box::new(server.context(MAX_IN_FLIGHT).await?));
+    measure(lab, sender, Receiver::Nats(&mut messages), || server.cpu()).await
+}
+
+enum Sender {
+    Mainstem(Box<Publisher>),
+    Nats(Box<jetstream::Context>),
+}
+
+impl Sender {
+    /// Publishes a message and returns a future for its ack.
+    async fn send(&self, payload: Vec<u8>) -> Result<BoxFuture<'static, Result<()>>> {
+        match self {
+            Self::Mainstem(publisher) => {
+                let ack = publisher.publish(&Message::new(SUBJECT, payload)).await?;
+                Ok(Box::pin(async move { Ok(ack.await.map(drop)?) }))
+            }
+            Self::Nats(context) => {
+                let ack = context.publish(SUBJECT, payload.into()).await?;
+                Ok(Box::pin(async move { Ok(ack.await.map(drop)?) }))
             }
         }
-        anyhow::Ok(times.value_at_quantile(0.5) as f64 / 1e3)
-    });
-    let mut times = Histogram::<u64>::new(3)?;
-    let mut delivered = 0;
-    let count = |message: &mainstem::client::Delivered| {
-        let due = message.payload.get(..8).context("the payload is too short")?;
-        anyhow::Ok(Duration::from_micros(u64::from_le_bytes(due.try_into()?)))
-    };
-    while begun.elapsed() < all {
-        let next = tokio::time::timeout(Duration::from_millis(100), consumer.next());
-        let Ok(next) = next.await else { continue };
-        let message = next?.context("the consumer ended early")?;
-        let due = count(&message)?;
-        message.ack();
-        delivered += 1;
-        if due > warmup {
-            times.record(u64::try_from(begun.elapsed().saturating_sub(due).as_micros())?)?;
+    }
+}
+
+enum Receiver<'a> {
+    Mainstem(&'a mut Consumer),
+    Nats(&'a mut pull::Stream),
+}
+
+impl Receiver<'_> {
+    /// Receives a message, queues its ack, and returns its planned publish time.
+    async fn receive(&mut self) -> Result<Duration> {
+        match self {
+            Self::Mainstem(consumer) => {
+                let message = Consumer::next(consumer).await?.context("the consumer ended early")?;
+                let due = planned_time(&message.payload);
+                message.ack();
+                due
+            }
+            Self::Nats(messages) => {
+                let message = messages.next().await.context("the consumer ended early")??;
+                message.ack().await.map_err(|e| anyhow::anyhow!("{e}"))?;
+                planned_time(&message.payload)
+            }
         }
     }
-    let sent = publishing.await??;
-    while delivered < sent {
-        consumer.next().await?.context("the consumer ended early")?.ack();
-        delivered += 1;
+}
+
+fn planned_time(payload: &[u8]) -> Result<Duration> {
+    let micros = payload.first_chunk().context("the payload is too short")?;
+    Ok(Duration::from_micros(u64::from_le_bytes(*micros)))
+}
+
+/// Publishes on a fixed schedule and waits for every delivery. Latencies start at the planned publish time, so they
+/// include any delay from backpressure.
+async fn measure(
+    lab: &Lab,
+    sender: Sender,
+    mut receiver: Receiver<'_>,
+    server_cpu: impl Fn() -> Result<Duration>,
+) -> Result<RunResult> {
+    let ticks = |time: Duration| u32::try_from(time.as_micros() / TICK.as_micros());
+    let (warmup, total) = (ticks(lab.warmup)?, ticks(lab.warmup + lab.measure)?);
+    let payloads = Payloads::new(MESSAGE_BYTES - 8, 0);
+    let (acks, mut pending_acks) = mpsc::channel(MAX_IN_FLIGHT);
+    let runtime = tokio::runtime::Handle::current();
+    let start = Instant::now();
+    let micros_since = move |due: Duration| u64::try_from(start.elapsed().saturating_sub(due).as_micros());
+    // Use a dedicated thread, because the runtime's timers fire up to 2 ms late, which would count as latency.
+    let publishing = tokio::task::spawn_blocking(move || {
+        for number in 0..total {
+            let due = TICK * number;
+            std::thread::sleep(due.saturating_sub(start.elapsed()));
+            let mut payload = u64::try_from(due.as_micros())?.to_le_bytes().to_vec();
+            payload.extend_from_slice(&payloads.nth(number.into()));
+            let ack = runtime.block_on(sender.send(payload))?;
+            if acks.blocking_send((number, ack)).is_err() {
+                break;
+            }
+        }
+        // The connection must stay open until the last ack has arrived.
+        anyhow::Ok(sender)
+    });
+    let acknowledging = tokio::spawn(async move {
+        let mut times = Histogram::<u64>::new(3)?;
+        while let Some((number, ack)) = pending_acks.recv().await {
+            ack.await?;
+            if number >= warmup {
+                times.record(micros_since(TICK * number)?)?;
+            }
+        }
+        anyhow::Ok(times)
+    });
+    let receiving = async move {
+        let mut times = Histogram::<u64>::new(3)?;
+        let mut cpu = Vec::new();
+        for delivered in 0..total {
+            if delivered == warmup {
+                cpu.push(server_cpu());
+            }
+            let next = tokio::time::timeout(DELIVERY_TIMEOUT, receiver.receive()).await;
+            let due = next.with_context(|| format!("{delivered} messages delivered of {total}"))??;
+            if delivered >= warmup {
+                times.record(micros_since(due)?)?;
+            }
+        }
+        cpu.push(server_cpu());
+        RunResult::from_latencies(&times).with_cpu(cpu, times.len())
+    };
+    let (mut result, ack_times, sender) =
+        tokio::try_join!(receiving, async { acknowledging.await? }, async { publishing.await? })?;
+    if let Sender::Mainstem(publisher) = sender {
+        publisher.close().await?;
     }
-    consumer.close().await?;
-    ensure!(delivered == sent, "{delivered} messages delivered of {sent}");
-    let at = |quantile| [times.value_at_quantile(quantile) as f64 / 1e3];
-    let mut rows = Rows::new(name, lab.run, lab.conditions());
-    rows.condition("rounds", 1);
-    rows.condition("replicas", NODES);
-    rows.condition("load", "1,000 messages of 128 B a second");
-    rows.push(
-        &format!("{name}/p50"),
-        "ms",
-        &at(0.5),
-        None,
-        Some(Goal::ValueBelow(2.0)),
-        None,
-    );
-    rows.push(
-        &format!("{name}/p99"),
-        "ms",
-        &at(0.99),
-        None,
-        Some(Goal::ValueBelow(15.0)),
-        None,
-    );
-    let acknowledged = [acknowledged.await??];
-    rows.push(&format!("{name}/ack-p50"), "ms", &acknowledged, None, None, None);
-    rows.note("time until the publisher's ack, a lower bound for delivery");
-    Ok(rows.done())
+    result
+        .extra
+        .insert("ack-p50", RunResult::from_latencies(&ack_times).value);
+    Ok(result)
 }

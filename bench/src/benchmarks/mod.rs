@@ -150,7 +150,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "r3-deliver",
-        about: "three replicas, publish-to-delivery latency at 1,000 messages/s. Target: median below 2 ms",
+        about: "three replicas, delivery latency at 1,000 messages/s. Target: median at most 2.5 x a single publish",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(deliver::latency(lab, name)),
     },

@@ -54,6 +54,21 @@ impl NatsServer {
         Ok(messages as f64 / begin.elapsed().as_secs_f64())
     }
 
+    /// Creates the stream and a durable pull consumer with explicit acks, both with a replica on every node. Returns
+    /// the consumer's messages.
+    pub async fn create_stream_with_consumer(&mut self, name: &str) -> Result<consumer::pull::Stream> {
+        let stream = self.stream("s").await?;
+        let config = consumer::pull::Config {
+            durable_name: Some(name.to_owned()),
+            ack_policy: consumer::AckPolicy::Explicit,
+            max_ack_pending: 40_000,
+            num_replicas: self.nodes(),
+            ..Default::default()
+        };
+        let consumer = stream.create_consumer(config).await?;
+        Ok(consumer.stream().max_messages_per_batch(10_000).messages().await?)
+    }
+
     /// Reads `messages` messages of one subject from the beginning, and returns the messages per second.
     pub async fn read_subject(&self, subject: &str, messages: u64) -> Result<f64> {
         let stream = self.context(16).await?.get_stream(STREAM).await?;
