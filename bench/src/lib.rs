@@ -2,6 +2,7 @@
 //!
 //! Run them with `make bench` or `make bench FIGURE=name`. See `bench/README.md`.
 
+mod bare_loop;
 mod benchmarks;
 mod compare;
 mod lab;
@@ -27,7 +28,7 @@ use crate::lab::{Lab, Settings};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Benchmarks Mainstem, nats-server with JetStream and the storage limit in alternating runs, and compares the results.
+/// Benchmarks Mainstem, nats-server with JetStream and bare storage in alternating runs, and compares the results.
 #[derive(Parser)]
 #[command(name = "mainstem-bench")]
 struct Args {
@@ -43,7 +44,7 @@ struct Args {
     /// Run one short round with little data as a smoke test. The results are not meaningful.
     #[arg(long)]
     quick: bool,
-    /// Run only these systems: mainstem, baseline, nats-default, nats-always, storage-limit.
+    /// Run only these systems: mainstem, baseline, nats-default, nats-always, bare-loop, storage-limit.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// List the benchmarks and their targets.

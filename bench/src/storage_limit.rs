@@ -1,4 +1,6 @@
-//! The storage limit: the throughput of two bare RocksDB instances with a node's write pattern.
+//! The storage limit: the throughput of two bare RocksDB instances that both store every batch.
+//!
+//! It writes each byte twice, so it is a reference point and not an upper bound. For that, see `bare_loop`.
 //!
 //! Several batches go into one synced write to the log instance (WAL on), followed by one unsynced write to the state
 //! instance (WAL off, large values in blob files). The log is deleted up to the state's last flush. Everything runs in

@@ -59,8 +59,8 @@ pub async fn write_amplification(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "bytes/byte",
         &factors,
         None,
-        Some(Goal::ValueAtMost(2.6)),
-        Some(Goal::ValueAtMost(2.2)),
+        Some(Goal::ValueAtMost(1.15)),
+        Some(Goal::ValueAtMost(1.08)),
     );
     Ok(rows.done())
 }
@@ -203,7 +203,7 @@ pub async fn space_after_trim(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     let held = disk_held_bytes(&server.data_dir())?;
-    for part in ["log", "state"] {
+    for part in ["log", "state", "payload"] {
         let held = disk_held_bytes(&server.data_dir().join(part))?;
         eprintln!("  {part:<10} {:>6} MiB held", held >> 20);
     }

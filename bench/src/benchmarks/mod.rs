@@ -48,7 +48,7 @@ const TIMEOUT: Duration = Duration::from_secs(20 * 60);
 pub const ALL: &[Benchmark] = &[
     Benchmark {
         name: "pub-128-1subj",
-        about: "asynchronous publish, 128 B, one subject. Target: 3 x nats-server's default, 40 % of the storage limit",
+        about: "asynchronous publish, 128 B, one subject. Target: 3 x nats-server's default",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(publish::small(lab, name, 1)),
     },
@@ -60,7 +60,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "pub-1k",
-        about: "asynchronous publish, 1 KiB. Target: 10 x nats-server with sync always, 50 % of the storage limit",
+        about: "asynchronous publish, 1 KiB. Target: 60 % of the bare loop, 10 x nats-server with sync always",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(publish::kibibyte(lab, name)),
     },
@@ -90,7 +90,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "write-amp",
-        about: "bytes written to disk per byte published, 1 KiB messages. Target: at most 2.6",
+        about: "bytes written to disk per byte published, 1 KiB messages. Target: at most 1.15",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(disk::write_amplification(lab, name)),
     },
@@ -108,13 +108,13 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "r3-pub-128",
-        about: "three nodes, 128 B, quorum fsync. Target: 3 x nats-server's default, 35 % of the storage limit",
+        about: "three nodes, 128 B, quorum fsync. Target: 7 x nats-server's default",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(publish::replicated_small(lab, name)),
     },
     Benchmark {
         name: "r3-pub-1k",
-        about: "three nodes, 1 KiB, quorum fsync. Target: 2 x nats-server with sync always, 50 % of the storage limit",
+        about: "three nodes, 1 KiB, quorum fsync. Target: 1.7 x nats-server's default, 2 x with sync always",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(publish::replicated_kibibyte(lab, name)),
     },

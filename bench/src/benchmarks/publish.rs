@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 
+use crate::bare_loop::BareLoop;
 use crate::compare::Rounds;
 use crate::lab::{BASELINE, Lab};
 use crate::load::{PublishLoad, System};
@@ -19,7 +20,7 @@ pub async fn small(lab: &Lab, name: &str, subjects: usize) -> Result<Vec<Row>> {
     let load = PublishLoad::new(lab, 128, subjects);
     let rivals = [
         Comparison::nats(lab, false, Some(Goal::RatioAtLeast(3.0)), Some(Goal::RatioAtLeast(6.0))),
-        Comparison::limit(Goal::RatioAtLeast(0.4), Some(Goal::RatioAtLeast(0.6))),
+        Comparison::storage(StorageLimit, None, None),
     ];
     compare(lab, name, &load, &rivals).await
 }
@@ -29,8 +30,9 @@ pub async fn kibibyte(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let load = PublishLoad::new(lab, 1_024, 1);
     let rivals = [
         Comparison::nats(lab, true, Some(Goal::RatioAtLeast(10.0)), None),
-        Comparison::limit(Goal::RatioAtLeast(0.5), None),
+        Comparison::storage(StorageLimit, None, None),
         Comparison::nats(lab, false, None, Some(Goal::RatioAtLeast(1.2))),
+        Comparison::storage(BareLoop, Some(Goal::RatioAtLeast(0.6)), Some(Goal::RatioAtLeast(0.75))),
     ];
     compare(lab, name, &load, &rivals).await
 }
@@ -39,8 +41,13 @@ pub async fn kibibyte(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 pub async fn replicated_small(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let load = replicated(PublishLoad::new(lab, 128, 1));
     let rivals = [
-        Comparison::nats(lab, false, Some(Goal::RatioAtLeast(3.0)), Some(Goal::RatioAtLeast(5.0))),
-        Comparison::limit(Goal::RatioAtLeast(0.35), Some(Goal::RatioAtLeast(0.5))),
+        Comparison::nats(
+            lab,
+            false,
+            Some(Goal::RatioAtLeast(7.0)),
+            Some(Goal::RatioAtLeast(10.0)),
+        ),
+        Comparison::storage(StorageLimit, None, None),
     ];
     compare(lab, name, &load, &rivals).await
 }
@@ -50,8 +57,9 @@ pub async fn replicated_kibibyte(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let load = replicated(PublishLoad::new(lab, 1_024, 1));
     let rivals = [
         Comparison::nats(lab, true, Some(Goal::RatioAtLeast(2.0)), None),
-        Comparison::limit(Goal::RatioAtLeast(0.5), None),
-        Comparison::nats(lab, false, None, Some(Goal::RatioAtLeast(1.5))),
+        Comparison::storage(StorageLimit, None, None),
+        Comparison::nats(lab, false, Some(Goal::RatioAtLeast(1.7)), Some(Goal::RatioAtLeast(2.2))),
+        Comparison::storage(BareLoop, None, None),
     ];
     compare(lab, name, &load, &rivals).await
 }
@@ -92,10 +100,10 @@ impl Comparison {
         }
     }
 
-    fn limit(target: Goal, stretch: Option<Goal>) -> Self {
+    fn storage(system: impl System + 'static, target: Option<Goal>, stretch: Option<Goal>) -> Self {
         Self {
-            system: Box::new(StorageLimit),
-            target: Some(target),
+            system: Box::new(system),
+            target,
             stretch,
             unavailable: None,
             is_server: false,
