@@ -4,6 +4,7 @@
 
 mod bare_loop;
 mod benchmarks;
+mod chart;
 mod compare;
 mod lab;
 mod load;
@@ -68,6 +69,9 @@ struct Args {
     /// Path of the JSON report. Default: bench-report.json in Cargo's target directory.
     #[arg(long)]
     report: Option<PathBuf>,
+    /// Write an SVG chart of the existing report to this path, without running benchmarks.
+    #[arg(long, conflicts_with_all = ["figure", "list"])]
+    chart: Option<PathBuf>,
     /// Print the median fdatasync latency in this directory, in microseconds.
     #[arg(long, hide = true)]
     sync_latency_of: Option<PathBuf>,
@@ -106,6 +110,11 @@ fn run(args: Args) -> Result<bool> {
             .context("cannot find Cargo's target directory")?
             .join("bench-report.json"),
     };
+    if let Some(path) = args.chart {
+        chart::write(&report, &path)?;
+        println!("chart: {}", path.display());
+        return Ok(true);
+    }
     let lab = Lab::new(Settings {
         rounds: args.rounds,
         seconds: args.seconds,
