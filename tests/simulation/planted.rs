@@ -89,7 +89,7 @@ impl World {
             }
             (index, entry.encode_to_vec().into())
         });
-        let entries = entries.collect();
+        let entries: Vec<(_, bytes::Bytes)> = entries.collect();
         log.truncate_after(group, None, Box::new(|result| result.expect("the log can be written")));
         store.commit_waiting();
         log.append(

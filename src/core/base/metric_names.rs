@@ -206,16 +206,16 @@ metric_table! {
     STORAGE_SPACE_FREE_BYTES = "storage_space_free_bytes", Gauge, "bytes", [],
         "Free space on the file system of the data directory, at the last measurement.";
     STORAGE_SPACE_HELD_BYTES = "storage_space_held_bytes", Gauge, "bytes", [],
-        "Disk space used by `log/` and `state/`.";
+        "Disk space used by `log/`, `state/` and `payload/`.";
     STORAGE_SPACE_LIVE_BYTES = "storage_space_live_bytes", Gauge, "bytes", [],
-        "Estimated size of the live data in `log/` and `state/`. The rest can be reclaimed.";
+        "Estimated size of the live data in `log/`, `state/` and `payload/`. The rest can be reclaimed.";
     STORAGE_SPACE_LOW = "storage_space_low", Gauge, "state", [],
         "1 while free disk space is low, otherwise 0. Publishes may still succeed, for example if another node leads \
          the shard. Alert on 1.";
     STORAGE_BLOB_GARBAGE_BYTES = "storage_blob_garbage_bytes", Gauge, "bytes", [],
-        "Bytes in blob files that belong to deleted messages.";
+        "Bytes in blob and payload files that belong to deleted messages.";
     STORAGE_RECLAIM_PASSES_TOTAL = "storage_reclaim_passes_total", Counter, "passes", [],
-        "Garbage collection passes over the blob files.";
+        "Garbage collection passes over the blob or payload files.";
     STORAGE_DAMAGE_FOUND_TOTAL = "storage_damage_found_total", Counter, "records", ["area"],
         "Corrupt records detected, by database: `log` or `state`.";
     STORAGE_POISONED = "storage_poisoned", Gauge, "state", [],

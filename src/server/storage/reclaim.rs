@@ -309,7 +309,9 @@ impl Reclaim {
 
     fn collect_garbage(&mut self, quiet: bool) -> Result<(), StorageError> {
         let files = blob_files(&self.state);
-        metrics::gauge!(names::BLOB_GARBAGE_BYTES).set(files.iter().map(|f| f.garbage_bytes).sum::<u64>() as f64);
+        let in_blobs: u64 = files.iter().map(|f| f.garbage_bytes).sum();
+        let in_payloads = self.state.0.garbage.payload.lock().garbage_bytes;
+        metrics::gauge!(names::BLOB_GARBAGE_BYTES).set((in_blobs + in_payloads) as f64);
         let limits = self.garbage_limits(quiet);
         let count = files_to_collect(&files, limits.ratio_max, limits.bytes_min, limits.moved_bytes_max);
         if count == 0 {

@@ -477,7 +477,6 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                 EntryPayload::Normal(proposal) => {
                     let command =
                         pb::GroupCommand::decode(proposal.0.clone()).map_err(|e| machine_error(self.group, &id, e))?;
-                    self.wait_for_dependency(&command).await?;
                     self.log.record_feature_level(command.feature_level);
                     if let Some(synced) = self
                         .log
@@ -486,6 +485,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                     {
                         batch.set_source(proposal.0, synced);
                     }
+                    self.wait_for_dependency(&command).await?;
                     self.apply_command(&id, &command, batch)?
                 }
             };
