@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstem::client::proto::{Consistency, ReplicaState, get_request::By};
-use mainstem::client::{Client, ClientConfig, Start, proto};
+use mainstem::client::{BucketSettings, Client, ClientConfig, Start, proto};
 
 use crate::harness::net::Link;
 use crate::harness::{Cluster, Options, TIMEOUT, until};
@@ -202,5 +202,45 @@ async fn slow_replica_does_not_block_log_purge() {
         publish(&client, sent..sent + 1).await;
         sent += 1;
         tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cached_value_is_not_served_after_a_snapshot_replaced_it() {
+    let (mut cluster, all) = cluster_without_log_retention().await;
+    all.create_bucket("b", BucketSettings::new().replicas(3)).await.unwrap();
+    cluster.wait().settled().await;
+    let leader = cluster.wait().leader("KV_b").await;
+    let follower = (leader + 1) % 3;
+    let only = |node: usize| ClientConfig {
+        learn_nodes: false,
+        ..ClientConfig::new([cluster[node].client_addr()])
+    };
+    let writer = Client::new(only(leader)).unwrap().bucket("b");
+    let reader = Client::new(only(follower))
+        .unwrap()
+        .with_consistency(Consistency::Local);
+    let has = async |key: &str, value: &str| {
+        let found = reader.get_last_by_subject("KV_b", &format!("$KV.b.{key}")).await;
+        found.is_ok_and(|found| found.payload == value)
+    };
+    for key in ["kept", "replaced"] {
+        writer.put(key, "old").await.unwrap();
+        until("the follower caches the value", async || has(key, "old").await).await;
+    }
+    cluster.pause(follower);
+    // More entries than an append stream can have in flight.
+    for _ in 0..100 {
+        writer.put("other", "x").await.unwrap();
+    }
+    for key in ["replaced", "last"] {
+        writer.put(key, "new").await.unwrap();
+    }
+    wait_for_log_purge(&cluster, follower).await;
+    cluster.resume(follower);
+    let is_installed = async || cluster[follower].metric("raft_snapshot_installs_total").await > 0.0;
+    until("a snapshot is installed", is_installed).await;
+    for (key, value) in [("last", "new"), ("replaced", "new"), ("kept", "old")] {
+        until("the follower serves the snapshot", async || has(key, value).await).await;
     }
 }

@@ -306,3 +306,49 @@ async fn lock_passes_on_when_its_holder_dies() {
     again.unwrap().release().await.unwrap();
     assert!(bucket.get("nightly").await.unwrap().is_none());
 }
+
+/// A get may come from the cache of last values, whereas a key's history is always read from storage.
+#[tokio::test(flavor = "multi_thread")]
+async fn cached_gets_agree_with_storage() {
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    let mut rng = StdRng::seed_from_u64(crate::harness::seed("cached_gets_agree_with_storage"));
+    // The history of a bucket can be raised only by recreating it.
+    for history in [1, 3] {
+        client
+            .create_bucket("state", BucketSettings::new().history(history))
+            .await
+            .unwrap();
+        let bucket = client.bucket("state");
+        for step in 0..100 {
+            let key = format!("k{}", rng.random_range(0..4));
+            match rng.random_range(0..12) {
+                0 => bucket.delete(&key, None).await.unwrap(),
+                1 => bucket.purge(&key).await.unwrap(),
+                2 => drop(client.purge_stream("KV_state", Default::default()).await.unwrap()),
+                3 => {
+                    if let Some(entry) = bucket.get(&key).await.unwrap() {
+                        assert!(client.delete_message("KV_state", 0, entry.revision).await.unwrap());
+                    }
+                }
+                _ => drop(bucket.put(&key, format!("{history}-{step}")).await.unwrap()),
+            }
+            for key in ["k0", "k1", "k2", "k3"] {
+                let stored = bucket.history(key).await.unwrap().pop().and_then(|entry| entry.value);
+                for _ in 0..2 {
+                    assert_eq!(
+                        bucket.get(key).await.unwrap().and_then(|entry| entry.value),
+                        stored,
+                        "step {step}"
+                    );
+                }
+            }
+        }
+        bucket.with_ttl(Duration::from_secs(1)).put("lease", "x").await.unwrap();
+        until("the cached value expires", async || {
+            bucket.get("lease").await.unwrap().is_none()
+        })
+        .await;
+        client.delete_stream("KV_state", Some(0)).await.unwrap();
+    }
+}

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::last_values::{LastValues, ShardValues};
 use super::lookup::Lookups;
 use super::lookup::{Consistency, replica_unavailable};
 use super::reader::{Delivery, OwnedRecord, ShardReader, Step};
@@ -47,7 +48,7 @@ pub struct FoundMessage {
     pub record: OwnedRecord,
 }
 
-type StoredMessage = (Sequence, TimeUs, OwnedRecord);
+pub(super) type StoredMessage = (Sequence, TimeUs, OwnedRecord);
 
 /// Fast path: looks up a message in the local replica, which may change concurrently. Also returns the first sequence
 /// of the message's batch.
@@ -83,16 +84,29 @@ pub(super) fn is_retained(state: &StateDb, shard: ShardId, base: Sequence, seque
     matches!(state.deleted_offsets(shard, base), Ok(Some(deleted)) if deleted.binary_search(&offset).is_err())
 }
 
+/// Returns the cache and the subject if the selector can use the cache.
+fn cacheable<'a>(cache: Option<&'a ShardValues>, wanted: &'a MessageSelector) -> Option<(&'a ShardValues, &'a str)> {
+    let MessageSelector::LastBySubject(subject) = wanted else {
+        return None;
+    };
+    Some((cache?, subject))
+}
+
 /// Reads individual messages.
 pub struct PointReads {
     replicas: Arc<Replicas>,
     lookups: Lookups,
+    last_values: LastValues,
 }
 
 impl PointReads {
     pub(in crate::broker) fn new(replicas: Arc<Replicas>) -> Self {
         let lookups = replicas.lookups();
-        Self { replicas, lookups }
+        Self {
+            replicas,
+            lookups,
+            last_values: LastValues::default(),
+        }
     }
 
     /// Reads one message from a shard.
@@ -144,7 +158,7 @@ impl PointReads {
         consistency: Consistency,
     ) -> Result<Vec<Result<FoundMessage, ReadError>>, ReadError> {
         let here = match &access.source {
-            ShardSource::Local { shared, .. } => self.find_local(shared, wanted, bytes_max).await?,
+            ShardSource::Local { shared, .. } => self.find_local(stream, shared, wanted, bytes_max).await?,
             ShardSource::Remote(_) => Vec::new(),
         };
         let mut here = here.into_iter();
@@ -173,23 +187,45 @@ impl PointReads {
     /// Runs the fast path for each selector on the local replica.
     async fn find_local(
         &self,
-        shared: &ShardHandle,
+        stream: &StreamView,
+        shared: &Arc<ShardHandle>,
         wanted: &Arc<[MessageSelector]>,
         bytes_max: usize,
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
-        let (state, wanted) = (self.lookups.groups.state().clone(), wanted.clone());
         let (shard, at) = (shared.shard, shared.positions());
-        let found = run_blocking(move || {
-            let (mut lookups, mut bytes) = (state.lookups(shard), 0);
-            let found = wanted.iter().map_while(|wanted| {
-                let found = (bytes <= bytes_max).then(|| find((&state, &mut lookups), (shard, &at), wanted))?;
-                let found = found.map(|(_, message)| message);
-                bytes += found.as_ref().map_or(0, |(_, _, record)| record.bytes());
-                Some(found)
+        let cache = self.last_values.of_shard(stream, shared, at);
+        let (mut found, mut bytes) = (Vec::with_capacity(wanted.len()), 0);
+        // Stay on this thread for as long as no disk access is needed.
+        while let Some(next) = wanted.get(found.len())
+            && let Some((cache, subject)) = cacheable(cache.as_ref(), next)
+            && let Some(message) = cache.get(subject, None)
+        {
+            bytes += message.2.bytes();
+            found.push(Some(message));
+        }
+        if found.len() < wanted.len() {
+            let (state, wanted) = (self.lookups.groups.state().clone(), wanted.clone());
+            let all = run_blocking(move || {
+                let mut lookups = state.lookups(shard);
+                while bytes <= bytes_max
+                    && let Some(next) = wanted.get(found.len())
+                {
+                    let cache = cacheable(cache.as_ref(), next);
+                    let cached = cache.and_then(|(cache, subject)| cache.get(subject, Some(&state)));
+                    let message = cached.or_else(|| {
+                        let (base, message) = find((&state, &mut lookups), (shard, &at), next)?;
+                        if let Some((cache, _)) = cache {
+                            cache.insert(base, &message);
+                        }
+                        Some(message)
+                    });
+                    bytes += message.as_ref().map_or(0, |(_, _, record)| record.bytes());
+                    found.push(message);
+                }
+                found
             });
-            found.collect()
-        });
-        let found = found.await.map_err(|error| ReadError::Storage(error.to_string()))?;
+            found = all.await.map_err(|error| ReadError::Storage(error.to_string()))?;
+        }
         self.lookups.ensure_still_local(shared)?;
         Ok(found)
     }

@@ -9,3 +9,4 @@ mod replicas;
 pub mod subjects;
 
 pub use replicas::Replicas;
+mod last_values;
