@@ -1,6 +1,7 @@
 //! The background task of a consumer. It reopens sessions as needed and tracks unconfirmed acks.
 
 mod acks;
+mod connect;
 mod failover;
 
 use std::collections::VecDeque;
@@ -8,28 +9,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::buffer::PrefetchBuffer;
 use super::outbox::{Command, Outbox};
-use super::transport::{SentAcks, Transport, request};
+use super::transport::{SentAcks, Transport};
 use super::{Delivered, DeliveryOptions, WaitHook};
-use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
 use crate::connection::redirect::{Redirects, STREAM_IS_MIRROR};
-use crate::connection::{Connection, Idempotency, Inbox, should_retry};
+use crate::connection::{Connection, Idempotency, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::reader::MessageBatch;
-use crate::wire::v1::consumer_service_client::ConsumerServiceClient;
 use crate::wire::v1::{self, consume_session_request::Frame as Out, consume_session_response::Frame as In};
 
 /// Maximum number of commands per frame.
 const ACKS_MAX: usize = 10_000;
-/// Capacity of the outgoing frame queue.
-const FRAME_QUEUE_LEN: usize = 16;
 /// Minimum interval between frames of non-urgent acks. Each frame costs an fsync on every replica.
 const ACK_FLUSH_INTERVAL: Duration = Duration::from_millis(10);
 /// Acks are not delayed for batching if the prefetch size or the consumer's `max_ack_pending` is below this value,
@@ -162,64 +158,7 @@ impl Session {
     }
 
     async fn open_once(&mut self, outbox: &Outbox) -> Result<(), ClientError> {
-        let connection = Arc::clone(&self.connection);
-        let (address, channel) = connection.session_channel(&self.stream).await?;
-        let (probe_channel, used) = (channel.clone(), channel.clone());
-        let open = v1::ConsumeOpen {
-            namespace: connection.config.namespace.clone(),
-            stream: self.stream.clone(),
-            consumer: self.name.clone(),
-            priority: self.options.priority,
-            min_behind: self.options.min_behind,
-            min_ack_pending: self.options.min_ack_pending,
-            client: self.options.client.clone(),
-            resume_token: self.resume_token.clone(),
-            credit: Some(v1::ReadCredit {
-                messages: if self.is_on_demand() {
-                    u64::from(self.has_requested)
-                } else {
-                    self.credit.messages.saturating_sub(self.buffered.messages)
-                },
-                bytes: self.credit.bytes.saturating_sub(self.buffered.bytes),
-            }),
-        };
-        let opening = async {
-            let (requests, receiver) = mpsc::channel(FRAME_QUEUE_LEN);
-            requests
-                .try_send(request(Out::Open(open)))
-                .expect("the channel is empty");
-            let mut client = ConsumerServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-            let frames = client.consume_session(ReceiverStream::new(receiver)).await?;
-            let mut frames = Inbox::new(frames.into_inner(), used);
-            match frames.message(None).await?.and_then(|response| response.frame) {
-                Some(In::Opened(opened)) => {
-                    let transport = Transport {
-                        requests,
-                        frames,
-                        address,
-                    };
-                    Ok((transport, opened))
-                }
-                Some(_) => Err(ClientError::bad_response(
-                    "the first frame of the session was not `opened`",
-                )),
-                None => Err(connection_lost("the server closed the session before opening it")),
-            }
-        };
-        let opening = connection.unless_unresponsive(probe_channel.clone(), opening);
-        let opened = match tokio::time::timeout(connection.config.call_timeout, opening).await {
-            Ok(opened) => opened,
-            Err(_) => Err(connection_lost("timed out while opening the session")),
-        };
-        let (transport, opened) = match connection.verify_session(address, &probe_channel, opened).await {
-            Ok(opened) => opened,
-            Err(error) => {
-                connection.discover_and_fail_over(address, probe_channel, &error).await;
-                return Err(connection.explain(error));
-            }
-        };
-        connection.mark_reachable(address);
-        connection.discover_nodes(address, probe_channel).await;
+        let (transport, opened) = self.connect().await?;
         let consumer = opened.consumer.unwrap_or_default();
         if self.consumer_id != 0 && consumer.id != self.consumer_id {
             return Err(replaced(&self.name));

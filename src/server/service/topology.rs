@@ -1,5 +1,6 @@
 //! Describes the cluster's nodes and leaders to clients, so that they can pick the best node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::broker::{Broker, ShardAccess};
@@ -56,6 +57,17 @@ impl Topology {
             return None;
         }
         self.leader_of(place)
+    }
+
+    /// Returns the client address of another node that leads more than half of these shards.
+    pub fn other_majority_leader(&self, places: &[ShardPlace]) -> Option<String> {
+        let mut led: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for node in places.iter().filter_map(|place| self.broker.leader_of(place.group)) {
+            *led.entry(node).or_default() += 1;
+        }
+        led.remove(&NodeId::new(self.node_info.node_id));
+        let (node, _) = led.into_iter().find(|(_, shards)| *shards > places.len() / 2)?;
+        self.broker.view().client_address(node)
     }
 
     /// Returns the client addresses of the other nodes, ordered by how many of these shards they lead.

@@ -5,6 +5,7 @@ pub(super) mod admin;
 mod delivery;
 pub(super) mod filters;
 pub(super) mod keyed_naks;
+mod leader;
 mod lifecycle;
 pub(super) mod pacing;
 pub(super) mod partitions;

@@ -396,7 +396,7 @@ class ConsumeSessionRequest(_message.Message):
     def __init__(self, open: _Optional[_Union[ConsumeOpen, _Mapping]] = ..., credit: _Optional[_Union[_read_pb2.ReadCredit, _Mapping]] = ..., acks: _Optional[_Union[ConsumeAcks, _Mapping]] = ...) -> None: ...
 
 class ConsumeOpen(_message.Message):
-    __slots__ = ("namespace", "stream", "consumer", "credit", "priority", "min_behind", "min_ack_pending", "client", "resume_token")
+    __slots__ = ("namespace", "stream", "consumer", "credit", "priority", "min_behind", "min_ack_pending", "client", "prefer_leader", "resume_token")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
@@ -405,6 +405,7 @@ class ConsumeOpen(_message.Message):
     MIN_BEHIND_FIELD_NUMBER: _ClassVar[int]
     MIN_ACK_PENDING_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
+    PREFER_LEADER_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     stream: str
@@ -414,8 +415,9 @@ class ConsumeOpen(_message.Message):
     min_behind: int
     min_ack_pending: int
     client: str
+    prefer_leader: bool
     resume_token: bytes
-    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., consumer: _Optional[str] = ..., credit: _Optional[_Union[_read_pb2.ReadCredit, _Mapping]] = ..., priority: _Optional[int] = ..., min_behind: _Optional[int] = ..., min_ack_pending: _Optional[int] = ..., client: _Optional[str] = ..., resume_token: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., consumer: _Optional[str] = ..., credit: _Optional[_Union[_read_pb2.ReadCredit, _Mapping]] = ..., priority: _Optional[int] = ..., min_behind: _Optional[int] = ..., min_ack_pending: _Optional[int] = ..., client: _Optional[str] = ..., prefer_leader: bool = ..., resume_token: _Optional[bytes] = ...) -> None: ...
 
 class ConsumeAcks(_message.Message):
     __slots__ = ("acks", "number", "stop")

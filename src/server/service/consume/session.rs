@@ -142,6 +142,14 @@ async fn run(
         Err(End::Rejected(error)) => return output.send_last(Err(error)),
         Err(End::Closed | End::Disconnected | End::GoAway(_)) => return,
     };
+    if open.prefer_leader
+        && let Some(leader) = handler.topology.other_majority_leader(&resolved.stream.shards)
+    {
+        return output.send_last(Ok(response(Out::GoAway(v1::ConsumeGoAway {
+            reason: "another node leads the stream".to_owned(),
+            addresses: vec![leader],
+        }))));
+    }
     let session = Session {
         id: rand::random_range(1..=u64::MAX),
         previous_token: open.resume_token.clone(),
