@@ -5,6 +5,7 @@ pub(super) mod failover;
 pub(super) mod in_sync;
 pub(super) mod membership;
 mod rounds;
+mod staging;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -217,6 +218,7 @@ pub struct Group {
     raft: Raft<Mainstem, GroupStateMachine>,
     log: GroupLog,
     proposals: metrics::Counter,
+    staging: Arc<staging::Staging>,
     pub(super) hold: Arc<PurgeHold>,
     digests: Arc<LatestDigests>,
     /// Lets concurrent reads share one round of heartbeats.
@@ -320,6 +322,7 @@ impl Group {
             raft,
             log,
             proposals: metrics::counter!(names::RAFT_PROPOSALS_TOTAL),
+            staging: Arc::default(),
             hold,
             digests: checked,
             reads: Arc::default(),
@@ -394,13 +397,15 @@ impl Group {
         }
         self.proposals.increment(1);
         let (responder, response) = ProgressResponder::complete_only();
-        self.raft
-            .client_write_ff(Proposal(command), Some(responder))
-            .await
-            .map_err(|e| ProposeError::Stopped {
-                group: self.id,
-                reason: e.to_string(),
-            })?;
+        if let Some((proposal, responder)) = self.staging.hold((Proposal(command), responder)) {
+            self.raft
+                .client_write_ff(proposal, Some(responder))
+                .await
+                .map_err(|e| ProposeError::Stopped {
+                    group: self.id,
+                    reason: e.to_string(),
+                })?;
+        }
         Ok(Pending {
             group: self.id,
             response,

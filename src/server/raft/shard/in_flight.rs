@@ -49,6 +49,11 @@ impl InFlightPublishes {
         counted.started > known.max(counted.finished)
     }
 
+    /// Returns whether a consumer is waiting for the next publish to be proposed.
+    pub fn is_awaited(&self) -> bool {
+        self.0.receiver_count() > 0
+    }
+
     /// Waits until more than `known` publishes have been proposed.
     pub async fn wait_after(&self, known: u64) {
         // Cannot fail, because `self` owns the sender.
