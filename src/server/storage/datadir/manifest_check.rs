@@ -14,6 +14,7 @@
 //! RocksDB detects all other faults itself. The WAL of `log/` has the same format and is verified by `wal_check`.
 
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::storage::error::{Area, OpenError};
@@ -23,7 +24,8 @@ use crate::storage::store::ASIDE_DIR;
 /// The record types that RocksDB uses in recycled files.
 const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
-/// Atomic write size of the disk.
+/// The smallest and the largest atomic write size of a disk.
+const SECTOR: usize = 512;
 const PAGE: usize = 4_096;
 
 /// Checks the manifests of both databases, before either is opened.
@@ -62,7 +64,7 @@ fn cut_torn_tail(dir: &Path, area: Area) -> Result<(), OpenError> {
 /// Returns the offset of the manifest's last record if that record is incomplete.
 fn torn_tail(bytes: &[u8]) -> Option<usize> {
     let (mut good_end, mut is_bad, mut is_begun) = (0, false, false);
-    // True if a 32 KiB manifest block ends in zeros and at most one disk page follows it. A flush fsyncs several
+    // True if the first fault is a missing sector, and at most one disk page follows it. A flush fsyncs several
     // records together, so an intact record in that last page does not prove that the earlier records were durable.
     let mut is_last_page = false;
     for (number, block) in bytes.chunks(BLOCK).enumerate() {
@@ -76,6 +78,11 @@ fn torn_tail(bytes: &[u8]) -> Option<usize> {
                 break;
             }
             let Ok((kind, _)) = parse(rest) else {
+                if !is_bad {
+                    let start = number * BLOCK + at;
+                    let missing = missing_sector_end(bytes, start..start + HEADER + length);
+                    is_last_page |= missing.is_some_and(|end| bytes.len() <= end + PAGE);
+                }
                 // The length field may be corrupt, so the next record could start at any offset.
                 (is_bad, at) = (true, at + 1);
                 continue;
@@ -93,6 +100,15 @@ fn torn_tail(bytes: &[u8]) -> Option<usize> {
         }
     }
     (is_bad && good_end > 0).then_some(good_end)
+}
+
+/// Returns the end of the last sector of an invalid record that did not reach the disk. Such a sector holds only zeros
+/// from the start of the record onwards.
+fn missing_sector_end(bytes: &[u8], record: Range<usize>) -> Option<usize> {
+    let sectors = record.start / SECTOR..record.end.div_ceil(SECTOR).min(bytes.len() / SECTOR);
+    let mut parts = sectors.map(|sector| record.start.max(sector * SECTOR)..(sector + 1) * SECTOR);
+    let missing = parts.rfind(|part| bytes[part.clone()].iter().all(|byte| *byte == 0))?;
+    Some(missing.end)
 }
 
 /// Reads the current manifest.
@@ -140,6 +156,20 @@ mod tests {
         let content = [vec![kind], vec![7; length]].concat();
         let crc = masked_crc(&content);
         [&crc.to_le_bytes()[..], &(length as u16).to_le_bytes(), &content].concat()
+    }
+
+    #[test]
+    fn flush_with_a_missing_sector_is_torn_although_its_last_record_is_intact() {
+        let flush = [record(WHOLE, 1_200), record(WHOLE, 11)].concat();
+        for (synced, lost) in [(511, 511..512), (506, 506..512), (300, 512..1_024), (300, 1_024..1_536)] {
+            let mut bytes = [record(WHOLE, synced - HEADER), flush.repeat(2)].concat();
+            bytes[lost.clone()].fill(0xff);
+            assert_eq!(torn_tail(&bytes), None, "a missing sector reads as zeros");
+            bytes[lost].fill(0);
+            assert_eq!(torn_tail(&bytes), Some(synced));
+            bytes.extend(flush.repeat(4));
+            assert_eq!(torn_tail(&bytes), None, "too much follows for one fsync");
+        }
     }
 
     #[test]
