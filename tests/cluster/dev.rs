@@ -216,10 +216,14 @@ async fn three_nodes_survive_a_crash_and_a_restart() {
         assert_eq!(acks.len(), 1);
         let nodes = one.nodes(false).await.unwrap();
         assert!(nodes.iter().all(|n| n.live), "{nodes:?}");
-        let report = one.cluster_report(Some("orders"), Vec::new()).await.unwrap();
-        let group = &report.groups[0];
-        assert_eq!((group.voters, group.quorum_have, group.quorum_need), (3, 3, 2));
-        assert_eq!(report.shards[0].leader_node, group.leader_node);
+        // An ack needs only two replicas, and a new leader has no responses from its followers at first.
+        harness::until("all voters respond to the leader", async || {
+            let report = one.cluster_report(Some("orders"), Vec::new()).await.unwrap();
+            let group = &report.groups[0];
+            assert_eq!(report.shards[0].leader_node, group.leader_node);
+            (group.voters, group.quorum_have, group.quorum_need) == (3, 3, 2)
+        })
+        .await;
     }
     assert_eq!(client.get_stream("orders").await.unwrap().shards[0].tail, 4);
 
