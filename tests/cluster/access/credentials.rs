@@ -139,6 +139,7 @@ async fn closed_cluster_stays_closed_after_restarts_and_on_new_nodes() {
             );
         }
     };
+    join_all(cluster.nodes.iter().map(Node::wait_for_log_purge)).await;
     for i in 0..3 {
         cluster.kill(i).await;
     }

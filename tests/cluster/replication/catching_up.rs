@@ -76,14 +76,10 @@ async fn cluster_without_log_retention() -> (Cluster, Client) {
     (cluster, all)
 }
 
-/// Waits until the other nodes have purged their logs, so that the offline node needs a snapshot. The metric is up to a
-/// second old.
+/// Waits until the other nodes have purged their logs, so that the offline node needs a snapshot.
 async fn wait_for_log_purge(cluster: &Cluster, offline: usize) {
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    for other in (0..3).filter(|other| *other != offline) {
-        let few = async || cluster[other].metric("mainstem_raft_log_entries").await < 5.0;
-        until("the log is purged", few).await;
-    }
+    let others = (0..3).filter(|other| *other != offline);
+    futures_util::future::join_all(others.map(|other| cluster[other].wait_for_log_purge())).await;
 }
 
 /// Reads are slower but do not fail, and they return every acknowledged message.

@@ -507,6 +507,14 @@ impl Node {
         line.map_or(0.0, |value| value.trim().parse().unwrap())
     }
 
+    /// Waits until the node's logs are nearly empty.
+    pub async fn wait_for_log_purge(&self) {
+        // The metric is up to a second old.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let few = async || self.metric("mainstem_raft_log_entries").await < 5.0;
+        crate::until("the log is purged", few).await;
+    }
+
     /// Returns the peak and current resident memory in bytes.
     pub fn memory(&self) -> (u64, u64) {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
