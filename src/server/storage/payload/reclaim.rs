@@ -30,7 +30,7 @@ const SAMPLES_MAX: usize = 4;
 pub(in crate::storage) struct GarbageLimits {
     pub ratio_max: f64,
     pub bytes_min: u64,
-    /// Number of live bytes after which a pass selects no further file.
+    /// Maximum number of live bytes that a pass rewrites.
     pub moved_bytes_max: u64,
 }
 
@@ -79,9 +79,7 @@ impl PayloadReclaim {
         if std::mem::replace(&mut self.newest, newest) != newest {
             sizes.pop_last();
         }
-        for (file, _) in &self.evacuated {
-            sizes.remove(file);
-        }
+        let awaiting_unlink: u64 = self.evacuated.iter().filter_map(|(file, _)| sizes.remove(file)).sum();
         // Query the log first, because an entry is applied before it is purged.
         let in_log = log.payload_bytes();
         self.update_usage(state, &sizes, stop);
@@ -96,10 +94,14 @@ impl PayloadReclaim {
             })
         });
         let candidates: Vec<_> = candidates.collect();
-        self.garbage_bytes = candidates.iter().map(Candidate::garbage_bytes).sum();
+        self.garbage_bytes = awaiting_unlink + candidates.iter().map(Candidate::garbage_bytes).sum::<u64>();
         // Free the empty files first, because rewriting the others needs time and space.
         let (empty, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|file| file.live_bytes == 0);
         self.reclaim((log, state), &empty, stop)?;
+        // A snapshot export delays the unlink, so rewriting would only use more space.
+        if state.0.floors.is_pinned() {
+            return Ok(());
+        }
         let emptiest = emptiest(others, limits);
         if !emptiest.is_empty() {
             metrics::counter!(names::RECLAIM_PASSES).increment(1);
@@ -239,8 +241,8 @@ fn emptiest(mut files: Vec<Candidate>, limits: GarbageLimits) -> Vec<Candidate> 
     files.sort_by_key(|file| file.live_bytes * 1_000 / file.bytes.max(1));
     let mut moved = 0;
     let needed = files.into_iter().take_while(|file| {
-        let is_needed = moved < limits.moved_bytes_max && exceeds(garbage, limits.ratio_max / 2.0);
         moved += file.live_bytes;
+        let is_needed = moved <= limits.moved_bytes_max && exceeds(garbage, limits.ratio_max / 2.0);
         garbage -= file.garbage_bytes();
         is_needed
     });
@@ -271,7 +273,8 @@ mod tests {
         assert!(select(&[700], 9_000).is_empty(), "below the minimum size");
         assert_eq!(select(&[990, 100, 990], 9_000), [1]);
         assert_eq!(select(&[500, 400, 300], 9_000), [2, 1, 0]);
-        assert_eq!(select(&[500, 400, 300], 600), [2, 1]);
+        assert_eq!(select(&[500, 400, 300], 700), [2, 1]);
+        assert_eq!(select(&[500, 400, 300], 699), [2]);
         assert!(select(&[500, 400, 300], 0).is_empty());
     }
 }

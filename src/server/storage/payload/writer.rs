@@ -9,6 +9,9 @@ use super::{PayloadFile, PayloadFiles, SyncedBody, file};
 use crate::storage::datadir::create::make_dir;
 use crate::storage::datadir::identity::{self, FORMAT_FILE, FORMAT_VERSION};
 
+/// A file is rewritten as a whole, so it must be much smaller than the budget of a reclamation pass.
+const FILE_BYTES_MAX: u64 = 256 << 20;
+
 pub(super) struct Writer {
     active: Option<(File, Arc<PayloadFile>)>,
     next_number: u64,
@@ -22,7 +25,7 @@ impl Writer {
         Self {
             active: None,
             next_number,
-            file_bytes,
+            file_bytes: file_bytes.min(FILE_BYTES_MAX),
             is_prepared: false,
         }
     }
