@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mainstem::storage::{ExportRange, Finish, Staging};
+use mainstem::storage::{ExportRange, Finish, StagedGroup, Staging};
 
 use super::*;
 use crate::state::write;
@@ -110,6 +110,7 @@ fn earlier_readers_and_exports_delay_the_unlink() {
     lookups.record(q(1)).unwrap();
     let mut exported = Vec::new();
     let export = state.view_group(g(1), |view| {
+        replica.trim(2, 5)?;
         for floor in [5, 9] {
             replica.trim(1, floor)?;
             replica.reclaim()?;
@@ -129,13 +130,19 @@ fn earlier_readers_and_exports_delay_the_unlink() {
 }
 
 #[test]
-fn snapshot_from_an_inline_replica_keeps_local_pointers() {
-    let (dir, receiver) = interleaved(400);
-    let other = tempfile::tempdir().unwrap();
-    let sender = Replica(Store::open(options(other.path()), None).unwrap());
-    (1..=400).for_each(|base| sender.publish(2, base).unwrap());
-    assert!(sender.export(2) == receiver.export(2));
-    sender.publish(2, 401).unwrap();
+fn survivors_are_not_rewritten_during_an_export() {
+    let (dir, replica) = interleaved(200);
+    let held = || mainstem::storage::held_and_free(dir.path()).unwrap().0 as usize;
+    replica.trim(1, 201).unwrap();
+    let before = held();
+    replica.0.state().view_group(g(2), |_| replica.reclaim()).unwrap();
+    assert!(held() < before + 100 * BATCH_BYTES, "the survivors exist twice");
+    replica.reclaim().unwrap();
+    assert!(files(dir.path()).len() < 25);
+}
+
+/// Stages a snapshot of group 2 that reuses batches of the receiver.
+fn transfer(sender: &Replica, receiver: &Replica) -> StagedGroup {
     let staging = sender.0.state().view_group(g(2), |view| {
         let mut staging = Staging::open(receiver.0.state(), g(2), view.shards().clone()).unwrap();
         let (mut pieces, mut chunks) = (Vec::new(), Vec::new());
@@ -155,6 +162,18 @@ fn snapshot_from_an_inline_replica_keeps_local_pointers() {
     let Finish::Complete(staged) = staging.unwrap().finish().unwrap() else {
         panic!("the transfer is incomplete")
     };
+    staged
+}
+
+#[test]
+fn snapshot_from_an_inline_replica_keeps_local_pointers() {
+    let (dir, receiver) = interleaved(400);
+    let other = tempfile::tempdir().unwrap();
+    let sender = Replica(Store::open(options(other.path()), None).unwrap());
+    (1..=400).for_each(|base| sender.publish(2, base).unwrap());
+    assert!(sender.export(2) == receiver.export(2));
+    sender.publish(2, 401).unwrap();
+    let staged = transfer(&sender, &receiver);
     receiver.trim(1, 101).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| receiver.reclaim().unwrap());
@@ -167,6 +186,23 @@ fn snapshot_from_an_inline_replica_keeps_local_pointers() {
     assert!((1..200).contains(&files(dir.path()).len()));
     drop(receiver);
     Replica::open(dir.path()).assert_has(2, 1..=401);
+}
+
+/// An installation resets the shard's floor for a moment, which would expose pointers to deleted files.
+#[test]
+fn installation_keeps_no_trimmed_pointers() {
+    let [(_dir, receiver), (_other, sender)] = [interleaved(400), interleaved(400)];
+    for replica in [&receiver, &sender] {
+        // With two shards in the group, one kept range spans the trimmed batches of the second.
+        write(replica.0.state(), |writes| writes.put_shard(s(1), g(2), b""));
+        replica.trim(2, 5).unwrap();
+    }
+    let (state, staged) = (receiver.0.state(), transfer(&sender, &receiver));
+    state
+        .install_group(staged, &BTreeSet::new(), LogIndex::new(401), b"")
+        .unwrap();
+    receiver.assert_has(2, 5..=400);
+    assert_eq!(receiver.0.raw_counts_for_test(s(2)).2, 396);
 }
 
 #[test]

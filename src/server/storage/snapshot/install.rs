@@ -145,6 +145,11 @@ impl StateDb {
                 &[]
             };
             batch.drop_shard_except(shard, kept);
+            // A kept range can also cover trimmed batches, whose payload files may be gone. Dropping the shard resets
+            // the floor that hides them.
+            if let Some(floors) = manifest.shards.get(&shard) {
+                batch.delete_batches_before(shard, floors.batches);
+            }
         }
         if manifest.group == GroupId::META {
             batch.drop_all_meta();

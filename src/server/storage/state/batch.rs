@@ -123,6 +123,12 @@ impl StateBatch {
         self.effects.extend([Effect::DropShard(shard), Effect::DeletedBatches]);
     }
 
+    /// Physically deletes a shard's batches that start before `base`.
+    pub(crate) fn delete_batches_before(&mut self, shard: ShardId, base: Sequence) {
+        let (from, to) = (keys::batches_of(shard).0, envelope::key(shard, base));
+        self.writes.delete_range_cf(self.db.0.batches(), from, to);
+    }
+
     fn delete(&mut self, key: &Key<'_>) {
         self.writes.delete(key.encode());
     }
