@@ -3,8 +3,8 @@
 //! # Batching
 //!
 //! The mailbox fills while log entries are in flight, so entries grow with the load. A batch that arrives at an idle
-//! worker is proposed immediately, unless `Linger` expects other callers. Each entry and the whole pipeline are
-//! limited in bytes and in estimated work, because other streams in the same Raft group wait behind them.
+//! worker is proposed immediately. Each entry and the whole pipeline are limited in bytes and in estimated work,
+//! because other streams in the same Raft group wait behind them.
 //!
 //! # Forwarding and retries
 //!
@@ -256,13 +256,7 @@ impl Worker {
                 .and_then(|_| self.linger.waits_until(Instant::now()));
             let full = waits_for_disk || linger_until.is_some() || self.is_pipeline_full();
             let held = self.resume.is_some();
-            let callers_due = self.linger.expects_callers_until(self.queued(), Instant::now());
-            let wake_at = if self.retries.is_empty() {
-                linger_until
-            } else {
-                linger_until.or(callers_due)
-            };
-            if !full && !held && callers_due.is_none() && !self.retries.is_empty() {
+            if !full && !held && !self.retries.is_empty() {
                 self.send(None).await;
                 if token.is_cancelled() {
                     break;
@@ -274,7 +268,6 @@ impl Worker {
                 biased;
                 (waiting, group, answer) = next_outcome(&mut self.in_flight) => self.finish(waiting, group, answer),
                 item = self.inbox.recv(), if !full && !held => match item {
-                    Some(item) if callers_due.is_some() => self.retries.push_back(item.into()),
                     Some(item) => self.send(Some(item.into())).await,
                     None => break,
                 },
@@ -284,7 +277,7 @@ impl Worker {
                 }
                 _ = progress_check.tick(), if !alone && !settled => self.check_progress(),
                 () = async { tokio::time::sleep(DISK_POLL_INTERVAL).await }, if waits_for_disk => {}
-                () = async { tokio::time::sleep_until(wake_at.unwrap_or_else(Instant::now)).await }, if wake_at.is_some() => {}
+                () = async { tokio::time::sleep_until(linger_until.unwrap_or_else(Instant::now)).await }, if linger_until.is_some() => {}
                 () = token.cancelled() => break,
             }
         }
@@ -303,10 +296,6 @@ impl Worker {
         for waiting in std::mem::take(&mut self.failed) {
             self.complete(waiting, Err(PublishError::Stopping));
         }
-    }
-
-    fn queued(&self) -> usize {
-        self.retries.len() + self.inbox.depth()
     }
 
     /// Returns the next batch to send, retries first.
@@ -496,9 +485,6 @@ impl Worker {
     fn finish(&mut self, waiting: Vec<PendingBatch>, group: GroupId, result: EntryOutcome) {
         match result {
             EntryOutcome::Each(outcomes) => {
-                if self.in_flight.is_empty() {
-                    self.linger.completed(waiting.len() + self.queued(), Instant::now());
-                }
                 let mut outcomes = outcomes.into_iter();
                 for waiting in waiting {
                     let outcome = outcomes.next();
