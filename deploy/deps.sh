@@ -3,7 +3,7 @@
 #
 #   deploy/deps.sh [--install] [TASK..]
 #
-# The tasks are build (the default), python, deb, console, monitoring, dist-test, network and ccache. On Debian and Ubuntu,
+# The tasks are build (the default), python, deb, console, monitoring, nats, dist-test, network and ccache. On Debian and Ubuntu,
 # --install installs the missing packages without starting their services. Root installs the build tools without that flag.
 set -euo pipefail
 
@@ -49,6 +49,7 @@ for task in $tasks; do
         need chromium
         need chromedriver chromium-driver
         ;;
+    nats) command -v nats-server >/dev/null || [[ -x /usr/sbin/nats-server ]] || packages+=(nats-server) ;;
     monitoring)
         need prometheus
         need promtool prometheus

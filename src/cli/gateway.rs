@@ -41,6 +41,8 @@ enum Right {
     Mirror,
     /// Promote a mirror, which stops writes to the stream in this cluster
     TakeOver,
+    /// Exchange core NATS messages on all subjects; both clusters must allow it
+    Messages,
     /// No rights
     None,
 }
@@ -53,6 +55,7 @@ impl Right {
             Right::Admin => Some(RemoteRight::Admin),
             Right::Mirror => Some(RemoteRight::Mirror),
             Right::TakeOver => Some(RemoteRight::TakeOver),
+            Right::Messages => Some(RemoteRight::Messages),
             Right::None => None,
         }
     }

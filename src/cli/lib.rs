@@ -18,6 +18,7 @@ mod counter;
 mod failure;
 mod flag_names;
 mod gateway;
+mod import;
 mod info;
 mod input;
 mod kv;
@@ -85,6 +86,8 @@ pub enum Command {
     Region(region::RegionArgs),
     /// Back up streams to a directory or to S3, and restore them
     Backup(backup::BackupArgs),
+    /// Copy streams from NATS JetStream
+    Import(import::ImportArgs),
     /// Create, inspect, edit and remove users
     User(access::UserArgs),
     /// Create, inspect and remove roles, which are named sets of grants
@@ -156,6 +159,7 @@ fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Resu
         Command::Context(args) => args.run(globals),
         Command::Certs(args) => args.run(),
         Command::Stream(args) => block_on(args.run(globals)),
+        Command::Import(args) => block_on(args.run(globals)),
         Command::Pub(args) => block_on(args.run(globals)),
         Command::Sub(args) => block_on(args.run(globals)),
         Command::Consumer(args) => block_on(args.run(globals)),

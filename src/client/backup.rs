@@ -132,6 +132,41 @@ impl Client {
         Ok(response)
     }
 
+    /// Converts the JSON configuration of a JetStream stream, and checks that its consumers can be imported.
+    pub async fn convert_nats_stream(
+        &self,
+        config: String,
+        consumers: Vec<String>,
+    ) -> Result<v1::StreamSpec, ClientError> {
+        let request = v1::ConvertNatsStreamRequest {
+            namespace: self.namespace(),
+            config,
+            consumers,
+        };
+        let call = async |c| backup(c).convert_nats_stream(self.request(request.clone())).await;
+        let response = self.connection.call(Idempotency::Safe, call).await?;
+        response
+            .spec
+            .ok_or_else(|| ClientError::bad_response("the response has no spec"))
+    }
+
+    /// Stores data of a JetStream stream in the stream that [`begin_restore`](Self::begin_restore) returned.
+    pub async fn import_nats(
+        &self,
+        stream: &v1::Stream,
+        content: v1::import_nats_request::Content,
+    ) -> Result<v1::RestoreShardResponse, ClientError> {
+        let (namespace, name) = name_of(stream);
+        let request = v1::ImportNatsRequest {
+            namespace,
+            name,
+            stream_id: stream.stream_id.clone(),
+            content: Some(content),
+        };
+        let call = async |c| backup(c).import_nats(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
     /// Makes a restored stream available, provided that each of its shards is in the expected state.
     pub async fn finish_restore(
         &self,

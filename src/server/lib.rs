@@ -6,9 +6,10 @@
 //! | Module | Crate | Responsibility |
 //! |---|---|---|
 //! | [`node`] | server | Configuration, startup and shutdown |
-//! | [`frontend`], [`gateway`] | server | The gRPC and HTTP APIs; links to other clusters |
+//! | [`frontend`], [`gateway`] | server | The gRPC, NATS and HTTP APIs; links to other clusters |
 //! | [`service`] | server | Client operations, independent of the protocol |
 //! | [`broker`] | server | Data plane: routing, publishing, reading and consumers |
+//! | [`bus`] | server | Core NATS messages, which are not stored |
 //! | [`control`] | server | Control plane: membership, placement and reconciliation |
 //! | [`raft`] | server | Raft groups; the only user of openraft |
 //! | [`storage`] | server | The log and the state on disk; the only user of RocksDB |
@@ -23,6 +24,7 @@
 #![recursion_limit = "256"]
 
 pub mod broker;
+pub mod bus;
 pub mod control;
 pub mod frontend;
 pub mod gateway;

@@ -12,6 +12,7 @@ mod dev;
 mod faults;
 mod membership;
 mod monitoring;
+mod nats;
 mod regions;
 mod replica_changes;
 mod replication;

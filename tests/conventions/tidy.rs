@@ -12,7 +12,7 @@ const LAYERS: &[&[&str]] = &[
     &["storage"],
     &["raft"],
     &["control"],
-    &["broker"],
+    &["broker", "bus"],
     &["service"],
     &["frontend", "gateway"],
     &["node"],

@@ -193,6 +193,8 @@ class Terminal:
     def start_dev(self, arguments: list[str]) -> str:
         """Starts `mainstem dev`, exports the variables that it suggests, and returns its first client address."""
         free_ports = ["--listen", "127.0.0.1:0", "--monitor-listen", "127.0.0.1:0"]
+        if "--nats" in arguments:
+            free_ports += ["--nats-listen", "127.0.0.1:0", "--nats-monitor-listen", "127.0.0.1:0"]
         process, out, err = self.start(program(), *arguments, *free_ports)
 
         def printed() -> str:
@@ -205,6 +207,8 @@ class Terminal:
             for assignment in shlex.split(line, comments=True):
                 name, _, value = assignment.partition("=")
                 self.env[name] = value
+        if url := re.search(r"nats://[\d.:]+", printed()):
+            self.env["NATS_URL"] = url[0]
         # The examples rely on the default address, which is that of the first node.
         self.env["MAINSTEM_SERVER"] = address[1]
         return address[1]
@@ -244,6 +248,7 @@ def test_examples_run(page: str, terminal: Terminal) -> None:
         if block in servers:
             continue
         source = block.text.replace(DEFAULT_ADDRESS, address)
+        source = source.replace("nats://127.0.0.1:4222", terminal.env.get("NATS_URL", ""))
         assert not re.search(r":74[1-3]\d\b", source), f"{block.location} uses a fixed port"
         printed = terminal.shell(source, block.location) if block.language == "sh" else terminal.python(source, block)
         assert block.output in (None, printed), f"{block.location} printed:\n{printed}"

@@ -138,7 +138,7 @@ fn list(users: &[User], format: Format) -> Result<(), Failure> {
             user.name.clone(),
             match show::certificate_name(credential) {
                 Some(name) => format!("certificate {}", show::escaped(name)),
-                None => "key".to_owned(),
+                None => show::kind(credential).to_owned(),
             },
             show_time_s(credential.created_us),
             credential.expires_us.map_or_else(|| "never".to_owned(), show_time_s),

@@ -70,7 +70,15 @@ pub(super) fn list(items: impl IntoIterator<Item = String>, separator: &str) -> 
 pub(super) fn certificate_name(credential: &Credential) -> Option<&str> {
     match &credential.kind {
         Some(Kind::CertificateName(name)) => Some(name),
-        Some(Kind::KeySha256(_)) | None => None,
+        Some(Kind::KeySha256(_) | Kind::Nkey(_)) | None => None,
+    }
+}
+
+pub(super) fn kind(credential: &Credential) -> &'static str {
+    match credential.kind {
+        Some(Kind::CertificateName(_)) => "certificate",
+        Some(Kind::Nkey(_)) => "nkey",
+        Some(Kind::KeySha256(_)) | None => "key",
     }
 }
 
@@ -78,7 +86,7 @@ pub(super) fn certificate_name(credential: &Credential) -> Option<&str> {
 pub(super) fn credential(credential: &Credential) -> String {
     let mut text = match certificate_name(credential) {
         Some(name) => format!("certificate {} (ID {})", escaped(name), credential.id),
-        None => format!("key {}", credential.id),
+        None => format!("{} {}", kind(credential), credential.id),
     };
     if let Some(expires_us) = credential.expires_us {
         text += &format!(", expires {}", show_time_s(expires_us));
@@ -135,11 +143,7 @@ impl CredentialJson {
         CredentialJson {
             id: credential.id.clone(),
             user: user.name.clone(),
-            kind: if certificate_name.is_some() {
-                "certificate"
-            } else {
-                "key"
-            },
+            kind: kind(credential),
             certificate_name,
             description: credential.description.clone(),
             created_us: credential.created_us,
@@ -171,6 +175,8 @@ impl QuotaJson {
 pub(super) struct UserJson {
     name: String,
     disabled: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    nats_namespace: String,
     roles: Vec<String>,
     grants: Vec<GrantJson>,
     credentials: Vec<CredentialJson>,
@@ -183,6 +189,7 @@ impl UserJson {
         UserJson {
             name: user.name.clone(),
             disabled: user.disabled,
+            nats_namespace: user.nats_namespace.clone(),
             roles: user.roles.clone(),
             grants: user.grants.iter().map(GrantJson::new).collect(),
             credentials: user.credentials.iter().map(|c| CredentialJson::new(user, c)).collect(),

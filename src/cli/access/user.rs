@@ -78,6 +78,12 @@ struct CreateArgs {
     /// is given
     #[arg(long, value_name = "NAME")]
     certificate: Vec<String>,
+    /// Accept NATS clients with this public nkey; implies --no-key unless --key-out is given
+    #[arg(long, value_name = "KEY")]
+    nkey: Vec<String>,
+    /// Namespace of the user's NATS connections, which corresponds to a NATS account
+    #[arg(long, value_name = "NAME")]
+    nats_namespace: Option<String>,
     /// Do not create a key
     #[arg(long, conflicts_with = "key_out")]
     no_key: bool,
@@ -109,6 +115,15 @@ struct EditArgs {
     /// Stop accepting client certificates with this name
     #[arg(long, value_name = "NAME")]
     remove_certificate: Vec<String>,
+    /// Accept NATS clients with this public nkey
+    #[arg(long, value_name = "KEY")]
+    add_nkey: Vec<String>,
+    /// Stop accepting NATS clients with this public nkey
+    #[arg(long, value_name = "KEY")]
+    remove_nkey: Vec<String>,
+    /// Namespace of the user's NATS connections, which corresponds to a NATS account
+    #[arg(long, value_name = "NAME")]
+    nats_namespace: Option<String>,
     /// Maximum number of open sessions on each node, or `none`
     #[arg(long, value_name = "N", value_parser = count_limit)]
     max_sessions: Option<u32>,
@@ -166,6 +181,13 @@ fn certificate(name: &str, template: &Credential) -> Credential {
     }
 }
 
+fn nkey(public_key: &str, template: &Credential) -> Credential {
+    Credential {
+        kind: Some(Kind::Nkey(public_key.to_owned())),
+        ..template.clone()
+    }
+}
+
 fn has_key(user: &User, key: &ApiKey) -> bool {
     user.credentials.iter().any(|credential| credential.id == key.id())
 }
@@ -188,8 +210,9 @@ impl CreateArgs {
             let message = format!("user {} cannot have a key in this cluster", self.name);
             return Err(Failure::usage(message).hint("omit --key-out"));
         }
-        let wants_key = can_have_key && !self.no_key && (self.certificate.is_empty() || self.key.key_out.is_some());
-        if !wants_key && self.certificate.is_empty() && (self.key.expires.is_some() || self.key.description.is_some()) {
+        let has_no_other = self.certificate.is_empty() && self.nkey.is_empty();
+        let wants_key = can_have_key && !self.no_key && (has_no_other || self.key.key_out.is_some());
+        if !wants_key && has_no_other && (self.key.expires.is_some() || self.key.description.is_some()) {
             return Err(Failure::usage(
                 "--expires and --description need a key or a certificate",
             ));
@@ -232,7 +255,12 @@ impl CreateArgs {
                 name: name.to_owned(),
                 roles: self.role.clone(),
                 grants: grants.clone(),
-                credentials: key.into_iter().chain(certificates).collect(),
+                credentials: key
+                    .into_iter()
+                    .chain(certificates)
+                    .chain(self.nkey.iter().map(|key| nkey(key, &template)))
+                    .collect(),
+                nats_namespace: self.nats_namespace.clone().unwrap_or_default(),
                 ..User::default()
             }
         };
@@ -279,9 +307,13 @@ impl CreateArgs {
 impl EditArgs {
     async fn run(self, client: &Client) -> Result<(), Failure> {
         let changes_quota = self.max_sessions.is_some() || self.publish_rate.is_some() || self.read_rate.is_some();
-        let restricts = self.disable || !self.remove_role.is_empty() || !self.remove_certificate.is_empty();
-        let allows = self.enable || !self.add_role.is_empty() || !self.add_certificate.is_empty();
-        if !(changes_quota || restricts || allows) {
+        let restricts = self.disable
+            || !self.remove_role.is_empty()
+            || !self.remove_certificate.is_empty()
+            || !self.remove_nkey.is_empty();
+        let allows =
+            self.enable || !self.add_role.is_empty() || !self.add_certificate.is_empty() || !self.add_nkey.is_empty();
+        if !(changes_quota || restricts || allows || self.nats_namespace.is_some()) {
             return Err(Failure::usage("no setting to change was given")
                 .hint("`--help` lists the settings; `mainstem grant` and `mainstem revoke` change the grants"));
         }
@@ -303,8 +335,15 @@ impl EditArgs {
             remove_roles: self.remove_role,
             add_credentials: (self.add_certificate.iter())
                 .map(|name| certificate(name, &Credential::default()))
+                .chain(self.add_nkey.iter().map(|key| nkey(key, &Credential::default())))
                 .collect(),
-            remove_credentials: self.remove_certificate.iter().map(id_of).collect::<Result<_, _>>()?,
+            remove_credentials: self
+                .remove_certificate
+                .iter()
+                .map(id_of)
+                .chain(self.remove_nkey.into_iter().map(Ok))
+                .collect::<Result<_, _>>()?,
+            nats_namespace: self.nats_namespace,
             quota: changes_quota.then(|| UserQuota {
                 sessions: self.max_sessions.unwrap_or(quota.sessions),
                 publish_bytes_per_second: self.publish_rate.unwrap_or(quota.publish_bytes_per_second),
@@ -352,7 +391,7 @@ fn list(users: &[User], format: Format) -> Result<(), Failure> {
 }
 
 fn describe(user: &User) -> Result<(), Failure> {
-    let pairs = [
+    let mut pairs = vec![
         ("user", user.name.clone()),
         ("status", status(user).to_owned()),
         ("roles", show::list(user.roles.clone(), ", ")),
@@ -364,6 +403,9 @@ fn describe(user: &User) -> Result<(), Failure> {
         ("quota", show::quota(user.quota)),
         ("created", show_time_s(user.created_us)),
     ];
+    if !user.nats_namespace.is_empty() {
+        pairs.push(("NATS namespace", user.nats_namespace.clone()));
+    }
     output::data(output::pairs(&pairs).as_bytes())
 }
 

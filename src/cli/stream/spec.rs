@@ -165,7 +165,7 @@ pub(super) struct CreateArgs {
     /// Retention policy, which applies in addition to the limits; cannot be changed later
     #[arg(long, value_enum, default_value_t = Retention::Limits)]
     retention: Retention,
-    /// Keep only the newest COUNT messages of each subject, 1 to 64; cannot be changed later
+    /// Keep only the newest COUNT messages of each subject, 1 to 1,000; cannot be changed later
     #[arg(
         long,
         alias = "max-msgs-per-subject",

@@ -63,7 +63,7 @@ limits! {
     METADATA_PAIRS_MAX: usize = 64, "metadata_pairs_max", "Metadata pairs per stream. Every node keeps them in memory.";
     METADATA_BYTES_MAX: usize = 4_096, "metadata_bytes_max", "Total size of a stream's metadata. Every node keeps it in memory.";
     STREAM_SUBJECTS_MAX: usize = 64, "stream_subjects_max", "Subject filters per stream. Each is checked for overlap with the filters of other streams.";
-    PER_SUBJECT_MAX: u32 = 64, "per_subject_max", "Largest `max_per_subject` setting. Every publish looks up that many earlier messages for each subject.";
+    PER_SUBJECT_MAX: u32 = 1_000, "per_subject_max", "Largest `max_per_subject` setting. Every publish looks up that many earlier messages for each subject.";
     FIRST_SEQUENCE_MAX: u64 = 9_007_199_254_740_992, "first_sequence_max", "Largest first sequence of a stream. JSON numbers are exact up to this value, and sequences cannot overflow.";
     SOURCES_MAX: usize = 16, "sources_max", "Sources per stream. Each shard of a source is read by its own task.";
     READ_FILTERS_MAX: usize = 64, "read_filters_max", "Subject filters per read. Each is matched against every message.";

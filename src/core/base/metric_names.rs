@@ -143,6 +143,14 @@ metric_table! {
         "Snapshots sent by this node that the receiver installed.";
     RAFT_SNAPSHOT_FAILURES_TOTAL = "raft_snapshot_failures_total", Counter, "failures", [],
         "Snapshots that failed during transfer or installation.";
+    NATS_OPEN_CONNECTIONS = "nats_open_connections", Gauge, "connections", [],
+        "Connected NATS clients.";
+    NATS_SLOW_CONSUMERS_TOTAL = "nats_slow_consumers_total", Counter, "consumers", [],
+        "NATS clients that were disconnected because they read too slowly.";
+    NATS_DROPPED_MESSAGES_TOTAL = "nats_dropped_messages_total", Counter, "messages", [],
+        "Core NATS messages that were dropped because the queue to another node or cluster was full.";
+    NATS_REJECTED_PUBLISHES_TOTAL = "nats_rejected_publishes_total", Counter, "publishes", [],
+        "NATS publishes to a stream that failed, including those that requested no ack.";
     NODE_CLIENT_CONNECTIONS = "node_client_connections", Gauge, "connections", [],
         "Open client connections.";
     NODE_CONNECTION_REFUSALS_TOTAL = "node_connection_refusals_total", Counter, "refusals", [],

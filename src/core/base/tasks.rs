@@ -97,6 +97,12 @@ impl Tasks {
         self.start(name.into(), ExitPolicy::MayExit, task);
     }
 
+    /// Like [`spawn`](Self::spawn), but drops the task when the group is cancelled.
+    pub fn spawn_cancellable(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.token().run_until_cancelled_owned(Box::pin(task));
+        self.spawn(name, async move { task.await.unwrap_or_default() });
+    }
+
     /// Spawns a task that must run until the group is cancelled. An earlier exit is reported as a failure.
     pub fn spawn_vital<F>(&self, name: impl Into<Cow<'static, str>>, task: F)
     where

@@ -13,7 +13,7 @@ use crate::model::limits::{
 const ACK_WAIT_MIN_US: u64 = 100_000;
 /// Minimum inactivity timeout of a consumer. It must not be shorter, because active clients contact the server only
 /// every few seconds.
-const INACTIVE_MIN_US: u64 = 10_000_000;
+pub const INACTIVE_MIN_US: u64 = 10_000_000;
 
 fn check_min(field: &str, value: u64, least: u64) -> Result<(), SpecError> {
     if value < least {

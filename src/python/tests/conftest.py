@@ -50,6 +50,8 @@ class Server:
         self.address = "127.0.0.1:0"
         self.peer = ""
         self.gateway = ""
+        self.nats = ""
+        self.nats_monitor = ""
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -78,6 +80,7 @@ class Server:
                 bound = json.loads(ports.read_text())
                 self.address, self.peer = bound["client"], bound.get("peer", self.peer)
                 self.gateway = bound.get("gateway", "")
+                self.nats, self.nats_monitor = bound.get("nats", ""), bound.get("nats_monitor", "")
                 return
             time.sleep(0.05)
         self.stop()

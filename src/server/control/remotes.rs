@@ -26,6 +26,15 @@ impl<'a> RemoteAdmin<'a> {
             let what = "links to other clusters need cluster version 2; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()).into());
         }
+        if let Op::SetRemote(pb::SetRemote {
+            remote: Some(remote), ..
+        }) = &op
+            && remote.rights().any(|right| right == v1::RemoteRight::Messages)
+            && self.view.feature_level() < 3
+        {
+            let what = "the right `messages` needs cluster version 3; see `mainstem cluster upgrade`";
+            return Err(AdminError::NotReady(what.into()).into());
+        }
         let outcome = self.catalog.propose_as(origin, op).await?;
         if let MetaOutcome::ClusterChanged(cluster) = &outcome {
             return Ok(pb::ClusterRecord::clone(cluster));

@@ -6,3 +6,4 @@
 pub mod console;
 pub mod grpc;
 pub mod http;
+pub mod nats;

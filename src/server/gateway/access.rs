@@ -281,6 +281,7 @@ fn name_of(right: RemoteRight) -> &'static str {
         RemoteRight::Admin | RemoteRight::Unspecified => "admin",
         RemoteRight::Mirror => "mirror",
         RemoteRight::TakeOver => "take over",
+        RemoteRight::Messages => "exchange NATS messages",
     }
 }
 

@@ -31,6 +31,7 @@ fn required_right(path: &str) -> RemoteRight {
         ("Gateway", "ListNames") | ("AccessService", "WhoAmI") => RemoteRight::Read,
         ("Gateway", "Follow" | "CompareCopies") => RemoteRight::Mirror,
         ("Gateway", "HandOver") => RemoteRight::TakeOver,
+        ("GatewayBus", _) => RemoteRight::Messages,
         ("ConsumerService", "Consume" | "ConsumeSession" | "GetConsumer" | "ListConsumers") => RemoteRight::Read,
         ("ReadService", _) | ("StreamService", "GetStream" | "ListStreams") | ("ServerService", _) => RemoteRight::Read,
         _ => RemoteRight::Admin,
@@ -130,7 +131,7 @@ impl gateway_server::Gateway for LinkService {
 }
 
 /// Returns the name of the calling cluster, which [`admit`] has authorised.
-fn caller_of<T>(request: &Call<T>) -> Result<String, Status> {
+pub(super) fn caller_of<T>(request: &Call<T>) -> Result<String, Status> {
     let Some(Principal::Cluster { name, .. }) = request.extensions().get() else {
         let message = "the request does not identify the calling cluster";
         return Err(ServiceError::new(reason::REMOTE_DENIED, message).into());

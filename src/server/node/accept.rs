@@ -198,7 +198,7 @@ pub struct FailureLog {
 type Report = Box<dyn Fn(IpAddr, &str) + Send + Sync>;
 
 impl FailureLog {
-    fn warn_once(&self, peer: SocketAddr, reason: &str) {
+    pub(super) fn warn_once(&self, peer: SocketAddr, reason: &str) {
         if let Some(report) = &self.report {
             report(peer.ip(), reason);
         }

@@ -20,7 +20,8 @@ pub(super) fn is_exposed(config: &Config, control: &Control) -> bool {
     let is_open = control
         .current_access()
         .is_some_and(|access| access.mode() != AccessMode::Closed);
-    is_open && !is_loopback(config.listen.client) && config.tls.client_auth != ClientAuth::Required
+    let is_local = is_loopback(config.listen.client) && config.nats.listen.is_none_or(is_loopback);
+    is_open && !is_local && config.tls.client_auth != ClientAuth::Required
 }
 
 /// Logs a warning if the cluster is not closed although the configuration suggests that it should be. Waits in the

@@ -288,6 +288,7 @@ impl ClusterNode {
         let serving = server
             .tuned()
             .add_service(server.service())
+            .add_service(server.tunnel_service())
             .add_service(join.service())
             .serve_with_incoming(incoming.stream());
         let token = tasks.token();

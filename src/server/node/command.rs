@@ -56,6 +56,12 @@ pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
         preset("log", "level", "warn"),
         preset("node", "drain_timeout", "3s"),
         preset("cluster", "upgrade_delay", "0s"),
+        args.nats
+            .then(|| preset("nats", "listen", dev_cluster::NATS_ADDRESS))
+            .flatten(),
+        args.nats
+            .then(|| preset("nats", "monitor", dev_cluster::NATS_MONITOR_ADDRESS))
+            .flatten(),
     ]
     .into_iter()
     .flatten()
@@ -120,6 +126,7 @@ fn welcome(config: &Config, ports: &Ports, ephemeral: bool, named: bool) -> Stri
         "Mainstem {version} is ready.\n\n\
          {console}\
          \x20 clients   {client}\n\
+         {nats}\
          \x20 monitor   http://{monitor}/v1/status\n\
          \x20 metrics   http://{metrics}/metrics\n\
          \x20 data      {data}{kept}\n\n\
@@ -130,6 +137,9 @@ fn welcome(config: &Config, ports: &Ports, ephemeral: bool, named: bool) -> Stri
          Ctrl-C stops the node. Acknowledged messages are on disk.",
         version = build_info::version(),
         console = console.map_or_else(String::new, |url| format!("  console   {url}\n")),
+        nats = ports
+            .nats
+            .map_or_else(String::new, |address| format!("  NATS      nats://{address}\n")),
         client = ports.client,
         monitor = ports.monitor,
         metrics = ports.prometheus.unwrap_or(ports.monitor),

@@ -47,6 +47,7 @@ pub struct Context {
     pub peer_listener: Option<(PeerListener, SocketAddr)>,
     /// The gateway listener and its bound address, if one is configured.
     pub gateway_listener: Option<(GatewayListener, SocketAddr)>,
+    pub nats: Arc<super::nats::NatsListeners>,
     /// Cancelled when the node is asked to stop, including during startup.
     pub stop: CancellationToken,
 }

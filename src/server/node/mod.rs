@@ -14,6 +14,7 @@ pub mod gateway;
 mod health;
 mod listener;
 pub mod logging;
+mod nats;
 pub mod ports;
 mod rebuild;
 pub mod request_layer;

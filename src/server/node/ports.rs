@@ -28,6 +28,10 @@ pub struct Ports {
     pub gateway: Option<SocketAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prometheus: Option<SocketAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nats: Option<SocketAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nats_monitor: Option<SocketAddr>,
     pub pid: u32,
 }
 

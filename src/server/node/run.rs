@@ -18,6 +18,7 @@ use super::engine::{CloseError, Context, Engine, StartError};
 use super::gateway::{self, GatewayListener};
 use super::health::Health;
 use super::listener::{BindError, ClientListener, ServeError};
+use super::nats::NatsListeners;
 use super::ports::{Ports, PortsFile, PortsFileError};
 use super::terminal::print_error;
 use super::tls::{self, Certificates, TlsError};
@@ -111,6 +112,7 @@ struct Node {
     /// The peer listener, until the engine takes it.
     peer: Option<(PeerListener, SocketAddr)>,
     gateway: Option<(GatewayListener, SocketAddr)>,
+    nats: Arc<NatsListeners>,
 }
 
 impl Node {
@@ -162,12 +164,15 @@ impl Node {
             peer = Some((Arc::new(Mutex::new(Some(listener))), address));
         }
         let gateway = gateway::bind(&config).await?;
+        let nats = NatsListeners::bind(&config, monitor.clone()).await?;
         let ports = Ports {
             client: client.local_addr().map_err(PrepareError::LocalAddress)?,
             monitor: monitor_listener.local_addr().map_err(monitor_error)?,
             peer: peer.as_ref().map(|(_, address)| *address),
             gateway: gateway.as_ref().map(|(_, address)| *address),
             prometheus: prometheus.as_ref().map(|(address, _)| *address),
+            nats: nats.address,
+            nats_monitor: nats.monitor_address,
             pid: std::process::id(),
         };
         discovery::advertise_local_address(&mut config, &ports)?;
@@ -222,6 +227,7 @@ impl Node {
                 certificates,
                 peer,
                 gateway,
+                nats,
             },
             client,
         ))
@@ -249,6 +255,7 @@ impl Node {
             certificates: self.certificates.clone(),
             peer_listener: self.peer.clone(),
             gateway_listener: self.gateway.clone(),
+            nats: self.nats.clone(),
             stop: stop.clone(),
         };
         let engine = match start(context).await {

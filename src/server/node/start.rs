@@ -359,9 +359,17 @@ impl RunningEngine {
         );
         operations.set_links(gateway.clone());
         gateway.start(&work);
+        let bus = super::nats::new_bus(context, identity.node_id.get());
+        if let Some(cluster) = &cluster {
+            bus.start_routes(cluster.peers.clone(), view.clone(), &work);
+        }
+        let message_links = crate::gateway::MessageLinks::start(gateway.clone(), bus.clone(), &work);
         if let Some((listener, _)) = &context.gateway_listener {
             let listener = listener.lock().take().ok_or(LayerError::GatewayListenerInUse)?;
-            let served = (gateway.clone(), grpc::routes(service.clone()));
+            let served = (
+                gateway.clone(),
+                grpc::routes(service.clone()).add_service(message_links),
+            );
             gateway::serve(
                 (listener, config),
                 certificates.as_ref(),
@@ -392,6 +400,7 @@ impl RunningEngine {
         }
         gateway.check_failovers_at_start().await;
         work.spawn("take-overs", gateway.clone().commit_detected_failovers(work.token()));
+        super::nats::serve(context, service.clone(), bus, &work, &sessions);
         Ok(Self {
             store,
             groups,

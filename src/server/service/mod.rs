@@ -13,6 +13,7 @@ mod consume;
 mod copy_id;
 mod error;
 mod input;
+mod local_view;
 mod namespace_quota;
 mod outgoing;
 mod overview;
@@ -46,6 +47,7 @@ pub use self::access::{
 };
 pub use self::admin::access::AccessHandler;
 pub use self::admin::backup::BackupHandler;
+pub use self::admin::backup::import::{Imported, ImportedConsumer};
 pub use self::admin::cluster::ClusterHandler;
 pub use self::admin::mirrors::MirrorHandler;
 pub use self::admin::quarantine::QuarantineHandler;
@@ -54,6 +56,7 @@ pub use self::admin::streams::StreamHandler;
 pub use self::admin::upgrade::UpgradeHandler;
 pub use self::admission::{SessionPermit, SessionStream, drained};
 pub use self::audit::AuditLog;
+pub use self::consume::pull::{BoundConsumer, Puller};
 pub use self::consume::{ConsumerHandler, ConsumerReconciler, DeadLetterHandler, DeliveryHandler};
 pub use self::error::ServiceError;
 pub use self::input::Input;
@@ -61,10 +64,13 @@ pub use self::namespace_quota::NamespaceQuotas;
 pub use self::outgoing::Frames;
 pub use self::overview::*;
 pub use self::publish::PublishHandler;
+pub use self::publish::appender::{Append, Appender, Receipt};
 pub use self::read::ReadHandler;
+pub use self::read::ordered::{OrderedReader, require_one_shard};
 pub use self::stream_metrics::{ConsumerSample, StreamMetricsHandler, StreamSample, StreamsSample};
 pub use self::topology::NodeInfo;
 pub use self::truncate::{VALUE_BYTES, truncate_message};
+pub use crate::control::view::StreamView;
 
 /// Time that a client has to send the first frame of a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

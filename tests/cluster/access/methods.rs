@@ -100,6 +100,11 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
         "ExportShard" => ("", request!(ExportShardRequest, name: stream)),
         "BeginRestore" => ("", request!(BeginRestoreRequest, spec: spec(stream, &[]))),
         "RestoreShard" => ("", request!(RestoreShardRequest, name: stream)),
+        "ImportNats" => ("", request!(ImportNatsRequest, name: stream)),
+        "ConvertNatsStream" => (
+            "manage",
+            request!(ConvertNatsStreamRequest, config: format!(r#"{{"name":"{stream}"}}"#)),
+        ),
         "FinishRestore" => ("", request!(FinishRestoreRequest, name: stream)),
         "GetRegionStatus" | "UnprotectRegion" => ("operate", Vec::new()),
         // This needs `operate`, and `manage` on all streams.

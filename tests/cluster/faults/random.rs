@@ -20,6 +20,8 @@ use super::workers::Workers;
 use crate::harness::crowd::CONTENDED;
 use crate::harness::net::Link;
 use crate::harness::{Api, Cluster, Crowd, History, Options, TIMEOUT, damage, seed, setting};
+use crate::nats::ledger::Ledger;
+use crate::nats::with_listener;
 
 fn spec(name: &str, replicas: u32, shards: u32, dedicated: bool) -> v1::StreamSpec {
     v1::StreamSpec {
@@ -220,10 +222,11 @@ pub async fn run(seed: u64) {
     } else {
         Options::powered()
     };
-    let mut cluster = Cluster::networked(schedule.nodes, options).await;
+    let mut cluster = Cluster::networked(schedule.nodes, with_listener(options)).await;
     let streams = streams(&cluster, schedule.victims.is_empty()).await;
     let names: Vec<String> = streams.iter().map(name_of).collect();
     let workers = Workers::start(&cluster.addresses()).await;
+    let ledger = Ledger::start(&cluster).await;
     let history = Arc::new(History::default());
     let crowd = Crowd::start(&history, &cluster.addresses(), &streams, rng.random());
     println!(
@@ -271,6 +274,7 @@ pub async fn run(seed: u64) {
         assert!(counts.of(what) > 0, "SEED={seed}: never {what}: {counts}");
     }
     let consumed = workers.finish(cluster.addresses(), seed).await;
+    ledger.verify(&mut cluster).await;
     let mended = begun.elapsed();
     let tally = verify::at_every_node(&cluster, &history, &names)
         .await

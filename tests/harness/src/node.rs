@@ -162,7 +162,7 @@ impl Node {
         self.place.path()
     }
 
-    fn ports_file(&self) -> PathBuf {
+    pub fn ports_file(&self) -> PathBuf {
         self.place.path().join("ports.json")
     }
 

@@ -357,6 +357,8 @@ impl ConsumerState {
             new_messages: self.runs.new_messages() + deferred,
             returned_unused: self.runs.returned_unused().take(RETURNED_UNUSED_MAX).collect(),
             dead: self.runs.dead(),
+            redelivered: self.runs.redelivered(),
+            pending_max: self.pending_max(),
             delivered: self.delivered,
             acknowledged: self.acknowledged,
             skipped: self.skipped,

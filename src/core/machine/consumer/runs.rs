@@ -89,6 +89,8 @@ pub struct Runs {
     pending: u64,
     /// Number of pending messages that were never delivered.
     new: u64,
+    /// Number of tracked messages that were delivered more than once.
+    redelivered: u64,
     dead: u64,
     /// The numbers of the stored records that must be rewritten. Each covers [`CHUNK`] sequences.
     changed: BTreeSet<u64>,
@@ -141,6 +143,10 @@ impl Runs {
     /// Returns the number of pending messages that were never delivered.
     pub fn new_messages(&self) -> u64 {
         self.new
+    }
+
+    pub fn redelivered(&self) -> u64 {
+        self.redelivered
     }
 
     pub fn dead(&self) -> u64 {
@@ -300,6 +306,7 @@ impl Runs {
         self.index(first, &run, false);
         *self.count(&run) -= run.count;
         self.new -= if run.is_new() { run.count } else { 0 };
+        self.redelivered -= if run.attempt > 1 { run.count } else { 0 };
         self.changed.insert(first / CHUNK);
         Some(run)
     }
@@ -333,6 +340,7 @@ impl Runs {
         run.count += after.map_or(0, |other| other.count);
         *self.count(&run) += run.count;
         self.new += if run.is_new() { run.count } else { 0 };
+        self.redelivered += if run.attempt > 1 { run.count } else { 0 };
         self.index(first, &run, true);
         self.changed.insert(first / CHUNK);
         self.by_sequence.insert(first, run);

@@ -25,6 +25,10 @@ pub struct ConsumerStatus {
     /// applied.
     pub skipped: u64,
     pub dead: u64,
+    /// Number of pending messages and dead letters that were delivered more than once.
+    pub redelivered: u64,
+    /// The effective `max_ack_pending`.
+    pub pending_max: u64,
     pub delivered: u64,
     pub acknowledged: u64,
     /// The ID of each client session, with the number of its last request for messages.

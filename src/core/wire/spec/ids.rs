@@ -18,14 +18,22 @@ pub fn ids_max(spec: &StreamSpec) -> u32 {
     spec.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT)
 }
 
+const PER_SUBJECT_MAX_LEVEL_2: u32 = 64;
+
 /// Adapts a normalised spec to the active feature level. Below level 3, the default and maximum of `duplicate_ids_max`
-/// are lower, because shards keep the full text of each message ID in memory.
+/// are lower, because shards keep the full text of each message ID in memory. So is the maximum of
+/// `max_per_subject`.
 pub fn for_level(mut spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecError> {
     if level < 3 && *spec.duplicate_ids_max.get_or_insert(DUPLICATE_IDS_DEFAULT_LEVEL_2) > DUPLICATE_IDS_MAX_LEVEL_2 {
         let why = format!(
             "a value above {DUPLICATE_IDS_MAX_LEVEL_2} needs cluster version 3; see `mainstem cluster upgrade`"
         );
         return Err(SpecError::new("duplicate_ids_max", why));
+    }
+    if level < 3 && spec.max_per_subject > PER_SUBJECT_MAX_LEVEL_2 {
+        let why =
+            format!("a value above {PER_SUBJECT_MAX_LEVEL_2} needs cluster version 3; see `mainstem cluster upgrade`");
+        return Err(SpecError::new("max_per_subject", why));
     }
     Ok(spec)
 }

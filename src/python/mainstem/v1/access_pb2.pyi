@@ -47,20 +47,22 @@ class Grant(_message.Message):
     def __init__(self, actions: _Optional[_Iterable[_Union[Action, str]]] = ..., namespace: _Optional[str] = ..., stream: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Credential(_message.Message):
-    __slots__ = ("id", "key_sha256", "certificate_name", "expires_us", "description", "created_us")
+    __slots__ = ("id", "key_sha256", "certificate_name", "nkey", "expires_us", "description", "created_us")
     ID_FIELD_NUMBER: _ClassVar[int]
     KEY_SHA256_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_NAME_FIELD_NUMBER: _ClassVar[int]
+    NKEY_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_US_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     CREATED_US_FIELD_NUMBER: _ClassVar[int]
     id: str
     key_sha256: bytes
     certificate_name: str
+    nkey: str
     expires_us: int
     description: str
     created_us: int
-    def __init__(self, id: _Optional[str] = ..., key_sha256: _Optional[bytes] = ..., certificate_name: _Optional[str] = ..., expires_us: _Optional[int] = ..., description: _Optional[str] = ..., created_us: _Optional[int] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., key_sha256: _Optional[bytes] = ..., certificate_name: _Optional[str] = ..., nkey: _Optional[str] = ..., expires_us: _Optional[int] = ..., description: _Optional[str] = ..., created_us: _Optional[int] = ...) -> None: ...
 
 class UserQuota(_message.Message):
     __slots__ = ("sessions", "publish_bytes_per_second", "read_bytes_per_second")
@@ -73,7 +75,7 @@ class UserQuota(_message.Message):
     def __init__(self, sessions: _Optional[int] = ..., publish_bytes_per_second: _Optional[int] = ..., read_bytes_per_second: _Optional[int] = ...) -> None: ...
 
 class User(_message.Message):
-    __slots__ = ("name", "roles", "grants", "credentials", "quota", "disabled", "created_us")
+    __slots__ = ("name", "roles", "grants", "credentials", "quota", "disabled", "created_us", "nats_namespace")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
@@ -81,6 +83,7 @@ class User(_message.Message):
     QUOTA_FIELD_NUMBER: _ClassVar[int]
     DISABLED_FIELD_NUMBER: _ClassVar[int]
     CREATED_US_FIELD_NUMBER: _ClassVar[int]
+    NATS_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     name: str
     roles: _containers.RepeatedScalarFieldContainer[str]
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
@@ -88,7 +91,8 @@ class User(_message.Message):
     quota: UserQuota
     disabled: bool
     created_us: int
-    def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., credentials: _Optional[_Iterable[_Union[Credential, _Mapping]]] = ..., quota: _Optional[_Union[UserQuota, _Mapping]] = ..., disabled: bool = ..., created_us: _Optional[int] = ...) -> None: ...
+    nats_namespace: str
+    def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., credentials: _Optional[_Iterable[_Union[Credential, _Mapping]]] = ..., quota: _Optional[_Union[UserQuota, _Mapping]] = ..., disabled: bool = ..., created_us: _Optional[int] = ..., nats_namespace: _Optional[str] = ...) -> None: ...
 
 class Role(_message.Message):
     __slots__ = ("name", "grants", "built_in")
@@ -239,7 +243,7 @@ class ListUsersResponse(_message.Message):
     def __init__(self, users: _Optional[_Iterable[_Union[User, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class UpdateUserRequest(_message.Message):
-    __slots__ = ("name", "add_roles", "remove_roles", "add_grants", "remove_grants", "add_credentials", "remove_credentials", "quota", "disabled", "request_id")
+    __slots__ = ("name", "add_roles", "remove_roles", "add_grants", "remove_grants", "add_credentials", "remove_credentials", "quota", "disabled", "request_id", "nats_namespace")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADD_ROLES_FIELD_NUMBER: _ClassVar[int]
     REMOVE_ROLES_FIELD_NUMBER: _ClassVar[int]
@@ -250,6 +254,7 @@ class UpdateUserRequest(_message.Message):
     QUOTA_FIELD_NUMBER: _ClassVar[int]
     DISABLED_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    NATS_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     name: str
     add_roles: _containers.RepeatedScalarFieldContainer[str]
     remove_roles: _containers.RepeatedScalarFieldContainer[str]
@@ -260,7 +265,8 @@ class UpdateUserRequest(_message.Message):
     quota: UserQuota
     disabled: bool
     request_id: str
-    def __init__(self, name: _Optional[str] = ..., add_roles: _Optional[_Iterable[str]] = ..., remove_roles: _Optional[_Iterable[str]] = ..., add_grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., remove_grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., add_credentials: _Optional[_Iterable[_Union[Credential, _Mapping]]] = ..., remove_credentials: _Optional[_Iterable[str]] = ..., quota: _Optional[_Union[UserQuota, _Mapping]] = ..., disabled: bool = ..., request_id: _Optional[str] = ...) -> None: ...
+    nats_namespace: str
+    def __init__(self, name: _Optional[str] = ..., add_roles: _Optional[_Iterable[str]] = ..., remove_roles: _Optional[_Iterable[str]] = ..., add_grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., remove_grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., add_credentials: _Optional[_Iterable[_Union[Credential, _Mapping]]] = ..., remove_credentials: _Optional[_Iterable[str]] = ..., quota: _Optional[_Union[UserQuota, _Mapping]] = ..., disabled: bool = ..., request_id: _Optional[str] = ..., nats_namespace: _Optional[str] = ...) -> None: ...
 
 class UpdateUserResponse(_message.Message):
     __slots__ = ("user", "propagation")

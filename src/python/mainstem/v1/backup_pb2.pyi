@@ -245,3 +245,65 @@ class ForgetBackupRequest(_message.Message):
 class ForgetBackupResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class ConvertNatsStreamRequest(_message.Message):
+    __slots__ = ("namespace", "config", "consumers")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    CONFIG_FIELD_NUMBER: _ClassVar[int]
+    CONSUMERS_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    config: str
+    consumers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, namespace: _Optional[str] = ..., config: _Optional[str] = ..., consumers: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ConvertNatsStreamResponse(_message.Message):
+    __slots__ = ("spec",)
+    SPEC_FIELD_NUMBER: _ClassVar[int]
+    spec: _types_pb2.StreamSpec
+    def __init__(self, spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ...) -> None: ...
+
+class ImportNatsRequest(_message.Message):
+    __slots__ = ("namespace", "name", "stream_id", "range", "floor", "consumers")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    RANGE_FIELD_NUMBER: _ClassVar[int]
+    FLOOR_FIELD_NUMBER: _ClassVar[int]
+    CONSUMERS_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    name: str
+    stream_id: str
+    range: NatsRange
+    floor: int
+    consumers: NatsConsumers
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., range: _Optional[_Union[NatsRange, _Mapping]] = ..., floor: _Optional[int] = ..., consumers: _Optional[_Union[NatsConsumers, _Mapping]] = ...) -> None: ...
+
+class NatsRange(_message.Message):
+    __slots__ = ("first", "end", "messages")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    end: int
+    messages: _containers.RepeatedCompositeFieldContainer[NatsMessage]
+    def __init__(self, first: _Optional[int] = ..., end: _Optional[int] = ..., messages: _Optional[_Iterable[_Union[NatsMessage, _Mapping]]] = ...) -> None: ...
+
+class NatsMessage(_message.Message):
+    __slots__ = ("sequence", "time", "subject", "headers", "payload")
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    sequence: int
+    time: str
+    subject: str
+    headers: bytes
+    payload: bytes
+    def __init__(self, sequence: _Optional[int] = ..., time: _Optional[str] = ..., subject: _Optional[str] = ..., headers: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+
+class NatsConsumers(_message.Message):
+    __slots__ = ("infos",)
+    INFOS_FIELD_NUMBER: _ClassVar[int]
+    infos: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, infos: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -39,6 +39,16 @@ class BackupServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_backup__pb2.FinishRestoreRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_backup__pb2.FinishRestoreResponse.FromString,
                 )
+        self.ConvertNatsStream = channel.unary_unary(
+                '/mainstem.v1.BackupService/ConvertNatsStream',
+                request_serializer=mainstem_dot_v1_dot_backup__pb2.ConvertNatsStreamRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_backup__pb2.ConvertNatsStreamResponse.FromString,
+                )
+        self.ImportNats = channel.unary_unary(
+                '/mainstem.v1.BackupService/ImportNats',
+                request_serializer=mainstem_dot_v1_dot_backup__pb2.ImportNatsRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_backup__pb2.RestoreShardResponse.FromString,
+                )
         self.RecordBackup = channel.unary_unary(
                 '/mainstem.v1.BackupService/RecordBackup',
                 request_serializer=mainstem_dot_v1_dot_backup__pb2.RecordBackupRequest.SerializeToString,
@@ -97,6 +107,20 @@ class BackupServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ConvertNatsStream(self, request, context):
+        """Converts the settings of a JetStream stream for BeginRestore, and checks those of its consumers. Changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportNats(self, request, context):
+        """Like RestoreShard, but takes the messages and consumers of a JetStream stream.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RecordBackup(self, request, context):
         """Records a successful run of a backup, so that the cluster can report when the next run is overdue.
         """
@@ -144,6 +168,16 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.FinishRestore,
                     request_deserializer=mainstem_dot_v1_dot_backup__pb2.FinishRestoreRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_backup__pb2.FinishRestoreResponse.SerializeToString,
+            ),
+            'ConvertNatsStream': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConvertNatsStream,
+                    request_deserializer=mainstem_dot_v1_dot_backup__pb2.ConvertNatsStreamRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_backup__pb2.ConvertNatsStreamResponse.SerializeToString,
+            ),
+            'ImportNats': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportNats,
+                    request_deserializer=mainstem_dot_v1_dot_backup__pb2.ImportNatsRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_backup__pb2.RestoreShardResponse.SerializeToString,
             ),
             'RecordBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordBackup,
@@ -252,6 +286,40 @@ class BackupService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.BackupService/FinishRestore',
             mainstem_dot_v1_dot_backup__pb2.FinishRestoreRequest.SerializeToString,
             mainstem_dot_v1_dot_backup__pb2.FinishRestoreResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ConvertNatsStream(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.BackupService/ConvertNatsStream',
+            mainstem_dot_v1_dot_backup__pb2.ConvertNatsStreamRequest.SerializeToString,
+            mainstem_dot_v1_dot_backup__pb2.ConvertNatsStreamResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ImportNats(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.BackupService/ImportNats',
+            mainstem_dot_v1_dot_backup__pb2.ImportNatsRequest.SerializeToString,
+            mainstem_dot_v1_dot_backup__pb2.RestoreShardResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -120,7 +120,7 @@ class Consumer(_message.Message):
     def __init__(self, spec: _Optional[_Union[ConsumerSpec, _Mapping]] = ..., id: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ConsumerShard, _Mapping]]] = ..., reset_revision: _Optional[int] = ...) -> None: ...
 
 class ConsumerShard(_message.Message):
-    __slots__ = ("index", "next", "ack_floor", "pending", "delivered", "acknowledged", "dead_letters", "tail", "sessions", "silent", "holder", "ack_times", "backlog", "backlog_is_upper_bound", "skipped")
+    __slots__ = ("index", "next", "ack_floor", "pending", "delivered", "acknowledged", "dead_letters", "tail", "sessions", "silent", "holder", "ack_times", "backlog", "backlog_is_upper_bound", "skipped", "undelivered", "first_undelivered", "redelivered")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
     ACK_FLOOR_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +136,9 @@ class ConsumerShard(_message.Message):
     BACKLOG_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_IS_UPPER_BOUND_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    UNDELIVERED_FIELD_NUMBER: _ClassVar[int]
+    FIRST_UNDELIVERED_FIELD_NUMBER: _ClassVar[int]
+    REDELIVERED_FIELD_NUMBER: _ClassVar[int]
     index: int
     next: int
     ack_floor: int
@@ -151,7 +154,10 @@ class ConsumerShard(_message.Message):
     backlog: int
     backlog_is_upper_bound: bool
     skipped: int
-    def __init__(self, index: _Optional[int] = ..., next: _Optional[int] = ..., ack_floor: _Optional[int] = ..., pending: _Optional[int] = ..., delivered: _Optional[int] = ..., acknowledged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., tail: _Optional[int] = ..., sessions: _Optional[int] = ..., silent: bool = ..., holder: _Optional[str] = ..., ack_times: _Optional[_Iterable[int]] = ..., backlog: _Optional[int] = ..., backlog_is_upper_bound: bool = ..., skipped: _Optional[int] = ...) -> None: ...
+    undelivered: int
+    first_undelivered: int
+    redelivered: int
+    def __init__(self, index: _Optional[int] = ..., next: _Optional[int] = ..., ack_floor: _Optional[int] = ..., pending: _Optional[int] = ..., delivered: _Optional[int] = ..., acknowledged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., tail: _Optional[int] = ..., sessions: _Optional[int] = ..., silent: bool = ..., holder: _Optional[str] = ..., ack_times: _Optional[_Iterable[int]] = ..., backlog: _Optional[int] = ..., backlog_is_upper_bound: bool = ..., skipped: _Optional[int] = ..., undelivered: _Optional[int] = ..., first_undelivered: _Optional[int] = ..., redelivered: _Optional[int] = ...) -> None: ...
 
 class CreateConsumerRequest(_message.Message):
     __slots__ = ("spec",)

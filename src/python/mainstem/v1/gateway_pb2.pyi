@@ -15,6 +15,7 @@ class RemoteRight(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REMOTE_RIGHT_ADMIN: _ClassVar[RemoteRight]
     REMOTE_RIGHT_MIRROR: _ClassVar[RemoteRight]
     REMOTE_RIGHT_TAKE_OVER: _ClassVar[RemoteRight]
+    REMOTE_RIGHT_MESSAGES: _ClassVar[RemoteRight]
 
 class LinkState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -39,6 +40,7 @@ REMOTE_RIGHT_PUBLISH: RemoteRight
 REMOTE_RIGHT_ADMIN: RemoteRight
 REMOTE_RIGHT_MIRROR: RemoteRight
 REMOTE_RIGHT_TAKE_OVER: RemoteRight
+REMOTE_RIGHT_MESSAGES: RemoteRight
 LINK_STATE_UNSPECIFIED: LinkState
 LINK_STATE_UP: LinkState
 LINK_STATE_DOWN: LinkState

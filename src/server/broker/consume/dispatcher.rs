@@ -588,6 +588,16 @@ impl Dispatcher {
         let now = Instant::now();
         self.record_holder();
         self.record_ack_times(&consumed.times);
+        let first_deliveries = |claimed: &Vec<Claimed>| {
+            claimed
+                .iter()
+                .filter(|run| run.attempt == 1)
+                .map(|run| run.count)
+                .sum::<u64>()
+        };
+        let status = self.shared.consumer(self.consumer).unwrap_or_default();
+        let assigned: u64 = claims.as_slice().iter().map(first_deliveries).sum();
+        let mut capacity = (status.pending_max + status.new_messages + assigned).saturating_sub(status.pending);
         for mut call in chosen {
             let settled = counts.by_ref().take(call.consume.settled.len()).sum();
             let has_claim = call.consume.claim.is_some_and(|claim| claim.max > 0);
@@ -610,10 +620,12 @@ impl Dispatcher {
                 claimed: Claimed::to_numbers(&claimed),
                 settled,
                 isolate,
+                capacity: Some(capacity.max(1)),
                 revision: consumed.revision,
                 bytes: if claimed.is_empty() { None } else { allowed },
                 ..self.response(!claimed.is_empty())
             };
+            capacity = capacity.saturating_sub(first_deliveries(&claimed));
             let _ = call.reply.send(CallOutcome::Consumed(answer));
         }
     }

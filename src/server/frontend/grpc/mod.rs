@@ -16,6 +16,7 @@ pub use self::status::grpc_code;
 pub use self::timeout::timeout_of;
 
 use self::authenticate::{Authenticated, context_of};
+use super::nats::import;
 use crate::base::budget::{BytePermit, ResponsePermit};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::service::{Input, Service, ServiceError};
@@ -190,6 +191,20 @@ grpc!(BackupService {
     backups.list_backups: ListBackupsRequest -> ListBackupsResponse;
     backups.forget_backup: ForgetBackupRequest -> ForgetBackupResponse;
 }
+    async fn convert_nats_stream(
+        &self,
+        request: Request<v1::ConvertNatsStreamRequest>,
+    ) -> Result<Response<v1::ConvertNatsStreamResponse>, Status> {
+        Ok(Response::new(import::convert_stream(&context_of(&request)?, request.into_inner())?))
+    }
+
+    async fn import_nats(
+        &self,
+        request: Request<v1::ImportNatsRequest>,
+    ) -> Result<Response<v1::RestoreShardResponse>, Status> {
+        Ok(Response::new(import::store(&self.0, &context_of(&request)?, request.into_inner()).await?))
+    }
+
     async fn export_shard(
         &self,
         request: Request<v1::ExportShardRequest>,

@@ -97,6 +97,10 @@ pub struct DevArgs {
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub regions: Vec<String>,
 
+    /// Also serve NATS clients on port 4222 and NATS monitoring on port 8222; each further node uses the next ports
+    #[arg(long)]
+    pub nats: bool,
+
     /// Keep the data in a temporary directory that is removed on exit
     #[arg(long, conflicts_with = "data-dir")]
     pub ephemeral: bool,

@@ -36,6 +36,7 @@ pub struct Config {
     pub listen: ListenSection,
     pub tls: TlsSection,
     pub console: ConsoleSection,
+    pub nats: NatsSection,
     pub gateway: GatewaySection,
     pub limits: LimitsSection,
     pub storage: StorageSection,
@@ -86,6 +87,17 @@ pub struct ListenSection {
 pub struct ConsoleSection {
     pub enabled: bool,
     pub hosts: Option<HostNames>,
+}
+
+/// `[nats]`
+#[derive(Debug, Clone, PartialEq)]
+pub struct NatsSection {
+    pub listen: Option<SocketAddr>,
+    pub advertise: Option<Addresses>,
+    pub monitor: Option<SocketAddr>,
+    pub payload_max: ByteSize,
+    pub connections_max: u32,
+    pub pending_memory: ByteSize,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -197,6 +209,14 @@ impl Default for Config {
             console: ConsoleSection {
                 enabled: true,
                 hosts: None,
+            },
+            nats: NatsSection {
+                listen: None,
+                advertise: None,
+                monitor: None,
+                payload_max: ByteSize::mib(1),
+                connections_max: 10_000,
+                pending_memory: ByteSize::mib(256),
             },
             tls: TlsSection {
                 cert: None,

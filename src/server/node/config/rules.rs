@@ -46,16 +46,25 @@ fn tls(config: &Config, errors: &mut Vec<String>) {
 fn listeners(config: &Config, errors: &mut Vec<String>) {
     let listen = &config.listen;
     let has_tls = config.tls.cert.is_some();
-    if !listen.insecure && !has_tls && !is_loopback(listen.client) {
+    if config.nats.listen.is_none() && (config.nats.monitor.is_some() || config.nats.advertise.is_some()) {
+        errors.push("nats.monitor and nats.advertise need nats.listen: set it with --nats-listen ADDR".into());
+    }
+    for (key, address) in [
+        ("listen.client", Some(listen.client)),
+        ("nats.listen", config.nats.listen),
+    ] {
+        let Some(address) = address.filter(|address| !listen.insecure && !has_tls && !is_loopback(*address)) else {
+            continue;
+        };
         errors.push(format!(
-            "listen.client is {}, which other machines can reach, but TLS is not configured: set --tls-cert and \
-             --tls-key, listen on 127.0.0.1, or pass --insecure",
-            listen.client
+            "{key} is {address}, which other machines can reach, but TLS is not configured: set --tls-cert and \
+             --tls-key, listen on 127.0.0.1, or pass --insecure"
         ));
     }
     let plain = [
         ("listen.monitor", Some(listen.monitor)),
         ("listen.prometheus", listen.prometheus),
+        ("nats.monitor", config.nats.monitor),
     ];
     for (key, address) in plain {
         let Some(address) = address.filter(|address| !is_loopback(*address)) else {
@@ -72,8 +81,10 @@ fn listeners(config: &Config, errors: &mut Vec<String>) {
         ("listen.client", Some(listen.client)),
         ("listen.monitor", Some(listen.monitor)),
         ("listen.prometheus", listen.prometheus),
+        ("nats.monitor", config.nats.monitor),
         ("listen.peer", listen.peer),
         ("gateway.listen", config.gateway.listen),
+        ("nats.listen", config.nats.listen),
     ];
     for (index, (key, address)) in all.iter().enumerate() {
         for (other, taken) in &all[..index] {
@@ -96,6 +107,7 @@ fn cluster(config: &Config, errors: &mut Vec<String>) {
     for (key, advertised) in [
         ("listen.advertise_client", &listen.advertise_client),
         ("listen.advertise_peer", &listen.advertise_peer),
+        ("nats.advertise", &config.nats.advertise),
     ] {
         if advertised.as_ref().is_some_and(|advertised| advertised.0.len() != 1) {
             errors.push(format!("{key} lists several addresses; allowed: one HOST:PORT"));

@@ -91,6 +91,10 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("tls", "TLS for clients and between nodes. All files are PEM."),
     ("console", "The web console, which is served on the client port."),
     (
+        "nats",
+        "The listener for NATS clients. It uses the TLS settings of the client port.",
+    ),
+    (
         "gateway",
         "Links to other clusters. Use `mainstem gateway` to manage them at run time.",
     ),
@@ -221,6 +225,21 @@ settings! {
     console.hosts: Option<HostNames>, "console-hosts", "MAINSTEM_CONSOLE_HOSTS", None,
         "Additional host names that browsers may use to reach the console, such as the name of a load balancer. \
          Loopback and advertised addresses are always accepted.";
+
+    nats.listen: Option<SocketAddr>, "nats-listen", "MAINSTEM_NATS_LISTEN", None,
+        "Address for NATS clients, such as 127.0.0.1:4222. If not set, this node accepts none.";
+    nats.advertise: Option<Addresses>, "nats-advertise", "MAINSTEM_NATS_ADVERTISE", None,
+        "Address that NATS clients of other nodes use to reach this node. If not set, the listen address is used; for a \
+         wildcard address, its host is taken from listen.advertise_client.";
+    nats.monitor: Option<SocketAddr>, "nats-monitor-listen", "MAINSTEM_NATS_MONITOR_LISTEN", None,
+        "Address for the HTTP monitoring endpoints of NATS, such as 127.0.0.1:8222.";
+    nats.payload_max: ByteSize, "nats-payload-max", "MAINSTEM_NATS_PAYLOAD_MAX", Some(("1KiB", "4000KiB")),
+        "Maximum size of a NATS message, including its headers.";
+    nats.connections_max: u32, "nats-connections-max", "MAINSTEM_NATS_CONNECTIONS_MAX", Some(("1", "1000000")),
+        "Maximum number of NATS client connections.";
+    nats.pending_memory: ByteSize, "nats-pending-memory", "MAINSTEM_NATS_PENDING_MEMORY", Some(("16MiB", "64GiB")),
+        "Memory for NATS messages that are waiting to be sent. At the limit, the clients with the largest backlogs are \
+         disconnected.";
 
     gateway.listen: Option<SocketAddr>, "gateway-listen", "MAINSTEM_GATEWAY_LISTEN", None,
         "Address for nodes of other clusters. If not set, this node makes only outgoing gateway connections.";

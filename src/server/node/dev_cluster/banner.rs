@@ -17,6 +17,19 @@ pub(super) fn console(args: &ServerArgs, member: &Member) -> Option<String> {
     config.console.enabled.then_some(url)
 }
 
+/// Returns a new line with the URLs for NATS clients, or nothing if there are none.
+pub(super) fn nats_line(members: &[Member]) -> String {
+    let urls: Vec<_> = members
+        .iter()
+        .filter_map(|member| Some(format!("nats://{}", member.ports.as_ref()?.nats?)))
+        .collect();
+    if urls.is_empty() {
+        String::new()
+    } else {
+        format!("\n  NATS      {}", urls.join(","))
+    }
+}
+
 /// Returns the banner that is printed when the cluster is ready.
 pub(super) fn banner(args: &ServerArgs, members: &[Member], dir: &Path, kept: bool) -> String {
     let mut text = format!(
@@ -45,6 +58,7 @@ pub(super) fn banner(args: &ServerArgs, members: &[Member], dir: &Path, kept: bo
     if let Some(url) = members.first().and_then(|first| console(args, first)) {
         let _ = write!(text, "\n  console   {url}");
     }
+    text += &nats_line(members);
     let kept = if kept { "" } else { " (removed on exit)" };
     let servers = servers.join(",");
     let replicas = members.len().min(3);

@@ -30,6 +30,9 @@ use v1::cluster_service_client::ClusterServiceClient;
 /// Client port of the first node, if it is free. Each further node's ports are `PORTS_APART` higher.
 const FIRST_PORT: u16 = 7411;
 const PORTS_APART: u16 = 10;
+/// The addresses of the first node with `--nats`.
+pub(super) const NATS_ADDRESS: &str = "127.0.0.1:4222";
+pub(super) const NATS_MONITOR_ADDRESS: &str = "127.0.0.1:8222";
 /// Maximum time for all nodes to become ready and form a healthy cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -39,7 +42,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_LINES: usize = 8;
 
 /// Flags that are set per node, and so are not passed through.
-const PER_NODE_FLAGS: [&str; 12] = [
+const PER_NODE_FLAGS: [&str; 15] = [
+    "nats-listen",
+    "nats-monitor-listen",
+    "nats-advertise",
     "data-dir",
     "name",
     "zone",
@@ -72,6 +78,7 @@ struct PortsFile {
     monitor: SocketAddr,
     peer: Option<SocketAddr>,
     gateway: Option<SocketAddr>,
+    nats: Option<SocketAddr>,
     pid: u32,
 }
 
@@ -272,6 +279,24 @@ fn save(members: &[Member], dir: &Path) -> Result<(), DevClusterError> {
     std::fs::write(&path, text).map_err(|error| DevClusterError::Write { path, error })
 }
 
+/// Returns the NATS flags of the node at `position` among all nodes. The nodes use consecutive ports.
+fn nats_flags(args: &DevArgs, position: usize) -> impl Iterator<Item = String> {
+    let defaults = [
+        ("nats-listen", NATS_ADDRESS),
+        ("nats-monitor-listen", NATS_MONITOR_ADDRESS),
+    ];
+    defaults.into_iter().filter_map(move |(flag, default)| {
+        let first = flag_value(&args.server, flag).or(args.nats.then_some(default))?;
+        Some(match first.parse::<SocketAddr>() {
+            Ok(first) if first.port() != 0 => format!(
+                "--{flag}={}",
+                SocketAddr::new(first.ip(), first.port().saturating_add(position as u16))
+            ),
+            Ok(_) | Err(_) => format!("--{flag}={first}"),
+        })
+    })
+}
+
 impl Member {
     fn new(index: usize, region: &Region, place: Addresses, args: &DevArgs) -> Self {
         let (dir, prefix) = (region.dir.as_path(), region.name.as_deref().unwrap_or("n"));
@@ -300,6 +325,12 @@ impl Member {
                 gateway,
             ]);
         }
+        let earlier_regions = args
+            .regions
+            .iter()
+            .take_while(|name| Some(*name) != region.name.as_ref())
+            .count();
+        flags.extend(nats_flags(args, earlier_regions * usize::from(args.nodes) + index));
         for (flag, default) in [("drain-timeout", "3s"), ("upgrade-delay", "0s")] {
             if flag_value(&args.server, flag).is_none() {
                 flags.extend([format!("--{flag}"), default.to_owned()]);

@@ -126,7 +126,7 @@ async fn link(regions: &[String], members: &[Member]) -> Result<(), NotReady> {
         let mut client = connected.map_err(|error| NotReady::ConnectTo { address, error })?;
         for other in regions.iter().filter(|other| *other != region) {
             let gateways = nodes(other, members).filter_map(|member| member.ports.as_ref()?.gateway);
-            let remote = v1::Remote {
+            let mut remote = v1::Remote {
                 name: other.clone(),
                 addresses: gateways.map(|address| address.to_string()).collect(),
                 rights: vec![
@@ -138,6 +138,13 @@ async fn link(regions: &[String], members: &[Member]) -> Result<(), NotReady> {
                 ],
                 ..v1::Remote::default()
             };
+            if members
+                .iter()
+                .flat_map(|member| &member.ports)
+                .any(|ports| ports.nats.is_some())
+            {
+                remote.push_rights(v1::RemoteRight::Messages);
+            }
             let request = v1::SetRemoteRequest {
                 remote: Some(remote),
                 ..v1::SetRemoteRequest::default()

@@ -25,6 +25,7 @@ mod service;
 mod session;
 mod session_metrics;
 mod snapshot;
+mod tunnel;
 
 pub use config::{Dial, PeerConfig, PeerConfigError, PeerIdentity, PeerStream};
 pub use handshake::HandshakeError;
@@ -34,6 +35,7 @@ pub use peers::{LinkReport, Peers};
 pub use server::PeerServer;
 pub use service::{CallError, CallFailure, PeerMethod, PeerService, PendingCall};
 pub use snapshot::progress::{SnapshotDirection, SnapshotPhase, SnapshotProgress};
+pub use tunnel::{chunks_of, frames_of};
 
 pub(super) use append::VOTE_DELAY;
 pub(super) use dispatch::{RaftHandle, Replicas};

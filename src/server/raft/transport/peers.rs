@@ -72,6 +72,7 @@ pub(super) struct PeersInner {
     pub inbound: InboundSessions,
     pub transfers: Transfers,
     pub services: Arc<Services>,
+    pub tunnels: Mutex<Option<super::tunnel::TunnelHandler>>,
     pub tasks: Tasks,
     links: Mutex<HashMap<NodeId, watch::Sender<LinkState>>>,
     /// Number of sessions opened so far, and the peer of the latest one.
@@ -113,6 +114,7 @@ impl Peers {
             known_peers: KnownPeers::new(memory),
             inbound: InboundSessions::new(),
             services: Arc::default(),
+            tunnels: Mutex::default(),
             tasks: Tasks::new("peers"),
             links: Mutex::default(),
             connected: watch::Sender::new((0, NodeId::new(0))),
@@ -224,6 +226,7 @@ impl Peers {
     /// Closes every session and stops the transport's tasks.
     pub async fn shutdown(&self, timeout: Duration) {
         self.0.services.clear();
+        self.0.tunnels.lock().take();
         for state in self.0.links.lock().values() {
             if let LinkState::Up(session) = &*state.borrow() {
                 session.end("this node is stopping");

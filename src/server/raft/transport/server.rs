@@ -66,7 +66,7 @@ impl PeerServer {
             .http2_keepalive_timeout(Some(config.keepalive_timeout))
     }
 
-    fn permit(&self) -> Result<OwnedSemaphorePermit, Status> {
+    pub(super) fn permit(&self) -> Result<OwnedSemaphorePermit, Status> {
         self.0
             .sessions
             .clone()

@@ -20,6 +20,7 @@ use crate::model::access::{ANONYMOUS, ApiKey};
 use crate::model::micros;
 use crate::service::{Service, ServiceError};
 use crate::wire::v1::AccessMode;
+use crate::wire::v1::credential::Kind;
 
 /// Minimum interval between two catalog read barriers that unknown keys cause.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);
@@ -106,6 +107,40 @@ impl Service {
         if !context.is_anonymous() {
             context.rights_in(access()?).map_err(reject)?;
         }
+        Ok(context)
+    }
+
+    /// Identifies a NATS client that has signed the connection's nonce with an nkey.
+    pub async fn authenticate_nkey(
+        &self,
+        nkey: &str,
+        nonce: &[u8],
+        signature: &[u8],
+        peer: std::net::IpAddr,
+    ) -> Result<RequestContext, ServiceError> {
+        let gate = &self.gate;
+        let reject = |error: CredentialError| {
+            gate.denials.record_failure(Some(peer), &error);
+            ServiceError::from(error)
+        };
+        let access = || gate.control.current_access().ok_or_else(not_ready);
+        if access()?.credential(nkey).is_none() && !gate.catch_up.run(&gate.control).await {
+            return Err(not_ready());
+        }
+        let access = access()?;
+        let is_signed = || {
+            nkeys::KeyPair::from_public_key(nkey)
+                .and_then(|key| key.verify(nonce, signature))
+                .is_ok()
+        };
+        let user = match access.credential(nkey) {
+            Some((user, credential)) if matches!(credential.kind, Some(Kind::Nkey(_))) && is_signed() => {
+                user.name().to_owned()
+            }
+            Some(_) | None => return Err(reject(CredentialError::UnknownNkey)),
+        };
+        let context = RequestContext::new(gate.clone(), user.into(), Identity::Nkey(nkey.to_owned()), Some(peer));
+        context.rights_in(access).map_err(reject)?;
         Ok(context)
     }
 

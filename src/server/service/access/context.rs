@@ -41,6 +41,8 @@ pub(super) enum Identity {
         id: String,
         name: String,
     },
+    /// The public key is the ID of the credential.
+    Nkey(String),
     /// A client of a linked cluster, which that cluster has authenticated.
     Remote {
         is_anonymous: bool,
@@ -121,9 +123,20 @@ impl RequestContext {
     /// Returns the ID of the caller's credential, or an empty string if it has none.
     pub fn credential_id(&self) -> &str {
         match &self.0.identity {
-            Identity::Key { id, .. } | Identity::Certificate { id, .. } => id,
+            Identity::Key { id, .. } | Identity::Certificate { id, .. } | Identity::Nkey(id) => id,
             Identity::System | Identity::Link | Identity::Anonymous | Identity::Remote { .. } => "",
         }
+    }
+
+    /// Returns the namespace of the caller's NATS connections.
+    pub fn nats_namespace(&self) -> String {
+        let user = self.rights().ok().and_then(|rights| rights.user);
+        crate::broker::namespace_or_default(user.as_ref().map_or("", |user| &user.record.nats_namespace)).to_owned()
+    }
+
+    /// Counts a NATS connection towards the user's session quota, until the result is dropped.
+    pub fn open_connection(&self) -> Result<impl Send + use<>, ServiceError> {
+        self.open_session()
     }
 
     pub fn peer(&self) -> Option<IpAddr> {
@@ -340,6 +353,10 @@ impl RequestContext {
                     (Some(user), key.expires_us, *session_expires_us)
                 }
                 Some(_) | None => return Err(CredentialError::UnknownKey(id.clone())),
+            },
+            Identity::Nkey(id) => match access.credential(id) {
+                Some((user, nkey)) if user.name() == name => (Some(user), nkey.expires_us, None),
+                Some(_) | None => return Err(CredentialError::UnknownNkey),
             },
             Identity::Certificate { name: certified, .. } => match access.certificate(certified) {
                 Some((user, certificate)) if user.name() == name => (Some(user), certificate.expires_us, None),

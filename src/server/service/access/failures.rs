@@ -38,6 +38,8 @@ pub(super) enum CredentialError {
     UnknownKey(String),
     #[error("the console session has ended; log in again")]
     InvalidSession,
+    #[error("the nkey is not registered, or its signature is invalid")]
+    UnknownNkey,
     #[error("the certificate name {0:?} is no longer registered")]
     UnknownCertificate(String),
     #[error("the names {0:?} and {1:?} of the client certificate are registered for different users")]
@@ -56,7 +58,7 @@ impl CredentialError {
         match self {
             Self::Missing | Self::MissingRemote { .. } => "missing",
             Self::Malformed(_) | Self::NotAKey => "malformed",
-            Self::UnknownKey(_) | Self::InvalidSession | Self::UnknownCertificate(_) => "unknown",
+            Self::UnknownKey(_) | Self::UnknownNkey | Self::InvalidSession | Self::UnknownCertificate(_) => "unknown",
             Self::Ambiguous(..) => "ambiguous",
             Self::Expired { .. } => "expired",
             Self::Disabled(_) => "disabled",

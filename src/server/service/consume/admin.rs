@@ -217,6 +217,40 @@ impl ConsumerHandler {
         })
     }
 
+    /// Returns the names of all consumers that the caller may see. Unlike a list, this counts no backlogs.
+    pub async fn consumer_names(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        stream: &str,
+    ) -> Result<Vec<String>, ServiceError> {
+        self.admission
+            .ensure_member(context, Permission::visible(namespace, stream))?;
+        let (mut names, mut query) = (
+            Vec::new(),
+            pb::RelayConsumerLook {
+                max: PAGE_SIZE_MAX,
+                ..Default::default()
+            },
+        );
+        loop {
+            let (.., page) = self
+                .directory
+                .query_first_shard((namespace, stream), query.clone())
+                .await?;
+            let is_last = page.len() < PAGE_SIZE_MAX as usize;
+            for spec in page.into_iter().filter_map(|report| report.consumer?.spec) {
+                query.after.clone_from(&spec.name);
+                if context.may_see_consumer(namespace, stream, &spec.filters) {
+                    names.push(spec.name);
+                }
+            }
+            if is_last {
+                return Ok(names);
+            }
+        }
+    }
+
     pub async fn update_consumer(
         &self,
         context: &RequestContext,

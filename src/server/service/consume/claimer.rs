@@ -283,6 +283,11 @@ impl Claimer {
         !self.claimed.is_empty() && !self.is_overdue()
     }
 
+    /// Returns `true` if the next assigned messages have been delivered before.
+    pub fn is_redelivery_next(&self) -> bool {
+        self.claimed.front().is_some_and(|run| run.attempt > 1)
+    }
+
     /// Returns `true` if the ack wait of the most recently assigned messages has expired.
     pub fn is_overdue(&self) -> bool {
         self.claimed_at.elapsed() >= self.ack_wait

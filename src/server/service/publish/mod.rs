@@ -1,6 +1,7 @@
 //! Unary publishes, and the entry point of publish sessions.
 
 mod acks;
+pub(super) mod appender;
 mod claims;
 mod producer_usage;
 mod rights;
@@ -177,7 +178,7 @@ impl PublishHandler {
             return Err(ServiceError::new(reason::STOPPING, why));
         }
         let deadline = retry_deadline(&stream, request, received)?;
-        let parts = split(&stream, &request.messages)?;
+        let parts = split(&stream, request.messages.iter())?;
         if request.atomic || has_new_expectations(request.expect.as_ref()) {
             self.resolver
                 .require_version_2("an atomic publish, or one that expects several subjects")?;
@@ -448,17 +449,19 @@ fn message_error(position: usize, count: usize, error: PublishError) -> ServiceE
 }
 
 /// Groups messages by shard, in order.
-fn split(stream: &StreamView, messages: &[v1::Message]) -> Result<Vec<Part>, ServiceError> {
+fn split<'a>(
+    stream: &StreamView,
+    messages: impl ExactSizeIterator<Item = &'a v1::Message>,
+) -> Result<Vec<Part>, ServiceError> {
+    let count = messages.len();
     let mut parts: Vec<Part> = Vec::new();
-    for (place, message) in messages.iter().enumerate() {
-        check_subject(stream, &message.subject).map_err(|e| message_error(place, messages.len(), e))?;
+    for (place, message) in messages.enumerate() {
+        check_subject(stream, &message.subject).map_err(|e| message_error(place, count, e))?;
         let shard = if stream.shards.len() == 1 {
             0
         } else {
             let slot = slot_of(stream, &message.subject, message.key.as_deref());
-            stream
-                .map
-                .shard(slot.map_err(|e| message_error(place, messages.len(), e))?)
+            stream.map.shard(slot.map_err(|e| message_error(place, count, e))?)
         };
         let index = match parts.iter().position(|p| p.shard == shard) {
             Some(index) => index,
@@ -489,7 +492,7 @@ fn split(stream: &StreamView, messages: &[v1::Message]) -> Result<Vec<Part>, Ser
             .map_err(|e| match e {
                 BuildError::Record(RecordError::TooLarge { bytes }) => {
                     let (size, max) = (bytes as u64, MESSAGE_BYTES_MAX as u64);
-                    message_error(place, messages.len(), PublishError::MessageTooLarge { size, max })
+                    message_error(place, count, PublishError::MessageTooLarge { size, max })
                 }
                 BuildError::Record(_) => PublishError::BadMessage(format!("message {place}: {e}")).into(),
                 BuildError::Full { .. } => ServiceError::new(

@@ -33,6 +33,11 @@ impl PublishRights {
         Ok(Self { revisions, allowed })
     }
 
+    /// Returns `true` if the caller may publish to only some of the stream's subjects.
+    pub fn is_restricted(&self) -> bool {
+        self.allowed.is_some()
+    }
+
     /// Compiles the rights again if the grants or the stream have changed.
     pub fn refresh(&mut self, context: &RequestContext, stream: &StreamView) -> Result<(), ServiceError> {
         if self.revisions != (context.access_revision(), stream.revision) {

@@ -1,7 +1,9 @@
 //! Paged reads (`Fetch`), start positions, and the entry point of read sessions.
 
+pub(super) mod backlog;
 mod credit;
 mod get;
+pub(super) mod ordered;
 pub(super) mod session;
 mod subjects;
 mod tail_check;

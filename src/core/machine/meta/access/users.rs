@@ -24,12 +24,15 @@ const RECOVERY_KEYS_MAX: usize = 256;
 fn fingerprint(key: &v1::Credential) -> u64 {
     match &key.kind {
         Some(Kind::KeySha256(hash)) => hash.first_chunk().copied().map_or(0, u64::from_be_bytes),
-        Some(Kind::CertificateName(_)) | None => 0,
+        Some(Kind::CertificateName(_) | Kind::Nkey(_)) | None => 0,
     }
 }
 
 /// Returns the ID of a credential. The ID of a certificate is derived from its name, and cannot be the ID of a key.
 pub(in crate::machine::meta) fn credential_id(credential: &v1::Credential) -> String {
+    if let Some(Kind::Nkey(nkey)) = &credential.kind {
+        return nkey.clone();
+    }
     let Some(name) = certificate_name(credential) else {
         return credential.id.clone();
     };
@@ -53,6 +56,7 @@ fn difference(current: &v1::User, requested: &v1::User) -> Option<String> {
         ("credentials", current.credentials != requested.credentials),
         ("quota", current.quota != requested.quota),
         ("disabled", current.disabled != requested.disabled),
+        ("nats_namespace", current.nats_namespace != requested.nats_namespace),
     ];
     let differing: Vec<&str> = fields.iter().filter(|field| field.1).map(|field| field.0).collect();
     (!differing.is_empty()).then(|| differing.join(", "))
@@ -72,6 +76,7 @@ impl MetaMachine {
             grants: grants.to_proto(),
             quota: stored_quota(requested.quota),
             disabled: requested.disabled,
+            nats_namespace: requested.nats_namespace.clone(),
             created_us: time_us,
             ..v1::User::default()
         };
@@ -137,6 +142,7 @@ impl MetaMachine {
             user.quota = stored_quota(update.quota);
         }
         user.disabled = update.disabled.unwrap_or(user.disabled);
+        user.nats_namespace = update.nats_namespace.clone().unwrap_or(user.nats_namespace);
         if !can_administer(&user, time_us) {
             self.check_other_administrator(&current, time_us)?;
         }

@@ -102,6 +102,12 @@ fn credential(credential: &v1::Credential) -> Checked {
             hash.len()
         ))),
         Some(Kind::KeySha256(_)) => Ok(()),
+        Some(Kind::Nkey(nkey)) if nkey.len() == 56 && nkey.starts_with('U') && nkeys::from_public_key(nkey).is_ok() => {
+            Ok(())
+        }
+        Some(Kind::Nkey(_)) => Err(bad_user(
+            "an nkey must be a public user key, which has 56 characters and starts with `U`",
+        )),
         Some(Kind::CertificateName(name)) if name.is_empty() => Err(bad_user("the certificate name is empty")),
         Some(Kind::CertificateName(name)) => credential_text("the certificate name", name),
     }
@@ -139,11 +145,19 @@ fn additions(name: &str, added_roles: &[String], added_grants: &[v1::Grant], add
     Ok(())
 }
 
+fn nats_namespace(name: &str) -> Checked {
+    crate::wire::spec::namespace(name)
+        .map(drop)
+        .map_err(|error| bad_user(error.to_string()))
+}
+
 pub(super) fn new_user(user: &v1::User) -> Checked {
+    nats_namespace(&user.nats_namespace)?;
     additions(&user.name, &user.roles, &user.grants, &user.credentials)
 }
 
 pub(super) fn user_update(update: &v1::UpdateUserRequest) -> Checked {
+    nats_namespace(update.nats_namespace())?;
     additions(
         &update.name,
         &update.add_roles,

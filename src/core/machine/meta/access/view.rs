@@ -57,14 +57,17 @@ pub(super) fn is_valid(credential: &v1::Credential, now_us: u64) -> bool {
 /// Returns whether a user can authenticate with this cluster and manage its access rules.
 pub(super) fn can_administer(user: &v1::User, now_us: u64) -> bool {
     let is_local = split_user_name(&user.name).0.is_none();
-    let has_credential = user.credentials.iter().any(|credential| is_valid(credential, now_us));
+    // An nkey works only for NATS clients, which cannot manage access.
+    let is_usable =
+        |credential: &v1::Credential| is_valid(credential, now_us) && !matches!(credential.kind, Some(Kind::Nkey(_)));
+    let has_credential = user.credentials.iter().any(is_usable);
     is_local && !user.disabled && has_admin_role(user) && has_credential
 }
 
 pub(in crate::machine::meta) fn certificate_name(credential: &v1::Credential) -> Option<&str> {
     match &credential.kind {
         Some(Kind::CertificateName(name)) => Some(name),
-        Some(Kind::KeySha256(_)) | None => None,
+        Some(Kind::KeySha256(_) | Kind::Nkey(_)) | None => None,
     }
 }
 

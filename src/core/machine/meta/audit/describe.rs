@@ -45,7 +45,7 @@ fn grants(grants: &[v1::Grant]) -> String {
 fn credentials(credentials: &[v1::Credential]) -> String {
     list(credentials.iter().map(|credential| match certificate_name(credential) {
         Some(name) => format!("{} ({name})", credential_id(credential)),
-        None => credential.id.clone(),
+        None => credential_id(credential),
     }))
 }
 
@@ -76,6 +76,7 @@ fn user_created(user: &v1::User) -> pb::AuditEvent {
         ("credentials", credentials(&user.credentials)),
         ("quota", user_quota(user.quota)),
         ("disabled", flag(user.disabled)),
+        ("nats_namespace", user.nats_namespace.clone()),
     ];
     event("user.create", "", &user.name, details)
 }
@@ -90,6 +91,7 @@ fn user_updated(update: &v1::UpdateUserRequest) -> pb::AuditEvent {
         ("removed_credentials", list(&update.remove_credentials)),
         ("quota", user_quota(update.quota)),
         ("disabled", list(update.disabled)),
+        ("nats_namespace", list(&update.nats_namespace)),
     ];
     event("user.update", "", &update.name, details)
 }

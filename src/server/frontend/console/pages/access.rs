@@ -115,6 +115,7 @@ fn user_table(users: &[v1::User], now_us: u64) -> Markup {
                         div {
                             @match &credential.kind {
                                 Some(Kind::CertificateName(name)) => { "certificate " code { (name) } },
+                                Some(Kind::Nkey(nkey)) => { "nkey " code { (nkey) } },
                                 Some(Kind::KeySha256(_)) | None => { "key " code { (credential.id) } },
                             }
                             @match credential.expires_us {

@@ -2,6 +2,7 @@
 //! runs. See `docs/internals/backup.md`.
 
 mod export;
+pub(in crate::service) mod import;
 mod piece;
 mod proposed_tails;
 mod restore;

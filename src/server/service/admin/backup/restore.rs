@@ -94,7 +94,12 @@ impl From<RestoreError> for ServiceError {
 impl BackupHandler {
     /// Admits a call of a restore. Restored messages can have any subject, so the caller must be allowed to publish to
     /// all of them.
-    fn admit_restore(&self, context: &RequestContext, namespace: &str, name: &str) -> Result<(), ServiceError> {
+    pub(super) fn admit_restore(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        name: &str,
+    ) -> Result<(), ServiceError> {
         let on_all = |action| Permission::on(action, namespace, name, Subjects::All);
         self.admission
             .ensure_accepting_changes(context, on_all(v1::Action::Manage))?;

@@ -1,0 +1,210 @@
+//! Reads a JetStream account. It creates no consumer, because that would affect work queues and interest streams.
+
+use std::ops::Range;
+use std::path::PathBuf;
+
+use async_nats::{ConnectOptions, ServerAddr};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::Args;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::client::proto::NatsMessage;
+use crate::failure::{Exit, Failure};
+
+/// With messages of 1 MiB, more requests would exceed the source's limit for slow consumers.
+const CONCURRENT_REQUESTS: usize = 32;
+const NO_MESSAGE: u64 = 10037;
+
+#[derive(Debug, Args)]
+pub(super) struct SourceArgs {
+    /// URL of the NATS server, with `USER:PASSWORD@` or `TOKEN@` before the host if it needs them
+    #[arg(long, value_name = "URL", env = "NATS_URL", hide_env_values = true)]
+    from: String,
+    /// Credentials file of a NATS user
+    #[arg(long, value_name = "FILE")]
+    from_creds: Option<PathBuf>,
+    /// File with the nkey seed of a NATS user
+    #[arg(long, value_name = "FILE", conflicts_with = "from_creds")]
+    from_nkey: Option<PathBuf>,
+    /// CA that signs the NATS server's certificate (PEM)
+    #[arg(long, value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+    /// Client certificate for the NATS server (PEM)
+    #[arg(long, value_name = "FILE", requires = "from_key")]
+    from_cert: Option<PathBuf>,
+    /// Private key of that certificate (PEM)
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    from_key: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct StreamInfo {
+    pub config: Value,
+    pub created: String,
+    pub state: StreamState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+pub(super) struct StreamState {
+    pub messages: u64,
+    pub first_seq: u64,
+    pub last_seq: u64,
+}
+
+#[derive(Deserialize)]
+struct StoredMessage {
+    seq: u64,
+    time: String,
+    subject: String,
+    hdrs: Option<String>,
+    data: Option<String>,
+}
+
+fn source_error(error: impl std::fmt::Display) -> Failure {
+    Failure::new(Exit::Unavailable, format!("cannot read from NATS: {error}"))
+}
+
+fn decode<T: DeserializeOwned>(value: Value) -> Result<T, Failure> {
+    serde_json::from_value(value).map_err(source_error)
+}
+
+pub(super) struct Source(async_nats::Client);
+
+impl Source {
+    pub async fn connect(args: &SourceArgs) -> Result<Self, Failure> {
+        let address: ServerAddr = args
+            .from
+            .parse()
+            .map_err(|error| Failure::usage(format!("--from: {error}")))?;
+        let read = |path: &PathBuf| {
+            let text =
+                std::fs::read_to_string(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())));
+            text.map(|text| text.trim_start_matches('\u{feff}').to_owned())
+        };
+        let unescape = |text| {
+            percent_encoding::percent_decode_str(text)
+                .decode_utf8_lossy()
+                .into_owned()
+        };
+        let mut options = match (address.username().map(unescape), address.password().map(unescape)) {
+            (Some(user), Some(password)) => ConnectOptions::with_user_and_password(user, password),
+            (Some(token), None) => ConnectOptions::with_token(token),
+            (None, _) => ConnectOptions::new(),
+        };
+        if let Some(path) = &args.from_creds {
+            options = options
+                .credentials(&read(path)?)
+                .map_err(|error| Failure::usage(format!("--from-creds: {error}")))?;
+        }
+        if let Some(path) = &args.from_nkey {
+            options = options.nkey(read(path)?.trim().to_owned());
+        }
+        if let Some(path) = &args.from_ca {
+            options = options.add_root_certificates(path.clone()).require_tls(true);
+        }
+        if let Some((certificate, key)) = args.from_cert.clone().zip(args.from_key.clone()) {
+            options = options.add_client_certificate(certificate, key).require_tls(true);
+        }
+        Ok(Self(
+            options
+                .name("mainstem import")
+                .connect(address.clone())
+                .await
+                .map_err(source_error)?,
+        ))
+    }
+
+    /// Fails on any error except a missing message.
+    async fn request(&self, call: &str, body: Value) -> Result<Value, Failure> {
+        let response = self.0.request(format!("$JS.API.{call}"), body.to_string().into()).await;
+        let response = response.map_err(|error| source_error(format_args!("$JS.API.{call}: {error}")))?;
+        let response: Value = serde_json::from_slice(&response.payload).map_err(source_error)?;
+        match response.get("error") {
+            Some(error) if error["err_code"] != NO_MESSAGE => {
+                Err(source_error(error["description"].as_str().unwrap_or_default()))
+            }
+            Some(_) | None => Ok(response),
+        }
+    }
+
+    async fn names(&self, call: &str, field: &str) -> Result<Vec<String>, Failure> {
+        let mut names = Vec::new();
+        loop {
+            let mut response = self.request(call, json!({ "offset": names.len() })).await?;
+            let page = decode::<Option<Vec<String>>>(response[field].take())?.unwrap_or_default();
+            if page.is_empty() {
+                return Ok(names);
+            }
+            names.extend(page);
+            if Some(names.len() as u64) >= response["total"].as_u64() {
+                return Ok(names);
+            }
+        }
+    }
+
+    pub async fn stream_names(&self) -> Result<Vec<String>, Failure> {
+        self.names("STREAM.NAMES", "streams").await
+    }
+
+    pub async fn stream(&self, name: &str) -> Result<StreamInfo, Failure> {
+        decode(self.request(&format!("STREAM.INFO.{name}"), json!({})).await?)
+    }
+
+    /// Returns the infos of the consumers that are durable or have acks. Clients recreate the others, such as watches.
+    pub async fn consumers(&self, stream: &str) -> Result<Vec<String>, Failure> {
+        let (mut infos, mut offset) = (Vec::new(), 0);
+        loop {
+            let mut response = self
+                .request(&format!("CONSUMER.LIST.{stream}"), json!({ "offset": offset }))
+                .await?;
+            if let Some(missing) = response["missing"].as_array().and_then(|names| names.first()) {
+                return Err(source_error(format_args!("consumer {missing} is offline")));
+            }
+            let page = decode::<Option<Vec<Value>>>(response["consumers"].take())?.unwrap_or_default();
+            let has_state =
+                |info: &&Value| info["config"]["durable_name"].is_string() || info["config"]["ack_policy"] != "none";
+            infos.extend(page.iter().filter(has_state).map(Value::to_string));
+            offset += page.len() as u64;
+            if page.is_empty() || Some(offset) >= response["total"].as_u64() {
+                return Ok(infos);
+            }
+        }
+    }
+
+    async fn message(&self, stream: &str, selector: Value) -> Result<Option<NatsMessage>, Failure> {
+        let mut response = self.request(&format!("STREAM.MSG.GET.{stream}"), selector).await?;
+        if response["error"].is_object() {
+            return Ok(None);
+        }
+        let stored: StoredMessage = decode(response["message"].take())?;
+        let bytes = |text: Option<String>| {
+            STANDARD
+                .decode(text.unwrap_or_default())
+                .map(Into::into)
+                .map_err(source_error)
+        };
+        Ok(Some(NatsMessage {
+            sequence: stored.seq,
+            time: stored.time,
+            subject: stored.subject,
+            headers: bytes(stored.hdrs)?,
+            payload: bytes(stored.data)?,
+        }))
+    }
+
+    /// Returns the first message at or after a sequence.
+    pub async fn next_message(&self, stream: &str, sequence: u64) -> Result<Option<NatsMessage>, Failure> {
+        self.message(stream, json!({ "seq": sequence, "next_by_subj": ">" }))
+            .await
+    }
+
+    pub async fn messages(&self, stream: &str, range: Range<u64>) -> Result<Vec<NatsMessage>, Failure> {
+        let requests = stream::iter(range).map(|sequence| self.message(stream, json!({ "seq": sequence })));
+        let found: Vec<_> = requests.buffered(CONCURRENT_REQUESTS).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
+    }
+}

@@ -1,0 +1,99 @@
+//! The permissions of core NATS subjects. They belong to no stream, so they need a grant on the stream pattern `*`.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::bus::{Message, ReplyAddress};
+use crate::service::{Permission, RequestContext, Subjects};
+use crate::wire::v1::{AccessMode, Action};
+
+/// A client can answer at least this many of its most recent requests without a grant.
+const REPLIES_MAX: usize = 8_192;
+
+pub(super) struct Access {
+    pub context: RequestContext,
+    pub namespace: String,
+    is_open: AtomicBool,
+    /// Hashes of the reply subjects that the client may publish to once, in two generations.
+    replies: Mutex<[HashSet<u128>; 2]>,
+}
+
+/// Returns `true` for a filter that matches only one client's randomly named inbox.
+fn is_inbox(filter: &str) -> bool {
+    let name = filter.strip_prefix("_INBOX.").and_then(|rest| rest.split('.').next());
+    name.is_some_and(|name| name != "*" && name != ">")
+}
+
+impl Access {
+    pub fn new(context: RequestContext) -> Self {
+        Self {
+            namespace: context.nats_namespace(),
+            is_open: AtomicBool::new(context.mode() == AccessMode::Open),
+            replies: Mutex::default(),
+            context,
+        }
+    }
+
+    /// Applies a change of the access mode.
+    pub fn refresh(&self) {
+        self.is_open.store(self.context.mode() == AccessMode::Open, Relaxed);
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.is_open.load(Relaxed)
+    }
+
+    fn permission<'a>(&'a self, action: Action, stream: &'a str, subject: &'a str) -> Permission<'a> {
+        Permission::on(action, &self.namespace, stream, Subjects::One(subject))
+    }
+
+    pub fn may_subscribe(&self, filter: &str) -> bool {
+        self.is_open() || is_inbox(filter) || self.context.require(self.permission(Action::Read, "*", filter)).is_ok()
+    }
+
+    /// `stream` is the stream that stores the subject, if there is one.
+    pub fn may_publish(&self, subject: &str, stream: Option<&str>) -> bool {
+        if self.is_open() {
+            return true;
+        }
+        let hash = xxh3_128(subject.as_bytes());
+        if self.replies.lock().iter_mut().any(|replies| replies.remove(&hash)) {
+            return true;
+        }
+        let subject = ReplyAddress::parse(subject).map_or(subject, |address| address.subject);
+        self.context
+            .require(self.permission(Action::Publish, stream.unwrap_or("*"), subject))
+            .is_ok()
+    }
+
+    /// Returns `true` if the client may have replies or deliveries sent to a subject.
+    pub fn may_direct_to(&self, subject: &str) -> bool {
+        subject.is_empty() || is_inbox(subject) || self.may_publish(subject, None)
+    }
+
+    /// Checks a message that matches one of the client's subscriptions, and allows one reply to it.
+    pub fn accept(&self, message: &Message<'_>) -> bool {
+        if self.is_open() {
+            return true;
+        }
+        // Anyone who can see a push consumer knows its inbox, so the subscription alone proves nothing.
+        if !message.stream.is_empty() {
+            let allows = |action| {
+                self.context
+                    .allows(self.permission(action, message.stream, message.stored_subject))
+            };
+            return allows(Action::Consume) || allows(Action::Read);
+        }
+        if !message.reply.is_empty() {
+            let [young, old] = &mut *self.replies.lock();
+            if young.len() >= REPLIES_MAX {
+                *old = std::mem::take(young);
+            }
+            young.insert(xxh3_128(message.reply.as_bytes()));
+        }
+        true
+    }
+}

@@ -1,0 +1,271 @@
+//! Serves one client after its handshake.
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime};
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::time::{Instant, interval_at, sleep, timeout};
+
+use super::Nats;
+use super::client::{Client, Rejection, error_frame};
+use super::handshake::{AUTHORIZATION_VIOLATION, Established, close};
+use super::jetstream::Session;
+use super::protocol::{self, Operation};
+use crate::base::metric_names::NATS_OPEN_CONNECTIONS;
+use crate::base::net::Connection;
+use crate::bus::{Message, Publisher, yield_after};
+use crate::service::drained;
+
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(120);
+pub(super) const PINGS_MAX: u32 = 2;
+pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that a draining node keeps serving a client, so that the acks of its in-flight publishes reach it.
+const LAME_DUCK_DURATION: Duration = Duration::from_millis(500);
+/// The read buffer grows and shrinks between these sizes with the client's traffic.
+const READ_BYTES_MIN: usize = 1 << 10;
+const READ_BYTES_MAX: usize = 128 << 10;
+
+pub(super) async fn serve(nats: Arc<Nats>, socket: Connection, peer: SocketAddr, id: u64) {
+    let urls = nats.connect_urls();
+    let Some(Established {
+        mut socket,
+        input,
+        options,
+        context,
+    }) = nats.handshake(socket, peer, id).await
+    else {
+        return;
+    };
+    let Ok(_quota) = context.open_connection() else {
+        let _ = socket
+            .write_all(&error_frame("maximum account active connections exceeded"))
+            .await;
+        return close(socket).await;
+    };
+    let client = Client::new(&nats, id, peer, options, context);
+    let mut reader = Reader::register(nats.clone(), client.clone());
+    let (input_half, output_half) = tokio::io::split(&mut socket);
+    // A failed write does not stop the reader, because a client may publish and then close its socket at once.
+    let read = async {
+        tokio::select! {
+            biased;
+            () = reader.run(input_half, input) => {}
+            () = watch(&nats, &client, urls) => {}
+        }
+        drop(reader);
+    };
+    tokio::join!(biased; read, write(&client, output_half));
+    close(socket).await;
+}
+
+async fn write(client: &Client, mut socket: impl AsyncWrite + Unpin) {
+    let mut is_broken = false;
+    while let Some(chunk) = client.outbox.next().await {
+        let send = async {
+            socket.write_all(&chunk).await?;
+            socket.flush().await
+        };
+        if !is_broken {
+            match timeout(WRITE_TIMEOUT, send).await {
+                Ok(result) => is_broken = result.is_err(),
+                Err(_) => return client.close_as_slow(),
+            }
+        }
+    }
+}
+
+/// Handles the events that do not come from the client. Returns when the connection must end. `urls` are the addresses
+/// that the client knows.
+async fn watch(nats: &Nats, client: &Client, mut urls: Vec<String>) {
+    let (mut links, mut access, mut draining) = (
+        nats.bus.watch_links(),
+        nats.service.watch_access(),
+        nats.draining.clone(),
+    );
+    let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
+    pings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (mut revoked, mut unanswered, mut last_input) = (pin!(client.access.context.revoked()), 0, client.started);
+    let send_info = || {
+        if client.options.protocol > Some(0) {
+            client.send(&nats.info_frame(client.id, client.peer, None));
+        }
+    };
+    links.mark_changed();
+    access.mark_changed();
+    loop {
+        tokio::select! {
+            () = client.outbox.closed() => return,
+            _ = &mut revoked => {
+                client.outbox.abort(&error_frame(AUTHORIZATION_VIOLATION));
+                return;
+            }
+            () = client.has_exhausted.notified() => client.remove_exhausted(),
+            Ok(()) = access.changed() => client.remove_denied(),
+            Ok(()) = links.changed() => {
+                if std::mem::replace(&mut urls, nats.connect_urls()) != urls {
+                    send_info();
+                }
+            }
+            _ = pings.tick() => {
+                let is_silent = std::mem::replace(&mut last_input, *client.last_input.lock()) == last_input;
+                unanswered = if is_silent { unanswered + 1 } else { 0 };
+                if unanswered >= PINGS_MAX {
+                    return client.send_error("Stale Connection");
+                }
+                client.send(b"PING\r\n");
+            }
+            () = drained(&mut draining) => {
+                send_info();
+                return sleep(LAME_DUCK_DURATION).await;
+            }
+        }
+    }
+}
+
+/// Handles a client's operations in order. Dropping it unregisters the client.
+struct Reader {
+    nats: Arc<Nats>,
+    client: Arc<Client>,
+    publisher: Publisher,
+    jetstream: Session,
+}
+
+impl Reader {
+    fn register(nats: Arc<Nats>, client: Arc<Client>) -> Self {
+        nats.clients.lock().insert(client.id, client.clone());
+        metrics::gauge!(NATS_OPEN_CONNECTIONS).increment(1);
+        let mut publisher = Publisher::default();
+        publisher.no_echo = (client.options.echo == Some(false)).then_some(client.id);
+        Self {
+            jetstream: Session::new(nats.clone(), client.clone()),
+            nats,
+            client,
+            publisher,
+        }
+    }
+
+    async fn run(&mut self, mut socket: impl AsyncRead + Unpin, mut input: Vec<u8>) {
+        let mut read_size = READ_BYTES_MIN;
+        loop {
+            let mut parsed = 0;
+            let result = loop {
+                match protocol::parse(&input[parsed..], self.nats.options.payload_max) {
+                    Ok(Some((operation, length))) => {
+                        parsed += length;
+                        self.handle(operation);
+                    }
+                    Ok(None) => break Ok(()),
+                    Err(error) => break Err(error),
+                }
+                if self.jetstream.has_request() {
+                    self.jetstream.flush().await;
+                }
+                if self.publisher.needs_pause() {
+                    self.publisher.pace().await;
+                }
+            };
+            self.jetstream.flush().await;
+            if let Err(error) = result {
+                return self.client.send_error(error);
+            }
+            self.publisher.pace().await;
+            input.drain(..parsed);
+            input.shrink_to(2 * (input.len() + read_size));
+            input.reserve(read_size);
+            let Ok(read @ 1..) = socket.read_buf(&mut input).await else {
+                return;
+            };
+            read_size = (2 * read).max(read_size / 2).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+            *self.client.last_input.lock() = SystemTime::now();
+            yield_after(read).await;
+        }
+    }
+
+    fn handle(&mut self, operation: Operation<'_>) {
+        let result = match operation {
+            Operation::Publish {
+                subject,
+                reply,
+                headers,
+                payload,
+            } => self.publish(Message {
+                subject,
+                reply,
+                headers,
+                payload,
+                ..Message::default()
+            }),
+            Operation::Subscribe { filter, queue, sid } => self.client.subscribe(&self.nats.bus, filter, queue, sid),
+            Operation::Unsubscribe { sid, max } => {
+                self.client.unsubscribe(sid, max);
+                Ok(())
+            }
+            // The handshake has applied the first `CONNECT`. A connection cannot change its user.
+            Operation::Connect(_) => Ok(()),
+            Operation::Ping => return self.client.send(b"PONG\r\n"),
+            Operation::Pong => return,
+        };
+        match result {
+            Ok(()) if self.client.options.verbose != Some(false) => self.client.send(b"+OK\r\n"),
+            Ok(()) => {}
+            Err(rejection) => self.client.send_error(rejection),
+        }
+    }
+
+    fn publish(&mut self, message: Message<'_>) -> Result<(), Rejection> {
+        let (access, subject) = (&self.client.access, message.subject);
+        let message = Message {
+            namespace: &access.namespace,
+            ..message
+        };
+        self.client.received.record(&message);
+        if !access.may_direct_to(message.reply) {
+            return Err(Rejection::ReplyDenied(message.reply.to_owned()));
+        }
+        if self.jetstream.intercept(&message) {
+            return Ok(());
+        }
+        if self.client.options.pedantic == Some(true) && subject.split('.').any(|token| matches!(token, "" | "*" | ">"))
+        {
+            return Err(Rejection::InvalidSubject);
+        }
+        let is_reserved = ["_INBOX.", "_GR_.", "$JS.", "$SYS."]
+            .iter()
+            .any(|prefix| subject.starts_with(prefix));
+        let stream = if is_reserved {
+            None
+        } else {
+            self.nats.service.stream_for_subject(&access.namespace, subject)
+        };
+        if !access.may_publish(subject, stream.as_ref().map(|stream| &*stream.spec.name)) {
+            return Err(Rejection::PublishDenied(subject.to_owned()));
+        }
+        let receivers = self.nats.bus.publish(&message, &mut self.publisher);
+        match stream {
+            Some(stream) => self.jetstream.store(stream, &message),
+            None if receivers == 0 && !message.reply.is_empty() => {
+                self.jetstream.caller().no_responders(message.reply, subject)
+            }
+            None => {}
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let (client, totals) = (&self.client, &self.nats.totals);
+        client.unsubscribe_all();
+        client.outbox.close();
+        let mut clients = self.nats.clients.lock();
+        clients.remove(&client.id);
+        for (total, own) in [(&totals.received, &client.received), (&totals.sent, &client.sent)] {
+            total.messages.fetch_add(own.messages.load(Relaxed), Relaxed);
+            total.bytes.fetch_add(own.bytes.load(Relaxed), Relaxed);
+        }
+        metrics::gauge!(NATS_OPEN_CONNECTIONS).decrement(1);
+    }
+}

@@ -1,0 +1,239 @@
+//! Commits the acks that a client publishes on `$JS.ACK`.
+//!
+//! An ack subject is `$JS.ACK._.INSTANCE-REVISION.STREAM.CONSUMER.ATTEMPT.SEQUENCE.DELIVERY.TIME.PENDING._`. The fourth
+//! token, which clients treat as an opaque account, lets any node take the ack and ignore it if it is stale.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::mpsc;
+
+use super::Caller;
+use super::api::Account;
+use crate::base::RetryClass;
+use crate::bus::Message;
+use crate::frontend::nats::client::Rejection;
+use crate::service::{BoundConsumer, ServiceError};
+use crate::wire::v1::{self, AckKind};
+
+/// Maximum number of reads whose acks wait for one consumer. At the limit, the connection stops reading.
+const QUEUED_READS_MAX: usize = 128;
+/// Maximum number of consumers for which a connection keeps a task.
+const CONSUMERS_MAX: usize = 1_024;
+/// Maximum number of acks in one request to the leader.
+const COMMIT_ACKS_MAX: usize = 16_384;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Returns the part of an ack subject that is the same for all messages of a consumer.
+pub(super) fn subject_prefix(consumer: &BoundConsumer) -> String {
+    let spec = consumer.spec();
+    format!(
+        "$JS.ACK._.{:x}-{}.{}.{}",
+        consumer.instance(),
+        consumer.revision(),
+        spec.stream,
+        spec.name
+    )
+}
+
+struct Address {
+    instance: u64,
+    revision: u64,
+    stream: String,
+    consumer: String,
+}
+
+impl Address {
+    fn parse(prefix: &str) -> Option<Self> {
+        let mut tokens = prefix.strip_prefix("_.")?.splitn(3, '.');
+        let (instance, revision) = tokens.next()?.split_once('-')?;
+        Some(Self {
+            instance: u64::from_str_radix(instance, 16).ok()?,
+            revision: revision.parse().ok()?,
+            stream: tokens.next()?.to_owned(),
+            consumer: tokens.next()?.to_owned(),
+        })
+    }
+}
+
+/// Splits an ack into its consumer's prefix and its meaning.
+fn parse<'a>(subject: &'a str, body: &[u8]) -> Option<(&'a str, v1::Ack)> {
+    let mut tokens = subject.rsplitn(7, '.').skip(4);
+    let sequence = tokens.next()?.parse().ok().filter(|sequence| *sequence > 0)?;
+    let (attempt, prefix) = (tokens.next()?.parse().ok()?, tokens.next()?);
+    let (kind, delay) = match body.split_at(body.len().min(4)) {
+        (b"" | b"+OK" | b"+ACK" | b"+NXT" | b"+TER", _) => (AckKind::Done, Duration::ZERO),
+        (b"+WPI", _) => (AckKind::InProgress, Duration::ZERO),
+        (b"-NAK", delay) => (AckKind::Return, parse_delay(delay).unwrap_or_default()),
+        _ => return None,
+    };
+    let delay_us = delay.as_micros().min(1 << 53) as u64;
+    Some((
+        prefix,
+        v1::Ack {
+            sequence,
+            attempt,
+            kind: kind.into(),
+            delay_us,
+            ..v1::Ack::default()
+        },
+    ))
+}
+
+fn parse_delay(text: &[u8]) -> Option<Duration> {
+    match serde_json::from_slice::<serde_json::Value>(text) {
+        Ok(options) => Some(Duration::from_nanos(options["delay"].as_f64()? as u64)),
+        Err(_) => humantime::parse_duration(str::from_utf8(text).ok()?.trim()).ok(),
+    }
+}
+
+/// The acks for one consumer from one read, and the subjects on which the client waits for their confirmation.
+struct Batch {
+    acks: Vec<v1::Ack>,
+    replies: Vec<String>,
+    caller: Arc<Caller>,
+}
+
+/// Each consumer has its own task, so that an unavailable stream does not delay the acks of the others.
+#[derive(Default)]
+pub(super) struct Acks {
+    collected: BTreeMap<String, Batch>,
+    tasks: BTreeMap<String, mpsc::Sender<Batch>>,
+}
+
+impl Acks {
+    pub fn add(&mut self, caller: &Arc<Caller>, subject: &str, message: &Message<'_>) {
+        let Some((prefix, ack)) = parse(subject, message.payload) else {
+            return caller.no_responders(message.reply, message.subject);
+        };
+        let batch = match self.collected.get_mut(prefix) {
+            Some(batch) => batch,
+            None => self.collected.entry(prefix.to_owned()).or_insert(Batch {
+                acks: Vec::new(),
+                replies: Vec::new(),
+                caller: caller.clone(),
+            }),
+        };
+        batch.acks.push(ack);
+        if let Some(pull) = message.payload.strip_prefix(b"+NXT")
+            && let Some(address) = Address::parse(prefix)
+        {
+            Account {
+                nats: &caller.nats,
+                access: &caller.client.access,
+            }
+            .pull(&address.stream, &address.consumer, message.reply, pull);
+        } else if !message.reply.is_empty() {
+            batch.replies.push(message.reply.to_owned());
+        }
+    }
+
+    pub async fn flush(&mut self, caller: &Caller) {
+        while let Some((prefix, batch)) = self.collected.pop_first() {
+            let Some(address) = Address::parse(&prefix) else {
+                // Ordered consumers have no acks to store.
+                batch
+                    .replies
+                    .iter()
+                    .for_each(|reply| caller.no_responders(reply, "$JS.ACK"));
+                continue;
+            };
+            if self.tasks.len() >= CONSUMERS_MAX {
+                self.tasks.clear();
+            }
+            let task = self.tasks.entry(prefix).or_insert_with(|| {
+                let (sender, batches) = mpsc::channel(QUEUED_READS_MAX);
+                caller.nats.tasks.spawn_cancellable(
+                    "acks",
+                    Committer {
+                        address,
+                        consumer: None,
+                    }
+                    .run(batches),
+                );
+                sender
+            });
+            // This fails only if the node is stopping.
+            let _ = task.send(batch).await;
+        }
+    }
+}
+
+struct Committer {
+    address: Address,
+    consumer: Option<BoundConsumer>,
+}
+
+impl Committer {
+    async fn run(mut self, mut queue: mpsc::Receiver<Batch>) {
+        while let Some(mut batch) = queue.recv().await {
+            // The first batch's caller keeps the later callers alive.
+            while batch.acks.len() < COMMIT_ACKS_MAX
+                && let Ok(more) = queue.try_recv()
+            {
+                batch.acks.extend(more.acks);
+                batch.replies.extend(more.replies);
+            }
+            let (started, caller) = (Instant::now(), &batch.caller);
+            let result = loop {
+                match self.commit(&batch).await {
+                    Err(error) if error.retry != RetryClass::CannotWork && started.elapsed() < RETRY_TIMEOUT => {
+                        tokio::time::sleep(RETRY_DELAY).await
+                    }
+                    result => break result,
+                }
+            };
+            // Some clients take any response as a confirmation, so an ack that is not durable gets none.
+            match result {
+                Ok(true) => batch.replies.iter().for_each(|reply| caller.respond(reply, &[])),
+                Err(error) if error.reason == crate::base::reason::PERMISSION_DENIED => {
+                    let Address { stream, consumer, .. } = &self.address;
+                    caller
+                        .client
+                        .send_error(Rejection::PublishDenied(format!("$JS.ACK.{stream}.{consumer}")));
+                }
+                Ok(false) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns `false` if the acks are stale.
+    async fn commit(&mut self, batch: &Batch) -> Result<bool, ServiceError> {
+        let (address, access) = (&self.address, &batch.caller.client.access);
+        let mut consumer = match self.consumer.take() {
+            Some(consumer) => consumer,
+            None => {
+                let delivery = &batch.caller.nats.service.delivery;
+                let consumer = delivery
+                    .bind(
+                        access.context.clone(),
+                        &access.namespace,
+                        &address.stream,
+                        &address.consumer,
+                    )
+                    .await?;
+                if consumer.instance() != address.instance {
+                    return Ok(false);
+                }
+                consumer
+            }
+        };
+        let mut acks = batch.acks.clone();
+        if consumer.spec().ack() == v1::AckPolicy::All {
+            let last = acks
+                .extract_if(.., |ack| ack.kind() == AckKind::Done)
+                .map(|ack| ack.sequence)
+                .max();
+            acks.extend(last.map(|count| v1::Ack {
+                sequence: 1,
+                count,
+                ..v1::Ack::default()
+            }));
+        }
+        let is_current = consumer.settle(address.revision, acks).await?;
+        self.consumer = Some(consumer);
+        Ok(is_current)
+    }
+}

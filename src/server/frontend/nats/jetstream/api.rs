@@ -1,0 +1,142 @@
+//! Dispatches the requests on `$JS.API`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::delivery::Pull;
+use super::error::{ApiError, ApiResult};
+use super::json::{Unknown, parse, reject_unknown};
+use crate::frontend::nats::Nats;
+use crate::frontend::nats::access::Access;
+use crate::frontend::nats::headers::HeaderBlock;
+use crate::service::{RequestContext, Service, ServiceError, StreamView};
+
+pub(super) struct Request {
+    /// The subject after `$JS.API.`.
+    pub call: String,
+    pub reply: String,
+    pub body: Vec<u8>,
+}
+
+impl Request {
+    /// Returns `true` if the request must wait for the unacknowledged writes of its connection. A pull that can wait
+    /// sees them later anyway, and a direct get promises only the acknowledged ones.
+    pub fn observes_writes(&self) -> bool {
+        if self.call.starts_with("CONSUMER.MSG.NEXT.") {
+            return Pull::parse(String::new(), &self.body).is_ok_and(|pull| pull.no_wait);
+        }
+        !self.call.starts_with("DIRECT.GET.")
+    }
+}
+
+/// A request for one page of streams or consumers.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ListRequest {
+    offset: usize,
+    pub subject: String,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+impl ListRequest {
+    pub fn parse(body: &[u8]) -> ApiResult<Self> {
+        let request: Self = parse(body)?;
+        reject_unknown(&request.unknown, ApiError::bad_request)?;
+        Ok(request)
+    }
+
+    /// Returns the requested page, and a response without the page's items.
+    pub fn page<'a, T>(&self, all: &'a [T], names_only: bool) -> (&'a [T], Value) {
+        let (offset, limit) = (self.offset.min(all.len()), if names_only { 1_024 } else { 256 });
+        (
+            &all[offset..all.len().min(offset + limit)],
+            json!({ "total": all.len(), "offset": offset, "limit": limit }),
+        )
+    }
+}
+
+/// One namespace, as a user sees it.
+#[derive(Clone, Copy)]
+pub(in crate::frontend::nats) struct Account<'a> {
+    pub nats: &'a Arc<Nats>,
+    pub access: &'a Access,
+}
+
+impl Account<'_> {
+    pub(super) fn service(&self) -> &Service {
+        &self.nats.service
+    }
+
+    pub(super) fn context(&self) -> &RequestContext {
+        &self.access.context
+    }
+
+    pub(super) fn namespace(&self) -> String {
+        self.access.namespace.clone()
+    }
+
+    pub(super) async fn stream(&self, name: &str) -> Result<Arc<StreamView>, ServiceError> {
+        self.service()
+            .find_stream(self.context(), &self.access.namespace, name)
+            .await
+    }
+
+    pub(super) fn respond(&self, reply: &str, headers: HeaderBlock, payload: &[u8]) {
+        self.nats.respond(&self.access.namespace, reply, headers, payload);
+    }
+
+    pub(super) async fn handle(self, Request { call, reply, body }: Request) {
+        let tokens: Vec<&str> = call.split('.').collect();
+        match tokens[..] {
+            ["CONSUMER", "MSG", "NEXT", stream, consumer] => self.pull(stream, consumer, &reply, &body),
+            ["DIRECT", "GET", stream, ref subject @ ..] => {
+                self.direct_get(stream, &subject.join("."), &reply, &body).await
+            }
+            _ => {
+                // Boxed, so that the frequent requests above need only a small future.
+                let (kind, result) = Box::pin(self.call(&tokens, &body)).await;
+                self.nats.totals.api_requests.fetch_add(1, Relaxed);
+                self.nats.totals.api_errors.fetch_add(result.is_err().into(), Relaxed);
+                let mut response = result.unwrap_or_else(|error| json!({ "error": error }));
+                response["type"] = json!(format!("io.nats.jetstream.api.v1.{kind}_response"));
+                self.respond(&reply, HeaderBlock::default(), response.to_string().as_bytes());
+            }
+        }
+    }
+
+    /// Returns the type of the response, and its content.
+    async fn call(&self, tokens: &[&str], body: &[u8]) -> (&'static str, ApiResult) {
+        match *tokens {
+            ["INFO"] => ("account_info", Ok(self.account_info().await)),
+            ["STREAM", "CREATE", stream] => ("stream_create", self.create_stream(stream, body).await),
+            ["STREAM", "UPDATE", stream] => ("stream_update", self.update_stream(stream, body).await),
+            ["STREAM", "INFO", stream] => ("stream_info", self.stream_info(stream, body).await),
+            ["STREAM", "DELETE", stream] => ("stream_delete", self.delete_stream(stream).await),
+            ["STREAM", "PURGE", stream] => ("stream_purge", self.purge_stream(stream, body).await),
+            ["STREAM", "NAMES"] => ("stream_names", self.list_streams(body, true).await),
+            ["STREAM", "LIST"] => ("stream_list", self.list_streams(body, false).await),
+            ["STREAM", "MSG", "GET", stream] => ("stream_msg_get", self.get_message(stream, body).await),
+            ["STREAM", "MSG", "DELETE", stream] => ("stream_msg_delete", self.delete_message(stream, body).await),
+            ["CONSUMER", "CREATE", stream, ref rest @ ..]
+            | ["CONSUMER", "DURABLE", "CREATE", stream, ref rest @ ..] => {
+                ("consumer_create", self.create_consumer(stream, rest, body).await)
+            }
+            ["CONSUMER", "INFO", stream, name] => ("consumer_info", self.consumer_info(stream, name).await),
+            ["CONSUMER", "DELETE", stream, name] => ("consumer_delete", self.delete_consumer(stream, name).await),
+            ["CONSUMER", "PAUSE", stream, name] => ("consumer_pause", self.pause_consumer(stream, name, body).await),
+            ["CONSUMER", "NAMES", stream] => ("consumer_names", self.list_consumers(stream, body, true).await),
+            ["CONSUMER", "LIST", stream] => ("consumer_list", self.list_consumers(stream, body, false).await),
+            _ => (
+                "system",
+                Err(ApiError::bad_request(format!(
+                    "$JS.API.{} is not supported",
+                    tokens.join(".")
+                ))),
+            ),
+        }
+    }
+}

@@ -1,0 +1,479 @@
+//! The consumer requests of the JetStream API.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::api::{Account, ListRequest};
+use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use super::delivery::{Handle, Key, Ordered, Owner, Progress};
+use super::error::{ApiError, ApiResult};
+use super::json::{Unknown, ZERO_TIME, format_time, now_us, parse, parse_time, reject_unknown, to_nanos};
+use crate::base::reason;
+use crate::service::{ServiceError, StreamView, require_one_shard};
+use crate::wire::consumer_spec;
+use crate::wire::v1::{self, RetentionPolicy, start_position::At};
+
+/// Time that a consumer info waits for deliveries that are in progress on this node.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Action {
+    #[default]
+    CreateOrUpdate,
+    Create,
+    Update,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CreateRequest {
+    stream_name: String,
+    config: ConsumerConfig,
+    action: Action,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PauseRequest {
+    pause_until: Option<String>,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+impl CreateRequest {
+    /// `tokens` are the consumer's name and filter from the request's subject, if it has them.
+    fn parse(stream: &str, tokens: &[&str], body: &[u8]) -> ApiResult<Self> {
+        let mut request: Self = parse(body)?;
+        reject_unknown(&request.unknown, ApiError::bad_consumer)?;
+        if request.stream_name != stream {
+            return Err(ApiError::new(
+                400,
+                10056,
+                "stream name in subject does not match request",
+            ));
+        }
+        let config = &mut request.config;
+        if let Some((name, filter)) = tokens.split_first() {
+            if [&config.name, &config.durable_name]
+                .iter()
+                .any(|given| !given.is_empty() && given != name)
+            {
+                return Err(ApiError::new(
+                    400,
+                    10017,
+                    "consumer name in subject does not match durable name in request",
+                ));
+            }
+            if !filter.is_empty() && filter.join(".") != config.filter_subject {
+                return Err(ApiError::new(
+                    400,
+                    10131,
+                    "the filter in the subject does not match filter_subject",
+                ));
+            }
+            config.name = (*name).to_owned();
+        }
+        config.normalise()?;
+        Ok(request)
+    }
+}
+
+fn pause_remaining_ns(paused_until_us: Option<u64>) -> u64 {
+    to_nanos(paused_until_us.unwrap_or(0).saturating_sub(now_us()))
+}
+
+impl Account<'_> {
+    pub(super) fn key(&self, stream: &str, name: &str, owner: Owner) -> Key {
+        Key {
+            namespace: self.namespace(),
+            stream: stream.to_owned(),
+            name: name.to_owned(),
+            owner,
+        }
+    }
+
+    /// Returns an ordered consumer of this node. With access control, only its creator can use it.
+    pub(super) fn ordered(&self, stream: &str, name: &str) -> Option<Arc<Handle>> {
+        let handle = self.nats.deliveries.get(&self.key(stream, name, Owner::Ordered))?;
+        let is_own = handle.ordered.as_ref()?.user == self.context().user();
+        (is_own || self.access.is_open() || self.context().is_system()).then_some(handle)
+    }
+
+    async fn stored_consumer(&self, stream: &str, name: &str) -> Result<v1::Consumer, ServiceError> {
+        let request = v1::GetConsumerRequest {
+            namespace: self.namespace(),
+            stream: stream.to_owned(),
+            name: name.to_owned(),
+        };
+        Ok(self
+            .service()
+            .consumers
+            .get_consumer(self.context(), request)
+            .await?
+            .consumer
+            .unwrap_or_default())
+    }
+
+    pub(super) async fn create_consumer(&self, stream: &str, tokens: &[&str], body: &[u8]) -> ApiResult {
+        let CreateRequest { config, action, .. } = CreateRequest::parse(stream, tokens, body)?;
+        let view = self.stream(stream).await?;
+        self.check_consumer(&view, &config)?;
+        let has_limits_retention = matches!(
+            view.spec.retention(),
+            RetentionPolicy::Unspecified | RetentionPolicy::Limits
+        );
+        let is_ordered = config.is_ordered() && has_limits_retention;
+        if let Some(handle) = self.ordered(stream, &config.name) {
+            if handle.ordered.as_ref().is_some_and(|ordered| ordered.config == config) {
+                return self.consumer_info(stream, &config.name).await;
+            }
+            return Err(ApiError::new(400, 10148, "consumer already exists"));
+        }
+        // A reader needs no right to see stored consumers.
+        let existing = if is_ordered
+            && !self
+                .context()
+                .may_see_consumer(&self.access.namespace, stream, &config.filters())
+        {
+            None
+        } else {
+            match self.stored_consumer(stream, &config.name).await {
+                Err(error) if error.reason == reason::CONSUMER_NOT_FOUND => None,
+                found => Some(found?),
+            }
+        };
+        let is_push = config.is_push();
+        let consumer = match existing {
+            Some(existing) => self.update_consumer(existing, config, action).await?,
+            None if action == Action::Update => return Err(ApiError::new(400, 10149, "consumer does not exist")),
+            None => {
+                let spec = config.to_spec(&self.access.namespace, stream, self.start(stream, &config).await?)?;
+                if is_ordered {
+                    return self.create_ordered(&view, &spec, config).await;
+                }
+                let request = v1::CreateConsumerRequest { spec: Some(spec) };
+                self.service()
+                    .consumers
+                    .create_consumer(self.context(), request)
+                    .await?
+                    .consumer
+                    .unwrap_or_default()
+            }
+        };
+        if is_push {
+            self.nats.sync_nodes().await;
+        }
+        self.describe_with_replicas(stream, consumer).await
+    }
+
+    fn check_consumer(&self, stream: &StreamView, config: &ConsumerConfig) -> ApiResult<()> {
+        require_one_shard(stream)?;
+        if !self.access.may_direct_to(&config.deliver_subject) {
+            return Err(ApiError::new(
+                403,
+                10003,
+                "deliver_subject must be an inbox, or a subject that the user may publish to",
+            ));
+        }
+        if config.num_replicas > stream.spec.replicas {
+            return Err(ApiError::new(
+                400,
+                10126,
+                "num_replicas exceeds the replicas of the stream",
+            ));
+        }
+        // Without this rule, viewing a work queue with an ordered consumer would delete its messages.
+        if stream.spec.retention() == RetentionPolicy::WorkQueue && config.ack_policy != AckPolicy::Explicit {
+            return Err(ApiError::new(400, 10098, "workqueue stream requires explicit ack"));
+        }
+        Ok(())
+    }
+
+    async fn start(&self, stream: &str, config: &ConsumerConfig) -> ApiResult<Option<At>> {
+        if config.deliver_policy != DeliverPolicy::Last || config.filters().is_empty() {
+            return config.start();
+        }
+        let mut last = None;
+        self.visit_subjects(stream, config.filters(), |subject| last = last.max(Some(subject.last)))
+            .await?;
+        Ok(last.map(At::Sequence))
+    }
+
+    async fn create_ordered(&self, stream: &StreamView, spec: &v1::ConsumerSpec, config: ConsumerConfig) -> ApiResult {
+        let reader = self.service().read.open_ordered(self.context().clone(), spec).await?;
+        let progress = Progress {
+            remaining: reader.remaining(),
+            last_sequence: config.opt_start_seq.saturating_sub(1),
+            ..Progress::default()
+        };
+        let ordered = Ordered {
+            config,
+            created_us: now_us(),
+            user: self.context().user().to_owned(),
+        };
+        let info = self.describe(&spec.stream, &ordered.config, ordered.created_us, &progress);
+        let key = self.key(&spec.stream, &spec.name, Owner::Ordered);
+        self.nats
+            .start_ordered(key, ordered, (reader, progress), stream.removal.child_token())?;
+        Ok(info)
+    }
+
+    async fn update_consumer(
+        &self,
+        existing: v1::Consumer,
+        mut config: ConsumerConfig,
+        action: Action,
+    ) -> ApiResult<v1::Consumer> {
+        let spec = existing.spec.clone().unwrap_or_default();
+        let current = ConsumerConfig::of(&spec);
+        // As in NATS, only the pause request changes a pause.
+        config.pause_until.clone_from(&current.pause_until);
+        if current == config {
+            return Ok(existing);
+        }
+        if action == Action::Create {
+            return Err(ApiError::new(400, 10148, "consumer already exists"));
+        }
+        current.check_update(&config)?;
+        self.update(
+            config.to_spec(&spec.namespace, &spec.stream, spec.start.and_then(|start| start.at))?,
+            consumer_spec::UPDATABLE,
+        )
+        .await
+    }
+
+    async fn update(&self, spec: v1::ConsumerSpec, paths: &[&str]) -> ApiResult<v1::Consumer> {
+        let request = v1::UpdateConsumerRequest {
+            spec: Some(spec),
+            paths: paths.iter().map(ToString::to_string).collect(),
+            expected_revision: None,
+        };
+        Ok(self
+            .service()
+            .consumers
+            .update_consumer(self.context(), request)
+            .await?
+            .consumer
+            .unwrap_or_default())
+    }
+
+    pub(super) async fn pause_consumer(&self, stream: &str, name: &str, body: &[u8]) -> ApiResult {
+        let request: PauseRequest = parse(body)?;
+        reject_unknown(&request.unknown, ApiError::bad_request)?;
+        let paused_until_us = request
+            .pause_until
+            .as_ref()
+            .map(|text| parse_time("pause_until", text))
+            .transpose()?;
+        let spec = v1::ConsumerSpec {
+            namespace: self.namespace(),
+            stream: stream.to_owned(),
+            name: name.to_owned(),
+            paused_until_us,
+            ..Default::default()
+        };
+        self.update(spec, &["paused_until_us"]).await?;
+        let remaining = pause_remaining_ns(paused_until_us);
+        let mut response =
+            json!({ "paused": remaining > 0, "pause_until": request.pause_until.as_deref().unwrap_or(ZERO_TIME) });
+        if remaining > 0 {
+            response["pause_remaining"] = json!(remaining);
+        }
+        Ok(response)
+    }
+
+    pub(super) async fn delete_consumer(&self, stream: &str, name: &str) -> ApiResult {
+        if let Some(handle) = self.ordered(stream, name) {
+            handle.stop.cancel();
+        } else {
+            let request = v1::DeleteConsumerRequest {
+                namespace: self.namespace(),
+                stream: stream.to_owned(),
+                name: name.to_owned(),
+                id: 0,
+            };
+            self.service()
+                .consumers
+                .delete_consumer(self.context(), request)
+                .await?;
+        }
+        Ok(json!({ "success": true }))
+    }
+
+    pub(super) async fn consumer_info(&self, stream: &str, name: &str) -> ApiResult {
+        let handles = self
+            .nats
+            .deliveries
+            .of_consumer(&self.key(stream, name, Owner::Ordered));
+        let _ = tokio::time::timeout(SETTLE_TIMEOUT, join_all(handles.iter().map(|handle| handle.settled()))).await;
+        if let Some(handle) = self.ordered(stream, name)
+            && let Some(ordered) = &handle.ordered
+        {
+            let progress = *handle.progress.lock();
+            return Ok(self.describe(stream, &ordered.config, ordered.created_us, &progress));
+        }
+        self.describe_with_replicas(stream, self.stored_consumer(stream, name).await?)
+            .await
+    }
+
+    /// A consumer is stored in its stream's shard, so both have the same replicas.
+    async fn describe_with_replicas(&self, stream: &str, consumer: v1::Consumer) -> ApiResult {
+        let (mut info, stream) = (self.describe_stored(consumer)?, self.stream(stream).await?);
+        if stream.spec.replicas > 1
+            && let Some(stream) = self.service().describe_streams(&[stream]).await.pop()
+            && let Some(shard) = stream.shards.first()
+        {
+            info["cluster"] = self.describe_replicas(shard);
+        }
+        Ok(info)
+    }
+
+    /// Describes a consumer as if all of its deliveries were acknowledged.
+    fn describe(&self, stream: &str, config: &ConsumerConfig, created_us: u64, progress: &Progress) -> Value {
+        let position = json!({ "consumer_seq": progress.delivered, "stream_seq": progress.last_sequence });
+        let mut info = json!({
+            "stream_name": stream,
+            "name": config.name,
+            "created": format_time(created_us),
+            "ts": format_time(now_us()),
+            "config": config,
+            "delivered": position,
+            "ack_floor": position,
+            "num_ack_pending": 0,
+            "num_redelivered": 0,
+            "num_waiting": progress.waiting,
+            "num_pending": progress.remaining,
+        });
+        if let Some(time_us) = progress.delivered_us {
+            info["delivered"]["last_active"] = json!(format_time(time_us));
+        }
+        if config.is_push()
+            && self
+                .nats
+                .bus
+                .has_interest(&self.access.namespace, &config.deliver_subject)
+        {
+            info["push_bound"] = json!(true);
+        }
+        info
+    }
+
+    fn describe_stored(&self, consumer: v1::Consumer) -> ApiResult {
+        let (spec, shards) = (consumer.spec.unwrap_or_default(), &consumer.shards);
+        let Some(first) = shards.first().filter(|_| shards.iter().all(|shard| !shard.silent)) else {
+            return Err(ApiError::new(
+                503,
+                10008,
+                "the stream's leader did not report the consumer's state",
+            ));
+        };
+        let sum = |field: fn(&v1::ConsumerShard) -> u64| shards.iter().map(field).sum::<u64>();
+        let handles = self
+            .nats
+            .deliveries
+            .of_consumer(&self.key(&spec.stream, &spec.name, Owner::Ordered));
+        let progress = Progress {
+            delivered: sum(|shard| shard.delivered),
+            last_sequence: first.first_undelivered.unwrap_or(first.next).saturating_sub(1),
+            remaining: sum(|shard| shard.backlog.unwrap_or(shard.tail.saturating_sub(shard.next))),
+            delivered_us: handles
+                .iter()
+                .filter_map(|handle| handle.progress.lock().delivered_us)
+                .max(),
+            waiting: handles.iter().map(|handle| handle.progress.lock().waiting).sum(),
+        };
+        let mut info = self.describe(&spec.stream, &ConsumerConfig::of(&spec), consumer.created_us, &progress);
+        let unacknowledged = sum(|shard| shard.pending.saturating_sub(shard.undelivered));
+        if first.acknowledged == 0 && first.dead_letters == 0 {
+            info["ack_floor"] = json!({ "consumer_seq": 0, "stream_seq": 0 });
+        } else if unacknowledged > 0 {
+            let floor = first.ack_floor.saturating_sub(1);
+            info["ack_floor"] = json!({ "consumer_seq": first.acknowledged.min(floor), "stream_seq": floor });
+        }
+        info["num_ack_pending"] = json!(unacknowledged);
+        info["num_redelivered"] = json!(sum(|shard| shard.redelivered));
+        if let remaining @ 1.. = pause_remaining_ns(spec.paused_until_us) {
+            (info["paused"], info["pause_remaining"]) = (json!(true), json!(remaining));
+        }
+        Ok(info)
+    }
+
+    pub async fn consumer_names(&self, stream: &str) -> ApiResult<Vec<String>> {
+        let mut names = self
+            .nats
+            .deliveries
+            .ordered_names(&self.key(stream, "", Owner::Ordered));
+        names.retain(|name| self.ordered(stream, name).is_some());
+        names.extend(
+            self.service()
+                .consumers
+                .consumer_names(self.context(), &self.access.namespace, stream)
+                .await?,
+        );
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Omits the consumers that have been deleted in the meantime.
+    pub async fn describe_consumers(&self, stream: &str, names: &[String]) -> ApiResult<Vec<Value>> {
+        let (mut infos, mut stored) = (Vec::new(), Vec::new());
+        for name in names {
+            match self.ordered(stream, name) {
+                Some(_) => infos.extend(self.consumer_info(stream, name).await),
+                None => stored.push(name),
+            }
+        }
+        let (Some(first), Some(last)) = (stored.first(), stored.last()) else {
+            return Ok(infos);
+        };
+        // A list counts the backlogs of all of its consumers in one scan.
+        let after = first[..first.len() - 1].to_owned();
+        let mut request = v1::ListConsumersRequest {
+            namespace: self.namespace(),
+            stream: stream.to_owned(),
+            after,
+            page_size: 0,
+        };
+        loop {
+            let page = self
+                .service()
+                .consumers
+                .list_consumers(self.context(), request.clone())
+                .await?;
+            for consumer in page.consumers {
+                if consumer
+                    .spec
+                    .as_ref()
+                    .is_some_and(|spec| stored.binary_search(&&spec.name).is_ok())
+                {
+                    infos.push(self.describe_stored(consumer)?);
+                }
+            }
+            if page.next.is_empty() || page.next >= **last {
+                return Ok(infos);
+            }
+            request.after = page.next;
+        }
+    }
+
+    pub(super) async fn list_consumers(&self, stream: &str, body: &[u8], names_only: bool) -> ApiResult {
+        let (request, names) = (ListRequest::parse(body)?, self.consumer_names(stream).await?);
+        if !request.subject.is_empty() {
+            return Err(ApiError::bad_request("subject is not supported in a list of consumers"));
+        }
+        let (page, mut response) = request.page(&names, names_only);
+        response["consumers"] = if names_only {
+            json!(page)
+        } else {
+            self.describe_consumers(stream, page).await?.into()
+        };
+        Ok(response)
+    }
+}

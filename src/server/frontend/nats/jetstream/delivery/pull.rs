@@ -1,0 +1,136 @@
+//! A waiting pull request.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use crate::frontend::nats::headers::HeaderBlock;
+use crate::frontend::nats::jetstream::consumer_config::ConsumerConfig;
+use crate::frontend::nats::jetstream::error::{ApiError, ApiResult};
+use crate::frontend::nats::jetstream::json::{Unknown, parse, reject_unknown};
+
+/// Bounds the work that a client can cause with a tiny heartbeat interval.
+const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PullRequest {
+    batch: u64,
+    max_bytes: Option<u64>,
+    expires: i64,
+    idle_heartbeat: u64,
+    no_wait: bool,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+/// A timer that fires after an interval without messages.
+pub(super) struct Heartbeat {
+    interval: Duration,
+    pub due: Option<Instant>,
+}
+
+impl Heartbeat {
+    /// An interval of 0 disables the timer.
+    pub fn new(interval_ns: u64) -> Self {
+        let interval = Duration::from_nanos(interval_ns).max(HEARTBEAT_INTERVAL_MIN);
+        Self {
+            interval,
+            due: (interval_ns > 0).then(|| Instant::now() + interval),
+        }
+    }
+
+    pub fn reset(&mut self, now: Instant) {
+        self.due = self.due.map(|_| now + self.interval);
+    }
+
+    pub fn fire(&mut self, now: Instant) -> bool {
+        let is_due = self.due.is_some_and(|due| due <= now);
+        if is_due {
+            self.reset(now);
+        }
+        is_due
+    }
+}
+
+pub(in crate::frontend::nats::jetstream) struct Pull {
+    pub reply: String,
+    pub no_wait: bool,
+    /// The messages and bytes that may still be sent.
+    pub messages: u64,
+    pub bytes: Option<u64>,
+    pub deadline: Option<Instant>,
+    pub(super) heartbeat: Heartbeat,
+    pub has_received: bool,
+    /// The consumer existed after this request arrived.
+    pub is_established: bool,
+    expires_ns: u64,
+}
+
+impl Pull {
+    pub fn parse(reply: String, body: &[u8]) -> ApiResult<Self> {
+        let request = match serde_json::from_slice(body) {
+            Ok(batch) => PullRequest {
+                batch,
+                ..PullRequest::default()
+            },
+            Err(_) => parse(body)?,
+        };
+        reject_unknown(&request.unknown, ApiError::bad_request)?;
+        // A client whose own timeout has almost passed can send a negative duration.
+        let expires_ns = u64::try_from(request.expires).unwrap_or(1);
+        if request.idle_heartbeat > expires_ns / 2 {
+            return Err(ApiError::bad_request("heartbeat value too large"));
+        }
+        Ok(Self {
+            reply,
+            no_wait: request.no_wait,
+            messages: request.batch.max(1),
+            bytes: request.max_bytes,
+            deadline: (expires_ns > 0).then(|| Instant::now() + Duration::from_nanos(expires_ns)),
+            heartbeat: Heartbeat::new(request.idle_heartbeat),
+            has_received: false,
+            is_established: false,
+            expires_ns,
+        })
+    }
+
+    /// Returns the status with which the consumer's settings reject the request.
+    pub fn rejection(&self, config: &ConsumerConfig) -> Option<String> {
+        let exceeds = |value: u64, max: u64| max > 0 && value > max;
+        if config.is_push() {
+            Some("409 Consumer is push based".to_owned())
+        } else if exceeds(self.messages, config.max_batch) {
+            Some(format!("409 Exceeded MaxRequestBatch of {}", config.max_batch))
+        } else if exceeds(self.expires_ns, config.max_expires) {
+            Some(format!(
+                "409 Exceeded MaxRequestExpires of {:?}",
+                Duration::from_nanos(config.max_expires)
+            ))
+        } else if exceeds(self.bytes.unwrap_or(0), config.max_bytes) {
+            Some(format!("409 Exceeded MaxRequestMaxBytes of {}", config.max_bytes))
+        } else {
+            None
+        }
+    }
+
+    /// Returns a final status with the unused part of the request, which clients need for their flow control.
+    pub fn status(&self, status: &str) -> HeaderBlock {
+        HeaderBlock::status(status)
+            .with_number("Nats-Pending-Messages", self.messages)
+            .with_number("Nats-Pending-Bytes", self.bytes.unwrap_or(0))
+    }
+
+    /// Returns the final status if the request is over. `is_drained` means that the consumer has nothing to deliver.
+    pub fn end(&self, now: Instant, is_drained: bool) -> Option<HeaderBlock> {
+        let stops_early = is_drained && self.no_wait;
+        if self.deadline.is_some_and(|deadline| deadline <= now) || (stops_early && self.has_received) {
+            Some(self.status("408 Request Timeout"))
+        } else if stops_early && self.deadline.is_none() {
+            Some(HeaderBlock::status("404 No Messages"))
+        } else {
+            None
+        }
+    }
+}

@@ -1,0 +1,513 @@
+//! Moves one consumer's messages to its pull requests or its deliver subject.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::pull::{Heartbeat, Pull};
+use super::push::FlowControl;
+use super::source::Source;
+use super::{Command, Handle, Key, Ordered, Owner, PULLS_MAX, Progress};
+use crate::base::{RetryClass, reason};
+use crate::bus::{Message, Publisher};
+use crate::frontend::nats::Nats;
+use crate::frontend::nats::headers::HeaderBlock;
+use crate::frontend::nats::jetstream::acks::subject_prefix;
+use crate::frontend::nats::jetstream::consumer_config::ConsumerConfig;
+use crate::frontend::nats::jetstream::json::{now_us, to_nanos};
+use crate::service::{OrderedReader, RequestContext, ServiceError, drained};
+use crate::wire::v1;
+
+/// Time after which the task of a stored consumer ends if no client pulls.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time between two checks that the subscribers still exist.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const DELETED: &str = "409 Consumer Deleted";
+
+/// What a task waits for after a round.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wait {
+    Nothing,
+    Messages,
+    Demand,
+    Retry,
+}
+
+pub(super) struct Task {
+    nats: Arc<Nats>,
+    pub key: Key,
+    pub handle: Arc<Handle>,
+    commands: mpsc::Receiver<Command>,
+    /// The caller for whom a stored consumer is looked up. `None` for an ordered consumer.
+    context: Option<RequestContext>,
+    source: Option<Source>,
+    config: ConsumerConfig,
+    ack_prefix: String,
+    progress: Progress,
+    pulls: VecDeque<Pull>,
+    reports: Vec<oneshot::Sender<()>>,
+    heartbeat: Heartbeat,
+    flow: Option<FlowControl>,
+    publisher: Publisher,
+    last_active: Instant,
+}
+
+impl Task {
+    fn new(nats: Arc<Nats>, key: Key, ordered: Option<Ordered>, stop: CancellationToken) -> Self {
+        let (sender, commands) = mpsc::channel(PULLS_MAX);
+        Self {
+            nats,
+            ack_prefix: format!("$JS.ACK.{}.{}", key.stream, key.name),
+            key,
+            handle: Arc::new(Handle {
+                commands: sender,
+                stop,
+                progress: Mutex::default(),
+                ordered,
+            }),
+            commands,
+            context: None,
+            source: None,
+            config: ConsumerConfig::default(),
+            progress: Progress::default(),
+            pulls: VecDeque::new(),
+            reports: Vec::new(),
+            heartbeat: Heartbeat::new(0),
+            flow: None,
+            publisher: Publisher::default(),
+            last_active: Instant::now(),
+        }
+    }
+
+    pub fn stored(nats: Arc<Nats>, key: Key, context: RequestContext) -> Self {
+        Self {
+            context: Some(context),
+            ..Self::new(nats, key, None, CancellationToken::new())
+        }
+    }
+
+    pub fn ordered(
+        nats: Arc<Nats>,
+        key: Key,
+        ordered: Ordered,
+        (reader, progress): (OrderedReader, Progress),
+        stop: CancellationToken,
+    ) -> Self {
+        let config = ordered.config.clone();
+        let mut task = Self {
+            source: Some(Source::Ordered(Box::new(reader))),
+            progress,
+            ..Self::new(nats, key, Some(ordered), stop)
+        };
+        *task.handle.progress.lock() = progress;
+        task.configure(config);
+        task
+    }
+
+    fn configure(&mut self, config: ConsumerConfig) {
+        self.config = config;
+        if self.is_push() {
+            self.heartbeat = Heartbeat::new(self.config.idle_heartbeat);
+            self.flow = self
+                .config
+                .flow_control
+                .then(|| FlowControl::new(&self.nats.bus, &self.key));
+        }
+    }
+
+    fn is_push(&self) -> bool {
+        self.config.is_push() && !matches!(self.key.owner, Owner::Credential(_))
+    }
+
+    fn has_subscriber(&self) -> bool {
+        self.is_push()
+            && self
+                .nats
+                .bus
+                .has_interest(&self.key.namespace, &self.config.deliver_subject)
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.publisher.is_congested() || self.flow.as_ref().is_some_and(FlowControl::is_stalled)
+    }
+
+    pub async fn run(mut self) {
+        loop {
+            while self.pulls.len() <= PULLS_MAX
+                && let Ok(command) = self.commands.try_recv()
+            {
+                self.accept(command);
+            }
+            if *self.nats.draining.borrow() {
+                self.end_pulls(|_| Some(HeaderBlock::status("409 Server Shutdown")));
+            }
+            if self.try_exit() {
+                return;
+            }
+            let wait = self.round().await.unwrap_or_else(|error| self.recover(&error));
+            self.send_statuses(wait == Wait::Messages);
+            self.progress.waiting = self.pulls.len();
+            *self.handle.progress.lock() = self.progress;
+            self.reports.clear();
+            if let Err(error) = self.wait(wait).await
+                && self.recover(&error) == Wait::Retry
+            {
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    fn accept(&mut self, command: Command) {
+        match command {
+            Command::Pull(pull) if self.pulls.len() >= PULLS_MAX => self.nats.respond(
+                &self.key.namespace,
+                &pull.reply,
+                HeaderBlock::status("409 Exceeded MaxWaiting"),
+                &[],
+            ),
+            Command::Pull(pull) => self.pulls.push_back(pull),
+            Command::Report(report) => self.reports.push(report),
+        }
+    }
+
+    fn idle_deadline(&self) -> Instant {
+        let is_ordered = self.key.owner == Owner::Ordered;
+        self.last_active
+            + if is_ordered {
+                Duration::from_nanos(self.config.inactive_threshold)
+            } else {
+                IDLE_TIMEOUT
+            }
+    }
+
+    /// Unregisters the task if it was stopped or is idle.
+    fn try_exit(&mut self) -> bool {
+        if !self.pulls.is_empty() || self.key.owner == Owner::Push || self.has_subscriber() {
+            self.last_active = Instant::now();
+        }
+        let is_stopped = self.handle.stop.is_cancelled();
+        if is_stopped {
+            self.end_pulls(|_| Some(HeaderBlock::status(DELETED)));
+        } else if Instant::now() < self.idle_deadline() {
+            return false;
+        }
+        let mut handles = self.nats.deliveries.0.lock();
+        if !is_stopped && !self.commands.is_empty() {
+            return false;
+        }
+        if handles
+            .get(&self.key)
+            .is_some_and(|handle| Arc::ptr_eq(handle, &self.handle))
+        {
+            handles.remove(&self.key);
+        }
+        true
+    }
+
+    /// Ends the pull requests for which `status` returns a final status.
+    fn end_pulls(&mut self, mut status: impl FnMut(&Pull) -> Option<HeaderBlock>) {
+        self.pulls.retain(|pull| {
+            let Some(status) = status(pull) else { return true };
+            self.nats.respond(&self.key.namespace, &pull.reply, status, &[]);
+            false
+        });
+    }
+
+    /// Looks up a stored consumer if its cached settings are missing or outdated, or would reject a request.
+    async fn bind(&mut self) -> Result<(), ServiceError> {
+        let Some(context) = &self.context else { return Ok(()) };
+        let is_rejected = |pull: &Pull| !pull.is_established && pull.rejection(&self.config).is_some();
+        let is_current =
+            self.source.as_ref().is_some_and(|source| !source.is_outdated()) && !self.pulls.iter().any(is_rejected);
+        if is_current || (self.pulls.is_empty() && self.key.owner != Owner::Push) {
+            return Ok(());
+        }
+        self.source = None;
+        let Key {
+            namespace,
+            stream,
+            name,
+            ..
+        } = &self.key;
+        let consumer = self
+            .nats
+            .service
+            .delivery
+            .bind(context.clone(), namespace, stream, name)
+            .await?;
+        self.ack_prefix = subject_prefix(&consumer);
+        self.configure(ConsumerConfig::of(&consumer.spec()));
+        let (puller, delivered) = consumer.into_puller().await?;
+        (self.source, self.progress.delivered) = (Some(Source::Stored(Box::new(puller))), delivered);
+        Ok(())
+    }
+
+    /// Removes the requests that cannot be served, and returns the number of messages that can be sent.
+    fn demand(&mut self) -> u64 {
+        let (mut waiting, mut messages) = (0, 0u64);
+        self.pulls.retain(|pull| {
+            let excess = || (waiting >= self.config.max_waiting).then(|| "409 Exceeded MaxWaiting".to_owned());
+            if !pull.is_established
+                && let Some(status) = pull.rejection(&self.config).or_else(excess)
+            {
+                self.nats
+                    .respond(&self.key.namespace, &pull.reply, HeaderBlock::status(&status), &[]);
+                return false;
+            }
+            let has_subscriber = self.nats.bus.has_interest(&self.key.namespace, &pull.reply);
+            if has_subscriber {
+                (waiting, messages) = (waiting + 1, messages.saturating_add(pull.messages));
+            }
+            has_subscriber
+        });
+        if self.has_subscriber() {
+            messages = u64::MAX;
+        } else if let Some(flow) = &self.flow {
+            flow.reset();
+        }
+        if self.is_blocked() { 0 } else { messages }
+    }
+
+    /// Delivers one page of messages.
+    async fn round(&mut self) -> Result<Wait, ServiceError> {
+        self.bind().await?;
+        let demand = self.demand();
+        let must_count = self.key.owner == Owner::Ordered && !self.reports.is_empty();
+        let Some(mut source) = self.source.take_if(|_| demand > 0 || must_count) else {
+            return Ok(Wait::Demand);
+        };
+        let filled = source.fill(demand).await;
+        let wait = if demand == 0 {
+            Wait::Demand
+        } else if filled.is_err() || source.is_outdated() {
+            Wait::Nothing
+        } else {
+            self.pulls.iter_mut().for_each(|pull| pull.is_established = true);
+            self.send_page(&mut source)
+        };
+        self.progress.remaining = source.remaining();
+        let finished = source.finish().await;
+        self.source = Some(source);
+        filled.and(finished).map(|()| wait)
+    }
+
+    fn send_page(&mut self, source: &mut Source) -> Wait {
+        if source.peek().is_none() {
+            return Wait::Messages;
+        }
+        // Requests can expire while the page is claimed.
+        let (now, mut reply, namespace, stream) = (
+            Instant::now(),
+            String::new(),
+            self.key.namespace.clone(),
+            self.key.stream.clone(),
+        );
+        self.end_pulls(|pull| pull.end(now, false));
+        let time_us = now_us();
+        while let Some(v1::Delivery {
+            message: Some(stored),
+            attempt,
+            ..
+        }) = source.peek()
+            && let Some(content) = &stored.message
+        {
+            let pending = source.remaining().saturating_sub(u64::from(*attempt == 1));
+            reply.clone_from(&self.ack_prefix);
+            for number in [
+                (*attempt).into(),
+                stored.sequence,
+                self.progress.delivered + 1,
+                to_nanos(stored.append_time_us),
+                pending,
+            ] {
+                reply.extend([".", itoa::Buffer::new().format(number)]);
+            }
+            if self.key.owner != Owner::Ordered {
+                // Some versions of async-nats require a final token in the long form of the subject.
+                reply.push_str("._");
+            }
+            let (mut headers, mut payload) = (HeaderBlock::of(content), &content.payload[..]);
+            if self.config.headers_only {
+                (headers, payload) = (headers.with_number("Nats-Msg-Size", payload.len() as u64), &[]);
+            }
+            let headers = &headers.finish();
+            let message = Message {
+                namespace: &namespace,
+                subject: "",
+                reply: &reply,
+                stream: &stream,
+                stored_subject: &content.subject,
+                headers,
+                payload,
+            };
+            let size = (content.subject.len() + reply.len() + headers.len() + payload.len()) as u64;
+            if self.is_push() {
+                if !self.push(&message, size, now) {
+                    return Wait::Retry;
+                }
+            } else if !self.answer_pull(&message, size, now) {
+                break;
+            }
+            self.progress.delivered += 1;
+            self.progress.delivered_us = Some(time_us);
+            self.progress.last_sequence = self.progress.last_sequence.max(stored.sequence);
+            source.advance();
+        }
+        Wait::Nothing
+    }
+
+    /// Returns `false` if no subscriber accepted the message.
+    fn push(&mut self, message: &Message<'_>, size: u64, now: Instant) -> bool {
+        let (bus, subject) = (&self.nats.bus, &self.config.deliver_subject);
+        if bus.publish_in_cluster(&Message { subject, ..*message }, &mut self.publisher) == 0 {
+            return false;
+        }
+        self.heartbeat.reset(now);
+        if let Some(flow) = &mut self.flow
+            && flow.record(size)
+        {
+            let headers = &HeaderBlock::status("100 FlowControl Request").finish();
+            let request = Message {
+                namespace: message.namespace,
+                subject,
+                reply: flow.reply_subject(),
+                headers,
+                ..Message::default()
+            };
+            bus.publish_in_cluster(&request, &mut self.publisher);
+        }
+        true
+    }
+
+    /// Sends a message to the next request in turn. Returns `false` if no request accepted it.
+    fn answer_pull(&mut self, message: &Message<'_>, size: u64, now: Instant) -> bool {
+        let end = |pull: &Pull, status| {
+            self.nats
+                .respond(message.namespace, &pull.reply, pull.status(status), &[])
+        };
+        while let Some(mut pull) = self.pulls.pop_front() {
+            if pull.bytes.is_some_and(|bytes| bytes < size) {
+                end(&pull, "409 Message Size Exceeds MaxBytes");
+            } else if self.nats.bus.publish_in_cluster(
+                &Message {
+                    subject: &pull.reply,
+                    ..*message
+                },
+                &mut self.publisher,
+            ) > 0
+            {
+                (pull.messages, pull.bytes, pull.has_received) =
+                    (pull.messages - 1, pull.bytes.map(|bytes| bytes - size), true);
+                pull.heartbeat.reset(now);
+                match (pull.messages, pull.bytes) {
+                    (_, Some(0)) | (0, None) => {}
+                    (0, Some(_)) => end(&pull, "409 Batch Completed"),
+                    (1.., _) => self.pulls.push_back(pull),
+                }
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Ends the requests that are over, and sends the heartbeats that are due.
+    fn send_statuses(&mut self, is_drained: bool) {
+        let now = Instant::now();
+        self.end_pulls(|pull| pull.end(now, is_drained));
+        let heartbeat = |subject: &str| {
+            let mut status = HeaderBlock::status("100 Idle Heartbeat")
+                .with_number("Nats-Last-Consumer", self.progress.delivered)
+                .with_number("Nats-Last-Stream", self.progress.last_sequence);
+            if let Some(flow) = self.flow.as_ref().filter(|flow| flow.is_stalled()) {
+                status = status.with("Nats-Consumer-Stalled", flow.reply_subject());
+            }
+            self.nats.respond(&self.key.namespace, subject, status, &[]);
+        };
+        for pull in &mut self.pulls {
+            if pull.heartbeat.fire(now) {
+                heartbeat(&pull.reply);
+            }
+        }
+        if self.heartbeat.fire(now) {
+            heartbeat(&self.config.deliver_subject);
+        }
+    }
+
+    fn recover(&mut self, error: &ServiceError) -> Wait {
+        tracing::debug!(
+            stream = self.key.stream,
+            consumer = self.key.name,
+            error = error.message,
+            "cannot deliver messages"
+        );
+        let was_bound = self.context.is_some() && self.source.take().is_some();
+
+        if error.retry != RetryClass::CannotWork {
+            return Wait::Retry;
+        }
+        let is_missing = matches!(
+            error.reason,
+            reason::CONSUMER_NOT_FOUND | reason::STREAM_NOT_FOUND | reason::STREAM_REMOVED
+        );
+        self.end_pulls(|pull| match (is_missing, pull.is_established) {
+            (true, true) => Some(HeaderBlock::status(DELETED)),
+            // The request may be for a new consumer with the same name.
+            (true, false) if was_bound => None,
+            (true, false) => Some(HeaderBlock::status("503")),
+            (false, _) => Some(HeaderBlock::status(&format!("400 {}", error.message))),
+        });
+        if !matches!(self.key.owner, Owner::Credential(_)) {
+            self.handle.stop.cancel();
+        }
+        Wait::Nothing
+    }
+
+    async fn wait(&mut self, wait: Wait) -> Result<(), ServiceError> {
+        if wait == Wait::Nothing {
+            tokio::task::yield_now().await;
+            return Ok(());
+        }
+        let timers = self
+            .pulls
+            .iter()
+            .flat_map(|pull| [pull.deadline, pull.heartbeat.due])
+            .chain([self.heartbeat.due]);
+        let limit = if wait == Wait::Retry {
+            RETRY_DELAY
+        } else {
+            CHECK_INTERVAL
+        };
+        let idle = self.idle_deadline().max(Instant::now() + Duration::from_millis(10));
+        let deadline = timers.flatten().fold(idle.min(Instant::now() + limit), Instant::min);
+        let (is_push, mut draining) = (self.is_push(), self.nats.draining.clone());
+        let ready = async {
+            match (wait, &mut self.source, &self.flow) {
+                (Wait::Messages, Some(source), _) => return source.wait().await,
+                (Wait::Demand, ..) if self.publisher.is_congested() => self.publisher.drained().await,
+                (Wait::Demand, _, Some(flow)) if flow.is_stalled() => flow.answered().await,
+                (Wait::Demand, ..) if is_push => {
+                    self.nats
+                        .bus
+                        .wait_for_interest(&self.key.namespace, &self.config.deliver_subject)
+                        .await
+                }
+                _ => std::future::pending().await,
+            }
+            Ok(())
+        };
+        tokio::select! {
+            result = ready => result?,
+            Some(command) = self.commands.recv() => self.accept(command),
+            () = sleep_until(deadline) => self.source.iter_mut().for_each(Source::drop_read_ahead),
+            () = self.handle.stop.cancelled() => {}
+            () = drained(&mut draining), if !self.pulls.is_empty() => {}
+        }
+        Ok(())
+    }
+}

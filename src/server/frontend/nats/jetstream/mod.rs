@@ -1,0 +1,181 @@
+//! The JetStream API, as calls to the service.
+
+mod acks;
+mod api;
+mod consumer_config;
+mod consumers;
+mod delivery;
+mod error;
+mod get;
+pub mod import;
+mod json;
+mod publish;
+mod stream_config;
+mod streams;
+mod supervisor;
+
+use std::sync::{Arc, OnceLock};
+
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use self::acks::Acks;
+pub(super) use self::api::Account;
+use self::api::Request;
+pub(super) use self::delivery::Deliveries;
+pub(super) use self::publish::PublishReceipt;
+use self::publish::Publishes;
+pub(super) use self::supervisor::supervise;
+use super::Nats;
+use super::client::Client;
+use super::headers::HeaderBlock;
+use crate::bus::{Message, Publisher};
+use crate::service::StreamView;
+
+/// Maximum number of API requests in progress for one connection. At the limit, the connection stops reading.
+const REQUESTS_MAX: usize = 256;
+
+impl Nats {
+    /// Sends a response, unless `subject` is empty.
+    fn respond(&self, namespace: &str, subject: &str, headers: HeaderBlock, payload: &[u8]) {
+        if !subject.is_empty() {
+            let message = Message {
+                namespace,
+                subject,
+                headers: &headers.finish(),
+                payload,
+                ..Message::default()
+            };
+            self.bus.publish_in_cluster(&message, &mut Publisher::default());
+        }
+    }
+}
+
+/// The client on whose behalf publishes and acks are in flight.
+///
+/// An API request must observe the earlier writes of its connection. Each write holds the current `Caller`, and a
+/// request replaces it and waits until it is dropped.
+pub(super) struct Caller {
+    nats: Arc<Nats>,
+    client: Arc<Client>,
+    dropped: CancellationToken,
+    /// Keeps the next caller alive, so that later requests also wait for this caller's writes.
+    next: OnceLock<Arc<Caller>>,
+}
+
+impl Caller {
+    fn new(nats: Arc<Nats>, client: Arc<Client>) -> Arc<Self> {
+        Arc::new(Self {
+            nats,
+            client,
+            dropped: CancellationToken::new(),
+            next: OnceLock::new(),
+        })
+    }
+
+    fn respond(&self, reply: &str, payload: &[u8]) {
+        self.nats
+            .respond(&self.client.access.namespace, reply, HeaderBlock::default(), payload);
+    }
+
+    pub fn no_responders(&self, reply: &str, subject: &str) {
+        if self.client.options.no_responders == Some(true) {
+            let status = HeaderBlock::status("503").with("Nats-Subject", subject);
+            self.nats.respond(&self.client.access.namespace, reply, status, &[]);
+        }
+    }
+}
+
+impl Drop for Caller {
+    fn drop(&mut self) {
+        self.dropped.cancel();
+    }
+}
+
+/// The JetStream state of one connection. It collects the operations of one read, and submits them together.
+pub(super) struct Session {
+    caller: Arc<Caller>,
+    publishes: Publishes,
+    acks: Acks,
+    request: Option<Request>,
+    requests: Arc<Semaphore>,
+}
+
+impl Session {
+    pub fn new(nats: Arc<Nats>, client: Arc<Client>) -> Self {
+        Self {
+            caller: Caller::new(nats, client),
+            publishes: Publishes::default(),
+            acks: Acks::default(),
+            request: None,
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+        }
+    }
+
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Takes a message if it is addressed to JetStream. The service checks its permissions.
+    pub fn intercept(&mut self, message: &Message<'_>) -> bool {
+        let Some(subject) = message.subject.strip_prefix("$JS.") else {
+            return false;
+        };
+        let bus = &self.caller.nats.bus;
+        let in_own_domain = || subject.strip_prefix(&bus.hello().cluster)?.strip_prefix(".API.");
+        if let Some(ack) = subject.strip_prefix("ACK.") {
+            self.acks.add(&self.caller, ack, message);
+        } else if let Some(call) = subject.strip_prefix("API.").or_else(in_own_domain) {
+            self.request = Some(Request {
+                call: call.to_owned(),
+                reply: message.reply.to_owned(),
+                body: message.payload.to_vec(),
+            });
+        } else if !subject.starts_with("FC.") {
+            return false;
+        }
+        // Flow control replies go to the node that runs the consumer. Others are published only for tracing tools.
+        if self.caller.client.access.is_open() || subject.starts_with("FC.") {
+            bus.publish_in_cluster(message, &mut Publisher::default());
+        }
+        true
+    }
+
+    pub fn store(&mut self, stream: Arc<StreamView>, message: &Message<'_>) {
+        self.publishes.add(&self.caller, stream, message);
+    }
+
+    /// Returns `true` if [`flush`](Self::flush) must be called before the next operation.
+    pub fn has_request(&self) -> bool {
+        self.request.is_some()
+    }
+
+    /// Submits the collected operations. Waits only if a queue is full.
+    pub async fn flush(&mut self) {
+        self.publishes.flush(&self.caller).await;
+        self.acks.flush(&self.caller).await;
+        let Some(request) = self.request.take() else { return };
+        let (nats, client) = (self.caller.nats.clone(), self.caller.client.clone());
+        let permit = self.requests.clone().acquire_owned().await;
+        let earlier_writes = request.observes_writes().then(|| {
+            let previous = std::mem::replace(&mut self.caller, Caller::new(nats.clone(), client.clone()));
+            previous.next.get_or_init(|| self.caller.clone());
+            previous.dropped.clone()
+        });
+        self.caller
+            .nats
+            .tasks
+            .spawn_cancellable("JetStream request", async move {
+                if let Some(earlier_writes) = earlier_writes {
+                    earlier_writes.cancelled().await;
+                }
+                Account {
+                    nats: &nats,
+                    access: &client.access,
+                }
+                .handle(request)
+                .await;
+                drop(permit);
+            });
+    }
+}

@@ -1,0 +1,380 @@
+//! Maps JetStream's stream configuration to and from a [`v1::StreamSpec`].
+
+use serde::{Deserialize, Serialize};
+
+use super::error::{ApiError, ApiResult};
+use super::json::{
+    Metadata, Unknown, apply_overrides, from_limit, is_default, limit, reject_unknown, saturate, save_overrides,
+    to_micros, to_nanos, user_metadata,
+};
+use crate::model::instruction::EXPIRE_DELETE_MARKERS;
+use crate::model::limits::{DUPLICATE_WINDOW_DEFAULT_US, MESSAGE_BYTES_MAX};
+use crate::wire::{spec, v1};
+
+/// The native size limit also counts the subject, so it is set this much higher. The frontend checks the exact limit.
+const MESSAGE_SIZE_MARGIN: u64 = 1_024;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Retention {
+    #[default]
+    Limits,
+    Interest,
+    Workqueue,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Discard {
+    #[default]
+    Old,
+    New,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Storage {
+    #[default]
+    File,
+    Memory,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Compression {
+    #[default]
+    None,
+    S2,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Transform {
+    pub src: String,
+    pub dest: String,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Source {
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub filter_subject: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub subject_transforms: Vec<Transform>,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+/// Durations are in nanoseconds.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct StreamConfig {
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub description: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub subjects: Vec<String>,
+    pub retention: Retention,
+    pub max_consumers: i64,
+    pub max_msgs: i64,
+    pub max_bytes: i64,
+    pub max_age: u64,
+    pub max_msgs_per_subject: i64,
+    pub max_msg_size: i64,
+    pub discard: Discard,
+    #[serde(skip_serializing_if = "is_default")]
+    pub discard_new_per_subject: bool,
+    pub storage: Storage,
+    pub compression: Compression,
+    pub num_replicas: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    pub no_ack: bool,
+    pub duplicate_window: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub sources: Vec<Source>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub subject_transform: Option<Transform>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub first_seq: u64,
+    pub allow_direct: bool,
+    pub mirror_direct: bool,
+    pub sealed: bool,
+    pub deny_delete: bool,
+    pub deny_purge: bool,
+    pub allow_rollup_hdrs: bool,
+    pub allow_msg_ttl: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub subject_delete_marker_ttl: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub metadata: Metadata,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+impl Transform {
+    fn derive(filter: &str, subject: &str) -> Self {
+        let mut wildcards = 0;
+        let tokens = subject.split('.').map(|token| {
+            wildcards += u32::from(token == "*");
+            if token == "*" {
+                format!("{{{{wildcard({wildcards})}}}}")
+            } else {
+                token.to_owned()
+            }
+        });
+        Self {
+            src: filter.to_owned(),
+            dest: tokens.collect::<Vec<_>>().join("."),
+            unknown: Unknown::new(),
+        }
+    }
+
+    fn to_native(&self) -> ApiResult<v1::SubjectTransform> {
+        reject_unknown(&self.unknown, ApiError::bad_stream)?;
+        let (mut tokens, mut next) = (Vec::new(), 1);
+        for token in self.dest.split('.') {
+            let function = token.replace(' ', "").to_lowercase();
+            if function == format!("{{{{wildcard({next})}}}}") || function == format!("${next}") {
+                next += 1;
+                tokens.push("*");
+            } else if token.contains("{{")
+                || token
+                    .strip_prefix('$')
+                    .is_some_and(|index| index.parse::<u32>().is_ok())
+            {
+                return Err(ApiError::bad_stream(format!(
+                    "subject_transform: {token} is not supported; use each wildcard once, in its original order"
+                )));
+            } else {
+                tokens.push(token);
+            }
+        }
+        Ok(v1::SubjectTransform {
+            filter: self.src.clone(),
+            subject: tokens.join("."),
+        })
+    }
+}
+
+impl Source {
+    fn derive(source: &v1::StreamSource) -> Self {
+        let mut derived = Self {
+            name: source.stream.clone(),
+            ..Self::default()
+        };
+        if source.subject.is_empty() {
+            derived.filter_subject.clone_from(&source.filter);
+        } else {
+            derived
+                .subject_transforms
+                .push(Transform::derive(&source.filter, &source.subject));
+        }
+        derived
+    }
+
+    fn to_native(&self) -> ApiResult<Vec<v1::StreamSource>> {
+        reject_unknown(&self.unknown, |text| ApiError::bad_stream(format!("sources: {text}")))?;
+        let source = |filter, subject| v1::StreamSource {
+            cluster: String::new(),
+            stream: self.name.clone(),
+            filter,
+            subject,
+        };
+        if self.subject_transforms.is_empty() {
+            return Ok(vec![source(self.filter_subject.clone(), String::new())]);
+        }
+        if !self.filter_subject.is_empty() {
+            return Err(ApiError::bad_stream(
+                "sources: filter_subject cannot be combined with subject_transforms",
+            ));
+        }
+        self.subject_transforms
+            .iter()
+            .map(|transform| {
+                transform
+                    .to_native()
+                    .map(|native| source(native.filter, native.subject))
+            })
+            .collect()
+    }
+}
+
+impl StreamConfig {
+    /// Returns the configuration that NATS clients see.
+    pub fn of(spec: &v1::StreamSpec) -> Self {
+        apply_overrides(Self::derive(spec), &spec.metadata)
+    }
+
+    fn derive(spec: &v1::StreamSpec) -> Self {
+        let limits = spec.limits.unwrap_or_default();
+        Self {
+            name: spec.name.clone(),
+            description: spec.description.clone(),
+            subjects: spec.subjects.clone(),
+            retention: match spec.retention() {
+                v1::RetentionPolicy::Unspecified | v1::RetentionPolicy::Limits => Retention::Limits,
+                v1::RetentionPolicy::Interest => Retention::Interest,
+                v1::RetentionPolicy::WorkQueue => Retention::Workqueue,
+            },
+            max_consumers: -1,
+            max_msgs: from_limit(limits.max_messages),
+            max_bytes: from_limit(limits.max_bytes),
+            max_age: to_nanos(limits.max_age_us()),
+            max_msgs_per_subject: from_limit(Some(spec.max_per_subject.into())),
+            max_msg_size: from_limit(limits.max_message_bytes.map(u64::from)),
+            discard: if limits.discard() == v1::DiscardPolicy::New {
+                Discard::New
+            } else {
+                Discard::Old
+            },
+            discard_new_per_subject: spec.discard_new_per_subject,
+            num_replicas: spec.replicas,
+            duplicate_window: to_nanos(spec.duplicate_window_us()),
+            sources: spec
+                .sources
+                .iter()
+                .filter(|source| source.cluster.is_empty())
+                .map(Source::derive)
+                .collect(),
+            subject_transform: spec
+                .transform
+                .as_ref()
+                .map(|native| Transform::derive(&native.filter, &native.subject)),
+            first_seq: spec.first_sequence,
+            allow_direct: true,
+            sealed: spec.sealed,
+            deny_delete: spec.deny_delete,
+            deny_purge: spec.deny_purge,
+            allow_rollup_hdrs: spec.allow_rollup,
+            allow_msg_ttl: spec.allow_ttl,
+            subject_delete_marker_ttl: to_nanos(spec.delete_marker_ttl_us()),
+            metadata: user_metadata(&spec.metadata),
+            ..Self::default()
+        }
+    }
+
+    /// Rejects unsupported settings, and fills in the defaults of nats-server.
+    fn normalise(&mut self) -> ApiResult<()> {
+        self.unknown
+            .retain(|name, value| name != "persist_mode" || value != "default");
+        reject_unknown(&self.unknown, ApiError::bad_stream)?;
+        for (name, is_set) in [
+            ("max_consumers", self.max_consumers > 0),
+            ("mirror_direct", self.mirror_direct),
+        ] {
+            if is_set {
+                return Err(ApiError::bad_stream(format!("{name} is not supported")));
+            }
+        }
+        for value in [
+            &mut self.max_consumers,
+            &mut self.max_msgs,
+            &mut self.max_bytes,
+            &mut self.max_msgs_per_subject,
+            &mut self.max_msg_size,
+        ] {
+            *value = from_limit(limit(*value));
+        }
+        if self.subjects.is_empty() && self.sources.is_empty() {
+            self.subjects.push(self.name.clone());
+        }
+        let window_max = if self.max_age > 0 { self.max_age } else { u64::MAX };
+        if self.duplicate_window == 0 {
+            self.duplicate_window = to_nanos(DUPLICATE_WINDOW_DEFAULT_US).min(window_max);
+        }
+        self.allow_msg_ttl |= self.subject_delete_marker_ttl > 0;
+        self.num_replicas = self.num_replicas.max(1);
+        self.metadata = user_metadata(&self.metadata);
+        Ok(())
+    }
+
+    /// Returns the native settings. Those that JetStream does not have are taken from `base`.
+    pub fn into_spec(mut self, base: &v1::StreamSpec) -> ApiResult<v1::StreamSpec> {
+        self.normalise()?;
+        let mut sources: Vec<_> = base
+            .sources
+            .iter()
+            .filter(|source| !source.cluster.is_empty())
+            .cloned()
+            .collect();
+        for source in &self.sources {
+            sources.extend(source.to_native()?);
+        }
+        let mut metadata = base.metadata.clone();
+        metadata.retain(|key, _| key.starts_with("mainstem."));
+        metadata.extend(self.metadata.clone());
+        if self.subject_delete_marker_ttl > 0 {
+            // In NATS, this TTL does not apply to the delete markers that clients write.
+            metadata
+                .entry(EXPIRE_DELETE_MARKERS.to_owned())
+                .or_insert("false".to_owned());
+        }
+        let max_message_bytes = if self.max_msg_size == Self::of(base).max_msg_size {
+            base.limits.unwrap_or_default().max_message_bytes
+        } else {
+            limit(self.max_msg_size).map(|size| saturate((size + MESSAGE_SIZE_MARGIN).min(MESSAGE_BYTES_MAX as u64)))
+        };
+        let spec = v1::StreamSpec {
+            name: self.name.clone(),
+            description: self.description.clone(),
+            // A native stream needs a subject. NATS clients cannot store messages under this prefix.
+            subjects: if self.subjects.is_empty() {
+                vec![format!("$JS.SOURCED.{}", self.name)]
+            } else {
+                self.subjects.clone()
+            },
+            replicas: self.num_replicas,
+            limits: Some(v1::Limits {
+                max_age_us: to_micros(self.max_age),
+                max_bytes: limit(self.max_bytes),
+                max_messages: limit(self.max_msgs),
+                max_message_bytes,
+                discard: match self.discard {
+                    Discard::Old => v1::DiscardPolicy::Old.into(),
+                    Discard::New => v1::DiscardPolicy::New.into(),
+                },
+            }),
+            duplicate_window_us: to_micros(self.duplicate_window),
+            metadata,
+            sources,
+            retention: match self.retention {
+                Retention::Limits => v1::RetentionPolicy::Limits.into(),
+                Retention::Interest => v1::RetentionPolicy::Interest.into(),
+                Retention::Workqueue => v1::RetentionPolicy::WorkQueue.into(),
+            },
+            max_per_subject: limit(self.max_msgs_per_subject).map_or(0, saturate),
+            sealed: self.sealed,
+            deny_delete: self.deny_delete,
+            deny_purge: self.deny_purge,
+            discard_new_per_subject: self.discard_new_per_subject,
+            first_sequence: self.first_seq,
+            transform: self.subject_transform.as_ref().map(Transform::to_native).transpose()?,
+            allow_ttl: self.allow_msg_ttl,
+            delete_marker_ttl_us: to_micros(self.subject_delete_marker_ttl),
+            allow_rollup: self.allow_rollup_hdrs,
+            ..base.clone()
+        };
+        let mut spec = spec::normalise(&spec)
+            .map_err(|error| ApiError::bad_stream(format!("{}: {}", nats_name(&error.field), error.problem)))?;
+        save_overrides(&self, &Self::derive(&spec), &mut spec.metadata);
+        Ok(spec)
+    }
+}
+
+/// Returns JetStream's name for a native setting.
+fn nats_name(field: &str) -> &str {
+    match field {
+        "max_per_subject" => "max_msgs_per_subject",
+        "replicas" => "num_replicas",
+        "transform" => "subject_transform",
+        "allow_rollup" => "allow_rollup_hdrs",
+        "first_sequence" => "first_seq",
+        "limits.max_age_us" => "max_age (in microseconds)",
+        "duplicate_window_us" => "duplicate_window (in microseconds)",
+        "delete_marker_ttl_us" => "subject_delete_marker_ttl (in microseconds)",
+        other => other,
+    }
+}

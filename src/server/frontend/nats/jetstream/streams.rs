@@ -1,0 +1,405 @@
+//! The stream requests of the JetStream API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::api::{Account, ListRequest};
+use super::error::{ApiError, ApiResult};
+use super::json::{Unknown, ZERO_TIME, format_time, now_us, parse, reject_unknown, to_nanos};
+use super::stream_config::StreamConfig;
+use crate::base::reason;
+use crate::model::subject::texts_overlap;
+use crate::service::{Permission, ServiceError, StreamView, Subjects, require_one_shard};
+use crate::wire::v1::purge_stream_request::Upto;
+use crate::wire::{spec, v1};
+
+/// Maximum number of subjects that a stream info lists.
+const SUBJECTS_MAX: usize = 100_000;
+/// Counting subjects needs a scan, so larger streams omit `num_subjects`.
+const COUNTED_MESSAGES_MAX: u64 = 10_000;
+/// Listing deleted messages needs a scan too, and some clients always request it. Larger streams omit the list.
+const LISTED_SEQUENCES_MAX: u64 = 100_000;
+const LISTED_BYTES_MAX: u64 = 16 << 20;
+/// Time limit for the counts that need a leader. The rest of a stream info is available without one.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct InfoRequest {
+    subjects_filter: String,
+    deleted_details: bool,
+    offset: usize,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PurgeRequest {
+    filter: String,
+    seq: u64,
+    keep: u64,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DeleteMessageRequest {
+    seq: u64,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+fn parse_config(name: &str, body: &[u8]) -> ApiResult<StreamConfig> {
+    let config: StreamConfig = parse(body)?;
+    if config.name != name {
+        return Err(ApiError::new(
+            400,
+            10056,
+            "stream name in subject does not match request",
+        ));
+    }
+    Ok(config)
+}
+
+impl Account<'_> {
+    pub(super) async fn create_stream(&self, name: &str, body: &[u8]) -> ApiResult {
+        let base = v1::StreamSpec {
+            namespace: self.namespace(),
+            ..v1::StreamSpec::default()
+        };
+        let request = v1::CreateStreamRequest {
+            spec: Some(parse_config(name, body)?.into_spec(&base)?),
+            ..Default::default()
+        };
+        let created = self.service().streams.create_stream(self.context(), request).await?;
+        self.nats.sync_nodes().await;
+        let mut info = self.describe_stream(&created.stream.unwrap_or_default()).await;
+        info["did_create"] = json!(true);
+        Ok(info)
+    }
+
+    pub(super) async fn update_stream(&self, name: &str, body: &[u8]) -> ApiResult {
+        let config = parse_config(name, body)?;
+        self.service().catch_up().await?;
+        let current = self.stream(name).await?;
+        let (old, new) = (&current.spec, config.into_spec(&current.spec)?);
+        for (field, is_changed) in [
+            ("retention", old.retention != new.retention),
+            ("max_msgs_per_subject", old.max_per_subject != new.max_per_subject),
+            ("first_seq", old.first_sequence != new.first_sequence),
+            ("subject_transform", old.transform != new.transform),
+        ] {
+            if is_changed {
+                return Err(ApiError::bad_stream(format!("{field} cannot be updated")));
+            }
+        }
+        let request = v1::UpdateStreamRequest {
+            spec: Some(new),
+            update_mask: Some(prost_types::FieldMask {
+                paths: spec::UPDATABLE.iter().map(ToString::to_string).collect(),
+            }),
+            stream_id: current.id.to_string(),
+            ..Default::default()
+        };
+        let updated = self.service().streams.update_stream(self.context(), request).await?;
+        self.nats.sync_nodes().await;
+        Ok(self.describe_stream(&updated.stream.unwrap_or_default()).await)
+    }
+
+    pub(super) async fn delete_stream(&self, name: &str) -> ApiResult {
+        let request = v1::DeleteStreamRequest {
+            namespace: self.namespace(),
+            name: name.to_owned(),
+            ..Default::default()
+        };
+        self.service().streams.delete_stream(self.context(), request).await?;
+        self.nats.sync_nodes().await;
+        Ok(json!({ "success": true }))
+    }
+
+    pub(super) async fn stream_info(&self, name: &str, body: &[u8]) -> ApiResult {
+        let request: InfoRequest = parse(body)?;
+        reject_unknown(&request.unknown, ApiError::bad_request)?;
+        let stream = self
+            .service()
+            .describe_streams(&[self.stream(name).await?])
+            .await
+            .pop()
+            .unwrap_or_default();
+        let mut info = self.describe_stream(&stream).await;
+        let messages: u64 = stream.shards.iter().map(|shard| shard.messages).sum();
+        let may_read = self.context().allows(Permission::on(
+            v1::Action::Read,
+            &self.access.namespace,
+            name,
+            Subjects::All,
+        ));
+        if let [shard] = &stream.shards[..]
+            && request.deleted_details
+            && may_read
+            && shard.bytes <= LISTED_BYTES_MAX
+            && (messages + 1..=LISTED_SEQUENCES_MAX).contains(&shard.tail.saturating_sub(shard.floor))
+        {
+            info["state"]["deleted"] = json!(self.deleted(name, shard.floor..shard.tail).await?);
+        }
+        if (1..=COUNTED_MESSAGES_MAX).contains(&messages)
+            && may_read
+            && let Ok(Ok((_, count))) = timeout(COUNT_TIMEOUT, self.subjects(name, ">", usize::MAX)).await
+        {
+            info["state"]["num_subjects"] = json!(count);
+        }
+        let (mut total, mut limit) = (0, 0);
+        if !request.subjects_filter.is_empty() {
+            let (subjects, count) = self.subjects(name, &request.subjects_filter, request.offset).await?;
+            (total, limit) = (count, SUBJECTS_MAX);
+            if !subjects.is_empty() {
+                info["state"]["subjects"] = json!(subjects);
+            }
+        }
+        (info["total"], info["offset"], info["limit"]) = (json!(total), json!(request.offset), json!(limit));
+        Ok(info)
+    }
+
+    /// Returns the sequences in `range` that have no message.
+    async fn deleted(&self, stream: &str, range: std::ops::Range<u64>) -> ApiResult<BTreeSet<u64>> {
+        let mut request = v1::FetchRequest {
+            namespace: self.namespace(),
+            stream: stream.to_owned(),
+            max_messages: 1_000,
+            ..Default::default()
+        };
+        let mut deleted: BTreeSet<u64> = range.clone().collect();
+        loop {
+            let (page, _memory) = self.service().read.fetch(self.context(), request.clone()).await?;
+            for message in &page.messages {
+                deleted.remove(&message.sequence);
+            }
+            if page.caught_up || page.messages.last().is_some_and(|last| last.sequence >= range.end) {
+                return Ok(deleted);
+            }
+            request.start = Some(v1::StartPosition {
+                at: Some(v1::start_position::At::Cursor(page.cursor)),
+            });
+        }
+    }
+
+    /// Returns the message counts of one page of the matching subjects, and the number of all matching subjects.
+    async fn subjects(&self, stream: &str, filter: &str, offset: usize) -> ApiResult<(BTreeMap<String, u64>, usize)> {
+        let (mut subjects, mut total) = (BTreeMap::new(), 0);
+        let visit = |found: v1::SubjectMessages| {
+            if total >= offset && subjects.len() < SUBJECTS_MAX {
+                *subjects.entry(found.subject).or_default() += found.messages;
+            }
+            total += 1;
+        };
+        self.visit_subjects(stream, vec![filter.to_owned()], visit).await?;
+        Ok((subjects, total))
+    }
+
+    pub(super) async fn visit_subjects(
+        &self,
+        stream: &str,
+        filters: Vec<String>,
+        mut visit: impl FnMut(v1::SubjectMessages),
+    ) -> ApiResult<()> {
+        let mut request = v1::ListSubjectsRequest {
+            namespace: self.namespace(),
+            stream: stream.to_owned(),
+            filters,
+            ..Default::default()
+        };
+        loop {
+            let page = self
+                .service()
+                .read
+                .list_subjects(self.context(), request.clone())
+                .await?;
+            page.subjects.into_iter().for_each(&mut visit);
+            if page.next.is_empty() {
+                return Ok(());
+            }
+            request.after = page.next;
+        }
+    }
+
+    async fn describe_stream(&self, stream: &v1::Stream) -> Value {
+        let (spec, first) = (
+            stream.spec.clone().unwrap_or_default(),
+            stream.shards.first().cloned().unwrap_or_default(),
+        );
+        let sum = |field: fn(&v1::Shard) -> u64| stream.shards.iter().map(field).sum::<u64>();
+        let time = |time_us: Option<u64>| time_us.map_or(ZERO_TIME.to_owned(), format_time);
+        let consumers = timeout(COUNT_TIMEOUT, self.consumer_names(&spec.name))
+            .await
+            .ok()
+            .and_then(Result::ok);
+        let mut info = json!({
+            "config": StreamConfig::of(&spec),
+            "created": format_time(stream.created_us),
+            "ts": format_time(now_us()),
+            "state": {
+                "messages": sum(|shard| shard.messages),
+                "bytes": sum(|shard| shard.bytes),
+                "first_seq": if first.tail > 1 { first.floor } else { 0 },
+                "first_ts": time(first.first_time_us),
+                "last_seq": first.tail.saturating_sub(1),
+                "last_ts": time(first.last_time_us),
+                "consumer_count": consumers.map_or(0, |names| names.len()),
+            },
+            "cluster": self.describe_replicas(&first),
+        });
+        let deleted = sum(|shard| shard.tail.saturating_sub(shard.floor + shard.messages));
+        if deleted > 0 {
+            info["state"]["num_deleted"] = json!(deleted);
+        }
+        info
+    }
+
+    pub(super) fn describe_replicas(&self, shard: &v1::Shard) -> Value {
+        let mut cluster = json!({ "name": self.nats.bus.hello().cluster });
+        let (leaders, followers): (Vec<_>, Vec<_>) = shard.replicas.iter().partition(|replica| replica.leader);
+        if let Some(leader) = leaders.first() {
+            cluster["leader"] = json!(leader.node_name);
+        }
+        let describe = |replica: &v1::Replica| {
+            json!({
+                "name": replica.node_name,
+                "current": replica.state == "current",
+                "offline": replica.state == "offline",
+                "active": to_nanos(replica.lag_us),
+                "lag": replica.lag_entries,
+            })
+        };
+        if !followers.is_empty() {
+            cluster["raft_group"] = json!(shard.group_id.to_string());
+            cluster["replicas"] = followers.into_iter().map(describe).collect();
+        }
+        cluster
+    }
+
+    pub fn streams(&self) -> Vec<Arc<StreamView>> {
+        let mut streams = self.service().visible_streams(self.context());
+        streams.retain(|stream| stream.spec.namespace == self.access.namespace);
+        streams
+    }
+
+    pub async fn describe_streams(&self, streams: &[Arc<StreamView>]) -> Vec<Value> {
+        let mut infos = Vec::new();
+        for page in streams.chunks(256) {
+            let described = self.service().describe_streams(page).await;
+            infos.extend(join_all(described.iter().map(|stream| self.describe_stream(stream))).await);
+        }
+        infos
+    }
+
+    pub(super) async fn list_streams(&self, body: &[u8], names_only: bool) -> ApiResult {
+        let (request, mut streams) = (ListRequest::parse(body)?, self.streams());
+        if !request.subject.is_empty() {
+            streams.retain(|stream| {
+                stream
+                    .spec
+                    .subjects
+                    .iter()
+                    .any(|subject| texts_overlap(subject, &request.subject))
+            });
+        }
+        let (page, mut response) = request.page(&streams, names_only);
+        response["streams"] = match page {
+            [] if names_only => Value::Null,
+            _ if names_only => page.iter().map(|stream| stream.spec.name.clone()).collect(),
+            _ => self.describe_streams(page).await.into(),
+        };
+        Ok(response)
+    }
+
+    pub(super) async fn account_info(&self) -> Value {
+        let (streams, totals) = (self.describe_streams(&self.streams()).await, &self.nats.totals);
+        let sum = |field: &str| {
+            streams
+                .iter()
+                .filter_map(|info| info["state"][field].as_u64())
+                .sum::<u64>()
+        };
+        json!({
+            "memory": 0,
+            "storage": sum("bytes"),
+            "reserved_memory": 0,
+            "reserved_storage": 0,
+            "streams": streams.len(),
+            "consumers": sum("consumer_count"),
+            "limits": {
+                "max_memory": -1,
+                "max_storage": -1,
+                "max_streams": -1,
+                "max_consumers": -1,
+                "max_ack_pending": -1,
+                "memory_max_stream_bytes": -1,
+                "storage_max_stream_bytes": -1,
+                "max_bytes_required": false,
+            },
+            "api": { "level": 1, "total": totals.api_requests.load(Relaxed), "errors": totals.api_errors.load(Relaxed) },
+        })
+    }
+
+    async fn purge(&self, name: &str, filter: String, upto: Option<Upto>) -> Result<u64, ServiceError> {
+        if upto.is_some() {
+            require_one_shard(&*self.stream(name).await?)?;
+        }
+        let request = v1::PurgeStreamRequest {
+            namespace: self.namespace(),
+            name: name.to_owned(),
+            filter,
+            upto,
+            ..Default::default()
+        };
+        Ok(self
+            .service()
+            .streams
+            .purge_stream(self.context(), request)
+            .await?
+            .purged_messages)
+    }
+
+    pub(super) async fn purge_stream(&self, name: &str, body: &[u8]) -> ApiResult {
+        let request: PurgeRequest = parse(body)?;
+        reject_unknown(&request.unknown, ApiError::bad_request)?;
+        let upto = match (request.seq, request.keep) {
+            (0, 0) => None,
+            (sequence, 0) => Some(Upto::BeforeSequence(sequence)),
+            (0, keep) => Some(Upto::Keep(keep)),
+            _ => return Err(ApiError::bad_request("seq cannot be combined with keep")),
+        };
+        match self.purge(name, request.filter, upto).await {
+            Err(error) if error.reason == reason::REMOVAL_DENIED => {
+                Err(ApiError::new(500, 10110, "stream purge not permitted"))
+            }
+            purged => Ok(json!({ "success": true, "purged": purged? })),
+        }
+    }
+
+    pub(super) async fn delete_message(&self, name: &str, body: &[u8]) -> ApiResult {
+        let mut request: DeleteMessageRequest = parse(body)?;
+        request.unknown.remove("no_erase");
+        reject_unknown(&request.unknown, ApiError::bad_request)?;
+        match self
+            .purge(name, String::new(), Some(Upto::OnlySequence(request.seq)))
+            .await
+        {
+            Ok(0) => Err(ApiError::new(500, 10057, "no message found")),
+            Ok(_) => Ok(json!({ "success": true })),
+            Err(error) if error.reason == reason::REMOVAL_DENIED => {
+                Err(ApiError::new(500, 10057, "message delete not permitted"))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}

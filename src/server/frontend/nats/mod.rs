@@ -1,0 +1,134 @@
+//! The NATS frontend. Core messages go to the [bus](crate::bus), and JetStream requests to the [`Service`]. It stores
+//! nothing itself. See `docs/internals/nats.md`.
+
+mod access;
+mod client;
+mod connection;
+mod handshake;
+mod headers;
+mod jetstream;
+mod monitor;
+mod protocol;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::SystemTime;
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use self::client::Client;
+pub(super) use self::jetstream::import;
+use crate::base::Principal;
+use crate::base::metric_names as names;
+use crate::base::net::{BoundedListener, Connection};
+use crate::base::tasks::Tasks;
+use crate::bus::{Bus, LinkKind, Traffic};
+use crate::raft::transport::PeerStream;
+use crate::service::{Appender, Service, drained};
+
+/// The version of nats-server whose features clients may assume.
+const VERSION: &str = "2.11.0";
+
+/// A connection, and the identity that its transport has established.
+pub type Transport = (Box<dyn PeerStream>, Principal);
+/// Performs the TLS handshake, which NATS starts after the server's `INFO`. It reports its own failures.
+pub type TlsUpgrade = Box<dyn Fn(Connection, SocketAddr) -> BoxFuture<'static, Option<Transport>> + Send + Sync>;
+
+pub struct Options {
+    /// The bound address of the listener, if this node has one.
+    pub address: Option<SocketAddr>,
+    pub payload_max: usize,
+    pub connections_max: usize,
+    pub tls: Option<TlsUpgrade>,
+    pub requires_certificate: bool,
+}
+
+/// Totals since the node started.
+#[derive(Default)]
+struct Totals {
+    connections: AtomicU64,
+    slow_consumers: AtomicU64,
+    api_requests: AtomicU64,
+    api_errors: AtomicU64,
+    /// The traffic of closed connections.
+    received: Traffic,
+    sent: Traffic,
+}
+
+/// The state that a node's NATS connections share.
+pub struct Nats {
+    service: Arc<Service>,
+    bus: Arc<Bus>,
+    options: Options,
+    tasks: Tasks,
+    draining: watch::Receiver<bool>,
+    started: SystemTime,
+    totals: Arc<Totals>,
+    clients: Mutex<BTreeMap<u64, Arc<Client>>>,
+    appender: Arc<Appender<jetstream::PublishReceipt>>,
+    deliveries: jetstream::Deliveries,
+}
+
+impl Nats {
+    /// Starts the background tasks. A node without a listener needs them too, because it runs the push consumers of the
+    /// shards that it leads.
+    pub fn start(
+        service: Arc<Service>,
+        bus: Arc<Bus>,
+        options: Options,
+        tasks: Tasks,
+        draining: watch::Receiver<bool>,
+    ) -> Arc<Self> {
+        metrics::gauge!(names::NATS_OPEN_CONNECTIONS).set(0);
+        for name in [
+            names::NATS_SLOW_CONSUMERS_TOTAL,
+            names::NATS_DROPPED_MESSAGES_TOTAL,
+            names::NATS_REJECTED_PUBLISHES_TOTAL,
+        ] {
+            metrics::counter!(name).increment(0);
+        }
+        let nats = Arc::new(Self {
+            appender: Appender::new(service.publish.clone()),
+            service,
+            bus,
+            options,
+            tasks,
+            draining,
+            started: SystemTime::now(),
+            totals: Arc::default(),
+            clients: Mutex::default(),
+            deliveries: jetstream::Deliveries::default(),
+        });
+        nats.tasks
+            .spawn_cancellable("push consumers", jetstream::supervise(nats.clone()));
+        nats
+    }
+
+    /// Accepts clients until the node drains. Their connections run in `sessions`.
+    pub async fn listen(self: Arc<Self>, listener: BoundedListener, sessions: Tasks) {
+        let mut draining = self.draining.clone();
+        loop {
+            let (socket, peer) = tokio::select! {
+                accepted = listener.accept() => accepted,
+                () = drained(&mut draining) => return,
+            };
+            let id = self.totals.connections.fetch_add(1, Relaxed) + 1;
+            sessions.spawn_cancellable("NATS connection", connection::serve(self.clone(), socket, peer, id));
+        }
+    }
+
+    /// Returns the addresses of the reachable NATS listeners in the cluster, or nothing if there is no other.
+    fn connect_urls(&self) -> Vec<String> {
+        let routes = self.bus.links().into_iter().filter(|link| link.kind == LinkKind::Route);
+        let mut urls: Vec<_> = routes.map(|route| route.peer.nats_address.clone()).collect();
+        if !urls.is_empty() && !*self.draining.borrow() {
+            urls.insert(0, self.bus.hello().nats_address.clone());
+        }
+        urls.retain(|url| !url.is_empty());
+        urls
+    }
+}

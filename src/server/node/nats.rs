@@ -1,0 +1,156 @@
+//! Binds the NATS listeners, and starts the bus and the NATS frontend.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::accept::FailureLog;
+use super::config::{ClientAuth, Config};
+use super::engine::Context;
+use super::listener::BindError;
+use super::tls::{self, Acceptor, Callers};
+use crate::base::Principal;
+use crate::base::net::BoundedListener;
+use crate::base::tasks::Tasks;
+use crate::bus::Bus;
+use crate::frontend::http::{self, Monitor};
+use crate::frontend::nats::{Nats, Options, TlsUpgrade, Transport};
+use crate::service::Service;
+use crate::wire::internal as pb;
+
+/// Connections beyond the limit are accepted briefly, so that their clients receive an error.
+const OVERFLOW_CONNECTIONS: usize = 64;
+const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The NATS listeners, which are bound before the store is opened.
+pub struct NatsListeners {
+    pub address: Option<SocketAddr>,
+    pub monitor_address: Option<SocketAddr>,
+    /// The client listener and the monitoring listener, until the engine takes them.
+    listeners: Mutex<[Option<BoundedListener>; 2]>,
+    monitor: Monitor,
+}
+
+impl NatsListeners {
+    pub(super) async fn bind(config: &Config, monitor: Monitor) -> Result<Arc<Self>, BindError> {
+        let mut listeners = [None, None];
+        if let Some(address) = config.nats.listen {
+            let listener = BoundedListener::bind(address, config.nats.connections_max as usize).await;
+            let listener = listener.map_err(BindError::of("NATS clients", "--nats-listen", address))?;
+            listeners[0] = Some(
+                listener
+                    .bounded_by("nats.connections_max")
+                    .overflow(OVERFLOW_CONNECTIONS, OVERFLOW_TIMEOUT),
+            );
+        }
+        if let Some(address) = config.nats.monitor {
+            listeners[1] = Some(http::bind(address).await.map_err(BindError::of(
+                "NATS monitoring",
+                "--nats-monitor-listen",
+                address,
+            ))?);
+        }
+        let [address, monitor_address] = listeners
+            .each_ref()
+            .map(|listener| listener.as_ref()?.local_addr().ok());
+        Ok(Arc::new(Self {
+            address,
+            monitor_address,
+            listeners: Mutex::new(listeners),
+            monitor,
+        }))
+    }
+}
+
+fn advertised(config: &Config, bound: SocketAddr) -> Option<String> {
+    match &config.nats.advertise {
+        Some(addresses) => Some(addresses.first().to_owned()),
+        None if bound.ip().is_unspecified() => {
+            let client = config.listen.advertise_client.as_ref();
+            let client = client.map_or(config.listen.client.to_string(), |addresses| {
+                addresses.first().to_owned()
+            });
+            Some(format!("{}:{}", client.rsplit_once(':')?.0, bound.port()))
+        }
+        None => Some(bound.to_string()),
+    }
+}
+
+pub(super) fn new_bus(context: &Context, node_id: u64) -> Arc<Bus> {
+    let (config, address) = (&context.config, context.nats.address);
+    let hello = pb::BusHello {
+        cluster: config.cluster.name.clone(),
+        node_id,
+        name: config.node.name.clone(),
+        server_id: nkeys::KeyPair::new_server().public_key(),
+        has_listener: address.is_some(),
+        nats_address: address.and_then(|bound| advertised(config, bound)).unwrap_or_default(),
+    };
+    Bus::new(hello, config.nats.pending_memory.as_usize())
+}
+
+fn tls_upgrade(acceptor: Acceptor) -> TlsUpgrade {
+    let failures = Arc::new(FailureLog::default());
+    Box::new(move |connection, peer| {
+        let (acceptor, failures) = (acceptor.clone(), failures.clone());
+        Box::pin(async move {
+            let stream = acceptor
+                .accept(connection)
+                .await
+                .inspect_err(|error| failures.warn_once(peer, &error.to_string()))
+                .ok()?;
+            let principal = match stream.get_ref().1.peer_certificates() {
+                None | Some([]) => Principal::Anonymous,
+                Some([own, ..]) => tls::principal(own)?,
+            };
+            Some::<Transport>((Box::new(stream), principal))
+        })
+    })
+}
+
+pub(super) fn serve(context: &Context, service: Arc<Service>, bus: Arc<Bus>, work: &Tasks, sessions: &Tasks) {
+    let (config, listeners) = (&context.config.nats, &context.nats);
+    let options = Options {
+        address: listeners.address,
+        payload_max: config.payload_max.as_usize(),
+        connections_max: config.connections_max as usize,
+        requires_certificate: context.config.tls.client_auth == ClientAuth::Required,
+        tls: context
+            .certificates
+            .as_ref()
+            .and_then(|all| all.acceptor(Callers::Clients))
+            .map(tls_upgrade),
+    };
+    let nats = Nats::start(service, bus, options, work.clone(), context.draining.clone());
+    let [clients, monitoring] = std::mem::take(&mut *listeners.listeners.lock());
+    if let Some(listener) = clients {
+        tracing::info!(
+            address = listeners.address.map(|address| address.to_string()),
+            "listening for NATS clients"
+        );
+        work.spawn_cancellable("NATS listener", nats.clone().listen(listener, sessions.clone()));
+        stop_on_lame_duck_signal(context, work);
+    }
+    if let Some(listener) = monitoring {
+        let routes = nats.monitor_routes(listeners.monitor.clone());
+        work.spawn_cancellable(
+            "NATS monitoring",
+            http::serve(listener, routes, work.token().cancelled_owned()),
+        );
+    }
+}
+
+/// Scripts and service units for nats-server request a graceful shutdown with SIGUSR2.
+fn stop_on_lame_duck_signal(context: &Context, work: &Tasks) {
+    let stop = context.stop.clone();
+    match signal(SignalKind::user_defined2()) {
+        Ok(mut signals) => work.spawn_cancellable("lame duck signal", async move {
+            signals.recv().await;
+            stop.cancel();
+        }),
+        Err(error) => tracing::warn!(%error, "cannot handle SIGUSR2"),
+    }
+}

@@ -1,0 +1,225 @@
+//! Restores a single-shard stream from the data of another system, by converting that data to backup pieces.
+
+use std::ops::Range;
+
+use super::piece::encode_piece;
+use super::{BackupHandler, bad_request};
+use crate::broker::read::reader::{FILL_BYTES, Step};
+use crate::broker::{Consistency, ShardAccess};
+use crate::model::Sequence;
+use crate::model::batch::{BatchBuilder, Codec, RecordFields, erased_batch};
+use crate::service::{RequestContext, ServiceError, require_one_shard};
+use crate::wire::internal::shard_piece::Content;
+use crate::wire::{internal as pb, v1};
+
+const RANGE_SEQUENCES_MAX: u64 = 1_000_000;
+/// A batch has one append time, so only messages within this time share a batch.
+const BATCH_SPAN_US: u64 = 1_000;
+const BATCH_BYTES: usize = 64 << 10;
+/// Maximum number of deleted messages in a batch that stands for a gap.
+const GAP_BATCH_MESSAGES: u64 = 10_000;
+const PIECE_CONSUMERS: usize = 128;
+
+pub struct ImportedConsumer {
+    pub spec: v1::ConsumerSpec,
+    pub created_us: u64,
+    /// The first sequence to deliver, and the number of earlier deliveries.
+    pub next: u64,
+    pub delivered: u64,
+}
+
+/// See [`v1::ImportNatsRequest`].
+pub enum Imported {
+    Range(Range<u64>, Vec<v1::StoredMessage>),
+    Floor(u64),
+    Consumers(Vec<ImportedConsumer>),
+}
+
+impl BackupHandler {
+    /// Adds the pieces for `imported` to `request`, and restores them.
+    pub async fn import(
+        &self,
+        context: &RequestContext,
+        mut request: v1::RestoreShardRequest,
+        imported: Option<Imported>,
+    ) -> Result<v1::RestoreShardResponse, ServiceError> {
+        self.admit_restore(context, &request.namespace, &request.name)?;
+        let stream = self
+            .stream_with_id(&request.namespace, &request.name, &request.stream_id)
+            .await?;
+        require_one_shard(&stream)?;
+        let access = self
+            .broker
+            .replicas()
+            .ready(&self.broker.shard(&stream, 0)?, Consistency::Linearizable)
+            .await?;
+        let at = access.positions();
+        let tail = at.tail.get();
+        let contents = match imported.ok_or_else(|| bad_request("the request has no content".to_owned()))? {
+            Imported::Floor(floor) => vec![Content::State(pb::PieceState {
+                floor,
+                is_empty: floor >= tail,
+                ..Default::default()
+            })],
+            Imported::Consumers(consumers) => vec![consumers_piece(consumers)],
+            Imported::Range(range, messages) => {
+                check_range(&range, &messages, tail)?;
+                let (old, new) = messages.split_at(messages.partition_point(|message| message.sequence < tail));
+                let deleted = self.deletions(&access, range.start..range.end.min(tail), old).await?;
+                let batches = batches(tail..range.end, new, at.last_time.map_or(1, |time| time.get()))?;
+                let new = pb::PieceMessages {
+                    batches,
+                    has_ttls: stream.spec.allow_ttl,
+                    ..Default::default()
+                };
+                vec![
+                    Content::Deletions(pb::PieceDeletions { deleted }),
+                    Content::Messages(new),
+                ]
+            }
+        };
+        let piece = |content| v1::BackupPiece {
+            data: encode_piece(&stream, 0, content),
+            range: None,
+        };
+        request.pieces = contents.into_iter().map(piece).collect();
+        self.restore_shard(context, request).await
+    }
+
+    /// Returns the stored messages in `range` that are not in `retained`.
+    async fn deletions(
+        &self,
+        access: &ShardAccess,
+        range: Range<u64>,
+        retained: &[v1::StoredMessage],
+    ) -> Result<Vec<pb::DeletedRecords>, ServiceError> {
+        let (from, to) = (Sequence::new(range.start), Sequence::new(range.end));
+        let mut reader = self.broker.replicas().reader(access, from, None);
+        reader.read_range(from, to);
+        let mut deleted = std::collections::BTreeMap::<u64, Vec<u32>>::new();
+        while reader.next() < to {
+            match reader.step(u64::MAX, FILL_BYTES as u64).await? {
+                Step::Deliver(delivery) => delivery.visit(|sequence, _| {
+                    if range.contains(&sequence.get())
+                        && retained
+                            .binary_search_by_key(&sequence.get(), |message| message.sequence)
+                            .is_err()
+                    {
+                        deleted
+                            .entry(delivery.base.get())
+                            .or_default()
+                            .push(sequence.since(delivery.base) as u32);
+                    }
+                })?,
+                Step::Skipped | Step::Truncated { .. } => {}
+                Step::AtTail(_) => break,
+            }
+        }
+        Ok(deleted
+            .into_iter()
+            .map(|(base, offsets)| pb::DeletedRecords { base, offsets })
+            .collect())
+    }
+}
+
+fn check_range(range: &Range<u64>, messages: &[v1::StoredMessage], tail: u64) -> Result<(), ServiceError> {
+    let is_ordered = messages.is_sorted_by(|one, next| one.sequence < next.sequence)
+        && messages.iter().all(|message| range.contains(&message.sequence));
+    if is_ordered && (1..=tail).contains(&range.start) && range.end.saturating_sub(range.start) <= RANGE_SEQUENCES_MAX {
+        return Ok(());
+    }
+    Err(bad_request(format!(
+        "a range must start at or before sequence {tail}, span at most {RANGE_SEQUENCES_MAX} sequences, and list its messages in order"
+    )))
+}
+
+/// Returns consecutive batches that cover `range`. Their times ascend from `time_us`.
+fn batches(
+    mut range: Range<u64>,
+    messages: &[v1::StoredMessage],
+    mut time_us: u64,
+) -> Result<Vec<pb::MirroredBatch>, ServiceError> {
+    let (mut batches, mut messages, mut builder) = (Vec::new(), messages.iter().peekable(), BatchBuilder::new());
+    while !range.is_empty() {
+        let mut batch = pb::MirroredBatch {
+            base: range.start,
+            ..Default::default()
+        };
+        let (next, first_us) = messages
+            .peek()
+            .map_or((range.end, 0), |next| (next.sequence, next.append_time_us));
+        if next > range.start {
+            batch.record_count = (next - range.start).min(GAP_BATCH_MESSAGES) as u32;
+            batch.deleted = (0..batch.record_count).collect();
+            batch.batch = erased_batch(batch.record_count).unwrap_or_default();
+        } else {
+            let fits = |builder: &BatchBuilder, next: &v1::StoredMessage| {
+                let is_near = next.sequence == range.start + u64::from(builder.len())
+                    && next.append_time_us.saturating_sub(first_us) < BATCH_SPAN_US;
+                builder.is_empty() || (is_near && builder.bytes() + prost::Message::encoded_len(next) <= BATCH_BYTES)
+            };
+            while let Some(stored) = messages.next_if(|next| fits(&builder, next)) {
+                push(&mut builder, stored)?;
+                time_us = time_us.max(stored.append_time_us);
+            }
+            batch.record_count = builder.len();
+            batch.batch = builder.build(Codec::None).unwrap_or_default();
+        }
+        range.start += u64::from(batch.record_count);
+        batches.push(pb::MirroredBatch {
+            append_time_us: time_us,
+            ..batch
+        });
+    }
+    Ok(batches)
+}
+
+fn push(builder: &mut BatchBuilder, stored: &v1::StoredMessage) -> Result<(), ServiceError> {
+    let message = stored.message.clone().unwrap_or_default();
+    let headers: Vec<_> = message
+        .headers
+        .iter()
+        .map(|header| (header.name.as_str(), &header.value[..]))
+        .collect();
+    let fields = RecordFields {
+        subject: &message.subject,
+        key: None,
+        message_id: message.message_id.as_deref(),
+        event_time: None,
+        headers: &headers,
+        payload: &message.payload,
+    };
+    builder
+        .push(&fields)
+        .map(drop)
+        .map_err(|error| bad_request(format!("message {}: {error}", stored.sequence)))
+}
+
+fn consumers_piece(consumers: Vec<ImportedConsumer>) -> Content {
+    let checkpoint = |imported: ImportedConsumer| pb::ConsumerCheckpoint {
+        consumer: Some(pb::ConsumerRecord {
+            id: rand::random_range(1..=u64::MAX),
+            revision: 1,
+            starts: vec![imported.next],
+            spec: Some(imported.spec),
+            created_us: imported.created_us,
+            ..Default::default()
+        }),
+        next: imported.next,
+        delivered: imported.delivered,
+        acknowledged: imported.delivered,
+        ..Default::default()
+    };
+    let checkpoints: Vec<_> = consumers.into_iter().map(checkpoint).collect();
+    let remove_all = pb::ConsumerChanges {
+        existing: Some(pb::ConsumerIds::default()),
+        checkpoints: Vec::new(),
+    };
+    let add = checkpoints.chunks(PIECE_CONSUMERS).map(|part| pb::ConsumerChanges {
+        existing: None,
+        checkpoints: part.to_vec(),
+    });
+    Content::Consumers(pb::PieceConsumers {
+        changes: std::iter::once(remove_all).chain(add).collect(),
+    })
+}

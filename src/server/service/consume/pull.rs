@@ -1,0 +1,311 @@
+//! Serves a consumer of a single-shard stream to protocols whose acks do not belong to a session.
+//!
+//! Messages are claimed only for requests that are waiting. Those that cannot be sent are returned without counting an
+//! attempt.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::claimer::{ClaimError, Claimer};
+use super::unary::acks_by_shard;
+use super::{DeliveryHandler, ResolvedConsumer, query_by_name};
+use crate::base::reason;
+use crate::model::Sequence;
+use crate::service::access::Rate;
+use crate::service::read::backlog::Backlog;
+use crate::service::read::filters_of;
+use crate::service::read::ordered::{Buffer, require_one_shard};
+use crate::service::{RequestContext, ServiceError};
+use crate::wire::internal::relay_consumer::What;
+use crate::wire::internal::relay_consumer_answer::Result as ConsumerResponse;
+use crate::wire::{internal as pb, v1};
+
+const PAGE_MESSAGES: u64 = 4_096;
+const PAGE_BYTES: u64 = 1 << 20;
+/// Duration of one long poll to the leader.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A consumer that has been looked up for a caller.
+pub struct BoundConsumer {
+    handler: Arc<DeliveryHandler>,
+    context: RequestContext,
+    resolved: ResolvedConsumer,
+}
+
+impl DeliveryHandler {
+    pub async fn bind(
+        self: &Arc<Self>,
+        context: RequestContext,
+        namespace: &str,
+        stream: &str,
+        name: &str,
+    ) -> Result<BoundConsumer, ServiceError> {
+        self.admission
+            .ensure_member(&context, context.consumer_lookup(namespace, stream))?;
+        let resolved = self.directory.consumer(namespace, stream, name).await?;
+        context.require(resolved.consume_permission())?;
+        require_one_shard(&resolved.stream)?;
+        self.resolver.check_current(&resolved.stream)?;
+        self.directory.check_active(&resolved)?;
+        Ok(BoundConsumer {
+            handler: self.clone(),
+            context,
+            resolved,
+        })
+    }
+
+    /// Returns the active consumers of the shards that this node leads.
+    pub fn led_consumers(&self) -> impl Iterator<Item = pb::ConsumerRecord> {
+        let consumers = self.broker.consumers();
+        let mut shards = consumers.shards_with_consumers();
+        shards.retain(|shard| {
+            self.broker
+                .view()
+                .stream_of(*shard)
+                .is_some_and(|stream| stream.state == v1::StreamState::Active)
+        });
+        shards.into_iter().flat_map(|shard| consumers.consumers_of(shard))
+    }
+}
+
+impl BoundConsumer {
+    pub fn spec(&self) -> v1::ConsumerSpec {
+        self.resolved.spec()
+    }
+
+    pub fn revision(&self) -> u64 {
+        self.resolved.record.revision
+    }
+
+    /// Identifies the consumer and this cluster's copy of its stream. An ack is valid only for the same value, because
+    /// its sequence can denote another message after a region failover.
+    pub fn instance(&self) -> u64 {
+        let copy = crate::service::copy_id::copy_id(&self.handler.broker, &self.resolved.stream);
+        xxhash_rust::xxh3::xxh3_64_with_seed(copy.as_bytes(), self.resolved.record.id)
+    }
+
+    /// Commits acks for messages that were delivered at `revision`. Returns `false` if the consumer has been reset since.
+    pub async fn settle(&mut self, revision: u64, acks: Vec<v1::Ack>) -> Result<bool, ServiceError> {
+        self.handler
+            .admission
+            .ensure_member(&self.context, self.resolved.consume_permission())?;
+        if self.resolved.stream.takeover.is_cancelled() {
+            return Err(ServiceError::new(reason::STREAM_CHANGED, "the stream has failed over"));
+        }
+        let mut settled = acks_by_shard(acks, 1)?.remove(&0).unwrap_or_default();
+        settled.iter_mut().for_each(|settled| settled.revision = revision);
+        let consume = pb::RelayConsume {
+            consumer: self.resolved.record.id,
+            settled,
+            ..pb::RelayConsume::default()
+        };
+        let request = self
+            .handler
+            .broker
+            .consumers()
+            .consumer_request(&self.resolved.shards[0], What::Consume(consume));
+        let ConsumerResponse::Consumed(consumed) = request.await? else {
+            return Err(self.resolved.claim_error(ClaimError::NoConsumer));
+        };
+        if consumed.revision > self.revision() {
+            self.resolved.record = self.report().await?.consumer.unwrap_or_default();
+        }
+        Ok(revision >= self.resolved.record.reset_revision)
+    }
+
+    async fn report(&self) -> Result<pb::ConsumerFigures, ServiceError> {
+        let query = query_by_name(&self.spec().name);
+        let mut found = self
+            .handler
+            .directory
+            .query_consumers(&self.resolved.shards[0], query)
+            .await?;
+        let is_same = |report: &pb::ConsumerFigures| {
+            report
+                .consumer
+                .as_ref()
+                .is_some_and(|record| record.id == self.resolved.record.id)
+        };
+        found
+            .consumers
+            .pop()
+            .filter(is_same)
+            .ok_or_else(|| self.resolved.claim_error(ClaimError::NoConsumer))
+    }
+
+    /// Starts to receive messages. Also returns the consumer's number of deliveries so far.
+    pub async fn into_puller(self) -> Result<(Puller, u64), ServiceError> {
+        let (spec, resolved) = (self.spec(), &self.resolved);
+        if matches!(
+            spec.sharing(),
+            v1::ConsumerSharing::Exclusive | v1::ConsumerSharing::Keyed
+        ) {
+            return Err(ServiceError::new(
+                reason::BAD_REQUEST,
+                "an exclusive or keyed consumer delivers only to gRPC sessions",
+            ));
+        }
+        let delivered = self.report().await?.shard.unwrap_or_default().delivered;
+        let puller = Puller {
+            claimer: Claimer::new(&self.handler.broker, resolved.shards[0].clone(), &resolved.record, 0)?.decoding(),
+            backlog: Backlog::new(&resolved.stream, filters_of(&spec.filters)?),
+            buffer: Buffer::default(),
+            sent: Vec::new(),
+            remaining: 0,
+            spec,
+            consumer: self,
+        };
+        Ok((puller, delivered))
+    }
+}
+
+/// Claims a consumer's messages page by page. Each [`fill`](Self::fill) must be followed by [`finish`](Self::finish).
+pub struct Puller {
+    pub consumer: BoundConsumer,
+    spec: v1::ConsumerSpec,
+    claimer: Claimer,
+    backlog: Backlog,
+    buffer: Buffer,
+    /// For a consumer without acks, the messages that were sent, as pairs of first sequence and count.
+    sent: Vec<u64>,
+    remaining: u64,
+}
+
+fn sequence_of(delivery: &v1::Delivery) -> u64 {
+    delivery.message.as_ref().map_or(0, |message| message.sequence)
+}
+
+fn push_sequence(ranges: &mut Vec<u64>, sequence: u64) {
+    match ranges.last_chunk_mut() {
+        Some([first, count]) if *first + *count == sequence => *count += 1,
+        Some(_) | None => ranges.extend([sequence, 1]),
+    }
+}
+
+impl Puller {
+    pub fn peek(&self) -> Option<&v1::Delivery> {
+        self.buffer.messages.front()
+    }
+
+    pub fn advance(&mut self) {
+        let Some(delivery) = self.buffer.messages.pop_front() else {
+            return;
+        };
+        self.remaining = self.remaining.saturating_sub(u64::from(delivery.attempt == 1));
+        if self.spec.ack() == v1::AckPolicy::None {
+            push_sequence(&mut self.sent, sequence_of(&delivery));
+        }
+    }
+
+    /// Returns the estimated number of messages that have never been delivered, including those of the page.
+    pub fn remaining(&self) -> u64 {
+        self.remaining
+    }
+
+    /// Returns `true` if the consumer has been edited or reset. It must then be bound again.
+    pub fn is_outdated(&self) -> bool {
+        self.claimer.last_response.revision > self.consumer.revision()
+    }
+
+    /// Claims and reads up to `messages` messages. The page is empty if none can be delivered now.
+    pub async fn fill(&mut self, messages: u64) -> Result<(), ServiceError> {
+        let BoundConsumer {
+            handler,
+            context,
+            resolved,
+        } = &self.consumer;
+        handler
+            .admission
+            .ensure_accepting(context, resolved.consume_permission())?;
+        context.throttle(Rate::Read).await;
+        self.buffer.reserve(&handler.admission, PAGE_BYTES)?;
+        let bytes = self.read_page(messages.min(PAGE_MESSAGES)).await;
+        let bytes = bytes.map_err(|error| self.consumer.resolved.claim_error(error))?;
+        if self.buffer.messages.is_empty() {
+            return Ok(());
+        }
+        let broker = &self.consumer.handler.broker;
+        broker.metrics().record_read(self.buffer.messages.len() as u64, bytes);
+        self.consumer.context.charge_session(Rate::Read, bytes);
+        let new = || {
+            self.buffer
+                .messages
+                .iter()
+                .filter(|delivery| delivery.attempt == 1)
+                .map(sequence_of)
+        };
+        let next = new().max().map_or(self.claimer.last_response.next, |last| last + 1);
+        let count = new().count() as u64;
+        self.remaining = count
+            + self
+                .backlog
+                .estimate(broker, &self.claimer.access, Sequence::new(next), count)
+                .await;
+        Ok(())
+    }
+
+    /// Returns the size of the page.
+    async fn read_page(&mut self, messages: u64) -> Result<u64, ClaimError> {
+        let mut bytes = 0;
+        while self.buffer.messages.is_empty()
+            && self.claimer.claim(messages, 0, Duration::ZERO).await?
+            && !self.is_outdated()
+        {
+            let mut left = if self.claimer.last_response.isolate {
+                1
+            } else {
+                messages
+            };
+            // A filtered consumer claims more than `max_ack_pending` allows, because few of the messages may match.
+            let mut capacity = self.claimer.last_response.capacity.unwrap_or(u64::MAX);
+            while left > 0 && bytes < PAGE_BYTES {
+                let max = if self.claimer.is_redelivery_next() {
+                    left
+                } else {
+                    left.min(capacity)
+                };
+                if max == 0 || self.claimer.is_spent() {
+                    return Ok(bytes);
+                }
+                let Some(batch) = self.claimer.next(max, PAGE_BYTES - bytes).await? else {
+                    break;
+                };
+                let size = self.buffer.extend(&batch.delivery, batch.attempt)?;
+                self.claimer.sent(size);
+                bytes += size;
+                left = left.saturating_sub(batch.delivery.messages);
+                if batch.attempt == 1 {
+                    capacity = capacity.saturating_sub(batch.delivery.messages);
+                }
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the messages that were not sent. If this fails, they are redelivered after the ack wait.
+    pub async fn finish(&mut self) -> Result<(), ServiceError> {
+        let mut unsent = Vec::new();
+        for delivery in std::mem::take(&mut self.buffer).messages {
+            push_sequence(&mut unsent, sequence_of(&delivery));
+        }
+        let mut result = self.claimer.give_back_with(unsent).await;
+        if !self.sent.is_empty() {
+            result = result.and(self.claimer.acknowledge(std::mem::take(&mut self.sent)).await);
+        }
+        result.map_err(|error| self.consumer.resolved.claim_error(error))
+    }
+
+    /// Frees the batches that were read ahead. Call it when the client needs no messages.
+    pub fn drop_read_ahead(&mut self) {
+        self.claimer.drop_read_ahead();
+    }
+
+    /// Waits until there may be more messages. Cancel safe.
+    pub async fn wait(&mut self) -> Result<(), ServiceError> {
+        self.claimer
+            .wait(POLL_TIMEOUT)
+            .await
+            .map(drop)
+            .map_err(|error| self.consumer.resolved.claim_error(error))
+    }
+}

@@ -1,0 +1,184 @@
+//! Stores single messages for protocols that have no batches or producers.
+//!
+//! All callers on a node share one queue for each shard. A [`Producer`] turns the queue into batches, and keeps its
+//! order through retries.
+
+mod producer;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use self::producer::Producer;
+use super::rights::PublishRights;
+use super::{PublishHandler, split};
+use crate::broker::publish::transform::slot_of;
+use crate::control::view::StreamView;
+use crate::model::StreamId;
+use crate::model::batch::Codec;
+use crate::service::access::Rate;
+use crate::service::{Permission, RequestContext, ServiceError, drained};
+use crate::wire::v1;
+
+/// Maximum size of the unacknowledged messages of one shard, and of all shards.
+const SHARD_BYTES_MAX: usize = 8 << 20;
+const NODE_BYTES_MAX: usize = 128 << 20;
+/// Approximate memory of a queued message besides its content.
+const MESSAGE_OVERHEAD: usize = 384;
+/// Time after which an unused producer is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Receives the outcome of one message.
+pub trait Receipt: Send + Sync + 'static {
+    fn complete(self, stream: &StreamView, outcome: Result<&v1::MessageAck, &ServiceError>);
+}
+
+pub struct Append<R> {
+    pub message: v1::Message,
+    pub expect: Option<Box<v1::Expectation>>,
+    pub receipt: R,
+}
+
+impl<R> Append<R> {
+    fn bytes(&self) -> usize {
+        prost::Message::encoded_len(&self.message)
+    }
+}
+
+/// State that the messages of one call share.
+struct Admitted {
+    at: Instant,
+    _memory: [Option<OwnedSemaphorePermit>; 2],
+}
+
+struct Entry<R> {
+    append: Append<R>,
+    admitted: Arc<Admitted>,
+}
+
+struct Queue<R> {
+    entries: Mutex<Vec<Entry<R>>>,
+    memory: Arc<Semaphore>,
+    filled: Notify,
+}
+
+type Queues<R> = HashMap<(StreamId, u32), Arc<Queue<R>>>;
+
+pub struct Appender<R> {
+    handler: Arc<PublishHandler>,
+    queues: Mutex<Queues<R>>,
+    memory: Arc<Semaphore>,
+}
+
+impl<R: Receipt> Appender<R> {
+    pub fn new(handler: Arc<PublishHandler>) -> Arc<Self> {
+        Arc::new(Self {
+            handler,
+            queues: Mutex::default(),
+            memory: Arc::new(Semaphore::new(NODE_BYTES_MAX)),
+        })
+    }
+
+    /// Queues messages behind those of earlier calls. Waits while the queue is full or the user exceeds its rate.
+    pub async fn append(self: &Arc<Self>, context: &RequestContext, stream: &Arc<StreamView>, appends: Vec<Append<R>>) {
+        context.throttle(Rate::Publish).await;
+        let permission = Permission::stream(v1::Action::Publish, &stream.spec.namespace, &stream.spec.name);
+        let rights = self.handler.admission.ensure_accepting_changes(context, permission);
+        let rights = rights.and_then(|()| PublishRights::compile(context, stream));
+        let mut shards = std::collections::BTreeMap::<u32, Vec<_>>::new();
+        for append in appends {
+            let rights = rights.as_ref().map_err(Clone::clone);
+            match rights.and_then(|rights| self.admit(context, stream, rights, &append)) {
+                Ok(shard) => shards.entry(shard).or_default().push(append),
+                Err(error) => append.receipt.complete(stream, Err(&error)),
+            }
+        }
+        for (shard, appends) in shards {
+            let bytes: usize = appends.iter().map(Append::bytes).sum();
+            context.charge_session(Rate::Publish, bytes as u64);
+            let bytes = (bytes + appends.len() * MESSAGE_OVERHEAD).min(SHARD_BYTES_MAX) as u32;
+            let queue = self.queue(stream, shard);
+            let memory = [
+                queue.memory.clone().acquire_many_owned(bytes).await.ok(),
+                self.memory.clone().acquire_many_owned(bytes).await.ok(),
+            ];
+            let admitted = Arc::new(Admitted {
+                at: Instant::now(),
+                _memory: memory,
+            });
+            queue.entries.lock().extend(appends.into_iter().map(|append| Entry {
+                append,
+                admitted: admitted.clone(),
+            }));
+            queue.filled.notify_one();
+        }
+    }
+
+    /// Checks the caller's grants, which cannot be checked for a batch that several callers share. Returns the shard.
+    fn admit(
+        &self,
+        context: &RequestContext,
+        stream: &StreamView,
+        rights: &PublishRights,
+        append: &Append<R>,
+    ) -> Result<u32, ServiceError> {
+        if rights.is_restricted() {
+            rights.check_expectation(context, stream, append.expect.as_deref())?;
+            for mut part in split(stream, [&append.message].into_iter())? {
+                let (place, batch) = (
+                    (part.shard, stream.map.epoch()),
+                    part.builder.build(Codec::None).unwrap_or_default(),
+                );
+                rights
+                    .validate(context, stream, place, &batch, self.handler.broker.clock())
+                    .map_err(|fault| fault.error)?;
+            }
+        }
+        if stream.shards.len() == 1 {
+            return Ok(0);
+        }
+        Ok(stream.map.shard(slot_of(stream, &append.message.subject, None)?))
+    }
+
+    fn queue(self: &Arc<Self>, stream: &Arc<StreamView>, shard: u32) -> Arc<Queue<R>> {
+        let mut queues = self.queues.lock();
+        let queue = queues.entry((stream.id, shard)).or_insert_with(|| {
+            let queue = Arc::new(Queue {
+                entries: Mutex::default(),
+                memory: Arc::new(Semaphore::new(SHARD_BYTES_MAX)),
+                filled: Notify::new(),
+            });
+            let run = self.clone().run(stream.clone(), shard, queue.clone());
+            self.handler.admission.tasks.spawn_cancellable("appender", run);
+            queue
+        });
+        queue.clone()
+    }
+
+    async fn run(self: Arc<Self>, stream: Arc<StreamView>, shard: u32, queue: Arc<Queue<R>>) {
+        let (key, mut draining) = ((stream.id, shard), self.handler.admission.draining.clone());
+        let mut producer = Producer::new(self.handler.clone(), stream, shard);
+        loop {
+            let entries = std::mem::take(&mut *queue.entries.lock());
+            if !entries.is_empty() {
+                producer.store(entries).await;
+                continue;
+            }
+            tokio::select! {
+                biased;
+                () = queue.filled.notified() => continue,
+                () = tokio::time::sleep(IDLE_TIMEOUT) => {}
+                () = drained(&mut draining) => tokio::time::sleep(Duration::from_millis(1)).await,
+            }
+            let mut queues = self.queues.lock();
+            // Any reference besides the map's and this task's belongs to a caller that is about to add entries.
+            if Arc::strong_count(&queue) == 2 && queue.entries.lock().is_empty() {
+                queues.remove(&key);
+                return producer.close();
+            }
+        }
+    }
+}

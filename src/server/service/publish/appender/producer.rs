@@ -1,0 +1,339 @@
+//! The producer behind an appender. It follows `docs/reference/producers.md`.
+//!
+//! Batches are sent in rounds, and the outcomes of a round are handled in order. If a batch does not consume its
+//! producer sequence, the shard stores none of the later batches, so they can be sent again in a new epoch.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use super::{Entry, Receipt};
+use crate::base::{RetryClass, reason};
+use crate::broker::error::PublishError;
+use crate::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo, work};
+use crate::broker::publish::validate::is_larger_than_stream;
+use crate::control::view::StreamView;
+use crate::model::limits::SESSION_WINDOW_BATCHES_MAX;
+use crate::service::publish::producer_usage::consumes_sequence;
+use crate::service::publish::{PublishHandler, lost_outcome, message_acks, split};
+use crate::service::resolver::{STALE_VIEW_REASONS, check_not_restoring};
+use crate::service::{RequestContext, ServiceError};
+use crate::wire::{internal as pb, v1};
+
+const BATCH_BYTES: usize = 1 << 20;
+const BATCH_MESSAGES_MAX: usize = 4_096;
+/// Time for which a message is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
+
+#[derive(Clone)]
+struct Encoded {
+    batch: Bytes,
+    expect: Option<v1::Expectation>,
+    options: BatchOptions,
+}
+
+struct Batch<R> {
+    entries: Vec<Entry<R>>,
+    /// Set once the batch has been sent in the current epoch. It may then be stored, and its bytes must not change.
+    sent: Option<Encoded>,
+}
+
+impl<R> Batch<R> {
+    fn is_overdue(&self) -> bool {
+        self.entries
+            .first()
+            .is_some_and(|entry| entry.admitted.at.elapsed() > RETRY_TIMEOUT)
+    }
+}
+
+pub(super) struct Producer<R> {
+    handler: Arc<PublishHandler>,
+    stream: Arc<StreamView>,
+    shard: u32,
+    /// The producer, and the last sequence that it has consumed.
+    stamp: pb::ProducerStamp,
+    batches: VecDeque<Batch<R>>,
+    /// The number of batches at the front whose outcome in an earlier round is unknown.
+    unknown: usize,
+    /// The catalog has been read since the current entries were queued.
+    is_view_current: bool,
+}
+
+impl<R: Receipt> Producer<R> {
+    pub fn new(handler: Arc<PublishHandler>, stream: Arc<StreamView>, shard: u32) -> Self {
+        let stamp = pb::ProducerStamp {
+            producer_id: rand::random_range(1..=u64::MAX >> 1),
+            epoch: 1,
+            sequence: 0,
+        };
+        Self {
+            handler,
+            stream,
+            shard,
+            stamp,
+            batches: VecDeque::new(),
+            unknown: 0,
+            is_view_current: false,
+        }
+    }
+
+    /// Stores the entries in order, and completes all of their receipts.
+    pub async fn store(&mut self, entries: Vec<Entry<R>>) {
+        let mut bytes = 0;
+        for entry in entries {
+            // A condition applies to a whole batch, so a conditional message fills one.
+            let size = if entry.append.expect.is_some() {
+                BATCH_BYTES
+            } else {
+                entry.append.bytes()
+            };
+            bytes += size;
+            match self.batches.back_mut() {
+                Some(open) if bytes <= BATCH_BYTES && open.entries.len() < BATCH_MESSAGES_MAX => {
+                    open.entries.push(entry)
+                }
+                Some(_) | None => {
+                    bytes = size;
+                    self.batches.push_back(Batch {
+                        entries: vec![entry],
+                        sent: None,
+                    });
+                }
+            }
+        }
+        self.is_view_current = false;
+        while !self.batches.is_empty() {
+            if let Err(error) = self.round().await {
+                self.recover(&error).await;
+            }
+        }
+    }
+
+    /// Lets the shard forget the producer early.
+    pub fn close(&self) {
+        let broker = &self.handler.broker;
+        if self.stamp.sequence > 0
+            && !self.stream.removal.is_cancelled()
+            && let Ok(access) = broker.shard(&self.stream, self.shard)
+        {
+            broker.publishes().ingest(&access).mark_closed([self.stamp]);
+        }
+    }
+
+    /// Sends the first batches, and completes them up to the first one that needs recovery. Returns that batch's error.
+    async fn round(&mut self) -> Result<(), ServiceError> {
+        let stream = self.handler.broker.view().stream_by_id(self.stream.id);
+        self.stream = stream
+            .filter(|stream| stream.state != v1::StreamState::Removed)
+            .ok_or(PublishError::Removed)?;
+        check_not_restoring(&self.stream)?;
+        self.handler.resolver.check_writes(&self.stream)?;
+        let (replies, mut received) = mpsc::channel(SESSION_WINDOW_BATCHES_MAX);
+        let mut sent = 0;
+        while sent < self.batches.len().min(SESSION_WINDOW_BATCHES_MAX) && (self.unknown == 0 || sent < self.unknown) {
+            match self.submit(sent, &replies) {
+                Ok(()) => sent += 1,
+                Err(error) if !self.is_view_current && STALE_VIEW_REASONS.contains(&error.reason) => {
+                    self.catch_up().await
+                }
+                Err(error) if error.retry == RetryClass::CannotWork && self.unknown == 0 => self.isolate(sent, &error),
+                Err(error) if sent == 0 => return Err(error),
+                Err(_) => break,
+            }
+            tokio::task::consume_budget().await;
+        }
+        drop(replies);
+        let mut outcomes: Vec<Outcome> = (0..sent).map(|_| Err(lost_outcome())).collect();
+        for _ in 0..sent {
+            let Some((tag, outcome)) = received.recv().await else {
+                break;
+            };
+            outcomes[tag as usize] = outcome;
+        }
+        for (index, outcome) in outcomes.into_iter().enumerate() {
+            let is_final = consumes_sequence(&outcome);
+            let positions: Vec<usize> = (0..self.batches[0].entries.len()).collect();
+            match message_acks(self.shard, &positions, outcome).map_err(ServiceError::from) {
+                Ok(acks) => {
+                    let entries = self.batches.pop_front().into_iter().flat_map(|batch| batch.entries);
+                    entries
+                        .zip(acks)
+                        .for_each(|(entry, (_, ack))| entry.append.receipt.complete(&self.stream, Ok(&ack)));
+                }
+                Err(error) if is_final => self.fail(0, &error),
+                Err(error) => {
+                    if error.retry == RetryClass::MayHaveHappened {
+                        self.unknown = self.unknown.max(sent - index);
+                    }
+                    return Err(error);
+                }
+            }
+            self.stamp.sequence += 1;
+            self.unknown = self.unknown.saturating_sub(1);
+        }
+        Ok(())
+    }
+
+    fn encode(&self, entries: &[Entry<R>]) -> Result<Encoded, ServiceError> {
+        let parts = split(&self.stream, entries.iter().map(|entry| &entry.append.message))?;
+        let expect = entries.first().and_then(|entry| entry.append.expect.as_deref());
+        // The appender has checked each caller's grants.
+        let mut parts = self
+            .handler
+            .prepare(&RequestContext::system(), &self.stream, parts, expect)?;
+        let part = parts.pop().ok_or(PublishError::Removed)?;
+        let divisible = entries.len() > 1;
+        if divisible
+            && (is_larger_than_stream(&self.stream, &part.batch)
+                || work::is_excessive(&self.stream.spec, &part.batch, part.instructions.as_ref()))
+        {
+            return Err(ServiceError::new(reason::BATCH_TOO_LARGE, "the batch must be split"));
+        }
+        let options = BatchOptions {
+            divisible,
+            atomic: false,
+            increments: part.increments,
+            instructions: part.instructions,
+            work: part.work,
+        };
+        Ok(Encoded {
+            batch: part.batch,
+            expect: part.expect,
+            options,
+        })
+    }
+
+    fn submit(&mut self, index: usize, replies: &mpsc::Sender<(u64, Outcome)>) -> Result<(), ServiceError> {
+        let mut encoded = match &self.batches[index].sent {
+            Some(sent) => sent.clone(),
+            None => self.encode(&self.batches[index].entries)?,
+        };
+        encoded.options.divisible &= index >= self.unknown;
+        let broker = &self.handler.broker;
+        let (access, permit) = (
+            broker.shard(&self.stream, self.shard)?,
+            self.handler.permit(encoded.batch.len())?,
+        );
+        self.batches[index].sent = Some(encoded.clone());
+        let item = Item {
+            batch: encoded.batch,
+            digest: None,
+            producer: Some(pb::ProducerStamp {
+                sequence: self.stamp.sequence + 1 + index as u64,
+                ..self.stamp
+            }),
+            expect: encoded.expect,
+            stream_revision: self.stream.revision,
+            source: None,
+            options: encoded.options,
+            permit,
+            relayed: false,
+            deadline: None,
+            reply: ReplyTo {
+                tag: index as u64,
+                submitted: Instant::now(),
+                channel: replies.clone(),
+            },
+        };
+        broker.publishes().submit(&access, item);
+        Ok(())
+    }
+
+    /// Prepares the next round after the first batch has failed without consuming its sequence.
+    async fn recover(&mut self, error: &ServiceError) {
+        let is_permanent = error.retry == RetryClass::CannotWork;
+        if self.unknown > 0 && (is_permanent || self.batches[0].is_overdue()) {
+            let unknown = ServiceError::new(reason::OUTCOME_UNKNOWN, error.message.clone());
+            (0..std::mem::take(&mut self.unknown)).for_each(|_| self.fail(0, &unknown));
+            return self.begin_epoch();
+        }
+        if self.unknown == 0 {
+            self.begin_epoch();
+            match error.reason {
+                reason::STREAM_FULL => return self.reject_for_full_stream(error),
+                // Single messages consume their sequences even if they are rejected, so they can share a round.
+                reason::SUBJECT_FULL | reason::ROLLUP_TOO_LARGE | reason::COUNTER_FULL
+                    if self.batches[0].entries.len() > 1 =>
+                {
+                    return self.divide(0, 1);
+                }
+                reason::MESSAGE_IDS_FULL | reason::QUOTA_EXCEEDED => return self.isolate(0, error),
+                reason::DISK_LOW => return self.fail(0, error),
+                _ if is_permanent => return self.fail(0, error),
+                _ => {}
+            }
+            while self.batches.front().is_some_and(Batch::is_overdue) {
+                self.fail(0, error);
+            }
+        }
+        if error.reason == reason::STREAM_CHANGED {
+            self.catch_up().await;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+
+    /// Restarts the sequences. The first batch of the new epoch fences all delayed copies of earlier batches.
+    fn begin_epoch(&mut self) {
+        (self.stamp.epoch, self.stamp.sequence) = (self.stamp.epoch + 1, 0);
+        self.batches.iter_mut().for_each(|batch| batch.sent = None);
+    }
+
+    async fn catch_up(&mut self) {
+        // If the catalog is unreachable, the local view decides.
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.handler.control.catch_up()).await;
+        self.is_view_current = true;
+        if let Some(stream) = self.handler.broker.view().stream_by_id(self.stream.id) {
+            self.stream = stream;
+        }
+    }
+
+    /// Once a single message does not fit, also rejects the queued messages that cannot fit either. Each would otherwise
+    /// need its own round. A duplicate or a replacement needs no space, so it is still sent.
+    fn reject_for_full_stream(&mut self, error: &ServiceError) {
+        let size = if let [entry] = &self.batches[0].entries[..] {
+            entry.append.bytes()
+        } else {
+            usize::MAX
+        };
+        self.isolate(0, error);
+        let spec = &self.stream.spec;
+        if spec.max_per_subject > 0 || spec.allow_rollup {
+            return;
+        }
+        let cannot_fit =
+            |entry: &mut Entry<R>| entry.append.message.message_id.is_none() && entry.append.bytes() >= size;
+        self.batches.retain_mut(|batch| {
+            let rejected = batch.entries.extract_if(.., cannot_fit);
+            rejected.for_each(|entry| entry.append.receipt.complete(&self.stream, Err(error)));
+            !batch.entries.is_empty()
+        });
+    }
+
+    /// Halves a rejected batch, so that only the messages that caused the error fail.
+    fn isolate(&mut self, index: usize, error: &ServiceError) {
+        match self.batches[index].entries.len() {
+            1 => self.fail(index, error),
+            count => self.divide(index, count.div_ceil(2)),
+        }
+    }
+
+    fn divide(&mut self, index: usize, size: usize) {
+        let Some(mut batch) = self.batches.remove(index) else {
+            return;
+        };
+        while !batch.entries.is_empty() {
+            let entries = batch.entries.split_off(batch.entries.len().saturating_sub(size));
+            self.batches.insert(index, Batch { entries, sent: None });
+        }
+    }
+
+    fn fail(&mut self, index: usize, error: &ServiceError) {
+        let entries = self.batches.remove(index).into_iter().flat_map(|batch| batch.entries);
+        entries.for_each(|entry| entry.append.receipt.complete(&self.stream, Err(error)));
+    }
+}
