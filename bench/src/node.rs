@@ -29,6 +29,7 @@ pub struct Node {
 struct Ports {
     client: String,
     prometheus: Option<String>,
+    nats: Option<String>,
 }
 
 impl Node {
@@ -132,6 +133,10 @@ impl Node {
         self.ports.as_ref().map(|ports| ports.client.as_str())
     }
 
+    pub fn nats_address(&self) -> Option<&str> {
+        self.ports.as_ref()?.nats.as_deref()
+    }
+
     /// Returns a metric summed over all its labels, or `None` if the server does not export it.
     pub async fn metric(&self, name: &str) -> Option<f64> {
         let address = self.ports.as_ref()?.prometheus.as_ref()?;
@@ -157,5 +162,6 @@ fn ports_in(file: &Path) -> Option<Ports> {
     Some(Ports {
         client: address("client")?,
         prometheus: address("prometheus"),
+        nats: address("nats"),
     })
 }

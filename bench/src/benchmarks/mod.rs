@@ -14,6 +14,7 @@ mod kv;
 mod many_streams;
 mod memory;
 mod mirror;
+mod nats_clients;
 mod publish;
 mod publish_latency;
 mod read;
@@ -322,6 +323,30 @@ pub const ALL: &[Benchmark] = &[
         about: "two regions with 1,000 idle streams each. Target: 0.5 cores in total",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(regions::idle(lab, name)),
+    },
+    Benchmark {
+        name: "nats-pub",
+        about: "NATS client, three nodes: pipelined JetStream publish. Target: 2 x nats-server",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(nats_clients::compare(lab, name, nats_clients::Workload::Publish)),
+    },
+    Benchmark {
+        name: "nats-pull",
+        about: "NATS client, three nodes: pull consumer with explicit acks. Target: 1.5 x nats-server",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(nats_clients::compare(lab, name, nats_clients::Workload::Pull)),
+    },
+    Benchmark {
+        name: "nats-core",
+        about: "NATS client, three nodes: core publish to another node. Target: 0.7 x nats-server",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(nats_clients::compare(lab, name, nats_clients::Workload::Core)),
+    },
+    Benchmark {
+        name: "nats-request",
+        about: "NATS client, three nodes: request-reply latency. Target: at most 1.3 x nats-server",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(nats_clients::compare(lab, name, nats_clients::Workload::Request)),
     },
 ];
 

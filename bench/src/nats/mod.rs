@@ -1,6 +1,7 @@
 //! Runs nats-server with JetStream, and drives it with the official Rust client, tuned for its best throughput.
 
 pub(super) mod consumers;
+mod core;
 pub(super) mod regions;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -20,6 +21,7 @@ use tokio::task::JoinSet;
 use crate::compare::RunResult;
 use crate::lab::Lab;
 use crate::load::{Meter, PublishLoad, System};
+use crate::mainstem::{Server, node_name};
 use crate::payload::{Payloads, Subjects};
 use crate::process::{Process, free_ports};
 use regions::placement;
@@ -110,9 +112,20 @@ pub fn is_enabled(lab: &Lab, sync_always: bool) -> bool {
     lab.includes(system_name(sync_always)) && unavailable_reason(lab, sync_always).is_none()
 }
 
-/// A running nats-server or cluster that started with an empty store.
+enum Processes {
+    Nats(Vec<NatsNode>),
+    Mainstem(Server),
+}
+
+struct Endpoint {
+    name: String,
+    url: String,
+}
+
+/// A running server or cluster for NATS clients that started with an empty store.
 pub struct NatsServer {
-    nodes: Vec<NatsNode>,
+    processes: Processes,
+    nodes: Vec<Endpoint>,
     /// The cluster in which streams are placed, if there are several clusters.
     region: Option<&'static str>,
     /// Index of the node that clients connect to.
@@ -131,7 +144,6 @@ pub struct ClusterMember<'a> {
 
 pub struct NatsNode {
     process: Process,
-    url: String,
     // Declared after `process`, so that the process is killed before its directory is deleted.
     dir: TempDir,
 }
@@ -173,21 +185,17 @@ impl NatsNode {
         let mut command = Command::new(&binary.path);
         command.arg("--config").arg(&config_path);
         let process = Process::start(command, dir.path())?;
-        Ok(Self {
-            process,
-            url: String::new(),
-            dir,
-        })
+        Ok(Self { process, dir })
     }
 
-    async fn ready(&mut self) -> Result<()> {
+    /// Returns the URL for clients.
+    async fn ready(&mut self) -> Result<String> {
         let ports = self
             .dir
             .path()
             .join(format!("nats-server_{}.ports", self.process.pid()));
         let ready = self.process.ready(Duration::from_secs(20), || url_in(&ports));
-        self.url = ready.await.context("nats-server")?;
-        Ok(())
+        ready.await.context("nats-server")
     }
 }
 
@@ -219,16 +227,41 @@ impl NatsServer {
     }
 
     /// Waits until the nodes are ready. `region` names their cluster if there are several.
-    pub async fn from_nodes(nodes: Vec<NatsNode>, region: Option<&'static str>) -> Result<Self> {
-        let mut server = Self {
+    pub async fn from_nodes(mut processes: Vec<NatsNode>, region: Option<&'static str>) -> Result<Self> {
+        let mut nodes = Vec::new();
+        for (index, node) in processes.iter_mut().enumerate() {
+            nodes.push(Endpoint {
+                name: format!("{}{index}", region.unwrap_or("n")),
+                url: node.ready().await?,
+            });
+        }
+        Ok(Self {
+            processes: Processes::Nats(processes),
             nodes,
             region,
             preferred: 0,
+        })
+    }
+
+    /// Starts a Mainstem cluster with NATS listeners.
+    pub async fn mainstem(lab: &Lab, nodes: usize) -> Result<Self> {
+        let server = Server::cluster_with(lab, nodes, None, |_| vec!["--nats-listen=127.0.0.1:0".to_owned()]).await?;
+        let endpoint = |index: usize| {
+            Some(Endpoint {
+                name: node_name(index),
+                url: server.nodes()[index].nats_address()?.to_owned(),
+            })
         };
-        for node in &mut server.nodes {
-            node.ready().await?;
-        }
-        Ok(server)
+        let nodes = (0..nodes)
+            .map(endpoint)
+            .collect::<Option<_>>()
+            .context("a node has no NATS listener")?;
+        Ok(Self {
+            processes: Processes::Mainstem(server),
+            nodes,
+            region: None,
+            preferred: 0,
+        })
     }
 
     pub fn nodes(&self) -> usize {
@@ -237,14 +270,21 @@ impl NatsServer {
 
     /// Returns the total CPU time of all nodes.
     pub fn cpu(&self) -> Result<Duration> {
-        self.nodes.iter().map(|node| node.process.cpu()).sum()
+        match &self.processes {
+            Processes::Nats(nodes) => nodes.iter().map(|node| node.process.cpu()).sum(),
+            Processes::Mainstem(server) => server.cpu(),
+        }
     }
 
     pub async fn client(&self) -> Result<async_nats::Client> {
+        self.client_of(self.preferred).await
+    }
+
+    async fn client_of(&self, node: usize) -> Result<async_nats::Client> {
         async_nats::ConnectOptions::new()
             .client_capacity(8_192)
             .request_timeout(Some(ACK_TIMEOUT))
-            .connect(&self.nodes[self.preferred].url)
+            .connect(&self.nodes[node].url)
             .await
             .context("connecting to nats-server")
     }
@@ -292,8 +332,7 @@ impl NatsServer {
         loop {
             let info = stream.info().await?;
             let leader = info.cluster.as_ref().and_then(|c| c.leader.clone());
-            let known = (0..self.nodes.len())
-                .find(|n| leader.as_deref() == Some(&format!("{}{n}", self.region.unwrap_or("n"))));
+            let known = self.nodes.iter().position(|node| leader.as_ref() == Some(&node.name));
             if let Some(leader) = known {
                 let name = info.config.name.clone();
                 self.preferred = leader;
@@ -409,6 +448,8 @@ async fn take_ack(acks: &mut VecDeque<jetstream::context::PublishAckFuture>) -> 
 /// ack.
 pub struct Nats {
     sync_always: bool,
+    /// The same client runs against Mainstem's NATS listener instead.
+    is_mainstem: bool,
     window: OnceCell<usize>,
 }
 
@@ -416,12 +457,28 @@ impl Nats {
     pub fn new(sync_always: bool) -> Self {
         Self {
             sync_always,
+            is_mainstem: false,
             window: OnceCell::new(),
         }
     }
 
+    pub fn on_mainstem() -> Self {
+        Self {
+            is_mainstem: true,
+            ..Self::new(true)
+        }
+    }
+
+    pub async fn start(&self, lab: &Lab, nodes: usize) -> Result<NatsServer> {
+        if self.is_mainstem {
+            NatsServer::mainstem(lab, nodes).await
+        } else {
+            NatsServer::start(lab, self.sync_always, nodes).await
+        }
+    }
+
     async fn run(&self, lab: &Lab, load: &PublishLoad, window: usize) -> Result<RunResult> {
-        let mut server = NatsServer::start(lab, self.sync_always, load.replicas as usize).await?;
+        let mut server = self.start(lab, load.replicas as usize).await?;
         let config = stream::Config {
             max_messages_per_subject: load.max_per_subject.into(),
             ..server.config(STREAM, "s")
@@ -469,7 +526,7 @@ impl Nats {
 
     /// Publishes sequentially, waiting for each ack, and measures the latency.
     pub async fn one_at_a_time(&self, lab: &Lab, load: &PublishLoad) -> Result<RunResult> {
-        let mut server = NatsServer::start(lab, self.sync_always, load.replicas as usize).await?;
+        let mut server = self.start(lab, load.replicas as usize).await?;
         let mut stream = server.stream("s").await?;
         let context = server.context(16).await?;
         let payloads = Payloads::new(load.message_bytes, 0);
@@ -500,7 +557,11 @@ impl Nats {
 
 impl System for Nats {
     fn name(&self) -> &'static str {
-        system_name(self.sync_always)
+        if self.is_mainstem {
+            "mainstem"
+        } else {
+            system_name(self.sync_always)
+        }
     }
 
     fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<RunResult>> {
