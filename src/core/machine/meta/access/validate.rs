@@ -21,6 +21,7 @@ const REQUEST_GRANTS_BYTES_MAX: usize = 2 * GRANTS_BYTES_MAX;
 const SHA256_BYTES: usize = 32;
 /// Maximum length of the ID of a credential that is being removed.
 const CREDENTIAL_ID_BYTES_MAX: usize = 32;
+const NKEY_BYTES: usize = 56;
 
 pub(super) fn bad_user(why: impl Into<String>) -> MetaRejection {
     MetaRejection::BadUser { why: why.into() }
@@ -88,6 +89,10 @@ fn credential_text(what: &str, text: &str) -> Checked {
     Ok(())
 }
 
+fn is_nkey(text: &str) -> bool {
+    text.len() == NKEY_BYTES && text.starts_with('U') && nkeys::from_public_key(text).is_ok()
+}
+
 fn credential(credential: &v1::Credential) -> Checked {
     credential_text("the description of a credential", &credential.description)?;
     credential_text("the ID of a credential", &credential.id)?;
@@ -102,9 +107,7 @@ fn credential(credential: &v1::Credential) -> Checked {
             hash.len()
         ))),
         Some(Kind::KeySha256(_)) => Ok(()),
-        Some(Kind::Nkey(nkey)) if nkey.len() == 56 && nkey.starts_with('U') && nkeys::from_public_key(nkey).is_ok() => {
-            Ok(())
-        }
+        Some(Kind::Nkey(nkey)) if is_nkey(nkey) => Ok(()),
         Some(Kind::Nkey(_)) => Err(bad_user(
             "an nkey must be a public user key, which has 56 characters and starts with `U`",
         )),
@@ -169,7 +172,7 @@ pub(super) fn user_update(update: &v1::UpdateUserRequest) -> Checked {
     if update.remove_credentials.len() > CREDENTIALS_MAX {
         return Err(bad_user(format!("a user has at most {CREDENTIALS_MAX} credentials")));
     }
-    let is_malformed = |id: &String| id.is_empty() || id.len() > CREDENTIAL_ID_BYTES_MAX;
+    let is_malformed = |id: &String| id.is_empty() || (id.len() > CREDENTIAL_ID_BYTES_MAX && !is_nkey(id));
     if update.remove_credentials.iter().any(is_malformed) {
         return Err(bad_user(
             "invalid credential ID; the ID of an API key is the 6 characters after `mst_`",
