@@ -17,6 +17,7 @@ from typing import Any
 import nats
 import nkeys
 import pytest
+from nats.aio.client import Client as NatsClient
 from nats.aio.msg import Msg
 from nats.errors import NoRespondersError
 from nats.js.errors import APIError, KeyNotFoundError, KeyWrongLastSequenceError
@@ -142,7 +143,7 @@ async def test_messages_cross_regions_only_with_both_rights(tmp_path: Path) -> N
 
 @run
 async def test_tls(tmp_path: Path) -> None:
-    subprocess.run([program(), "certs", "--clusters", "eu", "--out", tmp_path], check=True, capture_output=True)
+    await asyncio.to_thread(subprocess.check_output, [program(), "certs", "--clusters", "eu", "--out", str(tmp_path)])
     with listener(tmp_path, "--tls-cert", tmp_path / "eu.pem", "--tls-key", tmp_path / "eu-key.pem") as server:
         trusted = ssl.create_default_context(cafile=tmp_path / "ca.pem")
         async with await nats.connect(server.nats, tls=trusted, allow_reconnect=False) as nc:
@@ -165,7 +166,7 @@ class Closed:
     def run(self, line: str) -> str:
         return cli(self.server.address, "--key-file", str(self.key_file), *line.split()).strip()
 
-    async def connect(self, **options: Any) -> nats.NATS:
+    async def connect(self, **options: Any) -> NatsClient:
         return await nats.connect(self.server.nats, allow_reconnect=False, error_cb=self.errors.put, **options)
 
     async def next_error(self) -> str:

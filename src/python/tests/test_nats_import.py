@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -102,7 +103,7 @@ async def test_an_unsupported_stream_fails_without_stopping_the_others(source: s
         await nc.jetstream().add_stream(name="a", republish=RePublish(src="a", dest="copy"))
         await nc.jetstream().add_stream(name="b")
     command = [program(), "--server", target.address, "import", "nats", "--from", source]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 1
     assert "republish is not supported" in result.stderr
     assert result.stdout.startswith("b: imported")

@@ -18,9 +18,9 @@ pub(super) fn console(args: &ServerArgs, member: &Member) -> Option<String> {
 }
 
 /// Returns a new line with the URLs for NATS clients, or nothing if there are none.
-pub(super) fn nats_line(members: &[Member]) -> String {
+pub(super) fn nats_line<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     let urls: Vec<_> = members
-        .iter()
+        .into_iter()
         .filter_map(|member| Some(format!("nats://{}", member.ports.as_ref()?.nats?)))
         .collect();
     if urls.is_empty() {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::banner::{append_examples, console};
+use super::banner::{append_examples, console, nats_line};
 use super::error::{DevClusterError, NotReady};
 use super::{Member, POLL_INTERVAL, START_TIMEOUT, Started};
 use crate::node::build_info;
@@ -197,8 +197,9 @@ pub(super) fn banner(args: &ServerArgs, regions: &[String], members: &[Member], 
         // Writing to a string cannot fail.
         let _ = writeln!(
             text,
-            "  {region:8} clients {}{console}",
-            clients(region, members).join(",")
+            "  {region:8} clients {}{console}{}",
+            clients(region, members).join(","),
+            nats_line(nodes(region, members))
         );
     }
     let kept = if kept { "" } else { " (removed on exit)" };
