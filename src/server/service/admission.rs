@@ -78,6 +78,10 @@ impl Admission {
         permission: Permission<'_>,
     ) -> Result<(), ServiceError> {
         self.ensure_accepting(context, permission)?;
+        self.ensure_not_just_resumed()
+    }
+
+    pub fn ensure_not_just_resumed(&self) -> Result<(), ServiceError> {
         if self.clock.has_just_resumed() {
             let message = "the node has just resumed from a pause; nothing was done, try again";
             return Err(ServiceError::new(reason::STOPPING, message));

@@ -86,7 +86,11 @@ impl<R: Receipt> Appender<R> {
     pub async fn append(self: &Arc<Self>, context: &RequestContext, stream: &Arc<StreamView>, appends: Vec<Append<R>>) {
         context.throttle(Rate::Publish).await;
         let permission = Permission::stream(v1::Action::Publish, &stream.spec.namespace, &stream.spec.name);
-        let rights = self.handler.admission.ensure_accepting_changes(context, permission);
+        // A draining node still stores messages, because clients that request no ack would never retry them.
+        let admission = &self.handler.admission;
+        let rights = admission
+            .ensure_member(context, permission)
+            .and_then(|()| admission.ensure_not_just_resumed());
         let rights = rights.and_then(|()| PublishRights::compile(context, stream));
         let mut shards = std::collections::BTreeMap::<u32, Vec<_>>::new();
         for append in appends {
