@@ -131,7 +131,7 @@ impl Session {
                 reply: message.reply.to_owned(),
                 body: message.payload.to_vec(),
             });
-        } else if !subject.starts_with("FC.") {
+        } else if !subject.starts_with("FC.") || !message.payload.is_empty() {
             return false;
         }
         // Flow control replies go to the node that runs the consumer. Others are published only for tracing tools.
