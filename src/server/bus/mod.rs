@@ -59,7 +59,7 @@ pub struct Publisher {
 impl Publisher {
     /// Returns `true` if a receiver of the earlier messages has fallen behind.
     pub fn is_congested(&self) -> bool {
-        self.congested.is_some()
+        self.congested.as_ref().is_some_and(|outbox| outbox.is_congested())
     }
 
     /// Returns `true` if [`pace`](Self::pace) must be called before the next message. With many subscribers, even a
@@ -80,11 +80,10 @@ impl Publisher {
     }
 
     /// Waits until that receiver has caught up or is closed. Cancel safe.
-    pub async fn drained(&mut self) {
+    pub async fn drained(&self) {
         if let Some(outbox) = &self.congested {
             outbox.drained().await;
         }
-        self.congested = None;
     }
 }
 

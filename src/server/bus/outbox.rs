@@ -170,10 +170,15 @@ impl Outbox {
         self.closed.cancelled().await;
     }
 
+    pub(super) fn is_congested(&self) -> bool {
+        let queue = self.queue.lock();
+        queue.bytes > CONGESTED_BYTES && !queue.is_closed
+    }
+
     pub(super) async fn drained(&self) {
         loop {
             let drained = self.drained.notified();
-            if self.bytes() <= CONGESTED_BYTES || self.queue.lock().is_closed {
+            if !self.is_congested() {
                 return;
             }
             drained.await;

@@ -6,9 +6,10 @@ use std::time::Duration;
 use async_nats::jetstream::consumer::{pull, push};
 use async_nats::jetstream::{kv, object_store};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
-use super::{config, connect, jetstream, next, start_cluster, start_node};
+use super::{address, config, connect, jetstream, next, start_cluster, start_node};
 use crate::harness::{TIMEOUT, until};
 
 fn durable() -> pull::Config {
@@ -210,4 +211,35 @@ async fn a_push_consumer_continues_at_the_next_leader() {
         );
         message.double_ack().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_that_stops_reading_does_not_block_the_others() {
+    let node = start_node().await;
+    let context = jetstream(&node).await;
+    let stream = context.create_stream(config("s", 1)).await.unwrap();
+    let consumer = stream.create_consumer(durable()).await.unwrap();
+    for _ in 0..40 {
+        context
+            .publish("s.a", vec![0; 1_000_000].into())
+            .await
+            .unwrap()
+            .await
+            .unwrap();
+    }
+    let mut stuck = TcpStream::connect(address(&node.ports_file()).unwrap()).await.unwrap();
+    stuck
+        .write_all(b"SUB inbox 1\r\nPUB $JS.API.CONSUMER.MSG.NEXT.s.c inbox 2\r\n40\r\n")
+        .await
+        .unwrap();
+    let delivered = async || stream.consumer_info("c").await.unwrap().num_ack_pending;
+    until("delivery to the worker stalls", async || {
+        let before = delivered().await;
+        before > 4 && before == delivered().await
+    })
+    .await;
+    next(&mut consumer.stream().max_messages_per_batch(1).messages().await.unwrap())
+        .await
+        .unwrap();
+    assert_eq!(node.metric("nats_slow_consumers_total").await, 0.0);
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use tokio::time::Instant;
 
+use crate::bus::Publisher;
 use crate::frontend::nats::headers::HeaderBlock;
 use crate::frontend::nats::jetstream::consumer_config::ConsumerConfig;
 use crate::frontend::nats::jetstream::error::{ApiError, ApiResult};
@@ -63,6 +64,8 @@ pub(in crate::frontend::nats::jetstream) struct Pull {
     pub deadline: Option<Instant>,
     pub(super) heartbeat: Heartbeat,
     pub has_received: bool,
+    /// A request whose client reads slowly is skipped, so that it does not delay the others.
+    pub publisher: Publisher,
     /// The consumer existed after this request arrived.
     pub is_established: bool,
     expires_ns: u64,
@@ -91,6 +94,7 @@ impl Pull {
             deadline: (expires_ns > 0).then(|| Instant::now() + Duration::from_nanos(expires_ns)),
             heartbeat: Heartbeat::new(request.idle_heartbeat),
             has_received: false,
+            publisher: Publisher::default(),
             is_established: false,
             expires_ns,
         })

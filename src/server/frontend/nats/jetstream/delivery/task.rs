@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -261,8 +262,9 @@ impl Task {
                 return false;
             }
             let has_subscriber = self.nats.bus.has_interest(&self.key.namespace, &pull.reply);
-            if has_subscriber {
-                (waiting, messages) = (waiting + 1, messages.saturating_add(pull.messages));
+            waiting += u64::from(has_subscriber);
+            if has_subscriber && !pull.publisher.is_congested() {
+                messages = messages.saturating_add(pull.messages);
             }
             has_subscriber
         });
@@ -391,7 +393,9 @@ impl Task {
             self.nats
                 .respond(message.namespace, &pull.reply, pull.status(status), &[])
         };
-        while let Some(mut pull) = self.pulls.pop_front() {
+        while let Some(index) = self.pulls.iter().position(|pull| !pull.publisher.is_congested())
+            && let Some(mut pull) = self.pulls.remove(index)
+        {
             if pull.bytes.is_some_and(|bytes| bytes < size) {
                 end(&pull, "409 Message Size Exceeds MaxBytes");
             } else if self.nats.bus.publish_in_cluster(
@@ -399,7 +403,7 @@ impl Task {
                     subject: &pull.reply,
                     ..*message
                 },
-                &mut self.publisher,
+                &mut pull.publisher,
             ) > 0
             {
                 (pull.messages, pull.bytes, pull.has_received) =
@@ -489,6 +493,9 @@ impl Task {
         let ready = async {
             match (wait, &mut self.source, &self.flow) {
                 (Wait::Messages, Some(source), _) => return source.wait().await,
+                (Wait::Demand, ..) if !self.pulls.is_empty() => {
+                    select_all(self.pulls.iter().map(|pull| Box::pin(pull.publisher.drained()))).await;
+                }
                 (Wait::Demand, ..) if self.publisher.is_congested() => self.publisher.drained().await,
                 (Wait::Demand, _, Some(flow)) if flow.is_stalled() => flow.answered().await,
                 (Wait::Demand, ..) if is_push => {
