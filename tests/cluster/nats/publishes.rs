@@ -98,3 +98,24 @@ async fn a_full_stream_stores_exactly_the_messages_that_fit() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unavailable_stream_is_not_reported_as_empty() {
+    let mut cluster = start_cluster().await;
+    jetstream(&cluster[0])
+        .await
+        .create_stream(config("s", 1))
+        .await
+        .unwrap();
+    let leader = cluster.wait().leader("s").await;
+    let context = jetstream(&cluster[(leader + 1) % 3]).await;
+    until("the node knows the stream", async || {
+        context.get_stream("s").await.is_ok()
+    })
+    .await;
+    cluster.kill(leader).await;
+    let error = context.get_stream("s").await.unwrap_err().to_string();
+    assert!(error.contains("10008"), "{error}");
+    let list: serde_json::Value = context.request("STREAM.LIST", &()).await.unwrap();
+    assert_eq!(list["missing"][0], "s");
+}

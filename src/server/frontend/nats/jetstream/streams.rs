@@ -27,7 +27,8 @@ const COUNTED_MESSAGES_MAX: u64 = 10_000;
 /// Listing deleted messages needs a scan too, and some clients always request it. Larger streams omit the list.
 const LISTED_SEQUENCES_MAX: u64 = 100_000;
 const LISTED_BYTES_MAX: u64 = 16 << 20;
-/// Time limit for the counts that need a leader. The rest of a stream info is available without one.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time limit for counting subjects.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Default, Deserialize)]
@@ -82,7 +83,7 @@ impl Account<'_> {
         };
         let created = self.service().streams.create_stream(self.context(), request).await?;
         self.nats.sync_nodes().await;
-        let mut info = self.describe_stream(&created.stream.unwrap_or_default()).await;
+        let mut info = self.describe_changed(&created.stream.unwrap_or_default()).await;
         info["did_create"] = json!(true);
         Ok(info)
     }
@@ -112,7 +113,7 @@ impl Account<'_> {
         };
         let updated = self.service().streams.update_stream(self.context(), request).await?;
         self.nats.sync_nodes().await;
-        Ok(self.describe_stream(&updated.stream.unwrap_or_default()).await)
+        Ok(self.describe_changed(&updated.stream.unwrap_or_default()).await)
     }
 
     pub(super) async fn delete_stream(&self, name: &str) -> ApiResult {
@@ -135,7 +136,7 @@ impl Account<'_> {
             .await
             .pop()
             .unwrap_or_default();
-        let mut info = self.describe_stream(&stream).await;
+        let mut info = self.describe_available(&stream).await?;
         let messages: u64 = stream.shards.iter().map(|shard| shard.messages).sum();
         let may_read = self.context().allows(Permission::on(
             v1::Action::Read,
@@ -231,17 +232,39 @@ impl Account<'_> {
         }
     }
 
-    async fn describe_stream(&self, stream: &v1::Stream) -> Value {
+    /// Fails if the stream's state is unknown, because it would look empty.
+    async fn describe_available(&self, stream: &v1::Stream) -> ApiResult {
+        let name = stream.spec.as_ref().map_or("", |spec| &spec.name);
+        let unavailable = || ApiError::new(503, 10008, format!("stream {name:?} has no reachable leader"));
+        // Every report of a shard has the number of its message IDs.
+        if stream
+            .shards
+            .iter()
+            .any(|shard| shard.leader_node.is_none() || shard.message_ids.is_none())
+        {
+            return Err(unavailable());
+        }
+        let consumers = timeout(LEADER_TIMEOUT, self.consumer_names(name))
+            .await
+            .map_err(|_| unavailable())??;
+        Ok(self.describe_stream(stream, consumers.len()))
+    }
+
+    /// Describes a stream after a change. The change has succeeded even if the state is unknown.
+    async fn describe_changed(&self, stream: &v1::Stream) -> Value {
+        self.describe_available(stream)
+            .await
+            .unwrap_or_else(|_| self.describe_stream(stream, 0))
+    }
+
+    fn describe_stream(&self, stream: &v1::Stream, consumers: usize) -> Value {
         let (spec, first) = (
             stream.spec.clone().unwrap_or_default(),
             stream.shards.first().cloned().unwrap_or_default(),
         );
         let sum = |field: fn(&v1::Shard) -> u64| stream.shards.iter().map(field).sum::<u64>();
         let time = |time_us: Option<u64>| time_us.map_or(ZERO_TIME.to_owned(), format_time);
-        let consumers = timeout(COUNT_TIMEOUT, self.consumer_names(&spec.name))
-            .await
-            .ok()
-            .and_then(Result::ok);
+
         let mut info = json!({
             "config": StreamConfig::of(&spec),
             "created": format_time(stream.created_us),
@@ -253,7 +276,7 @@ impl Account<'_> {
                 "first_ts": time(first.first_time_us),
                 "last_seq": first.tail.saturating_sub(1),
                 "last_ts": time(first.last_time_us),
-                "consumer_count": consumers.map_or(0, |names| names.len()),
+                "consumer_count": consumers,
             },
             "cluster": self.describe_replicas(&first),
         });
@@ -292,11 +315,17 @@ impl Account<'_> {
         streams
     }
 
+    /// Omits the streams that are unavailable.
     pub async fn describe_streams(&self, streams: &[Arc<StreamView>]) -> Vec<Value> {
         let mut infos = Vec::new();
         for page in streams.chunks(256) {
             let described = self.service().describe_streams(page).await;
-            infos.extend(join_all(described.iter().map(|stream| self.describe_stream(stream))).await);
+            infos.extend(
+                join_all(described.iter().map(|stream| self.describe_available(stream)))
+                    .await
+                    .into_iter()
+                    .flatten(),
+            );
         }
         infos
     }
@@ -316,7 +345,16 @@ impl Account<'_> {
         response["streams"] = match page {
             [] if names_only => Value::Null,
             _ if names_only => page.iter().map(|stream| stream.spec.name.clone()).collect(),
-            _ => self.describe_streams(page).await.into(),
+            _ => {
+                let infos = self.describe_streams(page).await;
+                if infos.len() < page.len() {
+                    let names = page.iter().map(|stream| stream.spec.name.as_str());
+                    response["missing"] = names
+                        .filter(|name| infos.iter().all(|info| info["config"]["name"] != *name))
+                        .collect();
+                }
+                infos.into()
+            }
         };
         Ok(response)
     }
