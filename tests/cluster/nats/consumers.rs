@@ -22,12 +22,18 @@ fn durable() -> pull::Config {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn key_lists_and_object_reads_end_while_other_data_changes() {
+    for history in [1, 3] {
+        read_during_changes(history).await;
+    }
+}
+
+async fn read_during_changes(history: i64) {
     let node = start_node().await;
     let context = jetstream(&node).await;
     let bucket = context
         .create_key_value(kv::Config {
             bucket: "b".into(),
-            history: 1,
+            history,
             ..Default::default()
         })
         .await
@@ -54,7 +60,7 @@ async fn key_lists_and_object_reads_end_while_other_data_changes() {
         }
     };
     let reads = async {
-        for _ in 0..8 {
+        for _ in 0..5 {
             let mut listed: BTreeSet<String> = bucket.keys().await.unwrap().try_collect().await.unwrap();
             listed.remove("last");
             assert_eq!(listed.symmetric_difference(&keys).next(), None);

@@ -1,8 +1,10 @@
 //! Reads the messages of a single-shard stream one by one, and counts those that remain.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::backlog::Backlog;
 use super::{ReadHandler, filters_of, message_of, read_permission, resolve_start};
@@ -11,7 +13,7 @@ use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::broker::read::lookup::Consistency;
-use crate::broker::read::reader::{Delivery, ShardReader, Step};
+use crate::broker::read::reader::{Delivery, FILL_BYTES, ShardReader, Step};
 use crate::control::view::StreamView;
 use crate::model::Sequence;
 use crate::model::limits::PAGE_SIZE_MAX;
@@ -24,6 +26,8 @@ const PAGE_MESSAGES: u64 = 1_024;
 const PAGE_BYTES: u64 = 128 << 10;
 /// Maximum number of subjects for a reader that starts with the last message of each.
 const SUBJECTS_MAX: usize = 4_000_000;
+/// Maximum size of a stream that is scanned to find those messages.
+const SCAN_BYTES_MAX: u64 = 256 << 20;
 /// Interval at which an idle reader checks that its replica is current.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -120,8 +124,11 @@ impl ReadHandler {
         .await?;
         let (access, mut start, mut snapshot) = (&shards[0], starts[0], VecDeque::new());
         if spec.last_per_subject {
-            start = access.positions().tail;
-            snapshot = self.last_sequences(access, &spec.filters, start).await?.into();
+            let end = access.positions().tail;
+            if let Some(mut last) = self.last_sequences(&stream, access, &spec.filters, end).await? {
+                last.sort_unstable();
+                (start, snapshot) = (end, last.into());
+            }
         } else if let Some(v1::start_position::At::Sequence(wanted)) =
             spec.start.as_ref().and_then(|start| start.at.as_ref())
         {
@@ -153,13 +160,15 @@ impl ReadHandler {
         Ok(reader)
     }
 
-    /// Returns the last sequence of each subject in ascending order, unless it is at or after `end`.
+    /// Returns the last sequence of each subject, unless it is at or after `end`. Returns `None` if that is every
+    /// message.
     async fn last_sequences(
         &self,
+        stream: &StreamView,
         access: &ShardAccess,
         filters: &[String],
         end: Sequence,
-    ) -> Result<Vec<Sequence>, ServiceError> {
+    ) -> Result<Option<Vec<Sequence>>, ServiceError> {
         let (mut sequences, mut next_page) = (Vec::new(), Some(String::new()));
         while let Some(after) = next_page {
             let page = self
@@ -178,9 +187,43 @@ impl ReadHandler {
                 return Err(ServiceError::new(reason::BAD_CONSUMER, message));
             }
             next_page = page.upto;
+            // The subject index is the fastest way to find a few subjects, but each lookup costs as much as dozens of
+            // sequential reads.
+            let at = access.positions();
+            if next_page.is_some() && stream.spec.max_per_subject == 1 && stream.copy.is_none() {
+                return Ok(None);
+            }
+            if next_page.is_some() && at.bytes <= SCAN_BYTES_MAX && at.messages <= SUBJECTS_MAX as u64 {
+                return self.scan_last_sequences(access, filters, end).await.map(Some);
+            }
         }
-        sequences.sort_unstable();
-        Ok(sequences)
+        Ok(Some(sequences))
+    }
+
+    async fn scan_last_sequences(
+        &self,
+        access: &ShardAccess,
+        filters: &[String],
+        end: Sequence,
+    ) -> Result<Vec<Sequence>, ServiceError> {
+        let (floor, mut last) = (access.positions().floor, HashMap::new());
+        let mut reader = self
+            .broker
+            .replicas()
+            .reader(access, floor, filters_of(filters)?)
+            .skip_scheduled();
+        reader.read_range(floor, end);
+        while reader.next() < end {
+            match reader.step(u64::MAX, FILL_BYTES as u64).await? {
+                Step::Deliver(delivery) => delivery.visit(|sequence, record| {
+                    last.insert(xxh3_128(record.subject.as_bytes()), sequence);
+                })?,
+                Step::Skipped | Step::Truncated { .. } => {}
+                Step::AtTail(_) => break,
+            }
+            tokio::task::consume_budget().await;
+        }
+        Ok(last.into_values().filter(|last| *last < end).collect())
     }
 }
 
