@@ -80,6 +80,7 @@ impl ImportArgs {
             names.len(),
             failed.join(", ")
         );
-        Err(Failure::new(Exit::Failed, message).hint("fix the causes above and repeat the command, which resumes"))
+        Err(Failure::new(Exit::Failed, message)
+            .hint("a partly imported stream stays unavailable until you resume its import or remove it"))
     }
 }

@@ -48,7 +48,7 @@ impl<'a> Transfer<'a> {
             .await?;
         if args.dry_run {
             return Ok(format!(
-                "can be imported, with {} messages",
+                "the settings are supported; its {} messages were not checked",
                 show_count(info.state.messages)
             ));
         }

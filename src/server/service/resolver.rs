@@ -84,7 +84,7 @@ pub(super) fn check_not_restoring(stream: &StreamView) -> Result<(), ServiceErro
         return Ok(());
     }
     let message = format!(
-        "stream {:?} is being restored from a backup and is incomplete; if the restore was interrupted, repeat it",
+        "stream {:?} is being restored from a backup or imported, and is incomplete; if that was interrupted, repeat it",
         stream.spec.name
     );
     Err(ServiceError::new(reason::STREAM_RESTORING, message))
