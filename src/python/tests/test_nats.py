@@ -68,6 +68,27 @@ async def test_both_protocols_share_streams_and_consumers(node: Server, stream: 
 
 
 @run
+async def test_a_push_consumer_with_heartbeats(node: Server, stream: str) -> None:
+    async with await nats.connect(node.nats) as nc:
+        js = nc.jetstream(timeout=TIMEOUT)
+        await js.add_stream(name=stream)
+        subscription = await js.subscribe(stream, durable="c", idle_heartbeat=0.1)
+        for _ in range(3):
+            await js.publish(stream)
+            message = await subscription.next_msg(TIMEOUT)
+            await asyncio.sleep(0.3)
+            await message.ack_sync(TIMEOUT)
+        assert (await subscription.consumer_info()).num_ack_pending == 0
+
+        with Client(node.address) as client:
+            client.reset_consumer(stream, "c")
+        for _ in range(3):
+            await subscription.next_msg(TIMEOUT)
+        await nc.publish(message.reply, b"+ACK")
+        assert (await subscription.consumer_info()).num_ack_pending == 3
+
+
+@run
 async def test_both_protocols_share_buckets(node: Server, stream: str) -> None:
     cli(node.address, "kv", "create", stream)
     cli(node.address, "kv", "put", stream, "colour", "red")

@@ -77,6 +77,10 @@ impl BoundConsumer {
         self.resolved.record.revision
     }
 
+    pub fn reset_revision(&self) -> u64 {
+        self.resolved.record.reset_revision
+    }
+
     /// Identifies the consumer and this cluster's copy of its stream. An ack is valid only for the same value, because
     /// its sequence can denote another message after a region failover.
     pub fn instance(&self) -> u64 {

@@ -2,7 +2,11 @@
 //!
 //! An ack subject is `$JS.ACK._.INSTANCE-REVISION.STREAM.CONSUMER.ATTEMPT.SEQUENCE.DELIVERY.TIME.PENDING._`. The fourth
 //! token, which clients treat as an opaque account, lets any node take the ack and ignore it if it is stale.
+//!
+//! nats-py fails on a heartbeat of a push consumer that uses this long form. Such consumers use the short form, without
+//! the third, fourth and last tokens, and put a weaker tag into the nanoseconds of `TIME`.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,6 +15,7 @@ use tokio::sync::mpsc;
 
 use super::Caller;
 use super::api::Account;
+use super::json::to_nanos;
 use crate::base::RetryClass;
 use crate::bus::Message;
 use crate::frontend::nats::client::Rejection;
@@ -26,43 +31,101 @@ const COMMIT_ACKS_MAX: usize = 16_384;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Returns the part of an ack subject that is the same for all messages of a consumer.
-pub(super) fn subject_prefix(consumer: &BoundConsumer) -> String {
-    let spec = consumer.spec();
-    format!(
-        "$JS.ACK._.{:x}-{}.{}.{}",
-        consumer.instance(),
-        consumer.revision(),
-        spec.stream,
-        spec.name
-    )
+/// Builds the ack subjects of one consumer.
+pub(super) struct AckSubject {
+    prefix: String,
+    /// `None` for the long form.
+    tag: Option<u64>,
+}
+
+/// Returns a number from 1 to 999 that changes when the consumer is reset, and almost always when it is recreated.
+fn tag_of(consumer: &BoundConsumer) -> u64 {
+    1 + (consumer.instance() % 999 + consumer.reset_revision()) % 999
+}
+
+impl AckSubject {
+    pub fn ordered(stream: &str, name: &str) -> Self {
+        Self {
+            prefix: format!("$JS.ACK.{stream}.{name}"),
+            tag: Some(0),
+        }
+    }
+
+    pub fn stored(consumer: &BoundConsumer, has_heartbeats: bool) -> Self {
+        let v1::ConsumerSpec { stream, name, .. } = consumer.spec();
+        if has_heartbeats {
+            return Self {
+                tag: Some(tag_of(consumer)),
+                ..Self::ordered(&stream, &name)
+            };
+        }
+        Self {
+            prefix: format!(
+                "$JS.ACK._.{:x}-{}.{stream}.{name}",
+                consumer.instance(),
+                consumer.revision()
+            ),
+            tag: None,
+        }
+    }
+
+    /// Replaces `out` with the subject for a message.
+    pub fn write(&self, out: &mut String, message: &v1::StoredMessage, attempt: u32, delivery: u64, pending: u64) {
+        out.clone_from(&self.prefix);
+        let time = to_nanos(message.append_time_us) + self.tag.unwrap_or(0);
+        for number in [attempt.into(), message.sequence, delivery, time, pending] {
+            out.extend([".", itoa::Buffer::new().format(number)]);
+        }
+        if self.tag.is_none() {
+            // Some versions of async-nats require a final token.
+            out.push_str("._");
+        }
+    }
+}
+
+enum Version {
+    Exact { instance: u64, revision: u64 },
+    Tag(u64),
 }
 
 struct Address {
-    instance: u64,
-    revision: u64,
+    version: Version,
     stream: String,
     consumer: String,
 }
 
 impl Address {
-    fn parse(prefix: &str) -> Option<Self> {
-        let mut tokens = prefix.strip_prefix("_.")?.splitn(3, '.');
-        let (instance, revision) = tokens.next()?.split_once('-')?;
+    /// Parses `VERSION.STREAM.CONSUMER`. Returns `None` for an ordered consumer.
+    fn parse(text: &str) -> Option<Self> {
+        let mut tokens = text.splitn(3, '.');
+        let version = tokens.next()?;
+        let version = match version.split_once('-') {
+            Some((instance, revision)) => Version::Exact {
+                instance: u64::from_str_radix(instance, 16).ok()?,
+                revision: revision.parse().ok()?,
+            },
+            None => Version::Tag(version.parse().ok().filter(|tag| *tag > 0)?),
+        };
         Some(Self {
-            instance: u64::from_str_radix(instance, 16).ok()?,
-            revision: revision.parse().ok()?,
+            version,
             stream: tokens.next()?.to_owned(),
             consumer: tokens.next()?.to_owned(),
         })
     }
 }
 
-/// Splits an ack into its consumer's prefix and its meaning.
-fn parse<'a>(subject: &'a str, body: &[u8]) -> Option<(&'a str, v1::Ack)> {
-    let mut tokens = subject.rsplitn(7, '.').skip(4);
-    let sequence = tokens.next()?.parse().ok().filter(|sequence| *sequence > 0)?;
+/// Splits an ack into its consumer's [`Address`] and its meaning.
+fn parse<'a>(subject: &'a str, body: &[u8]) -> Option<(Cow<'a, str>, v1::Ack)> {
+    let long_form = subject.strip_suffix("._").and_then(|rest| rest.strip_prefix("_."));
+    let mut tokens = long_form.unwrap_or(subject).rsplitn(6, '.');
+    let time: u64 = tokens.nth(1)?.parse().ok()?;
+    let sequence = tokens.nth(1)?.parse().ok().filter(|sequence| *sequence > 0)?;
     let (attempt, prefix) = (tokens.next()?.parse().ok()?, tokens.next()?);
+    let prefix = if long_form.is_some() {
+        prefix.into()
+    } else {
+        format!("{}.{prefix}", time % 1_000).into()
+    };
     let (kind, delay) = match body.split_at(body.len().min(4)) {
         (b"" | b"+OK" | b"+ACK" | b"+NXT" | b"+TER", _) => (AckKind::Done, Duration::ZERO),
         (b"+WPI", _) => (AckKind::InProgress, Duration::ZERO),
@@ -108,9 +171,9 @@ impl Acks {
         let Some((prefix, ack)) = parse(subject, message.payload) else {
             return caller.no_responders(message.reply, message.subject);
         };
-        let batch = match self.collected.get_mut(prefix) {
+        let batch = match self.collected.get_mut(&*prefix) {
             Some(batch) => batch,
-            None => self.collected.entry(prefix.to_owned()).or_insert(Batch {
+            None => self.collected.entry(prefix.to_string()).or_insert(Batch {
                 acks: Vec::new(),
                 replies: Vec::new(),
                 caller: caller.clone(),
@@ -118,7 +181,7 @@ impl Acks {
         };
         batch.acks.push(ack);
         if let Some(pull) = message.payload.strip_prefix(b"+NXT")
-            && let Some(address) = Address::parse(prefix)
+            && let Some(address) = Address::parse(&prefix)
         {
             Account {
                 nats: &caller.nats,
@@ -206,19 +269,20 @@ impl Committer {
             Some(consumer) => consumer,
             None => {
                 let delivery = &batch.caller.nats.service.delivery;
-                let consumer = delivery
+                delivery
                     .bind(
                         access.context.clone(),
                         &access.namespace,
                         &address.stream,
                         &address.consumer,
                     )
-                    .await?;
-                if consumer.instance() != address.instance {
-                    return Ok(false);
-                }
-                consumer
+                    .await?
             }
+        };
+        let revision = match address.version {
+            Version::Exact { instance, revision } if instance == consumer.instance() => revision,
+            Version::Tag(tag) if tag == tag_of(&consumer) => consumer.revision(),
+            Version::Exact { .. } | Version::Tag(_) => return Ok(false),
         };
         let mut acks = batch.acks.clone();
         if consumer.spec().ack() == v1::AckPolicy::All {
@@ -232,7 +296,7 @@ impl Committer {
                 ..v1::Ack::default()
             }));
         }
-        let is_current = consumer.settle(address.revision, acks).await?;
+        let is_current = consumer.settle(revision, acks).await?;
         self.consumer = Some(consumer);
         Ok(is_current)
     }

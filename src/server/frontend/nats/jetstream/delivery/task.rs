@@ -18,9 +18,9 @@ use crate::base::{RetryClass, reason};
 use crate::bus::{Message, Publisher};
 use crate::frontend::nats::Nats;
 use crate::frontend::nats::headers::HeaderBlock;
-use crate::frontend::nats::jetstream::acks::subject_prefix;
+use crate::frontend::nats::jetstream::acks::AckSubject;
 use crate::frontend::nats::jetstream::consumer_config::ConsumerConfig;
-use crate::frontend::nats::jetstream::json::{now_us, to_nanos};
+use crate::frontend::nats::jetstream::json::now_us;
 use crate::service::{OrderedReader, RequestContext, ServiceError, drained};
 use crate::wire::v1;
 
@@ -49,7 +49,7 @@ pub(super) struct Task {
     context: Option<RequestContext>,
     source: Option<Source>,
     config: ConsumerConfig,
-    ack_prefix: String,
+    ack_subject: AckSubject,
     progress: Progress,
     pulls: VecDeque<Pull>,
     reports: Vec<oneshot::Sender<()>>,
@@ -64,7 +64,7 @@ impl Task {
         let (sender, commands) = mpsc::channel(PULLS_MAX);
         Self {
             nats,
-            ack_prefix: format!("$JS.ACK.{}.{}", key.stream, key.name),
+            ack_subject: AckSubject::ordered(&key.stream, &key.name),
             key,
             handle: Arc::new(Handle {
                 commands: sender,
@@ -242,8 +242,8 @@ impl Task {
             .delivery
             .bind(context.clone(), namespace, stream, name)
             .await?;
-        self.ack_prefix = subject_prefix(&consumer);
         self.configure(ConsumerConfig::of(&consumer.spec()));
+        self.ack_subject = AckSubject::stored(&consumer, self.config.idle_heartbeat > 0);
         let (puller, delivered) = consumer.into_puller().await?;
         (self.source, self.progress.delivered) = (Some(Source::Stored(Box::new(puller))), delivered);
         Ok(())
@@ -320,20 +320,8 @@ impl Task {
             && let Some(content) = &stored.message
         {
             let pending = source.remaining().saturating_sub(u64::from(*attempt == 1));
-            reply.clone_from(&self.ack_prefix);
-            for number in [
-                (*attempt).into(),
-                stored.sequence,
-                self.progress.delivered + 1,
-                to_nanos(stored.append_time_us),
-                pending,
-            ] {
-                reply.extend([".", itoa::Buffer::new().format(number)]);
-            }
-            if self.key.owner != Owner::Ordered {
-                // Some versions of async-nats require a final token in the long form of the subject.
-                reply.push_str("._");
-            }
+            self.ack_subject
+                .write(&mut reply, stored, *attempt, self.progress.delivered + 1, pending);
             let (mut headers, mut payload) = (HeaderBlock::of(content), &content.payload[..]);
             if self.config.headers_only {
                 (headers, payload) = (headers.with_number("Nats-Msg-Size", payload.len() as u64), &[]);
