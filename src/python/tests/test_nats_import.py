@@ -13,7 +13,7 @@ from pathlib import Path
 import nats
 import pytest
 from nats.js import JetStreamContext
-from nats.js.api import RePublish, RetentionPolicy
+from nats.js.api import ConsumerConfig, RePublish, RetentionPolicy
 from nats.js.errors import APIError, NotFoundError
 
 from .conftest import Server, cli, program, until
@@ -107,3 +107,19 @@ async def test_an_unsupported_stream_fails_without_stopping_the_others(source: s
     assert result.returncode == 1
     assert "republish is not supported" in result.stderr
     assert result.stdout.startswith("b: imported")
+
+
+@run
+async def test_exhausted_messages_of_a_work_queue_are_kept(source: str, target: Server) -> None:
+    async with await nats.connect(source) as old_client, await nats.connect(target.nats) as new_client:
+        old, new = old_client.jetstream(timeout=TIMEOUT), new_client.jetstream(timeout=TIMEOUT)
+        await old.add_stream(name="jobs", retention=RetentionPolicy.WORK_QUEUE)
+        worker = await old.pull_subscribe("jobs", "c", config=ConsumerConfig(max_deliver=1, ack_wait=0.2))
+        await old.publish("jobs", b"failed")
+        await worker.fetch(1, TIMEOUT)
+        await asyncio.sleep(0.5)
+        await old.publish("jobs", b"done")
+        await (await worker.fetch(1, TIMEOUT))[0].ack_sync(TIMEOUT)
+        cli(target.address, "import", "nats", "--from", source)
+        (message,) = await (await new.pull_subscribe("jobs", "c")).fetch(1, TIMEOUT)
+        assert message.data == b"failed"

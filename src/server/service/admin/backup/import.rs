@@ -61,7 +61,20 @@ impl BackupHandler {
                 is_empty: floor >= tail,
                 ..Default::default()
             })],
-            Imported::Consumers(consumers) => vec![consumers_piece(consumers)],
+            Imported::Consumers(mut consumers) => {
+                // A position can be past messages that have exhausted their deliveries. Where acks delete messages,
+                // treating those as acknowledged would lose them.
+                let deletes_on_ack = matches!(
+                    stream.spec.retention(),
+                    v1::RetentionPolicy::WorkQueue | v1::RetentionPolicy::Interest
+                );
+                for consumer in &mut consumers {
+                    if deletes_on_ack && consumer.spec.max_deliver > 0 {
+                        consumer.next = at.floor.get();
+                    }
+                }
+                vec![consumers_piece(consumers)]
+            }
             Imported::Range(range, messages) => {
                 check_range(&range, &messages, tail)?;
                 let (old, new) = messages.split_at(messages.partition_point(|message| message.sequence < tail));
