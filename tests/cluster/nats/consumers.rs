@@ -249,3 +249,23 @@ async fn a_worker_that_stops_reading_does_not_block_the_others() {
         .unwrap();
     assert_eq!(node.metric("nats_slow_consumers_total").await, 0.0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trimmed_messages_do_not_count_towards_max_ack_pending() {
+    let node = start_node().await;
+    let context = jetstream(&node).await;
+    let stream = context.create_stream(config("s", 1)).await.unwrap();
+    let consumer = stream
+        .create_consumer(pull::Config {
+            max_ack_pending: 1,
+            ..durable()
+        })
+        .await
+        .unwrap();
+    let mut messages = consumer.messages().await.unwrap();
+    for payload in ["purged", "next"] {
+        context.publish("s.a", payload.into()).await.unwrap().await.unwrap();
+        assert_eq!(next(&mut messages).await.unwrap().payload, payload);
+        stream.purge().await.unwrap();
+    }
+}

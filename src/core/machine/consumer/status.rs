@@ -114,6 +114,12 @@ impl ConsumerStatus {
         !self.is_paused(now) && (self.is_due(now) || (self.has_capacity && first < until))
     }
 
+    /// Returns whether the consumer is at its limit, but some of its unacknowledged messages have been trimmed. The next
+    /// command for the consumer frees their slots.
+    pub fn is_blocked_by_trimmed(&self, floor: Sequence, now: TimeUs) -> bool {
+        !self.has_capacity && self.ack_floor < floor.get() && !self.is_keyed() && !self.is_paused(now)
+    }
+
     /// Returns whether a newly published message could be assigned to a session immediately.
     pub fn takes_new(&self, now: TimeUs) -> bool {
         self.has_capacity && !self.is_paused(now)

@@ -289,7 +289,7 @@ impl Dispatcher {
     /// satisfied. Requests that only ask whether messages are available get a response without a log entry.
     fn choose(&mut self, waiting: &mut VecDeque<Call>, status: &ConsumerStatus, supply: &Supply) -> Vec<Call> {
         let behind = supply.until.get().saturating_sub(supply.first.get());
-        let new = if status.has_capacity { behind } else { 0 };
+        let new = if supply.has_capacity { behind } else { 0 };
         let redeliverable = if supply.is_due { status.pending } else { 0 };
         let mut available = if supply.has_any {
             (new + redeliverable).saturating_sub(supply.claimed)

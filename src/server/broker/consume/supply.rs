@@ -27,6 +27,8 @@ pub(super) struct Supply {
     /// backlog threshold (`min_behind`).
     pub backlog: Option<Backlog>,
     pub has_any: bool,
+    /// The consumer can take new messages, at the latest when its next command is applied.
+    pub has_capacity: bool,
     /// Some messages are due for redelivery.
     pub is_due: bool,
     /// A publish is proposed but not yet applied. A request for messages that is proposed now follows the publish in
@@ -83,7 +85,8 @@ impl Dispatcher {
             }
         };
         let time = self.now();
-        let has_any = pause.is_none() && status.has_any(first, until, time);
+        let frees_slots = status.is_blocked_by_trimmed(at.floor, time);
+        let has_any = pause.is_none() && (status.has_any(first, until, time) || (first < until && frees_slots));
         let is_coming = self.is_simple(status)
             && status.takes_new(time)
             && self.expects_match()
@@ -105,6 +108,7 @@ impl Dispatcher {
             first,
             backlog: counted.map(|(backlog, _)| backlog),
             has_any,
+            has_capacity: status.has_capacity || frees_slots,
             is_due: status.is_due(time),
             has_in_flight: is_coming,
             claimed: 0,
