@@ -282,6 +282,12 @@ pub async fn run(seed: u64) {
             panic!("SEED={seed}: {wrong:#?}\n{counts}");
         });
     if !schedule.victims.is_empty() {
+        // A node finds corruption only in data that it reads, and the disks are compared for all streams.
+        for i in (0..cluster.nodes.len()).filter(|i| cluster[*i].was_launched()) {
+            for stream in ["jobs", crate::nats::ledger::STREAM] {
+                verify::read_all(&cluster, i, stream).await;
+            }
+        }
         // Wait for the repair of any corruption that these reads have just found.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let well = wait_for_recovery(&mut cluster, &victims).await;
