@@ -449,9 +449,9 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    const AREAS: [&str; 16] = [
+    const AREAS: [&str; 17] = [
         "access", "api", "audit", "base", "broker", "console", "consumer", "control", "gateway", "machine", "monitor",
-        "node", "quota", "raft", "storage", "stream",
+        "nats", "node", "quota", "raft", "storage", "stream",
     ];
 
     /// Released metric names that are exempt from the naming convention, which requires a unit.
