@@ -48,7 +48,7 @@ pub(super) async fn serve(nats: Arc<Nats>, socket: Connection, peer: SocketAddr,
     let client = Client::new(&nats, id, peer, options, context);
     let mut reader = Reader::register(nats.clone(), client.clone());
     let (input_half, output_half) = tokio::io::split(&mut socket);
-    // A failed write does not stop the reader, because a client may publish and then close its socket at once.
+    // A failed write does not stop the reader, because a client may close its socket immediately after a publish.
     let read = async {
         tokio::select! {
             biased;

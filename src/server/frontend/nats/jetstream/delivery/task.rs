@@ -31,7 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const DELETED: &str = "409 Consumer Deleted";
 
-/// What a task waits for after a round.
+/// The event that starts the next delivery round.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Wait {
     Nothing,
