@@ -26,6 +26,8 @@ pub struct Lab {
     pub measure: Duration,
     /// Whether this is a smoke test with little data and meaningless results.
     pub quick: bool,
+    /// Whether Mainstem servers are stopped with SIGTERM after a run, instead of being killed.
+    pub clean_exit: bool,
     /// The systems to run. Empty means all.
     only: Vec<String>,
     pub nats: Option<NatsBinary>,
@@ -46,6 +48,7 @@ pub struct Settings {
     pub rounds: Option<usize>,
     pub seconds: Option<f64>,
     pub quick: bool,
+    pub clean_exit: bool,
     pub only: Vec<String>,
     pub nats: Option<PathBuf>,
     pub mainstem: Option<PathBuf>,
@@ -65,6 +68,7 @@ impl Lab {
             warmup: Duration::from_secs_f64(seconds / 4.0),
             measure: Duration::from_secs_f64(seconds),
             quick: settings.quick,
+            clean_exit: settings.clean_exit,
             only: settings.only,
             nats: NatsBinary::find(settings.nats)?,
             mainstem: settings.mainstem.unwrap_or_else(|| binaries.join("mainstem")),

@@ -45,6 +45,9 @@ struct Args {
     /// Run one short round with little data as a smoke test. The results are not meaningful.
     #[arg(long)]
     quick: bool,
+    /// Stop Mainstem servers with SIGTERM after each run, so that an instrumented binary writes its profile.
+    #[arg(long)]
+    clean_exit: bool,
     /// Run only these systems: mainstem, baseline, nats-default, nats-always, bare-loop, storage-limit.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -119,6 +122,7 @@ fn run(args: Args) -> Result<bool> {
         rounds: args.rounds,
         seconds: args.seconds,
         quick: args.quick,
+        clean_exit: args.clean_exit,
         only: args.only,
         nats: args.nats_server,
         mainstem: args.mainstem,

@@ -22,6 +22,7 @@ pub struct Node {
     flags: Vec<String>,
     /// The preload library and the milliseconds it adds to each sync.
     slow_sync: Option<(PathBuf, u64)>,
+    clean_exit: bool,
     // Declared after `process`, so that the process is killed before its directory is deleted.
     dir: TempDir,
 }
@@ -53,6 +54,7 @@ impl Node {
             binary: lab.mainstem.clone(),
             flags,
             slow_sync: sync_ms.map(|ms| (lab.faults.clone(), ms)),
+            clean_exit: lab.clean_exit,
             dir: lab.dir()?,
         })
     }
@@ -153,6 +155,17 @@ impl Node {
                 .then(|| rest.rsplit_once(' ')?.1.parse::<f64>().ok())?
         });
         values.reduce(|a, b| a + b)
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if self.clean_exit
+            && let Some(process) = &mut self.process
+            && let Err(error) = process.terminate_blocking(STOP_TIMEOUT)
+        {
+            eprintln!("warning: killing a server: {error:#}");
+        }
     }
 }
 

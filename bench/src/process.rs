@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail};
 use rand::Rng;
 
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
 /// A child process, which is killed and reaped on drop.
 pub struct Process {
     pid: libc::pid_t,
@@ -82,14 +84,30 @@ impl Process {
         self.signal(libc::SIGTERM);
         let begin = Instant::now();
         loop {
-            if let Some(ended) = self.try_reap()? {
+            if let Some(ended) = self.poll_exit(begin, limit)? {
                 return Ok(ended);
             }
-            if begin.elapsed() > limit {
-                bail!("did not exit within {limit:?} of SIGTERM:\n{}", self.output_tail());
-            }
-            tokio::time::sleep(Duration::from_millis(2)).await;
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
+    }
+
+    /// Like [`terminate`](Self::terminate), for use in destructors. Does nothing if the child has been reaped.
+    pub fn terminate_blocking(&mut self, limit: Duration) -> Result<()> {
+        self.signal(libc::SIGTERM);
+        let begin = Instant::now();
+        while !self.reaped && self.poll_exit(begin, limit)?.is_none() {
+            std::thread::sleep(EXIT_POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Reaps the child if it has exited. Fails if it is still running `limit` after it was signalled.
+    fn poll_exit(&mut self, signalled: Instant, limit: Duration) -> Result<Option<Exit>> {
+        let exit = self.try_reap()?;
+        if exit.is_none() && signalled.elapsed() > limit {
+            bail!("did not exit within {limit:?} of SIGTERM:\n{}", self.output_tail());
+        }
+        Ok(exit)
     }
 
     /// Sends SIGKILL and waits for the child to exit.
@@ -312,6 +330,22 @@ mod tests {
         assert_eq!(ended.status.code(), Some(7));
         assert!(ended.written_bytes >= 3 << 20, "{}", ended.written_bytes);
         assert!(!Path::new(&format!("/proc/{pid}")).exists());
+    }
+
+    #[tokio::test]
+    async fn blocking_termination_waits_for_the_exit_handler() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new("sh");
+        command
+            .arg("-c")
+            .arg("trap 'sleep 0.1; touch saved; exit' TERM; touch up; while :; do sleep 0.01; done")
+            .current_dir(dir.path());
+        let mut process = Process::start(command, dir.path()).unwrap();
+        let (up, limit) = (dir.path().join("up"), Duration::from_secs(30));
+        process.ready(limit, || up.exists().then_some(())).await.unwrap();
+        process.terminate_blocking(limit).unwrap();
+        assert!(dir.path().join("saved").exists());
+        process.terminate_blocking(limit).expect("a reaped child is ignored");
     }
 
     #[test]
