@@ -47,7 +47,14 @@ ROCKSDB_STEP := deploy/rocksdb.sh "$(ROCKSDB_LIB_DIR)"
 endif
 endif
 
+# PGO=1 selects the build with profile-guided optimisation, for every target that uses the optimised binary.
+ifeq ($(PGO),1)
+MAINSTEM := $(CARGO_TARGET_DIR)/pgo/mainstem
+else ifeq ($(filter-out 0,$(PGO)),)
 MAINSTEM := $(CARGO_TARGET_DIR)/release/mainstem
+else
+$(error PGO must be 1 or 0, not '$(PGO)')
+endif
 MAINSTEM_DEV := $(CARGO_TARGET_DIR)/debug/mainstem
 PREFIX ?= $(HOME)/.local
 DIST ?= $(CARGO_TARGET_DIR)/dist
@@ -73,8 +80,12 @@ env: ## Print the environment for running `cargo` directly: eval "$$(make env)"
 
 # Every cargo command selects the whole workspace, so that dependencies get the same features and are compiled only once.
 # `--bin` then restricts the build to what that binary needs.
-build: deps ## Build the optimised binary (server and command line)
+build: deps ## Build the optimised binary (server and command line); PGO=1 adds profile-guided optimisation
+ifeq ($(PGO),1)
+	@deploy/pgo.sh "$(dir $(MAINSTEM))"
+else
 	cargo build --release --locked --workspace --bin mainstem
+endif
 
 # `--examples` enables the features of dev-dependencies, so that `make test` reuses this build.
 build-dev: deps ## Build the unoptimised binary that the demos and tests use
@@ -175,10 +186,12 @@ fix: ## Format the code and apply clippy's suggestions
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
-bench: deps ## Run all benchmarks, or one: make bench FIGURE=name
+bench: export MAINSTEM_BENCH_SERVER ?= $(MAINSTEM)
+bench: build ## Run all benchmarks, or one: make bench FIGURE=name
 	cargo build --release --locked --workspace
 	"$(CARGO_TARGET_DIR)/release/mainstem-bench" $(if $(FIGURE),--figure "$(FIGURE)") $(OPTIONS)
 
+torture: export MAINSTEM_BIN ?= $(abspath $(MAINSTEM))
 torture: build ## Run the long randomized tests: make torture ROUNDS=100 SCHEDULES=200 SEEDS=500 SEED=7
 	ROUNDS=$(ROUNDS) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test node -- torture:: --nocapture --test-threads=1
 	ROUNDS=$(ROUNDS) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test injection -- --nocapture

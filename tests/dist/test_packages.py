@@ -199,9 +199,24 @@ def test_deb_follows_debian_policy(dist: Path) -> None:
         ("PROGRAM=/bin/true", "is not a Mainstem binary"),
         ("FORMATS=rpm", "unknown format 'rpm'"),
         ("COMPRESSION=none", "must be best or fast"),
+        ("PGO=yes", "PGO must be 1 or 0"),
     ],
 )
 def test_invalid_settings_are_rejected(program: Path, tmp_path: Path, setting: str, message: str) -> None:
     result = attempt("make", "dist", f"PROGRAM={program}", f"DIST={tmp_path}/out", setting, cwd=ROOT)
     assert result.returncode != 0 and message in result.stdout, result.stdout
     assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize("tool", ["/missing/llvm-profdata", "/bin/true"])
+def test_pgo_checks_its_tool_before_compiling(tmp_path: Path, tool: str) -> None:
+    result = attempt(ROOT / "deploy/pgo.sh", tmp_path, LLVM_PROFDATA=tool, CARGO_TARGET_DIR=str(tmp_path))
+    assert result.returncode != 0 and f"Missing or incompatible: {tool}" in result.stdout, result.stdout
+    assert [path.name for path in tmp_path.iterdir()] == ["lock"]
+
+
+@pytest.mark.parametrize("target", ["install", "dist"])
+def test_pgo_selects_the_binary(target: str) -> None:
+    plain, guided = (run("make", "--dry-run", target, f"PGO={value}", cwd=ROOT) for value in (0, 1))
+    assert "/release/mainstem" in plain and "deploy/pgo.sh" not in plain
+    assert "deploy/pgo.sh" in guided and "/pgo/mainstem" in guided and "/release/mainstem" not in guided
