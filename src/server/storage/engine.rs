@@ -61,6 +61,8 @@ fn base_options(string: &str) -> Result<Options, rocksdb::Error> {
     o.set_recycle_log_file_num(0);
     o.set_stats_dump_period_sec(0);
     o.set_stats_persist_period_sec(0);
+    // `StateDb::flush` depends on this value: with two buffers, a manual flush first waits for a running flush. With
+    // more, RocksDB 11.8 can mistake the end of the running flush for the end of the manual one.
     o.set_max_write_buffer_number(2);
     o.set_level_zero_file_num_compaction_trigger(4);
     o.set_level_zero_slowdown_writes_trigger(1 << 20);

@@ -25,7 +25,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rocksdb::IngestExternalFileOptions;
+use rocksdb::{ErrorKind, IngestExternalFileOptions};
 
 use super::export::ExportedShards;
 use super::pieces::{ExportPosition, ExportRange, Family};
@@ -41,6 +41,8 @@ use crate::storage::state::floors::Floors;
 
 /// Stored in place of a group's Raft metadata while its old state is deleted and the snapshot is not fully installed.
 const INSTALLING: &[u8] = b"installing";
+/// Each attempt waits for a flush, so retries need no delay.
+const INGEST_ATTEMPTS_MAX: u32 = 20;
 
 /// The contents of the `INSTALL` file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -185,10 +187,19 @@ impl StateDb {
             Family::Index => self.0.index(),
             Family::Batches => self.0.batches(),
         };
-        self.0
-            .db
-            .ingest_external_file_cf_opts(&handle, &options, files)
-            .map_err(|e| poison(&e))
+        // An ingestion flushes the write buffers that it overlaps. If another flush is running, RocksDB 11.8 can stop
+        // waiting when that one ends, because it compares each column family with the other's memtable ID. It then
+        // returns `TryAgain` without having ingested anything.
+        let (db, mut attempts) = (&self.0.db, 1);
+        loop {
+            match db.ingest_external_file_cf_opts(&handle, &options, files.clone()) {
+                Err(error) if error.kind() == ErrorKind::TryAgain && attempts < INGEST_ATTEMPTS_MAX => {
+                    tracing::debug!(group = %manifest.group, %error, "retrying the ingestion of snapshot files");
+                    attempts += 1;
+                }
+                result => return result.map_err(|e| poison(&e)),
+            }
+        }
     }
 
     fn set_installed(&self, manifest: &Manifest) -> Result<(), StorageError> {

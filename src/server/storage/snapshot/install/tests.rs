@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::*;
 use crate::model::{StoredBatch, Term, TimeUs};
 use crate::storage::error::OpenError;
+use crate::storage::keys::Key;
 use crate::storage::options::StoreOptions;
 use crate::storage::snapshot::stage::{INCOMING_DIR, StageError};
 use crate::storage::store::Store;
@@ -426,4 +427,72 @@ fn install_file_round_trips() {
     let text = manifest.to_text();
     assert_eq!(Manifest::parse(&text), Some(manifest));
     assert_eq!(Manifest::parse(&text.replace("shard 3", "shard 4")), None);
+}
+
+/// Starts a slow flush of both column families, as RocksDB does when a write buffer is full, and then writes only to
+/// the index. The shards of another group surround shard 2, so an ingestion for that shard needs another flush.
+fn write_during_background_flush(state: &StateDb, round: u64) {
+    let write = |batches: u64| {
+        let mut batch = state.batch();
+        for shard in [1, 3].map(ShardId::new) {
+            batch.put_shard(shard, GroupId::new(8), &round.to_le_bytes());
+            for n in 0..batches {
+                let stored = StoredBatch {
+                    base: Sequence::new(1 + n),
+                    append_time: TimeUs::new(n),
+                    term: Term::new(1),
+                    record_count: 1,
+                    rejected: vec![],
+                    batch: vec![1; 1 << 20].into(),
+                    producer: None,
+                };
+                batch.put_batch(shard, &stored);
+            }
+        }
+        state.write(batch).unwrap();
+    };
+    // RocksDB confuses the families' memtable IDs, which matters only once they differ.
+    state.flush().unwrap();
+    write(4);
+    let mut background = rocksdb::FlushOptions::default();
+    background.set_wait(false);
+    let families = [state.0.index(), state.0.batches()];
+    state.0.db.flush_cfs_opt(&families, &background).unwrap();
+    write(0);
+}
+
+#[test]
+fn ingestion_succeeds_during_a_background_flush() {
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
+    fill(&from, &[2], 40);
+    let (state, staged) = (to.state(), stage_all(&to, &from));
+    let manifest = manifest(&staged);
+    for round in 0..10 {
+        state.remove_replaced(&manifest).unwrap();
+        write_during_background_flush(state, round);
+        for family in Family::ALL {
+            state.ingest_files(&staged.incoming.dir, &manifest, family).unwrap();
+        }
+        state.set_installed(&manifest).unwrap();
+        assert_eq!(chunks(&to), chunks(&from), "round {round}");
+    }
+}
+
+/// The wait that ends too early in an ingestion must not end too early in a flush, which allows the log to be purged.
+#[test]
+fn flush_is_durable_during_a_background_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let state = store.state();
+    for round in 0..10 {
+        write_during_background_flush(state, round);
+        state.flush().unwrap();
+        let mut on_disk = rocksdb::ReadOptions::default();
+        on_disk.set_read_tier(rocksdb::ReadTier::Persisted);
+        let key = Key::Shard(ShardId::new(1)).encode();
+        let flushed = state.0.db.get_opt(&key, &on_disk).unwrap();
+        assert!(flushed.is_some());
+        assert_eq!(flushed, state.0.db.get(&key).unwrap(), "round {round}");
+    }
 }
