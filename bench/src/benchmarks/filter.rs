@@ -16,9 +16,17 @@ const MESSAGE_BYTES: usize = 128;
 const SUBJECTS: usize = 1_000;
 /// The subject that is read.
 const WANTED: &str = "s.7";
+/// nats-server reaches its full rate only in the fourth round, and Mainstem in the second. With few rounds, the medians
+/// would compare a warm cache with a cold one.
+const ROUNDS_MIN: usize = 15;
 
 /// Reads one subject out of a thousand from the beginning. Compares with nats-server and with an unfiltered read.
 pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let mut lab = lab.clone();
+    if !lab.quick {
+        lab.rounds = lab.rounds.max(ROUNDS_MIN);
+    }
+    let lab = &lab;
     let messages: u64 = if lab.quick { 100_000 } else { 5_000_000 };
     let subjects = Subjects::new("s", SUBJECTS);
     let wanted = (0..messages).filter(|n| subjects.nth(*n) == WANTED).count() as u64;
