@@ -42,7 +42,10 @@ find_profdata() {
             return
         fi
     done
-    echo "PGO=1 needs llvm-profdata from LLVM $llvm. Missing or incompatible: ${candidates[*]}" >&2
+    echo "PGO=1 needs llvm-profdata from LLVM $llvm. Tried:" >&2
+    for candidate in "${candidates[@]}"; do
+        echo "    $candidate: $(command -v "$candidate" >/dev/null && echo incompatible || echo not found)" >&2
+    done
     echo "Run \`rustup component add llvm-tools\`, or set LLVM_PROFDATA to the program's path." >&2
     return 1
 }

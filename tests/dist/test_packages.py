@@ -208,10 +208,10 @@ def test_invalid_settings_are_rejected(program: Path, tmp_path: Path, setting: s
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.parametrize("tool", ["/missing/llvm-profdata", "/bin/true"])
-def test_pgo_checks_its_tool_before_compiling(tmp_path: Path, tool: str) -> None:
+@pytest.mark.parametrize(("tool", "reason"), [("/missing/llvm-profdata", "not found"), ("/bin/true", "incompatible")])
+def test_pgo_checks_its_tool_before_compiling(tmp_path: Path, tool: str, reason: str) -> None:
     result = attempt(ROOT / "deploy/pgo.sh", tmp_path, LLVM_PROFDATA=tool, CARGO_TARGET_DIR=str(tmp_path))
-    assert result.returncode != 0 and f"Missing or incompatible: {tool}" in result.stdout, result.stdout
+    assert result.returncode != 0 and f"{tool}: {reason}" in result.stdout, result.stdout
     assert [path.name for path in tmp_path.iterdir()] == ["lock"]
 
 
