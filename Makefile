@@ -125,10 +125,13 @@ test: deps ## Run the tests of the server, the clients and the manual
 	$(CARGO_TEST) --no-run
 	$(MAKE) --jobs=2 --keep-going test-computing test-waiting
 
-# The determinism tests compare two runs. They keep normal priority, because they have failed under CPU starvation.
+# These scenarios compare two runs. They keep normal priority, because that comparison has failed under CPU starvation.
+REPLAYED := one_group changing_groups
+
 test-computing:
-	output=$$({ $(CARGO_TEST) --test simulation same_seed && \
-	    nice -n 19 $(CARGO_TEST) $(addprefix --test ,$(COMPUTING)) -- --skip same_seed; } 2>&1) || { echo "$$output"; exit 1; }; echo "$$output"
+	output=$$({ $(CARGO_TEST) --test simulation -- --exact $(REPLAYED) && \
+	    nice -n 19 $(CARGO_TEST) $(addprefix --test ,$(COMPUTING)) -- --exact $(addprefix --skip ,$(REPLAYED)); } 2>&1) \
+	    || { echo "$$output"; exit 1; }; echo "$$output"
 
 # These tests mostly wait for server processes, so they run with more threads than there are cores. The Python tests
 # use the least CPU time, so they run first, while the CPU-bound tests are still running.

@@ -24,6 +24,7 @@ mod trace;
 mod workload;
 mod world;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -187,24 +188,36 @@ fn seeds(usual: u64) -> Vec<u64> {
     (parse(first)..=parse(last)).collect()
 }
 
-/// Calls `run` for each seed, on one thread per CPU.
+/// Calls `run` for each seed, on one thread per CPU. If it panics, the remaining seeds run before the test fails.
 fn for_each_seed(seeds: &[u64], run: impl Fn(u64) + Sync) {
-    let next = AtomicUsize::new(0);
+    let (next, failed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|threads| {
         for _ in 0..std::thread::available_parallelism().map_or(1, |n| n.get()) {
             threads.spawn(|| {
-                while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    run(*seed);
+                while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    if catch_unwind(AssertUnwindSafe(|| run(seed))).is_err() {
+                        failed.lock().push(seed);
+                    }
                 }
             });
         }
     });
+    let failed = failed.into_inner();
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }
 
 fn last_lines(trace: &str) -> String {
     let lines: Vec<&str> = trace.lines().collect();
     lines[lines.len().saturating_sub(60)..].join("\n")
 }
+
+/// Scenarios that run every seed twice, to check that the simulation is deterministic. The larger ones would take
+/// minutes in a debug build.
+const REPLAYED: &[&str] = if cfg!(debug_assertions) {
+    &["one_group", "changing_groups"]
+} else {
+    &["one_group", "changing_groups", "moving_everything", "whole_cluster"]
+};
 
 /// Runs the seeds in parallel, and asserts that none violates an invariant. Returns the sums of the outcomes'
 /// statistics.
@@ -225,6 +238,9 @@ fn run_seeds(scenario: &'static str, seeds: &[u64]) -> [u64; 6] {
                  simulation {scenario}\nend of the trace:\n{}",
                 last_lines(&outcome.trace)
             );
+        }
+        if REPLAYED.contains(&scenario) {
+            assert_reproducible(scenario, seed, &outcome.trace);
         }
         let all = [
             outcome.acked,
@@ -270,6 +286,22 @@ fn assert_passes(scenario: &'static str, seeds: &[u64]) {
 fn first_difference(a: &str, b: &str) -> Option<usize> {
     let differ = a.lines().zip(b.lines()).position(|(a, b)| a != b);
     differ.or_else(|| (a != b).then(|| a.lines().count().min(b.lines().count())))
+}
+
+/// Runs a seed again, and asserts that it produces the trace of its first run.
+fn assert_reproducible(scenario: &'static str, seed: u64, first: &str) {
+    let second = simulate(seed, scenario).trace;
+    if let Some(at) = first_difference(first, &second) {
+        let around = |trace: &str| {
+            let lines: Vec<&str> = trace.lines().skip(at.saturating_sub(12)).take(16).collect();
+            lines.join("\n")
+        };
+        panic!(
+            "{scenario}, seed {seed}: line {at} differs between two runs\n{}\n---\n{}",
+            around(first),
+            around(&second)
+        );
+    }
 }
 
 #[test]
@@ -334,39 +366,12 @@ fn orders_at_once() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace() {
-    let scenarios = [
-        "one_group",
-        "changing_groups",
-        "moving_everything",
-        "whole_cluster",
-        "forced_promotions",
-    ];
-    // The last three take minutes in a debug build. `make torture` runs them.
-    let count = if cfg!(debug_assertions) { 2 } else { scenarios.len() };
-    for scenario in scenarios.into_iter().take(count) {
-        for seed in seeds(1) {
-            let (a, b) = (simulate(seed, scenario), simulate(seed, scenario));
-            if let Some(at) = first_difference(&a.trace, &b.trace) {
-                let around = |text: &str| {
-                    text.lines()
-                        .skip(at.saturating_sub(12))
-                        .take(16)
-                        .collect::<Vec<_>>()
-                        .join("\n")
-                };
-                panic!(
-                    "{scenario}, seed {seed}: line {at} differs\n{}\n---\n{}",
-                    around(&a.trace),
-                    around(&b.trace)
-                );
-            }
-            println!(
-                "{scenario}, seed {seed}: both runs produced the same {} lines",
-                a.trace.lines().count()
-            );
-        }
-    }
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
+fn two_regions_are_reproducible() {
+    let scenario = "forced_promotions";
+    for_each_seed(&seeds(1), |seed| {
+        assert_reproducible(scenario, seed, &simulate(seed, scenario).trace);
+    });
 }
 
 /// Maximum number of seeds within which a planted bug must be caught.
