@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::observe::LogItem;
+use super::observe::{LogItem, LogRange};
 use crate::control_plane::{CLUSTER, ControlPlane, Member};
 use crate::env::disk::Disk;
 use crate::env::host::UntilIdle;
@@ -82,6 +82,8 @@ pub struct Run {
     /// For each group, the last observed applied index. `ahead` holds the log entries after it.
     pub applied: BTreeMap<GroupId, LogIndex>,
     pub ahead: BTreeMap<GroupId, BTreeMap<u64, LogItem>>,
+    /// For each group, the entries that were last read into `ahead`.
+    pub read_ahead: BTreeMap<GroupId, LogRange>,
     /// For each shard, the next sequence that has not been checked yet.
     pub next: BTreeMap<ShardId, Sequence>,
     pub failures: Arc<Mutex<Vec<String>>>,
@@ -201,6 +203,7 @@ impl Node {
             seen: BTreeMap::new(),
             applied: BTreeMap::new(),
             ahead: BTreeMap::new(),
+            read_ahead: BTreeMap::new(),
             next: BTreeMap::new(),
             failures,
             plane,

@@ -9,8 +9,9 @@ use mainstem::storage::Store;
 use mainstem::wire::internal as pb;
 use openraft::{EntryPayload, RaftLogReader as _};
 use prost::Message as _;
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::invariants::log_matching::Entry;
+use super::invariants::log_matching::{Entry, Leader};
 use super::invariants::one_leader::Members;
 use super::invariants::{Invariants, Verdict, violation};
 use super::node::ObservedStatus;
@@ -28,15 +29,18 @@ impl World {
             return Ok(());
         };
         let mut notes = Vec::new();
+        let groups = run.groups.all();
         let is_unexpected = |fault: &(_, _, _)| !self.cluster.failed.contains(&fault.1);
-        if let Some(fault) = run.groups.faults().into_iter().find(is_unexpected) {
+        if groups.iter().any(|group| group.fault().is_some())
+            && let Some(fault) = run.groups.faults().into_iter().find(is_unexpected)
+        {
             return Err(violation(
                 "no replica fails unexpectedly",
                 format!("node {no}: {fault:?}"),
             ));
         }
         let store_id = run.store.identity().store_id;
-        for group in run.groups.all() {
+        for group in &groups {
             self.invariants.one_owner.runs(group.replica, store_id)?;
             let status = group.status();
             let now = ObservedStatus {
@@ -66,7 +70,7 @@ impl World {
             if now.is_leader && (before.term, before.is_leader) != (now.term, true) {
                 let id = (now.term.get(), group.replica.get());
                 let at = group.members().index;
-                let members = match between(&group, at, at).remove(&at.get()) {
+                let members = match between(group, at, at).remove(&at.get()) {
                     Some(LogItem::Members(members)) => Some(members),
                     _ => None,
                 };
@@ -92,7 +96,7 @@ impl World {
         }
         let state = run.store.state();
         let mut changed = false;
-        for group in run.groups.all() {
+        for group in &groups {
             // Read the index from the state, which is ahead of the replica's metrics.
             let applied = state.applied_index(group.id).unwrap_or_default();
             let known = run.applied.insert(group.id, applied);
@@ -102,7 +106,16 @@ impl World {
             // Read entries before they are applied, because they may be purged right afterwards.
             let ahead = run.ahead.entry(group.id).or_default();
             if let Some(last) = group.log().last().filter(|last| last.index >= from.get()) {
-                ahead.extend(between(&group, from, LogIndex::new(last.index)));
+                // The entries are the same as long as the last one is. `compare_logs` checks this property.
+                let range = LogRange {
+                    replica: group.replica,
+                    from,
+                    last: last.index,
+                    last_term: (last.leader_id.term, last.leader_id.node_id),
+                };
+                if run.read_ahead.insert(group.id, range) != Some(range) {
+                    ahead.extend(between(group, from, LogIndex::new(last.index)));
+                }
             }
             if applied <= before {
                 continue;
@@ -224,15 +237,10 @@ impl World {
         let meta = store.log().meta(group).ok()?;
         let (first, last) = (meta.first?, meta.last?);
         let entries = store.log().read(group, first, last.next(), usize::MAX).ok()?;
-        let digest = |raw: &[u8]| {
-            raw.iter().fold(0xCBF2_9CE4_8422_2325u64, |h, b| {
-                (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01B3)
-            })
-        };
         let parsed = entries.into_iter().map(|(index, raw)| {
-            let entry = pb::LogEntry::decode(&raw[..]).expect("a log entry can be decoded");
+            let entry = pb::LogEntry::decode(raw.clone()).expect("a log entry can be decoded");
             let term = entry.id.map_or((0, 0), |id| (id.term, id.leader));
-            (index.get(), (term, digest(&raw)))
+            (index.get(), (term, xxh3_64(&raw)))
         });
         Some(parsed.collect())
     }
@@ -321,6 +329,15 @@ impl World {
             Some(shard) => Err(violation("no shard is lost", shard.to_string())),
         }
     }
+}
+
+/// Identifies the entries at the end of a replica's log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct LogRange {
+    replica: ReplicaId,
+    from: LogIndex,
+    last: u64,
+    last_term: Leader,
 }
 
 /// A decoded log entry.

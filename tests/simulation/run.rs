@@ -12,6 +12,10 @@ use crate::env::net::MS;
 use crate::workload::admin_burst::ROUNDS;
 use crate::workload::clients::all_idle;
 
+/// The server's allocator, which is faster than that of libc.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// The result of a simulation.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 pub struct Outcome {

@@ -8,6 +8,8 @@
 //! An fsync may also fail, which stops the node. The affected data is still readable at the next start, but is lost in
 //! a power failure unless the store has rewritten it.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use mainstem::storage::Store;
@@ -23,6 +25,8 @@ const VERSIONS_MAX: usize = 8;
 /// A node's data directory.
 pub struct Disk {
     dir: PathBuf,
+    /// The witness file and its fixed size. It stays open, because it is read after every write.
+    witness: Option<(File, usize)>,
     /// Contents of the witness file after each recent write.
     versions: Vec<Vec<u8>>,
 }
@@ -39,6 +43,7 @@ impl Disk {
     pub fn new(dir: PathBuf) -> Self {
         Self {
             dir,
+            witness: None,
             versions: Vec::new(),
         }
     }
@@ -52,7 +57,12 @@ impl Disk {
     }
 
     fn witness(&self) -> Vec<u8> {
-        std::fs::read(self.witness_file()).expect("a store has a witness")
+        let (file, size) = self.witness.as_ref().expect("the store has been opened");
+        let mut content = vec![0; size + 1];
+        let read = file.read_at(&mut content, 0).expect("the witness can be read");
+        assert_eq!(read, *size, "the size of the witness file has changed");
+        content.truncate(read);
+        content
     }
 
     /// Returns the path of the active WAL file.
@@ -68,6 +78,8 @@ impl Disk {
     /// Records that the store was opened, which makes all existing data durable.
     pub fn opened(&mut self) {
         self.versions.clear();
+        let witness = File::open(self.witness_file()).expect("a store has a witness");
+        self.witness = Some((witness, len(&self.witness_file()) as usize));
         let wal = self.wal();
         let len = len(&wal);
         host::record_synced(&wal, host::Synced { len, content: None });

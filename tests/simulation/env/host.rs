@@ -14,6 +14,10 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::File;
+use std::mem::ManuallyDrop;
+use std::os::fd::FromRawFd as _;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -22,6 +26,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use libc::{c_int, c_long, c_void};
+
+use super::descriptors::{is_eventfd, is_wal, path_of};
 
 /// Value of the monotonic clock at the start of a simulation.
 const MONOTONIC_S: u64 = 1_000_000;
@@ -45,7 +51,8 @@ thread_local! {
     /// Set when a runtime would block. Holds the time of its next timer, if it has one.
     static IDLE: Cell<Option<Option<u64>>> = const { Cell::new(None) };
     static SLICE: RefCell<Option<Waker>> = const { RefCell::new(None) };
-    static SYNCED: RefCell<BTreeMap<PathBuf, Synced>> = const { RefCell::new(BTreeMap::new()) };
+    /// Keyed by path. Strings are much cheaper to compare than `PathBuf`s.
+    static SYNCED: RefCell<BTreeMap<OsString, Synced>> = const { RefCell::new(BTreeMap::new()) };
     /// Number of WAL fsyncs so far.
     static SYNCS: Cell<u64> = const { Cell::new(0) };
     /// One in N WAL fsyncs is skipped. 0 disables this.
@@ -145,12 +152,12 @@ pub fn syncs() -> u64 {
 
 /// Returns the synced part of a file, which is empty if the file was never synced.
 pub fn synced(path: &Path) -> Synced {
-    SYNCED.with_borrow(|all| all.get(path).cloned().unwrap_or_default())
+    SYNCED.with_borrow(|all| all.get(path.as_os_str()).cloned().unwrap_or_default())
 }
 
 /// Records the synced part of a file.
 pub fn record_synced(path: &Path, synced: Synced) {
-    SYNCED.with_borrow_mut(|all| drop(all.insert(path.to_owned(), synced)));
+    SYNCED.with_borrow_mut(|all| drop(all.insert(path.into(), synced)));
 }
 
 /// Completes when all tasks of the runtime are blocked. Yields the time of the next timer in nanoseconds, if there is
@@ -226,20 +233,14 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: libc:
 /// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn epoll_wait(epoll: c_int, events: *mut libc::epoll_event, max: c_int, timeout: c_int) -> c_int {
-    let inside = INSIDE.get();
-    let timeout_now = if inside { 0 } else { timeout };
-    // SAFETY: forwards the caller's arguments to the system call, except for the timeout.
-    let found = unsafe {
-        libc::syscall(
-            libc::SYS_epoll_wait,
-            c_long::from(epoll),
-            events,
-            c_long::from(max),
-            c_long::from(timeout_now),
-        )
-    } as c_int;
-    if !inside || found != 0 || timeout == 0 {
-        return found;
+    if !INSIDE.get() {
+        let [epoll, max, timeout] = [epoll, max, timeout].map(c_long::from);
+        // SAFETY: forwards the caller's arguments to the system call.
+        return unsafe { libc::syscall(libc::SYS_epoll_wait, epoll, events, max, timeout) } as c_int;
+    }
+    // There are never any events, because the sockets are simulated and wake-ups are discarded.
+    if timeout == 0 {
+        return 0;
     }
     // The runtime is idle until the timeout, so return control to the simulation.
     let until = u64::try_from(timeout).ok().map(|ms| NOW_NS.get() + ms * 1_000_000);
@@ -255,9 +256,9 @@ pub unsafe extern "C" fn epoll_wait(epoll: c_int, events: *mut libc::epoll_event
 /// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, data: *const c_void, len: usize) -> isize {
-    // Other threads wake a runtime with an 8-byte write to an eventfd. Discard those writes.
-    let may_wake = len == 8 && !INSIDE.get() && SIMULATES.load(Ordering::Relaxed);
-    if may_wake && file_of(fd).is_ok_and(|path| path.as_os_str() == "anon_inode:[eventfd]") {
+    // A runtime is woken by an 8-byte write to an eventfd. Discard those writes: a simulated runtime never blocks, and
+    // checks its task queues before it becomes idle.
+    if len == 8 && SIMULATES.load(Ordering::Relaxed) && is_eventfd(fd) {
         return 8;
     }
     // SAFETY: forwards the caller's arguments to the system call.
@@ -277,10 +278,6 @@ pub unsafe extern "C" fn fallocate(fd: c_int, mode: c_int, at: libc::off_t, len:
     unsafe { libc::syscall(libc::SYS_fallocate, c_long::from(fd), c_long::from(mode), at, len) as c_int }
 }
 
-fn file_of(fd: c_int) -> std::io::Result<PathBuf> {
-    std::fs::read_link(format!("/proc/self/fd/{fd}"))
-}
-
 /// # Safety
 /// Same contract as the libc function.
 #[unsafe(no_mangle)]
@@ -293,10 +290,10 @@ pub unsafe extern "C" fn pwrite64(fd: c_int, data: *const c_void, len: usize, at
 }
 
 fn record_rewrite(fd: c_int, at: u64, len: u64) {
-    let Ok(path) = file_of(fd) else { return };
+    let Ok(path) = path_of(fd) else { return };
     let end = std::fs::metadata(&path).map_or(0, |m| m.len());
-    UNSTORED.with_borrow_mut(|all| match all.get_mut(&path) {
-        Some(from) if at <= *from && at + len >= end => drop(all.remove(&path)),
+    UNSTORED.with_borrow_mut(|all| match all.get_mut(&*path) {
+        Some(from) if at <= *from && at + len >= end => drop(all.remove(&*path)),
         Some(from) if at <= *from => *from = (*from).max(at + len),
         Some(_) | None => {}
     });
@@ -304,10 +301,10 @@ fn record_rewrite(fd: c_int, at: u64, len: u64) {
 
 /// Records an fsync. Returns `false` if it fails.
 fn record_sync(fd: c_int) -> bool {
-    let Ok(path) = file_of(fd) else {
+    let Ok(path) = path_of(fd) else {
         return true;
     };
-    let is_wal = path.extension().is_some_and(|e| e.as_bytes() == b"log");
+    let is_wal = is_wal(&path);
     if is_wal && SKIP_ONE_IN.get() > 0 {
         let mut state = RANDOM.get();
         let skipped = mix(&mut state).is_multiple_of(SKIP_ONE_IN.get());
@@ -317,14 +314,16 @@ fn record_sync(fd: c_int) -> bool {
         }
     }
     if is_wal && FAIL_NEXT.take() {
-        UNSTORED.with_borrow_mut(|all| all.insert(path.clone(), synced(&path).len));
+        UNSTORED.with_borrow_mut(|all| all.insert(path.to_path_buf(), synced(&path).len));
         return false;
     }
     SYNCS.set(SYNCS.get() + u64::from(is_wal));
     let is_witness = path.file_name().is_some_and(|n| n.as_bytes() == b"witness");
     if is_wal || is_witness {
-        let len = std::fs::metadata(&path).map_or(0, |m| m.len());
-        let len = UNSTORED.with_borrow(|all| all.get(&path).map_or(len, |from| len.min(*from)));
+        // SAFETY: the descriptor is open during the fsync, and `ManuallyDrop` leaves it open.
+        let file = ManuallyDrop::new(unsafe { File::from_raw_fd(fd) });
+        let len = file.metadata().map_or(0, |m| m.len());
+        let len = UNSTORED.with_borrow(|all| all.get(&*path).map_or(len, |from| len.min(*from)));
         let content = is_witness.then(|| std::fs::read(&path).unwrap_or_default());
         record_synced(&path, Synced { len, content });
     }
