@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use mainstem::control::placement::{GroupReport, MetaReport, NodeReport, Reports, plan};
 use mainstem::control::view::View;
+use mainstem::machine::placement::voters_of;
 use mainstem::model::{GroupId, NodeId, ReplicaId, ShardId, TimeUs};
 use mainstem::raft::{MetaChange, MetaObserver as _};
 use mainstem::storage::{ClusterHints, PeerHint};
@@ -39,6 +40,23 @@ pub struct ClusterState {
     pub in_burst: bool,
     /// Replicas that have failed permanently while their node kept running.
     pub failed: BTreeSet<ReplicaId>,
+    /// Groups that have had at least half of their voters on removed nodes.
+    lost: BTreeSet<GroupId>,
+}
+
+impl ClusterState {
+    fn record_lost_groups(&mut self) {
+        let is_removed = |voter: &&pb::ReplicaRecord| {
+            let node = self.catalog.node(NodeId::new(voter.node_id));
+            node.is_some_and(|node| node.state() == pb::NodeState::Removed)
+        };
+        for group in self.catalog.group_records() {
+            let removed = voters_of(&group).filter(is_removed).count();
+            if removed > 0 && removed * 2 >= voters_of(&group).count() {
+                self.lost.insert(GroupId::new(group.group_id));
+            }
+        }
+    }
 }
 
 impl World {
@@ -79,6 +97,7 @@ impl World {
         };
         self.cluster.revision = revision;
         self.cluster.catalog.changed(changes);
+        self.cluster.record_lost_groups();
         for change in changes {
             match change {
                 MetaChange::Node(node) => {
@@ -134,7 +153,7 @@ impl World {
                 let late = StaleView {
                     stream_id: stream.stream_id.clone(),
                     name: stream.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default(),
-                    is_replaced: false,
+                    must_reject: false,
                 };
                 for client in self.clients.iter_mut().filter(|client| client.shard == shard) {
                     // Shards are closed only once every node's version supports that.
@@ -158,7 +177,9 @@ impl World {
         claims.max().map(|(_, no)| no)
     }
 
-    /// For a client with a stale view, records whether another stream has taken its stream's name.
+    /// For a client with a stale view, records whether its shard must reject the next publish because another stream
+    /// has taken the name. The guarantees exempt a group that lost its quorum to forced node removals: the catalog does
+    /// not wait for that group, and the removed nodes may still be running.
     pub fn check_name_reuse(&mut self, at: usize) {
         let Some(late) = self.clients[at].stale().cloned() else {
             return;
@@ -166,7 +187,8 @@ impl World {
         let now = self.cluster.catalog.stream("default", &late.name);
         let is_replaced =
             now.is_some_and(|now| now.state == StreamState::Active && now.id.to_string() != late.stream_id);
-        self.clients[at].set_stale(StaleView { is_replaced, ..late });
+        let must_reject = is_replaced && !self.cluster.lost.contains(&self.clients[at].group);
+        self.clients[at].set_stale(StaleView { must_reject, ..late });
     }
 
     /// Bootstraps the cluster on the first node and joins the others one at a time.

@@ -111,8 +111,8 @@ pub struct Client {
 pub struct StaleView {
     pub stream_id: String,
     pub name: String,
-    /// Whether another stream already had the name when the client sent its last message.
-    pub is_replaced: bool,
+    /// Whether the shard must reject the client's last message, because another stream already had the name.
+    pub must_reject: bool,
 }
 
 /// A client's next action.
@@ -234,7 +234,7 @@ impl Client {
             return Ok(Next::Wait(pause));
         }
         if let Some(late) = &self.stale {
-            if late.is_replaced && is_stored(reply) {
+            if late.must_reject && is_stored(reply) {
                 let what = format!("{} of the removed {} ({})", self.shard, late.name, late.stream_id);
                 return Err(violation("a stream is closed before its name is reused", what));
             }
