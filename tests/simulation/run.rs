@@ -93,6 +93,7 @@ pub fn child(scenario: fn(&str) -> Scenario) {
     // Use a new thread, because this one may already have seeded its random state.
     let thread = std::thread::Builder::new().name("simulation".into()).spawn(move || {
         host::enter(seed);
+        crate::trace::print_server_logs();
         match crate::regions::Scenario::named(&name) {
             Some(scenario) => crate::regions::run(seed, scenario, &dir),
             None => run(seed, scenario(&name), &dir),
@@ -222,6 +223,8 @@ fn unsettled(world: &World) -> Violation {
     let mut what = Vec::new();
     if world.scenario.control_plane {
         what.extend(world.pending_work());
+        let meta = world.cluster.catalog.cluster().and_then(|cluster| cluster.meta);
+        what.push(format!("the catalog requests {meta:?}"));
     }
     for group in world.groups() {
         for node in &world.nodes {

@@ -331,6 +331,7 @@ impl World {
 
     /// Runs a node until it is idle, then checks the invariants.
     pub fn slice(&mut self, no: NodeNo) -> Verdict {
+        let _span = tracing::info_span!("node", no).entered();
         let now = self.now;
         let Some(run) = self.nodes[no - 1].run.as_mut() else {
             return Ok(());
