@@ -122,6 +122,38 @@ fn unreachable_desired_catalog_voters_are_replaced() {
     );
 }
 
+/// A replacement cannot start, and therefore cannot catch up, while its predecessor is a voter.
+#[test]
+fn replaced_catalog_voter_is_removed_before_its_replacement_is_promoted() {
+    let mut world = three();
+    let replica_of = |world: &World, node| world.machine.node(NodeId::new(node)).unwrap().meta_replica_id;
+    let old = replica_of(&world, 3);
+    world.apply(Op::ReplaceMetaReplica(pb::ReplaceMetaReplica {
+        node_id: 3,
+        replica_id: old,
+        ..pb::ReplaceMetaReplica::default()
+    }));
+    let all = [1, 2, 3].map(|node| replica_of(&world, node));
+    assert!(world.meta_voters.contains(&old) && !all.contains(&old));
+    let requested = |world: &World| world.machine.cluster().unwrap().meta.clone().unwrap();
+    world.apply(Op::SetMetaVoters(pb::SetMetaVoters {
+        base_epoch: requested(&world).epoch,
+        voters: all.to_vec(),
+    }));
+    assert_eq!(requested(&world).voters, all);
+
+    // The second round checks that the promotion is not requested again before the removal has committed.
+    for _ in 0..2 {
+        let ready = world.plan().into_iter().filter(|action| action.blocked.is_none());
+        for command in ready.filter_map(|action| action.step.command()) {
+            world.apply(command);
+        }
+        assert_eq!(requested(&world).voters, all[..2]);
+    }
+    world.settle().unwrap();
+    assert_eq!(world.meta_voters, all.into());
+}
+
 #[test]
 fn voter_without_snapshot_space_is_replaced_elsewhere() {
     let mut world = World::new(1);

@@ -63,21 +63,28 @@ impl Planner<'_> {
             live.count()
         };
         let committed = &self.reports.meta.voters;
-        // The leader never executes a change that would leave too few live voters. If the catalog requests such a
-        // change, request the currently committed voters again.
-        let is_hopeless = live(&meta.voters) * 2 <= meta.voters.len() && live(committed) * 2 > committed.len();
-        let (wanted, why) = if is_hopeless && committed != &meta.voters {
-            (
-                committed.iter().filter(|id| node_of(id).is_some()).copied().collect(),
-                "too few of the new voters are responding".to_string(),
-            )
+        let remaining: BTreeSet<ReplicaId> = committed.iter().filter(|id| node_of(id).is_some()).copied().collect();
+        let is_lagging = |id: &ReplicaId| !self.reports.meta.current.contains(id);
+        // If the requested change may never execute, cancel it by requesting the committed voters that still exist.
+        let cancellation = if live(committed) * 2 <= committed.len() {
+            None
+        } else if live(&meta.voters) * 2 <= meta.voters.len() {
+            Some("too few of the new voters are responding")
+        } else if remaining != *committed && meta.voters.difference(committed).any(is_lagging) {
+            // The leader waits for all new voters to catch up, but a replacement replica starts only after its
+            // predecessor has stopped being a voter. One change that needs both would deadlock.
+            Some("a removed replica must leave the voters before a lagging replica is promoted")
         } else {
-            self.meta_voters(&replicas)
+            None
+        };
+        let (wanted, why) = match cancellation {
+            Some(why) => (remaining, why.to_string()),
+            None => self.meta_voters(&replicas),
         };
         if wanted == meta.voters {
             return;
         }
-        let blocked = if committed != &meta.voters && !is_hopeless && !self.meta_stuck(committed, &node_of) {
+        let blocked = if committed != &meta.voters && cancellation.is_none() && !self.meta_stuck(committed, &node_of) {
             Some("the previous change of the catalog's voters is still in progress".to_string())
         } else if live(&wanted) < wanted.len() / 2 + 1 {
             Some(format!("{} of {} voters would be live", live(&wanted), wanted.len()))
