@@ -76,6 +76,52 @@ fn a_lost_pool_is_rebuilt() {
     assert!(last.iter().all(|(id, _)| listed.contains(id)) && !listed.contains(&full));
 }
 
+#[test]
+fn only_an_empty_group_without_a_quorum_is_dropped() {
+    let mut catalog = Catalog::new(3);
+    let (stream_id, _, group_id) = catalog.stream("three", 3, false);
+    let replicas = catalog.group(group_id).replicas;
+    let failed = replicas.iter().find(|it| it.node_id == 2).unwrap().replica_id;
+    let drop_group = |unrecoverable: &[u64]| {
+        Op::DropLostGroup(pb::DropLostGroup {
+            group_id,
+            unrecoverable_replicas: unrecoverable.to_vec(),
+            unreachable_nodes: Vec::new(),
+        })
+    };
+    let rejection = catalog.apply_rejected(drop_group(&[failed]));
+    assert!(matches!(rejection, MetaRejection::UpgradeNeeded { .. }), "{rejection}");
+    catalog.upgrade(3);
+    catalog.apply_ok(Op::RemoveNode(pb::RemoveNode {
+        node_id: 3,
+        force: true,
+        ..pb::RemoveNode::default()
+    }));
+
+    // A removed stream needs its group until it is forgotten.
+    catalog.apply_ok(Op::RemoveStream(pb::RemoveStream {
+        namespace: "default".into(),
+        name: "three".into(),
+        ..pb::RemoveStream::default()
+    }));
+    for dropped in [false, true] {
+        let rejection = catalog.apply_rejected(drop_group(&[failed])).to_string();
+        assert!(rejection.contains("is in use"), "{rejection}");
+        catalog.apply_ok(Op::ForgetStream(pb::ForgetStream {
+            stream_id: stream_id.clone(),
+            dropped,
+            ..pb::ForgetStream::default()
+        }));
+    }
+    let rejection = catalog.apply_rejected(drop_group(&[])).to_string();
+    assert!(rejection.contains("has not lost its quorum"), "{rejection}");
+
+    catalog.apply_ok(drop_group(&[failed]));
+    let (cluster, group) = (catalog.machine.cluster().unwrap(), GroupId::new(group_id));
+    assert!(catalog.machine.group(group).is_none() && !cluster.pool_groups.contains(&group_id));
+    assert!(cluster.has_deleted_group(group), "the nodes may delete its replicas");
+}
+
 /// The group's only replica is damaged, but its node keeps running.
 #[test]
 fn group_with_stopped_replica_gets_no_new_streams() {

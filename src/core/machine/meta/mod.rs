@@ -9,6 +9,7 @@ mod backups;
 mod copies;
 mod dedicated;
 mod groups;
+mod lost_groups;
 mod moves;
 mod names;
 mod nodes;
@@ -290,6 +291,7 @@ impl MetaMachine {
             Op::ChangeCommitted(report) => self.change_committed(sink, time_us, report),
             Op::AbortChange(abort) => self.abort_change(sink, time_us, abort),
             Op::ReplicaGone(gone) => self.replica_gone(sink, gone),
+            Op::DropLostGroup(lost) => self.drop_lost_group(sink, lost),
             Op::PlanShardMove(plan) => self.plan_shard_move(sink, time_us, plan),
             Op::ShardSealed(sealed) => self.shard_sealed(sink, sealed),
             Op::ShardAdopted(adopted) => self.shard_adopted(sink, adopted),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::dedicated::{DedicatedLoad, limit_reached};
 use super::{MetaMachine, MetaRejection};
 use crate::machine::placement::{
-    NodeShape, Nodes, Request, is_lost, may_have_changed, place, voters_after, voters_of, wanted_replicas,
+    NodeShape, Nodes, Request, may_have_changed, place, voters_after, voters_of, wanted_replicas,
 };
 use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId};
@@ -140,71 +140,6 @@ impl MetaMachine {
             }
         }
     }
-
-    /// Returns whether a group has permanently lost its quorum because the nodes of too many voters were removed.
-    pub(super) fn is_lost(&self, group: &pb::GroupRecord) -> bool {
-        is_lost(group, |replica| {
-            let node = self.nodes.get(&NodeId::new(replica.node_id));
-            node.is_none_or(|node| node.state() == NodeState::Removed)
-        })
-    }
-
-    /// Removes shared Raft groups that have permanently lost their quorum and hold no shards.
-    ///
-    /// A single-replica group is replaced by a new group on another node, so that the pool of shared groups keeps its
-    /// size. If no node is eligible, the lost group stays for now. Groups with more replicas are not replaced until a
-    /// stream needs them.
-    ///
-    /// If `among` is given, only the groups of those shards are considered. The caller must write the modified
-    /// `cluster`.
-    pub(super) fn replace_lost_pool(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        cluster: &mut pb::ClusterRecord,
-        unreachable: &[u64],
-        among: Option<&[pb::ShardPlacement]>,
-    ) {
-        let lost: Vec<Arc<pb::GroupRecord>> = self
-            .groups
-            .values()
-            .filter(|group| group.pooled && group.shards == 0 && self.is_lost(group))
-            .filter(|group| among.is_none_or(|among| among.iter().any(|p| p.group_id == group.group_id)))
-            .filter(|group| self.moves.shard_in(GroupId::new(group.group_id)).is_none())
-            .cloned()
-            .collect();
-        for group in lost {
-            let request = Request {
-                replicas: 1,
-                placement: group.placement.as_ref(),
-                ..Request::default()
-            };
-            let is_kept = wanted_replicas(&group) == 1;
-            let nodes = if is_kept {
-                place(&node_shapes(self, unreachable), &request).nodes
-            } else {
-                Vec::new()
-            };
-            if is_kept && nodes.is_empty() {
-                continue;
-            }
-            self.drop_group(sink, GroupId::new(group.group_id));
-            cluster.pool_groups.retain(|id| *id != group.group_id);
-            if !is_kept {
-                continue;
-            }
-            let successor = pb::GroupRecord {
-                group_id: cluster.next_group_id,
-                pooled: true,
-                replicas: new_replicas(cluster, &nodes),
-                replica_count: 1,
-                placement: group.placement.clone(),
-                ..pb::GroupRecord::default()
-            };
-            cluster.next_group_id += 1;
-            cluster.pool_groups.push(successor.group_id);
-            self.put_group(sink, successor);
-        }
-    }
 }
 
 /// Creates groups for one stream.
@@ -299,7 +234,7 @@ impl GroupBuilder<'_> {
     }
 }
 
-fn node_shapes(machine: &MetaMachine, unreachable: &[u64]) -> Nodes {
+pub(super) fn node_shapes(machine: &MetaMachine, unreachable: &[u64]) -> Nodes {
     let mut nodes: Nodes = machine
         .present_nodes()
         .map(|record| {

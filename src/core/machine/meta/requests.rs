@@ -226,6 +226,7 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         | Op::ChangeCommitted(_)
         | Op::AbortChange(_)
         | Op::ReplicaGone(_)
+        | Op::DropLostGroup(_)
         | Op::PlanShardMove(_)
         | Op::ShardSealed(_)
         | Op::ShardAdopted(_)

@@ -40,6 +40,8 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of planned actions that are executed after one run of the placement planner.
 const MAX_ACTIONS_PER_ROUND: usize = 64;
+/// First feature level that has the `DropLostGroup` command.
+const DROP_LOST_GROUP_FEATURE_LEVEL: u32 = 3;
 
 /// The state of the nodes and shards, as the catalog leader has collected it from ping responses.
 struct Observations {
@@ -132,6 +134,7 @@ impl Executor {
         let in_question = self.transitional_shards();
         self.collect_observations(meta, observed, &in_question).await;
         self.finish_stream_transitions(observed).await;
+        self.drop_lost_group(observed).await;
         let Some(shape) = self.local.view.shape() else {
             return false;
         };
@@ -226,11 +229,46 @@ impl Executor {
     /// never elect a leader again.
     fn is_lost(&self, group: GroupId, unrecoverable: &std::collections::HashSet<u64>) -> bool {
         let is_gone = |replica: &pb::ReplicaRecord| {
-            let node = self.local.view.node(NodeId::new(replica.node_id));
-            unrecoverable.contains(&replica.replica_id)
-                || node.is_some_and(|node| node.state() == pb::NodeState::Removed)
+            unrecoverable.contains(&replica.replica_id) || self.is_on_removed_node(replica)
         };
         (self.local.view.group_record(group)).is_some_and(|record| is_lost(&record, is_gone))
+    }
+
+    fn is_on_removed_node(&self, replica: &pb::ReplicaRecord) -> bool {
+        let node = self.local.view.node(NodeId::new(replica.node_id));
+        node.is_some_and(|node| node.state() == pb::NodeState::Removed)
+    }
+
+    /// Deletes one empty pooled group that has lost its quorum to a node removal combined with unrecoverable replicas.
+    ///
+    /// A forced removal does not protect the quorum of an empty group, and the catalog cannot detect this loss on its
+    /// own. Without a removal, the group is kept, because its data may become readable again.
+    async fn drop_lost_group(&self, observed: &Observations) {
+        let (view, unrecoverable) = (&self.local.view, &observed.unrecoverable);
+        if unrecoverable.is_empty() || view.feature_level() < DROP_LOST_GROUP_FEATURE_LEVEL {
+            return;
+        }
+        let lost = view.group_records().into_iter().find(|record| {
+            let group = GroupId::new(record.group_id);
+            record.pooled
+                && record.shards == 0
+                && view.moves_of(group).is_empty()
+                && record.replicas.iter().any(|replica| self.is_on_removed_node(replica))
+                && self.is_lost(group, unrecoverable)
+        });
+        let Some(record) = lost else { return };
+        let replicas = record.replicas.iter().map(|replica| replica.replica_id);
+        let op = pb::meta_command::Op::DropLostGroup(pb::DropLostGroup {
+            group_id: record.group_id,
+            unrecoverable_replicas: replicas.filter(|id| unrecoverable.contains(id)).collect(),
+            unreachable_nodes: self.catalog.liveness.unreachable_nodes(),
+        });
+        if self.catalog.try_propose("deleting a lost group", op).await {
+            tracing::info!(
+                group = record.group_id,
+                "deleted an empty group that had lost its quorum"
+            );
+        }
     }
 
     /// Activates streams whose shards all exist, and deletes the records of removed streams whose shards are all

@@ -55,7 +55,7 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
         Op::RecoverAdmin(key) => validate::admin_key(key)?,
         Op::RecordBackup(backup) => super::backups::check_record(backup)?,
         Op::ForgetBackup(name) => super::backups::check_name(name)?,
-        Op::DropQuarantined(_) => {}
+        Op::DropQuarantined(_) | Op::DropLostGroup(_) => {}
         Op::RecordAudit(record) => audit::check_events(&record.events)?,
         Op::TrimAudit(_) | Op::EnsureAuditStream(_) => {}
         Op::InitCluster(init) => {

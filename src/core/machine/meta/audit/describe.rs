@@ -277,6 +277,7 @@ impl MetaMachine {
             | Op::ChangeCommitted(_)
             | Op::AbortChange(_)
             | Op::ReplicaGone(_)
+            | Op::DropLostGroup(_)
             | Op::PlanShardMove(_)
             | Op::ShardSealed(_)
             | Op::ShardAdopted(_)

@@ -1,0 +1,119 @@
+//! Deletes pooled Raft groups that have permanently lost their quorum and hold no shards.
+//!
+//! A single-replica group is replaced by a new group on another node, so that the pool keeps its size. Groups with more
+//! replicas are not replaced until a stream needs them.
+
+use std::sync::Arc;
+
+use super::place::{new_replicas, node_shapes};
+use super::{MetaMachine, MetaOutcome, MetaRejection};
+use crate::machine::placement::{Request, is_lost, place, wanted_replicas};
+use crate::machine::port::ShardSink;
+use crate::model::{GroupId, NodeId};
+use crate::wire::internal::v1::{self as pb, NodeState};
+
+impl MetaMachine {
+    /// Returns whether a group has permanently lost its quorum because the nodes of too many voters were removed.
+    pub(super) fn is_lost(&self, group: &pb::GroupRecord) -> bool {
+        is_lost(group, |replica| self.is_on_removed_node(replica))
+    }
+
+    fn is_on_removed_node(&self, replica: &pb::ReplicaRecord) -> bool {
+        let node = self.nodes.get(&NodeId::new(replica.node_id));
+        node.is_none_or(|node| node.state() == NodeState::Removed)
+    }
+
+    fn is_unused_pool_group(&self, group: &pb::GroupRecord) -> bool {
+        group.pooled && group.shards == 0 && self.moves.shard_in(GroupId::new(group.group_id)).is_none()
+    }
+
+    /// Deletes the unused groups that have lost their quorum to node removals alone. A single-replica group stays for
+    /// now if no node can host its replacement.
+    ///
+    /// If `among` is given, only the groups of those shards are considered. The caller must write the modified
+    /// `cluster`.
+    pub(super) fn replace_lost_pool(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        cluster: &mut pb::ClusterRecord,
+        unreachable: &[u64],
+        among: Option<&[pb::ShardPlacement]>,
+    ) {
+        let lost: Vec<Arc<pb::GroupRecord>> = self
+            .groups
+            .values()
+            .filter(|group| self.is_unused_pool_group(group) && self.is_lost(group))
+            .filter(|group| among.is_none_or(|among| among.iter().any(|p| p.group_id == group.group_id)))
+            .cloned()
+            .collect();
+        for group in lost {
+            let node = self.replacement_node(&group, unreachable);
+            if node.is_some() || wanted_replicas(&group) != 1 {
+                self.replace_pool_group(sink, cluster, &group, node);
+            }
+        }
+    }
+
+    /// Deletes an unused group that has lost its quorum partly to unrecoverable replicas, which the catalog does not
+    /// record.
+    pub(super) fn drop_lost_group(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        lost: &pb::DropLostGroup,
+    ) -> Result<MetaOutcome, MetaRejection> {
+        let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRejection::NotInitialised)?;
+        let group = self.known_group(lost.group_id)?;
+        let rejected = |why: &str| MetaRejection::BadChange {
+            why: format!("group {} {why}", group.group_id),
+        };
+        if !self.is_unused_pool_group(&group) {
+            return Err(rejected("is in use"));
+        }
+        let is_gone = |replica: &pb::ReplicaRecord| {
+            lost.unrecoverable_replicas.contains(&replica.replica_id) || self.is_on_removed_node(replica)
+        };
+        if !is_lost(&group, is_gone) {
+            return Err(rejected("has not lost its quorum"));
+        }
+        let node = self.replacement_node(&group, &lost.unreachable_nodes);
+        self.replace_pool_group(sink, &mut cluster, &group, node);
+        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+    }
+
+    /// Chooses the node for a group's replacement. Returns `None` if it needs no replacement or no node is eligible.
+    fn replacement_node(&self, group: &pb::GroupRecord, unreachable: &[u64]) -> Option<NodeId> {
+        if wanted_replicas(group) != 1 {
+            return None;
+        }
+        let request = Request {
+            replicas: 1,
+            placement: group.placement.as_ref(),
+            ..Request::default()
+        };
+        place(&node_shapes(self, unreachable), &request).nodes.pop()
+    }
+
+    /// Deletes a group, and creates its replacement if `node` is given.
+    fn replace_pool_group(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        cluster: &mut pb::ClusterRecord,
+        group: &pb::GroupRecord,
+        node: Option<NodeId>,
+    ) {
+        self.drop_group(sink, GroupId::new(group.group_id));
+        cluster.pool_groups.retain(|id| *id != group.group_id);
+        let Some(node) = node else { return };
+        let successor = pb::GroupRecord {
+            group_id: cluster.next_group_id,
+            pooled: true,
+            replicas: new_replicas(cluster, &[node]),
+            replica_count: 1,
+            placement: group.placement.clone(),
+            ..pb::GroupRecord::default()
+        };
+        cluster.next_group_id += 1;
+        cluster.pool_groups.push(successor.group_id);
+        self.put_group(sink, successor);
+    }
+}
