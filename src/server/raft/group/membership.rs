@@ -167,12 +167,17 @@ fn has_single_voter(metrics: &Metrics) -> bool {
 
 impl Group {
     pub(crate) fn metrics(&self) -> Metrics {
-        self.raft().metrics().borrow_watched().clone()
+        self.with_metrics(Metrics::clone)
+    }
+
+    /// Reads the Raft metrics without copying them. `read` runs under their lock, so it must not block.
+    pub(super) fn with_metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
+        read(&self.raft().metrics().borrow_watched())
     }
 
     /// Returns the latest membership in the local log.
     pub fn members(&self) -> Members {
-        members_of(&self.metrics())
+        self.with_metrics(members_of)
     }
 
     /// Returns a receiver that is notified when the leader changes or is lost.

@@ -474,7 +474,7 @@ impl Group {
 
     /// Returns the replica's current Raft state.
     pub fn status(&self) -> GroupStatus {
-        GroupStatus::of(&self.metrics())
+        self.with_metrics(GroupStatus::of)
     }
 
     /// Purges the log up to `durable`, the last index that has been flushed to the state database. Entries that another
