@@ -346,7 +346,8 @@ fn moving_everything() {
 
 #[test]
 fn whole_cluster() {
-    assert_passes("whole_cluster", &seeds(8));
+    // A debug build runs two of these seeds, which enables the checks that messages were published and shards moved.
+    assert_passes("whole_cluster", &seeds(12));
 }
 
 #[test]
