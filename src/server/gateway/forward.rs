@@ -106,6 +106,10 @@ async fn access_ended(
         biased;
         error = context.revoked() => error,
         () = mode_changed => {
+            // The two branches are notified separately, so the first may not have observed this change yet.
+            if let Some(error) = context.revoked().now_or_never() {
+                return error;
+            }
             let message = "the cluster's access mode has changed, so the forwarded call must be made again";
             ServiceError::new(reason::CLUSTER_UNREACHABLE, message)
         }

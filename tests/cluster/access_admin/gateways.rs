@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
 use mainstem::client::ApiKey;
 use mainstem::wire::internal::gateway_client::GatewayClient;
@@ -144,6 +145,22 @@ async fn forwarded_sessions_end_when_either_cluster_revokes_access() {
     assert_eq!(end_of(of_billing).await, "BAD_CREDENTIAL");
     us_admin.run("revoke eu/shop read orders");
     assert_eq!(end_of(of_shop).await, "PERMISSION_DENIED");
+}
+
+/// Closing the cluster both revokes these sessions and changes their mode. The node notifies a session of the two events
+/// in a random order, so the test needs many sessions.
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_access_takes_precedence_over_a_mode_change() {
+    let linked = Linked::start("read").await;
+    let anonymous = Caller::anonymous(&linked.eu.node).with_metadata(&TO_US);
+    for _ in 0..10 {
+        let sessions = join_all((0..50).map(|_| follow(&anonymous))).await;
+        set_mode(&linked.eu_admin, "close");
+        for session in sessions {
+            assert_eq!(end_of(session).await, "AUTHENTICATION_REQUIRED");
+        }
+        set_mode(&linked.eu_admin, "open");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
