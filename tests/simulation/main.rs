@@ -360,6 +360,13 @@ fn ending_replicas() {
     assert_passes("ending_replicas", &seeds(4));
 }
 
+/// Seed 53 replaces a catalog voter on its own node. In seed 95, an empty group loses its quorum to a node removal and
+/// an unrecoverable replica.
+#[test]
+fn cluster_converges_after_rare_replica_failures() {
+    run_seeds("ending_replicas", &[53, 95]);
+}
+
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn orders_at_once() {
