@@ -31,14 +31,18 @@ pub struct ConsumerReconciler {
 
 impl ConsumerReconciler {
     /// Deletes inactive consumers and reconciles shards periodically, until `token` is cancelled.
+    ///
+    /// Cancellation also interrupts a round, in which each unreachable shard can cause a timeout. The next leader repeats
+    /// the unfinished work, as it does after a crash.
     pub async fn run(self: Arc<Self>, token: CancellationToken) {
+        token.run_until_cancelled(self.run_rounds()).await;
+    }
+
+    async fn run_rounds(&self) {
         let mut checks = 0;
         let mut standby = BTreeSet::new();
-        while token
-            .run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL))
-            .await
-            .is_some()
-        {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
             for (shard, consumer) in self.broker.consumers().unused_consumers() {
                 if let Some(stream) = self.broker.view().stream_of_first_shard(shard) {
                     self.remove_if_unused(&stream, &consumer).await;
