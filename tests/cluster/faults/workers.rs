@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mainstem::client::proto::{ConsumerSharing, ConsumerSpec};
 use mainstem::client::{Client, Delivered, Message, Start};
@@ -25,6 +25,8 @@ struct Seen {
     /// Confirmed acks of the shared consumer.
     confirmed: BTreeSet<Place>,
     repeated: Vec<Place>,
+    /// The deliveries and confirmations of the shared consumer, for diagnosing a failure.
+    events: Vec<(Place, Instant, String)>,
     /// Messages of the keyed consumer by subject, in the order of their first successful processing.
     handled: BTreeMap<String, Vec<Place>>,
 }
@@ -105,6 +107,9 @@ impl Workers {
         .await;
         drop(self.consumers);
         let seen = self.seen.lock();
+        for (place, at, event) in seen.events.iter().filter(|event| seen.repeated.contains(&event.0)) {
+            println!("{place:?} at {at:?}, {:.3?} ago: {event}", at.elapsed());
+        }
         assert_eq!(
             seen.repeated,
             [],
@@ -156,10 +161,13 @@ async fn handle(message: Delivered, name: &str, seen: &Mutex<Seen>) {
         }
         return message.ack();
     }
+    let record = |event| seen.lock().events.push((place, Instant::now(), event));
+    record(format!("{message:?}"));
     if seen.lock().confirmed.contains(&place) {
         seen.lock().repeated.push(place);
     }
     if message.ack_confirmed().await.is_ok() {
         seen.lock().confirmed.insert(place);
+        record("ack confirmed".to_owned());
     }
 }
