@@ -212,14 +212,15 @@ impl PrefetchBuffer {
     }
 
     /// Removes and returns the messages that match the predicate.
-    pub fn remove(&self, which: impl FnMut(&Delivered) -> bool) -> Vec<Delivered> {
+    pub fn remove(&self, which: impl Fn(&Delivered) -> bool) -> Vec<Delivered> {
         let mut state = self.state.lock();
+        if !state.waiting.iter().any(&which) {
+            return Vec::new();
+        }
         let waiting = std::mem::take(&mut state.waiting).into_iter();
         let (removed, left): (VecDeque<_>, VecDeque<_>) = waiting.partition(which);
-        if !removed.is_empty() {
-            state.has_requested = false;
-            state.waker.take().into_iter().for_each(Waker::wake);
-        }
+        state.has_requested = false;
+        state.waker.take().into_iter().for_each(Waker::wake);
         state.waiting = left;
         removed.into()
     }

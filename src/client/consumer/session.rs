@@ -1,6 +1,7 @@
 //! The background task of a consumer. It reopens sessions as needed and tracks unconfirmed acks.
 
 mod acks;
+mod confirmed;
 mod connect;
 mod failover;
 
@@ -12,6 +13,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tonic::Code;
 
+use self::confirmed::ConfirmedAcks;
 use super::buffer::PrefetchBuffer;
 use super::outbox::{Command, Outbox};
 use super::transport::{SentAcks, Transport};
@@ -76,6 +78,7 @@ pub(super) struct Session {
     /// credit.
     buffered: v1::ReadCredit,
     sent: VecDeque<SentAcks>,
+    confirmed: ConfirmedAcks,
     number: u64,
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// Whether the server has been asked to stop delivering.
@@ -141,6 +144,7 @@ impl Session {
             used: v1::ReadCredit::default(),
             buffered: v1::ReadCredit::default(),
             sent: VecDeque::new(),
+            confirmed: ConfirmedAcks::default(),
             number: 0,
             closing: None,
             is_stopped: false,
@@ -208,6 +212,8 @@ impl Session {
         self.used = v1::ReadCredit::default();
         outbox.set_cumulative_acks(spec.ack() == v1::AckPolicy::All);
         self.session_id = opened.session;
+        // A new session redelivers an acknowledged message only on purpose, for example after a reset.
+        self.confirmed = ConfirmedAcks::default();
         // Resend unconfirmed acks. This is safe because acks are idempotent, and a repeated nak does not take a message
         // away from the client that has received it since.
         self.abandon_old_acks(outbox);
@@ -510,6 +516,12 @@ impl Session {
             messages.push(delivered);
         }
         self.forget_unused(&messages);
+        for duplicate in messages.extract_if(.., |message| self.confirmed.covers(message)) {
+            outbox.push(Command::Taken(duplicate.size));
+            if self.is_on_demand() {
+                outbox.push(Command::RequestMessage);
+            }
+        }
         for unused in self.buffer.put(messages) {
             outbox.push(Command::Ack(unused.unused_ack(), None));
         }

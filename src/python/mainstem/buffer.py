@@ -21,6 +21,8 @@ Place = tuple[int, int]
 
 # How long redeliveries of a message are dropped after a late ack.
 _LATE_REDELIVERY_LIMIT = 60.0
+# Minimum number of confirmed acks that are remembered. An ack is needed only while a redelivery can still be in flight.
+_CONFIRMED_MIN = 16_384
 # Fractions of the ack wait. A stale message is returned or extended; a lost one may be with another client. The margin
 # covers the time between the start of the server's ack wait and the message's arrival.
 _STALE, _LOST = 2 / 3, 0.9
@@ -85,6 +87,9 @@ class Buffer(Generic[D]):
         self._repeated: set[Place] = set()
         # Acks that may have been late: the attempt, and until when redeliveries are dropped.
         self._late: dict[Place, tuple[int, float]] = {}
+        # The acks that the current session has recently confirmed, in two generations with the newer one first.
+        self._confirmed: tuple[set[Place], set[Place]] = set(), set()
+        self._may_have_redeliveries = False
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -99,12 +104,13 @@ class Buffer(Generic[D]):
                 if message.at in self._repeated:
                     self._repeated.discard(message.at)
                     self.freed += 1
-                elif now < until and message.attempt > attempt:
+                elif (now < until and message.attempt > attempt) or self._is_duplicate(message):
                     self.freed += 1
                 else:
                     # If the message was acknowledged, its attempts have restarted because the consumer was reset.
                     self._late.pop(message.at, None)
                     self._waiting.append(message)
+                    self._may_have_redeliveries |= message.attempt > 1
                     if self.gate:
                         self.gate.arrived(message, self._expired_before(now))
 
@@ -265,6 +271,22 @@ class Buffer(Generic[D]):
                     self.gate.blocked.add(message.ordering_key)
         return sorted(at for at in done if at != message.at)
 
+    def confirmed(self, places: Iterable[Place]) -> bool:
+        """Records durable acks, and drops prefetched redeliveries of their messages. Returns whether there were any.
+
+        The client's deadlines cannot predict these, because a clock correction on the server can end an ack wait early.
+        """
+        with self._lock:
+            if len(self._confirmed[0]) >= _CONFIRMED_MIN:
+                self._confirmed = set(), self._confirmed[0]
+            self._confirmed[0].update(places)
+            if self._may_have_redeliveries:
+                self._may_have_redeliveries = any(message.attempt > 1 for message in self._waiting)
+            return self._may_have_redeliveries and bool(self._remove(self._is_duplicate))
+
+    def _is_duplicate(self, message: Delivered) -> bool:
+        return message.attempt > 1 and (message.at in self._confirmed[0] or message.at in self._confirmed[1])
+
     def _remember(self, done: dict[Place, int]) -> None:
         if not done:
             return
@@ -309,6 +331,8 @@ class Buffer(Generic[D]):
         which the server redelivers immediately.
         """
         with self._lock:
+            # A new session redelivers an acknowledged message only on purpose, for example after a reset.
+            self._confirmed = set(), set()
             if is_exclusive:
                 self._waiting.clear()
                 self._repeated = unconfirmed.union(self._held)

@@ -349,7 +349,8 @@ class Feed(Generic[D]):
             message.is_settled, message._token = False, token
 
     def _receive_confirmation(self, acked: wire.ConsumeAcked) -> None:
-        self._outbox.confirm(acked)
+        if self.buffer.confirmed(self._outbox.confirm(acked)):
+            self._work.set()
         if self._extending and self._outbox.is_confirmed(*self._extending):
             self._extending = None
             self.buffer.extended()

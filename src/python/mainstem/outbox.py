@@ -62,7 +62,7 @@ def _append(acks: list[wire.Ack], place: Place, kind: Any, delay_us: int, sessio
 
 
 def _places(ack: wire.Ack) -> Iterator[Place]:
-    return ((ack.shard, sequence) for sequence in range(ack.sequence, ack.sequence + ack.count))
+    return zip(itertools.repeat(ack.shard), range(ack.sequence, ack.sequence + ack.count))
 
 
 class Outbox:
@@ -94,20 +94,24 @@ class Outbox:
         self._sent.append((self.ticket, acks))
         return wire.ConsumeAcks(acks=acks, number=self.ticket)
 
-    def confirm(self, acked: wire.ConsumeAcked) -> None:
+    def confirm(self, acked: wire.ConsumeAcked) -> Iterator[Place]:
+        """Forgets the confirmed acks. Returns the messages that they acknowledge as processed."""
+        confirmed: list[wire.Ack] = []
         self._confirmed_through = max(self._confirmed_through, acked.through)
         while self._sent and self._sent[0][0] <= acked.through:
-            self._sent.popleft()
+            confirmed += self._sent.popleft()[1]
         if acked.shard_through:
             # Another shard is slow or offline.
             self._shards_through[acked.shard] = acked.shard_through
             for number, acks in self._sent:
                 if number <= acked.shard_through:
+                    confirmed += (ack for ack in acks if ack.shard == acked.shard)
                     acks[:] = [ack for ack in acks if ack.shard != acked.shard]
             self._sent = deque(frame for frame in self._sent if frame[1])
         if self._returned:
             unused = (ack for ack in self._pending() if ack.kind == wire.ACK_KIND_UNUSED)
             self._returned = {place for ack in unused for place in _places(ack)}
+        return itertools.chain.from_iterable(_places(ack) for ack in confirmed if ack.kind == wire.ACK_KIND_DONE)
 
     def is_confirmed(self, ticket: int, shards: Iterable[int] | None = None) -> bool:
         """Whether the acks up to the ticket are durable, in these shards or in all."""

@@ -8,10 +8,13 @@ import time
 from collections.abc import Iterator
 from datetime import datetime, timedelta, timezone
 
+import grpc
 import pytest
 
 import mainstem
 from mainstem import Client, Message, Source, Start, aio
+from mainstem.v1 import consumer_pb2 as wire
+from mainstem.v1.consumer_pb2_grpc import ConsumerServiceStub
 
 from .conftest import Server
 
@@ -272,3 +275,21 @@ def test_a_source_is_republished_counted_and_consumed_by_last_subject(client: Cl
     client.create_consumer(copy, "latest", last_per_subject=True)
     with client.consumer(copy, "latest") as consumer:
         assert [next(consumer).payload for _ in range(2)] == [b"1", b"2"]
+
+
+def test_a_confirmed_ack_discards_an_early_redelivery(client: Client, server: Server, stream: str) -> None:
+    """A clock correction can end the ack wait early. A nak from outside the session has the same effect."""
+    client.create_stream(stream)
+    client.create_consumer(stream, "c", ack_wait=600)
+    with grpc.insecure_channel(server.address) as channel, client.consumer(stream, "c", prefetch=4) as consumer:
+        stub = ConsumerServiceStub(channel)  # type: ignore[no-untyped-call]
+        for n in range(50):
+            client.publish(stream, str(n))
+            message = consumer.next(timeout=30)
+            assert message and (int(message.payload), message.attempt) == (n, 1)
+            nak = wire.Ack(sequence=message.sequence, kind=wire.ACK_KIND_RETURN)
+            stub.Consume(wire.ConsumeRequest(stream=stream, consumer="c", acks=[nak]))
+            # Vary the delay, so that the second copy is sometimes prefetched and sometimes still in flight.
+            time.sleep(n % 10 / 1000)
+            message.ack(confirm=n % 3 > 0)
+            consumer.flush()

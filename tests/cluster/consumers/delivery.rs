@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use mainstem::client::proto::{ConsumerSharing, ConsumerSpec};
+use mainstem::client::proto::{Ack, AckKind, ConsumerSharing, ConsumerSpec};
 use mainstem::client::{Client, Consumer, Delivered, Message};
 
 use super::{client_of, number, publish, spec, stream};
@@ -175,4 +175,27 @@ async fn tasks_sharing_a_keyed_consumer_get_distinct_keys() {
     assert_eq!(number(&take(&mut consumer).await.payload), 3);
     first.ack();
     assert_eq!(number(&take(&mut consumer).await.payload), 1);
+}
+
+/// A clock correction can end the ack wait early, so that a client has two copies of a message. A nak from outside the
+/// session has the same effect.
+#[tokio::test(flavor = "multi_thread")]
+async fn confirmed_ack_discards_an_early_redelivery() {
+    let (_node, client) = node_with_stream().await;
+    client.create_consumer("jobs", long_ack_wait("c")).await.unwrap();
+    let mut consumer = client.consumer("jobs", "c").prefetch(4).open().await.unwrap();
+    for n in 0..50 {
+        publish(&client, n..n + 1).await;
+        let message = take(&mut consumer).await;
+        assert_eq!((number(&message.payload), message.attempt()), (n, 1));
+        let nak = vec![Ack {
+            sequence: message.sequence,
+            kind: AckKind::Return.into(),
+            ..Ack::default()
+        }];
+        client.consume("jobs", "c", nak, 0, Duration::ZERO).await.unwrap();
+        // Vary the delay, so that the second copy is sometimes prefetched and sometimes still in flight.
+        tokio::time::sleep(Duration::from_millis(n % 10)).await;
+        message.ack_confirmed().await.unwrap();
+    }
 }

@@ -28,6 +28,13 @@ impl Session {
             }
             self.finish_naks(&sent, outbox);
             self.buffer.extend_deadlines(&sent.acks, sent.since, self.ack_wait);
+            if !sent.waiting.is_empty() {
+                // The application is about to learn that these messages will not be redelivered.
+                self.confirmed.record(sent.settled());
+                for duplicate in self.buffer.remove(|message| self.confirmed.covers(message)) {
+                    outbox.push(Command::Taken(duplicate.size));
+                }
+            }
             for (_, waiting) in sent.waiting {
                 let _ = waiting.send(());
             }
