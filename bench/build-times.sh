@@ -6,7 +6,7 @@
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
-files=(src/client/model/mod.rs src/server/raft/mod.rs src/server/frontend/grpc/mod.rs)
+files=(src/client/model/mod.rs src/server/raft/lib.rs src/server/frontend/grpc/mod.rs)
 trap 'sed -i "/^pub fn build_time_probe/d" "${files[@]}"' EXIT
 
 build() { cargo test --quiet --locked --workspace --no-run; }

@@ -1,39 +1,36 @@
 //! The server of Mainstem, a Raft-replicated, persistent stream store.
 //!
-//! The modules form layers, listed here from the top down. A module may import only from the layers below it, which
-//! `tests/conventions/tidy.rs` checks.
+//! This crate re-exports the layers, listed here from the top down. A layer may depend only on the layers below it.
+//! Each layer from `storage` up is a crate of its own, such as `mainstem-storage`. `model` is in `mainstem-client`, and
+//! the others are in `mainstem-core`.
 //!
-//! | Module | Crate | Responsibility |
-//! |---|---|---|
-//! | [`node`] | server | Configuration, startup and shutdown |
-//! | [`frontend`], [`gateway`] | server | The gRPC, NATS and HTTP APIs; links to other clusters |
-//! | [`service`] | server | Client operations, independent of the protocol |
-//! | [`broker`] | server | Data plane: routing, publishing, reading and consumers |
-//! | [`bus`] | server | Core NATS messages, which are not stored |
-//! | [`control`] | server | Control plane: membership, placement and reconciliation |
-//! | [`raft`] | server | Raft groups; the only user of openraft |
-//! | [`storage`] | server | The log and the state on disk; the only user of RocksDB |
-//! | [`machine`] | core | Deterministic state machines |
-//! | [`wire`] | core | Generated protocol messages, and validation of specs |
-//! | [`model`] | client | Ids, subjects, limits and the batch format |
-//! | [`base`] | core | Tasks, budgets, the clock, error reasons and metric names |
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`node`] | Configuration, startup and shutdown |
+//! | [`frontend`], [`gateway`] | The gRPC, NATS and HTTP APIs; links to other clusters |
+//! | [`service`] | Client operations, independent of the protocol |
+//! | [`broker`] | Data plane: routing, publishing, reading and consumers |
+//! | [`bus`] | Core NATS messages, which are not stored |
+//! | [`control`] | Control plane: membership, placement and reconciliation |
+//! | [`raft`] | Raft groups; the only user of openraft |
+//! | [`storage`] | The log and the state on disk; the only user of RocksDB |
+//! | [`machine`] | Deterministic state machines |
+//! | [`wire`] | Generated protocol messages, and validation of specs |
+//! | [`model`] | Ids, subjects, limits and the batch format |
+//! | [`base`] | Tasks, budgets, the clock, error reasons and metric names |
 //!
 //! The command line, [`cli`], depends only on the Rust client, [`client`].
 
-// Computing the layout of deeply nested futures exceeds the default limit.
-#![recursion_limit = "256"]
-
-pub mod broker;
-pub mod bus;
-pub mod control;
-pub mod frontend;
-pub mod gateway;
-pub mod node;
-pub mod raft;
-pub mod service;
-pub mod storage;
-
+pub use mainstem_broker as broker;
+pub use mainstem_bus as bus;
 pub use mainstem_cli as cli;
 pub use mainstem_client as client;
 pub use mainstem_client::model;
+pub use mainstem_control as control;
 pub use mainstem_core::{base, machine, wire};
+pub use mainstem_frontend as frontend;
+pub use mainstem_gateway as gateway;
+pub use mainstem_node as node;
+pub use mainstem_raft as raft;
+pub use mainstem_service as service;
+pub use mainstem_storage as storage;

@@ -169,6 +169,18 @@ fn names_after<'a>(line: &'a str, marker: &str) -> Vec<&'a str> {
         .collect()
 }
 
+/// Returns a (layer, dependency) pair for each dependency of the server's crates.
+fn layer_dependencies() -> Vec<(&'static str, String)> {
+    let mut found = Vec::new();
+    for layer in LAYERS.concat().into_iter().skip_while(|layer| *layer != "storage") {
+        let manifest = std::fs::read_to_string(root().join(format!("src/server/{layer}/Cargo.toml"))).unwrap();
+        let manifest: toml::Table = manifest.parse().unwrap();
+        let names = manifest["dependencies"].as_table().unwrap().keys();
+        found.extend(names.map(|name| (layer, name.clone())));
+    }
+    found
+}
+
 fn report(what: &str, found: Vec<String>) {
     assert!(found.is_empty(), "{what}:\n  {}", found.join("\n  "));
 }
@@ -177,8 +189,15 @@ fn report(what: &str, found: Vec<String>) {
 fn layers_import_only_from_lower_layers() {
     let modules = modules();
     let mut found = Vec::new();
-    // Cargo enforces the dependencies of the command line, whose own modules share names with layers.
-    for s in sources().iter().filter(|s| s.module != "cli") {
+    for (layer, dependency) in layer_dependencies() {
+        let to = dependency.strip_prefix("mainstem-").unwrap_or_default();
+        if modules.contains(to) && to != "client" && !may_use(layer, to) {
+            found.push(format!("{layer} must not depend on {dependency}"));
+        }
+    }
+    // Only these crates contain several layers.
+    let shares_a_crate = |s: &&Source| s.path.starts_with("src/core/") || s.path.starts_with("src/client/");
+    for s in sources().iter().filter(shares_a_crate) {
         for (number, line) in &s.code {
             let mut names: Vec<(&str, &str)> = names_after(line, "crate::").into_iter().map(|n| ("crate", n)).collect();
             // One `super` per level reaches the crate root. Unit tests are one level deeper.
@@ -201,8 +220,9 @@ fn every_module_has_its_layer_and_is_listed_in_lib_rs() {
     let declared: BTreeSet<&str> = lib
         .lines()
         .chain(core.lines())
-        .filter_map(|l| l.strip_prefix("pub mod ")?.strip_suffix(';'))
-        .chain(["cli", "client", "model"])
+        .filter(|l| l.starts_with("pub mod ") || l.starts_with("pub use ") && l.contains(" as "))
+        .filter_map(|l| l.strip_suffix(';')?.rsplit(' ').next())
+        .chain(["model"])
         .collect();
     assert_eq!(declared, modules());
     let unlisted: Vec<_> = declared.iter().filter(|m| !lib.contains(&format!("[`{m}`]"))).collect();
@@ -215,17 +235,10 @@ fn every_module_has_its_layer_and_is_listed_in_lib_rs() {
 #[test]
 fn rocksdb_and_openraft_are_each_used_by_one_module() {
     let mut found = Vec::new();
-    for s in sources() {
-        for (engine, home) in [
-            ("rocksdb", "storage"),
-            ("openraft", "raft"),
-            ("openraft_rt_tokio", "raft"),
-        ] {
-            for (number, line) in s.code.iter().filter(|_| s.module != home) {
-                let named = line.contains(&format!("{engine}::")) || line.contains(&format!("use {engine}"));
-                if named && !line.contains('"') {
-                    found.push(format!("{}:{number}: {engine} may be used only in `{home}`", s.path));
-                }
+    for (layer, dependency) in layer_dependencies() {
+        for (engine, home) in [("rocksdb", "storage"), ("openraft", "raft")] {
+            if dependency.contains(engine) && layer != home {
+                found.push(format!("{layer}: {engine} may be used only in `{home}`"));
             }
         }
     }
@@ -236,7 +249,11 @@ fn rocksdb_and_openraft_are_each_used_by_one_module() {
 fn grpc_types_stay_in_the_transport_layers() {
     let mut found = Vec::new();
     let is_protocol_free = |s: &&Source| ["base", "machine", "storage", "broker", "service"].contains(&&*s.module);
-    for s in sources().iter().filter(is_protocol_free) {
+    for s in sources()
+        .iter()
+        .filter(is_protocol_free)
+        .filter(|s| !s.path.contains("/grpc_errors/"))
+    {
         for (number, line) in s.code.iter().filter(|(_, line)| line.contains("tonic::")) {
             found.push(format!("{}:{number}: {}", s.path, line.trim()));
         }

@@ -7,6 +7,7 @@ pub mod blocking;
 pub mod budget;
 pub mod clock;
 mod error_chain;
+pub mod io;
 pub mod mailbox;
 pub mod metric_names;
 pub mod net;

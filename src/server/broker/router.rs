@@ -25,7 +25,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shorter timeout that applies if too few voters are connected to form a quorum.
 const DISCONNECTED_QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
 /// Total time that a read spends looking for a node that can serve it.
-pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(6);
+pub const READ_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time that a read waits for one node before it tries the next.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between two attempts of a read.

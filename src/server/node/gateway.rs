@@ -24,13 +24,13 @@ use crate::control::Control;
 use crate::control::operations::Links as _;
 use crate::control::view::{StreamView, View};
 use crate::frontend::http::{CopyReport, LinkReport};
-use crate::gateway::{CLUSTER_URI, Dial, Forwarder, Gateway, LinkService, admit, forward};
 use crate::model::StreamId;
 use crate::raft::transport::PeerStream;
 use crate::service::Service;
 use crate::wire::internal::CopyRole;
 use crate::wire::internal::gateway_server::GatewayServer;
 use crate::wire::{DESCRIPTOR_SET, v1};
+use mainstem_gateway::{CLUSTER_URI, Dial, Forwarder, Gateway, LinkService, admit, forward};
 
 /// Maximum number of gateway connections. Each node of a linked cluster uses four connections, and more while it
 /// reconnects.

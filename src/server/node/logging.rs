@@ -37,22 +37,26 @@ fn wants_colour(env: impl Fn(&str) -> Option<OsString>) -> bool {
     env("NO_COLOR").is_none_or(|text| text.is_empty()) && env("TERM").is_none_or(|term| term != "dumb")
 }
 
-/// Module paths from earlier releases that existing log filters may still name, each with the module's current path.
-const MOVED_MODULES: [(&str, &str); 5] = [
-    ("mainstem::base", "mainstem_core::base"),
-    ("mainstem::wire", "mainstem_core::wire"),
-    ("mainstem::machine", "mainstem_core::machine"),
-    ("mainstem::api", "mainstem::frontend::grpc"),
-    ("mainstem::monitor", "mainstem::frontend::http"),
+/// Layers that are crates of their own. Log filters name them as the `mainstem` crate re-exports them.
+const LAYER_CRATES: [&str; 9] = [
+    "broker", "bus", "control", "frontend", "gateway", "node", "raft", "service", "storage",
 ];
 
-/// Rewrites a log filter directive that names one of [`MOVED_MODULES`], or a submodule of one, to use the current path.
+/// Rewrites a log filter directive for `mainstem::MODULE` to use the path at which the module is defined.
 fn with_current_path(directive: &str) -> String {
-    let moved = MOVED_MODULES.iter().find_map(|(released, current)| {
-        let rest = directive.trim_start().strip_prefix(released)?;
-        (rest.is_empty() || rest.starts_with([':', '=', '['])).then(|| format!("{current}{rest}"))
-    });
-    moved.unwrap_or_else(|| directive.to_owned())
+    let Some(path) = directive.trim_start().strip_prefix("mainstem::") else {
+        return directive.to_owned();
+    };
+    let (module, rest) = path.split_at(path.find([':', '=', '[']).unwrap_or(path.len()));
+    match module {
+        "base" | "machine" | "wire" => format!("mainstem_core::{path}"),
+        // Names from earlier releases.
+        "api" => format!("mainstem_frontend::grpc{rest}"),
+        "monitor" => format!("mainstem_frontend::http{rest}"),
+        // A filter matches by prefix.
+        _ if LAYER_CRATES.iter().any(|layer| layer.starts_with(module)) => format!("mainstem_{path}"),
+        _ => directive.to_owned(),
+    }
 }
 
 /// Builds the filter directives, and silences openraft unless the filter names it. openraft warns about every call to
@@ -84,9 +88,10 @@ mod tests {
     fn released_module_paths_are_mapped() {
         assert_eq!(
             directives("info,mainstem::machine::shard=debug,mainstem::api=trace"),
-            "info,mainstem_core::machine::shard=debug,mainstem::frontend::grpc=trace,openraft=off"
+            "info,mainstem_core::machine::shard=debug,mainstem_frontend::grpc=trace,openraft=off"
         );
-        assert_eq!(with_current_path("mainstem::monitor"), "mainstem::frontend::http");
+        assert_eq!(with_current_path("mainstem::monitor"), "mainstem_frontend::http");
+        assert_eq!(with_current_path("mainstem::node::logging::tests"), module_path!());
         assert_eq!(with_current_path("mainstem::apiary=debug"), "mainstem::apiary=debug");
     }
 
@@ -95,7 +100,7 @@ mod tests {
         for (level, directives_of) in [
             ("info", "info,openraft=off"),
             ("debug", "debug,openraft=warn"),
-            ("info,mainstem::raft=debug", "info,mainstem::raft=debug,openraft=off"),
+            ("info,mainstem::raft=debug", "info,mainstem_raft=debug,openraft=off"),
             ("warn,openraft=info", "warn,openraft=info"),
         ] {
             assert_eq!(directives(level), directives_of);

@@ -24,11 +24,11 @@ use crate::control::{AdminError, Control, MetaStart, NodeIdentity};
 use crate::frontend::grpc;
 use crate::frontend::http::status::{DataStatus, SpaceStatus};
 use crate::frontend::http::{CopyReport, LinkReport, StatusSource};
-use crate::gateway::{Dial, Gateway};
 use crate::raft::transport::{PeerServer, Peers};
 use crate::raft::{Groups, GroupsOptions, LogRetention, RaftTimings, watch_disk_stall};
 use crate::service::{NodeInfo, Service, ServiceLimits, StreamMetricsHandler};
 use crate::storage::{ClockFile, ClusterHints, Identity, OpenError, Store, StoreOptions, load_past, store_past};
+use mainstem_gateway::{Dial, Gateway};
 
 /// Size of the cache of recent batches, which serves readers at the end of a shard without disk reads.
 const RECENT_BYTES: usize = 32 << 20;
@@ -363,7 +363,7 @@ impl RunningEngine {
         if let Some(cluster) = &cluster {
             bus.start_routes(cluster.peers.clone(), view.clone(), &work);
         }
-        let message_links = crate::gateway::MessageLinks::start(gateway.clone(), bus.clone(), &work);
+        let message_links = mainstem_gateway::MessageLinks::start(gateway.clone(), bus.clone(), &work);
         if let Some((listener, _)) = &context.gateway_listener {
             let listener = listener.lock().take().ok_or(LayerError::GatewayListenerInUse)?;
             let served = (

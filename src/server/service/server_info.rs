@@ -1,8 +1,8 @@
 //! Information about the server and the features that it supports.
 
 use crate::model::limits::LIMITS;
-use crate::service::{Permission, RequestContext, Service, ServiceError};
 use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, v1};
+use crate::{Permission, RequestContext, Service, ServiceError};
 
 impl Service {
     pub fn server_info(&self, context: &RequestContext) -> Result<v1::GetServerInfoResponse, ServiceError> {

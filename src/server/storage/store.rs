@@ -382,7 +382,7 @@ mod tests {
         assert!(matches!(append(1), Err(StorageError::Poisoned(_))));
         // A request that was already queued is not written either.
         let (tx, rx) = mpsc::channel();
-        let op = crate::storage::log::queue::Op::Vote(Bytes::new());
+        let op = crate::log::queue::Op::Vote(Bytes::new());
         let done = Box::new(move |r| tx.send(r).expect("waited for"));
         store.log.0.queue.push(GroupId::new(1), op, done);
         assert!(matches!(rx.recv().expect("an answer"), Err(StorageError::Poisoned(_))));

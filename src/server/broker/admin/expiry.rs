@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::Broker;
 use crate::base::clock::{Correction, Expiry};
-use crate::broker::Broker;
 use crate::machine::GroupOutcome;
 use crate::model::TimeUs;
 use crate::raft::{Applied, Group, ShardHandle};

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message;
 
+use crate::ShardAccess;
 use crate::base::RetryClass;
-use crate::broker::ShardAccess;
-use crate::broker::error::PublishError;
-use crate::broker::relay::{CallResult, encoded, malformed, rejected};
-use crate::broker::router::{Route, Router};
+use crate::error::PublishError;
 use crate::machine::{GroupOutcome, PurgeRejection};
 use crate::model::{GroupId, ShardId};
 use crate::raft::transport::{CallFailure, PeerMethod};
 use crate::raft::{Applied, Group, ProposeError};
+use crate::relay::{CallResult, encoded, malformed, rejected};
+use crate::router::{Route, Router};
 use crate::wire::internal as pb;
 use pb::relay_purged::Result as Reply;
 
@@ -26,7 +26,7 @@ const ENTRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Deletes messages from shards on request.
 pub struct Purger {
-    pub(in crate::broker) router: Arc<Router>,
+    pub(crate) router: Arc<Router>,
 }
 
 impl Purger {

@@ -9,13 +9,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::broker::ShardSource;
-use crate::broker::error::ReadError;
-use crate::broker::read::Replicas;
-use crate::broker::read::reader::{FILL_BYTES, ShardReader, Step};
+use crate::ShardSource;
+use crate::error::ReadError;
 use crate::machine::{ConsumerStatus, FilterIndex};
 use crate::model::{Filter, FilterSet, Sequence};
 use crate::raft::{Group, Positions, ShardHandle};
+use crate::read::Replicas;
+use crate::read::reader::{FILL_BYTES, ShardReader, Step};
 use crate::wire::internal as pb;
 
 /// Time limit for scanning one shard for a consumer info request.

@@ -7,15 +7,15 @@ use prost::Message;
 
 use super::{ConsumerResponse, Consumers, What};
 use crate::base::blocking::run_blocking;
-use crate::broker::error::ReadError;
-use crate::broker::read::reader::storage;
-use crate::broker::{Consistency, ShardAccess, ShardSource};
+use crate::error::ReadError;
 use crate::machine::GroupOutcome;
 use crate::machine::consumer::ConsumerState;
 use crate::machine::shard::IMPORT_PARTS_MAX;
 use crate::model::{GroupId, ShardId, micros};
 use crate::raft::{Applied, Group, Pending, ProposeError, ShardHandle};
+use crate::read::reader::storage;
 use crate::wire::internal as pb;
+use crate::{Consistency, ShardAccess, ShardSource};
 use pb::consumer_export_request::Scope;
 
 /// Size at which a [`pb::ConsumerChanges`] is full. It bounds the work of the log entry that imports it.

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use super::Consumers;
 use super::dispatcher::{Dispatcher, READ_RETRY_DELAY};
-use crate::broker::ShardSource;
-use crate::broker::error::ReadError;
-use crate::broker::read::reader::{ShardReader, Step};
+use crate::ShardSource;
 use crate::control::view::StreamView;
+use crate::error::ReadError;
 use crate::machine::ConsumerStatus;
 use crate::model::Sequence;
 use crate::model::partition::{Partitioning, Slot};
 use crate::model::subject::FilterSet;
 use crate::raft::{Group, ShardHandle};
+use crate::read::reader::{ShardReader, Step};
 use crate::wire::internal as pb;
 
 /// Upper limits on the messages whose keys are read for one log entry.

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Consumers;
-use crate::broker::ShardSource;
-use crate::broker::error::ReadError;
-use crate::broker::read::reader::{ShardReader, Step};
+use crate::ShardSource;
+use crate::error::ReadError;
 use crate::machine::ConsumerStatus;
 use crate::model::subject::FilterSet;
 use crate::model::{Sequence, TimeUs};
 use crate::raft::{Group, ShardHandle};
+use crate::read::reader::{ShardReader, Step};
 
 /// If delivery falls further behind the original pace than this, the replay continues from the current time instead of
 /// catching up.

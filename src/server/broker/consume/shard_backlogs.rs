@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::backlog::{Query, ScanLimit, length, needs_scan, scan, undelivered_ranges, unlisted_messages};
-use crate::broker::ShardSource;
-use crate::broker::read::Replicas;
+use crate::ShardSource;
 use crate::machine::ConsumerStatus;
 use crate::raft::{Group, Positions, ShardHandle};
+use crate::read::Replicas;
 
 /// Maximum number of uncounted messages of a consumer in a [`Reach::Near`] scan.
 const NEAR_MAX: u64 = 100_000;

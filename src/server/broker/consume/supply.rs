@@ -8,7 +8,7 @@ use super::dispatcher::{Dispatcher, READ_RETRY_DELAY};
 use super::matches::RECOUNT_INTERVAL;
 use super::rate_limit::RateLimiter;
 use super::replay::Replay;
-use crate::broker::error::ReadError;
+use crate::error::ReadError;
 use crate::machine::ConsumerStatus;
 use crate::model::Sequence;
 use crate::wire::v1::ReplayPolicy;

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::broker::error::PublishError;
 use crate::control::view::StreamView;
+use crate::error::PublishError;
 use crate::model::batch::{BatchHeader, BatchView, RecordView};
 use crate::model::counter::{INCREMENT, TOTAL_BYTES_MAX, increment_of};
 use crate::model::limits::BATCH_BYTES_MAX;

@@ -6,12 +6,12 @@ use tokio::time::Instant;
 
 use super::ingest::Outcome;
 use crate::base::RetryClass;
-use crate::broker::error::PublishError;
-use crate::broker::relay::codec::outcome_from_pb;
-use crate::broker::router::Router;
+use crate::error::PublishError;
 use crate::model::{GroupId, NodeId, ShardId};
 use crate::raft::ProposeError;
 use crate::raft::transport::CallError;
+use crate::relay::codec::outcome_from_pb;
+use crate::router::Router;
 use crate::wire::internal as pb;
 
 /// The outcome of the batches in one log entry.

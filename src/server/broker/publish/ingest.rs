@@ -15,11 +15,11 @@ use super::worker::Worker;
 use crate::base::budget::BytePermit;
 use crate::base::clock::Clock;
 use crate::base::mailbox::{SendError, Sender, Slot, mailbox};
-use crate::broker::error::PublishError;
-use crate::broker::metrics::BrokerMetrics;
-use crate::broker::router::Router;
+use crate::error::PublishError;
 use crate::machine::ItemOutcome;
+use crate::metrics::BrokerMetrics;
 use crate::model::{GroupId, Revision, ShardId};
+use crate::router::Router;
 use crate::wire::internal as pb;
 
 /// Maximum number of batches queued per shard. Further publishes are rejected and are safe to retry.
@@ -154,7 +154,7 @@ pub struct Ingest {
 
 impl Ingest {
     /// Creates the mailbox and its worker. The caller must spawn the returned future.
-    pub(in crate::broker) fn new(
+    pub(crate) fn new(
         shard: ShardId,
         group: GroupId,
         router: Arc<Router>,

@@ -2,8 +2,8 @@
 //! previous record's.
 
 use super::validate::check_subject;
-use crate::broker::error::PublishError;
 use crate::control::view::StreamView;
+use crate::error::PublishError;
 use crate::model::batch::RecordView;
 use crate::model::rollup::{ROLLUP, Rollup};
 use crate::model::schedule::{TARGET, value_of};

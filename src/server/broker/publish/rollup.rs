@@ -1,8 +1,8 @@
 //! Parses the rollup header, with which a message replaces earlier messages.
 
 use super::instructions::push_run;
-use crate::broker::error::PublishError;
 use crate::control::view::StreamView;
+use crate::error::PublishError;
 use crate::model::batch::RecordView;
 use crate::model::rollup::{ROLLUP, Rollup};
 use crate::model::schedule::value_of;

@@ -2,8 +2,8 @@
 
 use super::validate::check_subject;
 use crate::base::clock::Clock;
-use crate::broker::error::PublishError;
 use crate::control::view::StreamView;
+use crate::error::PublishError;
 use crate::machine::Timing;
 use crate::model::batch::RecordView;
 use crate::model::instruction::span_text;

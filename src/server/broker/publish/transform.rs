@@ -6,8 +6,8 @@ use std::collections::HashSet;
 use bytes::Bytes;
 
 use super::validate::check_subject;
-use crate::broker::error::PublishError;
 use crate::control::view::StreamView;
+use crate::error::PublishError;
 use crate::model::Slot;
 use crate::model::batch::BatchView;
 use crate::wire::v1;

@@ -53,13 +53,13 @@ use crate::base::budget::BytePermit;
 use crate::base::clock::Clock;
 use crate::base::mailbox::Receiver;
 use crate::base::{Backoff, RetryClass};
-use crate::broker::error::PublishError;
-use crate::broker::metrics::BrokerMetrics;
-use crate::broker::router::{DISK_POLL_INTERVAL, Route, Router};
+use crate::error::PublishError;
 use crate::machine::GroupOutcome;
+use crate::metrics::BrokerMetrics;
 use crate::model::{GroupId, NodeId, ShardId, micros};
 use crate::raft::transport::Peers;
 use crate::raft::{Applied, Group, InFlightGuard, Pending, ProposeError};
+use crate::router::{DISK_POLL_INTERVAL, Route, Router};
 use crate::wire::internal as pb;
 
 /// Time that a batch waits for a leader to accept it.

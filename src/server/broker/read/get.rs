@@ -10,16 +10,16 @@ use super::lookup::{Consistency, replica_unavailable};
 use super::reader::{Delivery, OwnedRecord, ShardReader, Step};
 use super::replicas::Replicas;
 use crate::base::blocking::run_blocking;
-use crate::broker::error::ReadError;
-use crate::broker::router::{READ_RETRY_DELAY, READ_TIMEOUT};
-use crate::broker::{ShardAccess, ShardSource};
 use crate::control::view::StreamView;
+use crate::error::ReadError;
 use crate::model::batch::BatchView;
 use crate::model::subject::FilterSet;
 use crate::model::{Sequence, ShardId, TimeUs};
 use crate::raft::{Positions, ShardHandle};
+use crate::router::{READ_RETRY_DELAY, READ_TIMEOUT};
 use crate::storage::{self, StateDb};
 use crate::wire::internal as pb;
+use crate::{ShardAccess, ShardSource};
 
 /// Maximum number of attempts to find a message while concurrent deletions remove the candidates.
 const LOOKUP_ATTEMPTS_MAX: usize = 5;
@@ -100,7 +100,7 @@ pub struct PointReads {
 }
 
 impl PointReads {
-    pub(in crate::broker) fn new(replicas: Arc<Replicas>) -> Self {
+    pub(crate) fn new(replicas: Arc<Replicas>) -> Self {
         let lookups = replicas.lookups();
         Self {
             replicas,

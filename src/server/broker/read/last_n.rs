@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use super::lookup::Lookups;
 use super::reader::damaged;
-use crate::broker::error::ReadError;
-use crate::broker::{ShardAccess, ShardSource};
+use crate::error::ReadError;
 use crate::machine::port::{ShardView, ViewError};
 use crate::model::{Sequence, ShardId};
 use crate::raft::{Positions, ShardHandle};
 use crate::storage::StateDb;
 use crate::wire::internal as pb;
+use crate::{ShardAccess, ShardSource};
 
 /// Time limit for the backward scan. The part of the shard that the scan does not reach is assumed to have no deleted
 /// messages.

@@ -6,14 +6,14 @@ use prost::Message;
 
 use super::reader::{damaged, storage};
 use crate::base::blocking::run_blocking;
-use crate::broker::error::ReadError;
-use crate::broker::{ShardAccess, ShardSource};
 use crate::control::view::View;
+use crate::error::ReadError;
 use crate::machine::shard::{WILDCARD_SUBJECTS_MAX, last_of_subject_now, matching_subjects, wildcard_filter};
 use crate::model::{Sequence, ShardId, TimeUs};
 use crate::raft::{Groups, Positions, ShardHandle};
 use crate::storage::StateDb;
 use crate::wire::internal as pb;
+use crate::{ShardAccess, ShardSource};
 
 /// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum Start {
 #[derive(Clone)]
 pub struct Lookups {
     pub(super) view: Arc<View>,
-    pub(in crate::broker) groups: Arc<Groups>,
+    pub(crate) groups: Arc<Groups>,
 }
 
 impl Lookups {
@@ -127,7 +127,7 @@ impl Lookups {
 
     /// Returns the last producer sequence that the local replica has applied for a producer ID and epoch. Only nodes of
     /// cluster version 1 request this; later versions use
-    /// [`producer_sequences`](crate::broker::Publishes::producer_sequences).
+    /// [`producer_sequences`](crate::Publishes::producer_sequences).
     pub(crate) fn producer_sequence_local(
         &self,
         shared: &ShardHandle,

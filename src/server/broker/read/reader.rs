@@ -24,20 +24,20 @@ use source::Source;
 use watch::Watch;
 
 pub use delivery::{Delivery, OwnedRecord};
-pub(in crate::broker) use watch::expired_marker;
+pub(crate) use watch::expired_marker;
 
 use super::lookup::{Consistency, replica_unavailable};
 use super::remote::DeletionVersion;
 use super::replicas::Replicas;
 use crate::base::blocking::run_blocking;
-use crate::broker::error::ReadError;
-use crate::broker::{ShardAccess, ShardSource};
 use crate::control::view::ShardPlace;
+use crate::error::ReadError;
 use crate::model::subject::FilterSet;
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch};
 use crate::raft::Positions;
 use crate::storage::{NextMatch, Selected, StorageError};
 use crate::wire::internal as pb;
+use crate::{ShardAccess, ShardSource};
 
 /// Approximate size of one read from memory or disk.
 pub const FILL_BYTES: usize = 2 << 20;
@@ -202,8 +202,8 @@ impl ShardReader {
     }
 
     /// Makes the reader scan every batch instead of using the subject index to skip ahead.
-    #[cfg(test)]
-    pub(crate) fn scanning(mut self) -> Self {
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn scanning(mut self) -> Self {
         self.misses_before_index = usize::MAX;
         self
     }
@@ -541,4 +541,4 @@ impl ShardReader {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -12,13 +12,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::lookup::ensure_open;
-use crate::broker::error::ReadError;
-use crate::broker::relay::codec::{positions_from_pb, positions_to_pb};
-use crate::broker::router::{READ_RETRY_DELAY, READ_TIMEOUT, Reply, Router, Target};
+use crate::error::ReadError;
 use crate::machine::Epochs;
 use crate::model::{GroupId, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs, micros};
 use crate::raft::transport::PeerMethod;
 use crate::raft::{Freshness, Positions};
+use crate::relay::codec::{positions_from_pb, positions_to_pb};
+use crate::router::{READ_RETRY_DELAY, READ_TIMEOUT, Reply, Router, Target};
 use crate::wire::internal as pb;
 
 /// Wait time of the first long poll. Each further poll waits four times as long.
@@ -79,7 +79,7 @@ pub(crate) fn has_advanced(at: &Positions, known: &Positions) -> bool {
 }
 
 impl RemoteShard {
-    pub(in crate::broker) fn new(shard: ShardId, group: GroupId, router: Arc<Router>) -> Arc<Self> {
+    pub(crate) fn new(shard: ShardId, group: GroupId, router: Arc<Router>) -> Arc<Self> {
         Arc::new(Self {
             shard,
             fallback_group: group,

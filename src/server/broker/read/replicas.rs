@@ -12,13 +12,13 @@ use super::reader::ShardReader;
 use super::remote::{RemoteShard, follow as follow_positions};
 use crate::base::alarms::{AlarmKind, Alarms};
 use crate::base::tasks::Tasks;
-use crate::broker::error::{ReadError, StreamError};
-use crate::broker::router::{READ_RETRY_DELAY, READ_TIMEOUT, Router};
-use crate::broker::{ShardAccess, ShardSource};
 use crate::control::view::{StreamView, View};
+use crate::error::{ReadError, StreamError};
 use crate::model::subject::FilterSet;
 use crate::model::{GroupId, LogIndex, NodeId, Sequence, ShardId};
 use crate::raft::{BarrierError, Freshness, Group, Groups, ShardHandle};
+use crate::router::{READ_RETRY_DELAY, READ_TIMEOUT, Router};
+use crate::{ShardAccess, ShardSource};
 
 /// Maximum number of shard moves that one read barrier follows.
 const BARRIER_HOPS_MAX: usize = 4;
@@ -66,7 +66,7 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    pub(in crate::broker) fn new(node: NodeId, router: Arc<Router>, alarms: Alarms, tasks: Tasks) -> Arc<Self> {
+    pub(crate) fn new(node: NodeId, router: Arc<Router>, alarms: Alarms, tasks: Tasks) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             node,
@@ -81,7 +81,7 @@ impl Replicas {
         })
     }
 
-    pub(in crate::broker) fn lookups(&self) -> Lookups {
+    pub(crate) fn lookups(&self) -> Lookups {
         Lookups::new(self.view.clone(), self.groups.clone())
     }
 

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use super::lookup::Lookups;
 use super::reader::{damaged, storage};
-use crate::broker::error::ReadError;
-use crate::broker::{ShardAccess, ShardSource};
+use crate::error::ReadError;
 use crate::machine::shard::{last_of_subject_now, messages_of_subject};
 use crate::model::Sequence;
 use crate::model::subject::FilterSet;
 use crate::raft::ShardHandle;
 use crate::wire::{internal as pb, v1};
+use crate::{ShardAccess, ShardSource};
 
 /// Time limit for building one page. It is needed because there may be millions of subjects to skip or messages to
 /// count.

@@ -1,10 +1,10 @@
 //! Converts publish outcomes and shard positions (the tail, the first retained sequence and counters) to and from the
 //! messages in `relay.proto`. The conversion is lossless, so a client receives the same response from any node.
 
-use crate::broker::error::{PublishError, Reachability};
-use crate::broker::publish::ingest::Outcome;
+use crate::error::{PublishError, Reachability};
 use crate::machine::{Duplicate, DuplicateItem, ExpiryDeadlines, ItemOutcome, PublishRejection, StoredItem};
 use crate::model::{GroupId, ProducerNumber, ReplicaId, Revision, Sequence, Term, TimeUs};
+use crate::publish::ingest::Outcome;
 use crate::raft::{Positions, ProposeError};
 use crate::wire::internal as pb;
 use pb::relay_outcome::Result as Wire;

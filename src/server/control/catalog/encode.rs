@@ -9,7 +9,7 @@ use crate::wire::internal as pb;
 use pb::meta_result::Outcome;
 
 /// Encodes an outcome for the wire.
-pub(in crate::control) fn outcome_to_pb(outcome: &MetaOutcome) -> pb::MetaResult {
+pub(crate) fn outcome_to_pb(outcome: &MetaOutcome) -> pb::MetaResult {
     let stream = |record: &Arc<pb::StreamRecord>| pb::StreamRecord::clone(record);
     let outcome = match outcome {
         MetaOutcome::ClusterInitialised {

@@ -9,20 +9,20 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
 
-use crate::control::local::LocalNode;
-use crate::control::placement::LIVENESS_TIMEOUT_US;
+use crate::local::LocalNode;
 use crate::machine::placement::voters_of;
 use crate::model::{GroupId, NodeId, ReplicaId};
+use crate::placement::LIVENESS_TIMEOUT_US;
 use crate::raft::Group;
 use crate::raft::transport::PeerMethod;
 use crate::wire::internal as pb;
 
 /// Timeout for a ping.
-pub(in crate::control) const PING_TIMEOUT: Duration = Duration::from_millis(1_000);
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_millis(1_000);
 const LIVENESS_TIMEOUT: Duration = Duration::from_micros(LIVENESS_TIMEOUT_US);
 
 /// State learned from the catalog leader's pings and from the responses to them.
-pub(in crate::control) struct Liveness {
+pub(crate) struct Liveness {
     local: Arc<LocalNode>,
     inner: Mutex<Inner>,
     /// The id that the catalog leader has announced for this node's catalog replica, or 0 before the first

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::MutexGuard;
 
 use super::Catalog;
-use crate::control::AdminError;
-use crate::control::local::LocalNode;
+use crate::AdminError;
+use crate::local::LocalNode;
 use crate::machine::MetaRejection;
 use crate::machine::placement::{may_have_changed, voters_after, voters_of};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};

@@ -4,7 +4,7 @@
 //! its response atomically, so the cached response is available whenever the change is visible.
 
 use super::Catalog;
-use crate::control::AdminError;
+use crate::AdminError;
 use crate::machine::MetaOutcome;
 use crate::machine::meta::{remembered, remembered_outcome};
 use crate::machine::port::MetaKind;

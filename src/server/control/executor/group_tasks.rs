@@ -18,12 +18,12 @@ use tokio_util::sync::CancellationToken;
 use super::TRANSFER_TIMEOUT;
 use super::consistency::ConsistencyChecker;
 use super::shard_moves::{MoveBlocker, ShardMover};
-use crate::control::catalog::{Catalog, QUORUM_TIMEOUT};
-use crate::control::local::LocalNode;
-use crate::control::view::MovingShard;
+use crate::catalog::{Catalog, QUORUM_TIMEOUT};
+use crate::local::LocalNode;
 use crate::machine::placement::voters_of;
 use crate::model::{GroupId, ReplicaId};
 use crate::raft::{ChangeError, Group, Members, ProposeError};
+use crate::view::MovingShard;
 use crate::wire::internal as pb;
 use pb::meta_command::Op;
 
@@ -248,7 +248,7 @@ fn to_change_error(group: GroupId, error: &ProposeError) -> ChangeError {
 }
 
 /// Runs the leader's tasks, such as membership changes and shard moves, for the Raft groups that this node leads.
-pub(in crate::control) struct GroupTasks {
+pub(crate) struct GroupTasks {
     pub(super) local: Arc<LocalNode>,
     pub(super) catalog: Arc<Catalog>,
     pub(super) blocked: Arc<BlockedOperations>,

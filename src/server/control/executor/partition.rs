@@ -13,7 +13,7 @@ use prost::Message;
 use tokio_util::sync::CancellationToken;
 
 use super::GroupTasks;
-use crate::control::catalog::{PING_TIMEOUT, QUORUM_TIMEOUT};
+use crate::catalog::{PING_TIMEOUT, QUORUM_TIMEOUT};
 use crate::model::NodeId;
 use crate::raft::transport::{PeerMethod, Peers};
 use crate::wire::internal as pb;
@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Periodically checks whether this node has lost contact with the catalog leader. If so, transfers leadership of its
 /// groups to nodes that still have contact. Runs until cancelled.
-pub(in crate::control) async fn watch_for_partition(tasks: Arc<GroupTasks>, token: CancellationToken) {
+pub(crate) async fn watch_for_partition(tasks: Arc<GroupTasks>, token: CancellationToken) {
     while token
         .run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL))
         .await

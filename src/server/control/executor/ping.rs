@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use super::GroupTasks;
-use crate::control::catalog::{Catalog, QUORUM_TIMEOUT};
-use crate::control::local::LocalNode;
+use crate::catalog::{Catalog, QUORUM_TIMEOUT};
+use crate::local::LocalNode;
 use crate::model::{GroupId, ReplicaId, ShardId, Term};
 use crate::wire::{internal as pb, v1};
 
@@ -25,7 +25,7 @@ const MAX_DELETES_PER_PING: usize = 1_024;
 const RECENT_CONTACT_LIMIT: Duration = Duration::from_secs(3);
 
 /// Responds to pings from other nodes.
-pub(in crate::control) struct PingHandler {
+pub(crate) struct PingHandler {
     local: Arc<LocalNode>,
     catalog: Arc<Catalog>,
     tasks: Arc<GroupTasks>,

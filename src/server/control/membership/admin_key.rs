@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use crate::control::{AdminError, Control, Origin};
 use crate::machine::MetaOutcome;
 use crate::model::access::{ApiKey, KeyError};
 use crate::wire::{internal as pb, v1};
+use crate::{AdminError, Control, Origin};
 
 /// Maximum number of bytes that are read from a key file.
 const FILE_BYTES_MAX: u64 = 4_096;

@@ -1,10 +1,10 @@
 //! Registers a joining node in the catalog once it has proved that it holds the cluster token.
 
-use crate::control::catalog::Catalog;
-use crate::control::local::LocalNode;
-use crate::control::{AdminError, Control, unexpected_response};
+use crate::catalog::Catalog;
+use crate::local::LocalNode;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::wire::internal as pb;
+use crate::{AdminError, Control, unexpected_response};
 
 /// Maximum number of attempts to assign a node id when concurrent joins conflict.
 const ATTEMPTS_MAX: usize = 16;

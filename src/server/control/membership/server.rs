@@ -12,9 +12,9 @@ use super::bootstrap::UnjoinedNode;
 use super::proof::{self, Role, Transcript};
 use super::registrar::Registrar;
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
-use crate::control::{AdminError, Control};
 use crate::machine::MetaRejection;
 use crate::wire::internal as pb;
+use crate::{AdminError, Control};
 use pb::join_frame::Step;
 
 /// Maximum number of concurrent joins.

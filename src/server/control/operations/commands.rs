@@ -8,14 +8,14 @@ use tokio::time::Instant;
 use super::status::{node_state, settings_report};
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::base::RetryClass;
-use crate::control::placement::{Settings, Step, plan};
-use crate::control::reports::service::{MAX_TRANSFER_TIMEOUT, transfer_leadership};
-use crate::control::reports::{ClusterState, NodeReports};
-use crate::control::{AdminError, Origin};
 use crate::machine::MetaOutcome;
 use crate::model::{GroupId, NodeId, ReplicaId, TimeUs, micros};
+use crate::placement::{Settings, Step, plan};
 use crate::raft::transport::PeerMethod;
+use crate::reports::service::{MAX_TRANSFER_TIMEOUT, transfer_leadership};
+use crate::reports::{ClusterState, NodeReports};
 use crate::wire::{internal as pb, v1};
+use crate::{AdminError, Origin};
 use pb::meta_command::Op;
 
 /// Timeout for a leadership transfer.
@@ -362,7 +362,7 @@ fn replica_on(record: &pb::GroupRecord, node: &pb::NodeRecord) -> Result<u64, Op
 
 /// Converts the outcome of a catalog command into an error, for a command that was rejected or had an unexpected
 /// result.
-pub(in crate::control) fn outcome_error(outcome: MetaOutcome) -> OperationError {
+pub(crate) fn outcome_error(outcome: MetaOutcome) -> OperationError {
     if let MetaOutcome::Rejected(refusal) = outcome {
         return OperationError::Admin(AdminError::Refused(refusal));
     }

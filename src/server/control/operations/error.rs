@@ -1,8 +1,8 @@
 //! Errors returned by operator commands.
 
+use crate::AdminError;
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
-use crate::control::AdminError;
 use crate::model::GroupId;
 use crate::raft::ChangeError;
 use crate::raft::transport::CallError;

@@ -1,8 +1,8 @@
 //! Checks whether this node's replicas have caught up with their leaders.
 
 use super::{DEFAULT_TIMEOUT, Operations};
-use crate::control::reports::ClusterState;
 use crate::model::GroupId;
+use crate::reports::ClusterState;
 use crate::wire::{internal as pb, v1};
 
 impl Operations {

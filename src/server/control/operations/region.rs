@@ -6,14 +6,14 @@ use std::sync::Arc;
 use futures_util::future::{join, join_all};
 
 use super::{OperationError, Operations};
-use crate::control::region::{Coverage, RemoteStreams};
-use crate::control::view::StreamView;
-use crate::control::{AdminError, Origin};
 use crate::machine::meta::{PolicyError, StreamSelector, changed_policy};
+use crate::region::{Coverage, RemoteStreams};
+use crate::view::StreamView;
 use crate::wire::internal::meta_command::Op;
 use crate::wire::internal::update_region_policy::Change;
 use crate::wire::v1::RegionStreamState as State;
 use crate::wire::{internal as pb, v1};
+use crate::{AdminError, Origin};
 
 /// The feature level that has region policies.
 const POLICY_LEVEL: u32 = 3;

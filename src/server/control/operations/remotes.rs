@@ -6,10 +6,10 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
-use crate::control::Origin;
-use crate::control::region::RemoteStreams;
-use crate::control::view::StreamView;
+use crate::Origin;
 use crate::model::Sequence;
+use crate::region::RemoteStreams;
+use crate::view::StreamView;
 use crate::wire::internal::meta_command::Op;
 use crate::wire::{internal as pb, v1};
 

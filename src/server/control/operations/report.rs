@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use super::status::is_live;
 use super::{OperationError, Operations};
-use crate::control::reports::problems::PROBLEMS_MAX;
-use crate::control::reports::{ClusterState, NodeReports, replication};
-use crate::control::view::{ShardPlace, StreamView};
 use crate::model::GroupId;
+use crate::reports::problems::PROBLEMS_MAX;
+use crate::reports::{ClusterState, NodeReports, replication};
+use crate::view::{ShardPlace, StreamView};
 use crate::wire::{internal as pb, v1};
 
 /// Selects the shards that a report covers.
@@ -149,7 +149,7 @@ impl Operations {
             problems.extend(replication::policy_problems(&gathered));
         }
         if query.stream.is_none() {
-            problems.extend(crate::control::backups::problems(self.view(), gathered.time_us));
+            problems.extend(crate::backups::problems(self.view(), gathered.time_us));
         }
         problems.truncate(PROBLEMS_MAX);
         relevant.pop();

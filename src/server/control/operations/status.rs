@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{DEFAULT_TIMEOUT, NodeNames, Operations};
-use crate::control::reports::events::StatusSnapshot;
-use crate::control::reports::problems::{is_unhealthy, problems};
-use crate::control::reports::{ClusterState, NodeReports, Watcher};
-use crate::control::version;
-use crate::control::view::{MovingShard, StreamView};
 use crate::machine::placement::Settings;
 use crate::model::{GroupId, NodeId, StreamId};
+use crate::reports::events::StatusSnapshot;
+use crate::reports::problems::{is_unhealthy, problems};
+use crate::reports::{ClusterState, NodeReports, Watcher};
+use crate::version;
+use crate::view::{MovingShard, StreamView};
 use crate::wire::{internal as pb, v1};
 
 /// Converts a node's state to the public API's enum.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::Operations;
 use super::status::is_live;
-use crate::control::reports::problems::PROBLEMS_MAX;
-use crate::control::reports::{ClusterState, replication};
-use crate::control::view::StreamView;
+use crate::reports::problems::PROBLEMS_MAX;
+use crate::reports::{ClusterState, replication};
+use crate::view::StreamView;
 use crate::wire::{internal as pb, v1};
 
 /// The state of the cluster's nodes, groups, shards, consumers and links.
@@ -53,7 +53,7 @@ impl Operations {
         let mut problems = self.problems(&reports, &all_groups, &names);
         problems.extend(replication::problems(&reports, &streams));
         problems.extend(replication::policy_problems(&reports));
-        problems.extend(crate::control::backups::problems(self.view(), reports.time_us));
+        problems.extend(crate::backups::problems(self.view(), reports.time_us));
         problems.truncate(PROBLEMS_MAX);
 
         let places = streams.iter().flat_map(|stream| &stream.shards);

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 
-use crate::control::local::LocalNode;
-use crate::control::reconcile::is_member;
+use crate::local::LocalNode;
 use crate::model::{GroupId, ReplicaId, ShardId};
+use crate::reconcile::is_member;
 use crate::storage::StorageError;
 use crate::wire::v1::QuarantineCause;
 use crate::wire::{internal as pb, v1};
@@ -25,7 +25,7 @@ enum ReplicaStatus {
 
 impl LocalNode {
     /// Returns false if every quarantined shard on this node belongs to a running replica.
-    pub(in crate::control) fn may_have_stopped_shards(&self) -> bool {
+    pub(crate) fn may_have_stopped_shards(&self) -> bool {
         let is_unlisted = |group: GroupId| group != GroupId::META && self.view.group_record(group).is_none();
         self.view.cluster().is_some_and(|cluster| !cluster.skipped.is_empty())
             || self
@@ -36,7 +36,7 @@ impl LocalNode {
     }
 
     /// Returns the quarantined shards on this node, in ID order. Reads the record of every stored shard.
-    pub(in crate::control) fn quarantined_shards(&self) -> Result<Vec<v1::QuarantinedShard>, StorageError> {
+    pub(crate) fn quarantined_shards(&self) -> Result<Vec<v1::QuarantinedShard>, StorageError> {
         let Some(cluster) = self.view.cluster() else {
             return Ok(Vec::new());
         };

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::{IDLE_INTERVAL, Progress, config_of, is_leader, local_revision};
-use crate::control::Control;
-use crate::control::catalog::QUORUM_TIMEOUT;
-use crate::control::start::START_TIMEOUT;
-use crate::control::view::StreamView;
+use crate::Control;
+use crate::catalog::QUORUM_TIMEOUT;
 use crate::model::{GroupId, ShardId, StreamId, Term};
 use crate::raft::{Group, ProposeError};
+use crate::start::START_TIMEOUT;
+use crate::view::StreamView;
 use crate::wire::{internal as pb, v1};
 
 /// Time before the nodes are asked again for quarantined copies of a stream's shards.

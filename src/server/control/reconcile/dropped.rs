@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::is_leader;
-use crate::control::Control;
+use crate::Control;
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, ShardId};
 use crate::storage::StorageError;

@@ -55,7 +55,7 @@ pub struct ReportCollector {
 }
 
 impl ReportCollector {
-    pub(in crate::control) fn new(reporter: Arc<Reporter>) -> Self {
+    pub(crate) fn new(reporter: Arc<Reporter>) -> Self {
         Self {
             reporter,
             last_response: Mutex::default(),
@@ -170,9 +170,9 @@ impl ReportCollector {
     }
 
     /// Converts node reports to the placement planner's input. `now_us` is the current monotonic time.
-    pub fn for_planner(&self, gathered: &NodeReports, now_us: u64) -> crate::control::placement::Reports {
-        use crate::control::placement::{GroupReport, MetaReport, NodeReport, Reports};
+    pub fn for_planner(&self, gathered: &NodeReports, now_us: u64) -> crate::placement::Reports {
         use crate::model::{GroupId, LogIndex, ReplicaId, TimeUs};
+        use crate::placement::{GroupReport, MetaReport, NodeReport, Reports};
         let mut reports = Reports {
             since: TimeUs::new(now_us),
             ..Reports::default()
@@ -199,7 +199,7 @@ impl ReportCollector {
             // this time counts as offline, however recent its previous response was.
             let ago = self.last_response_us(*node).map(|heard| wall.saturating_sub(heard));
             if let Some(ago) = ago {
-                let silent_us = ago.max(crate::control::placement::LIVENESS_TIMEOUT_US + 1);
+                let silent_us = ago.max(crate::placement::LIVENESS_TIMEOUT_US + 1);
                 let seen = TimeUs::new(now_us.saturating_sub(silent_us));
                 reports.since = reports.since.min(seen);
                 reports.nodes.insert(

@@ -8,7 +8,7 @@ use crate::wire::v1::{self, cluster_event::Kind};
 
 /// The cluster's status at one point in time.
 #[derive(Debug, Clone, Default)]
-pub(in crate::control) struct StatusSnapshot {
+pub(crate) struct StatusSnapshot {
     pub time_us: u64,
     pub settings: v1::ClusterSettings,
     pub nodes: Vec<v1::Node>,
@@ -34,7 +34,7 @@ struct Digest {
 impl Watcher {
     /// Returns the events that occurred between the previous status snapshot and this one. The first call returns no
     /// events.
-    pub(in crate::control) fn observe(&mut self, snapshot: &StatusSnapshot) -> Vec<v1::ClusterEvent> {
+    pub(crate) fn observe(&mut self, snapshot: &StatusSnapshot) -> Vec<v1::ClusterEvent> {
         let now = Digest {
             settings: snapshot.settings,
             nodes: snapshot

@@ -8,7 +8,7 @@ use crate::model::{GroupId, NodeId};
 use crate::wire::v1::{self, ProblemKind, ReplicaState};
 
 /// Maximum number of problems in a report.
-pub(in crate::control) const PROBLEMS_MAX: usize = 200;
+pub(crate) const PROBLEMS_MAX: usize = 200;
 /// Maximum number of shards or groups listed in one problem.
 const NAMED_MAX: usize = 3;
 /// The advice for a group that has no quorum although none of its nodes is offline.
@@ -16,13 +16,13 @@ const RESPONSIVE_NODES_ADVICE: &str =
     "its nodes are responding; check their logs, their load and the network between them";
 
 /// Returns true if a group is leaderless, under-replicated or without a quorum.
-pub(in crate::control) fn is_unhealthy(group: &v1::GroupReport) -> bool {
+pub(crate) fn is_unhealthy(group: &v1::GroupReport) -> bool {
     group.leaderless || group.under_replicated || group.quorum_have < group.quorum_need
 }
 
 /// Returns the cluster's problems. `shards` holds the shard names (such as "ORDERS/0") of each unhealthy group.
 /// `in_maintenance` holds the nodes in maintenance.
-pub(in crate::control) fn problems(
+pub(crate) fn problems(
     gathered: &NodeReports,
     groups: &[&v1::GroupReport],
     shards: &BTreeMap<u64, Vec<String>>,

@@ -5,13 +5,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::NodeReports;
-use crate::control::view::StreamView;
+use crate::view::StreamView;
 use crate::wire::internal::CopyRole;
 use crate::wire::v1;
 
 /// Returns at most one problem for each stream that has failed over to another cluster or whose mirror is stalled, and
 /// one for each stalled source.
-pub(in crate::control) fn problems(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<v1::Problem> {
+pub(crate) fn problems(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<v1::Problem> {
     let mut stalled_mirrors: HashMap<&str, &str> = HashMap::new();
     let mut stalled_sources: HashMap<(&str, &str), Vec<&v1::GatheredSource>> = HashMap::new();
     for report in gathered.reports.values() {
@@ -51,7 +51,7 @@ pub(in crate::control) fn problems(gathered: &NodeReports, streams: &[Arc<Stream
 }
 
 /// Returns one problem for each stream that matches a region policy and cannot be mirrored.
-pub(in crate::control) fn policy_problems(gathered: &NodeReports) -> Vec<v1::Problem> {
+pub(crate) fn policy_problems(gathered: &NodeReports) -> Vec<v1::Problem> {
     let mut problems = Vec::new();
     for failure in gathered.reports.values().flat_map(|report| &report.policy_failures) {
         let (cluster, reason) = (&failure.cluster, &failure.reason);

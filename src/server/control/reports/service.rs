@@ -16,12 +16,12 @@ use crate::raft::{ChangeError, Groups};
 use crate::wire::internal as pb;
 
 /// Upper limit for the timeout of a requested leadership transfer.
-pub(in crate::control) const MAX_TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const MAX_TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The peer methods that `ReportService` handles.
-pub(in crate::control) const METHODS: [PeerMethod; 2] = [PeerMethod::NodeReport, PeerMethod::GroupAdmin];
+pub(crate) const METHODS: [PeerMethod; 2] = [PeerMethod::NodeReport, PeerMethod::GroupAdmin];
 
-pub(in crate::control) struct ReportService(pub Arc<Reporter>);
+pub(crate) struct ReportService(pub Arc<Reporter>);
 
 fn failure(retry: RetryClass, message: impl ToString) -> CallFailure {
     CallFailure {
@@ -68,7 +68,7 @@ impl PeerService for ReportService {
 }
 
 /// Transfers leadership of a group. Fails unless this node is the leader.
-pub(in crate::control) async fn transfer_leadership(
+pub(crate) async fn transfer_leadership(
     groups: &Groups,
     id: GroupId,
     transfer: &pb::TransferLeader,

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::control::version;
 use crate::model::micros;
 use crate::storage::UpgradeHold;
+use crate::version;
 use crate::wire::{internal as pb, v1};
 
 /// A node's response to a request for its upgrade status.

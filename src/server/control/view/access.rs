@@ -11,7 +11,7 @@ use crate::wire::internal as pb;
 
 impl View {
     /// Returns a snapshot of the access rules. Without a catalog these are the rules of an open cluster, so use
-    /// [`Control::current_access`](crate::control::Control::current_access) to authenticate requests.
+    /// [`Control::current_access`](crate::Control::current_access) to authenticate requests.
     pub fn access(&self) -> Arc<AccessView> {
         self.inner.read().access.clone()
     }
@@ -39,11 +39,11 @@ impl View {
         names.take_while(|((other, _), _)| other == namespace).count()
     }
 
-    pub(in crate::control) fn has_replayed(&self) -> bool {
+    pub(crate) fn has_replayed(&self) -> bool {
         self.replayed.load(Ordering::Acquire)
     }
 
-    pub(in crate::control) fn set_replayed(&self) {
+    pub(crate) fn set_replayed(&self) {
         self.replayed.store(true, Ordering::Release);
     }
 }

@@ -2,7 +2,7 @@
 
 use tokio_util::sync::CancellationToken;
 
-use crate::control::AdminError;
+use crate::AdminError;
 use crate::machine::meta::accepts_publishes;
 use crate::model::partition::{Partitioning, ShardMap};
 use crate::model::subject::{Filter, FilterSet};
@@ -66,7 +66,7 @@ pub struct StreamView {
 
 /// The reason why a stream's catalog record cannot be parsed.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::control) enum InvalidRecord {
+pub(crate) enum InvalidRecord {
     #[error("it has no spec")]
     NoSpec,
     #[error("its id is not 32 hex digits")]
@@ -91,7 +91,7 @@ impl From<InvalidRecord> for AdminError {
 }
 
 impl StreamView {
-    pub(in crate::control) fn compile(record: &pb::StreamRecord) -> Result<Self, InvalidRecord> {
+    pub(crate) fn compile(record: &pb::StreamRecord) -> Result<Self, InvalidRecord> {
         let spec = record.spec.clone().ok_or(InvalidRecord::NoSpec)?;
         let filters = spec
             .subjects

@@ -1,9 +1,7 @@
 //! The gRPC frontend. Translates requests into calls to [`Service`], and results into responses and statuses.
 
 mod authenticate;
-mod status;
 mod timeout;
-pub mod transport_errors;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,8 +10,8 @@ use futures_util::{Stream, StreamExt as _};
 use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status, Streaming};
 
-pub use self::status::grpc_code;
 pub use self::timeout::timeout_of;
+pub use crate::service::grpc_errors::{grpc_code, transport as transport_errors};
 
 use self::authenticate::{Authenticated, context_of};
 use super::nats::import;

@@ -15,8 +15,8 @@ use super::protocol::{self, Operation, ProtocolError};
 use super::{Nats, VERSION};
 use crate::base::Principal;
 use crate::base::RetryClass;
+use crate::base::io::PeerStream;
 use crate::base::net::Connection;
-use crate::raft::transport::PeerStream;
 use crate::service::{Credentials, Permission, RequestContext, ServiceError};
 use crate::wire::v1::AccessMode;
 

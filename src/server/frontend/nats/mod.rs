@@ -23,11 +23,11 @@ use tokio::sync::watch;
 use self::client::Client;
 pub(super) use self::jetstream::import;
 use crate::base::Principal;
+use crate::base::io::PeerStream;
 use crate::base::metric_names as names;
 use crate::base::net::{BoundedListener, Connection};
 use crate::base::tasks::Tasks;
 use crate::bus::{Bus, LinkKind, Traffic};
-use crate::raft::transport::PeerStream;
 use crate::service::{Appender, Service, drained};
 
 /// The version of nats-server whose features clients may assume.

@@ -18,7 +18,7 @@ use super::jetstream::Account;
 use super::protocol::CONTROL_LINE_MAX;
 use super::{Nats, VERSION};
 use crate::bus::{Link, LinkKind, Traffic};
-use crate::frontend::http::Monitor;
+use crate::http::Monitor;
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::service::RequestContext;
 use crate::wire::v1;

@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio_util::sync::CancellationToken;
 
+use crate::Gateway;
 use crate::control::failover::{self, Announcement, Event};
 use crate::control::view::StreamView;
-use crate::gateway::Gateway;
-use crate::gateway::feed::mirrors_consumers;
-use crate::gateway::in_flight::InFlightCalls;
+use crate::feed::mirrors_consumers;
+use crate::in_flight::InFlightCalls;
 use crate::model::StreamId;
 use crate::wire::{internal as pb, v1};
 
@@ -53,7 +53,7 @@ impl Gateway {
 
     /// Periodically exchanges the role and writer epoch of each mirrored stream with all linked clusters, until
     /// cancelled.
-    pub(in crate::gateway) async fn run_state_exchange(self: Arc<Self>, token: CancellationToken) {
+    pub(crate) async fn run_state_exchange(self: Arc<Self>, token: CancellationToken) {
         let (this, mut calls) = (&*self, InFlightCalls::new());
         let work = async {
             loop {
@@ -124,7 +124,7 @@ impl Gateway {
 
     /// Handles `CompareCopies`: processes the caller's role and writer epoch for each stream, and returns this
     /// cluster's.
-    pub(in crate::gateway) async fn compare_copies(
+    pub(crate) async fn compare_copies(
         &self,
         caller: &str,
         request: pb::CompareCopiesRequest,

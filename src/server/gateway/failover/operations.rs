@@ -7,12 +7,12 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::timeout;
 
 use super::exchange::RESPONSE_TIMEOUT;
+use crate::Gateway;
 use crate::broker::{ShardAccess, ShardSource};
 use crate::control::AdminError;
 use crate::control::failover::{Change, Operation, Outcome, Position};
 use crate::control::view::StreamView;
-use crate::gateway::Gateway;
-use crate::gateway::error::{CallError, PromotionError};
+use crate::error::{CallError, PromotionError};
 use crate::machine::MetaRejection;
 use crate::model::{Revision, Sequence, StreamId};
 use crate::wire::internal as pb;

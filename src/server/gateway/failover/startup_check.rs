@@ -11,8 +11,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
+use crate::Gateway;
 use crate::control::failover::{Announcement, Event};
-use crate::gateway::Gateway;
 use crate::model::StreamId;
 use crate::wire::v1::RemoteRight;
 use crate::wire::{internal as pb, v1};

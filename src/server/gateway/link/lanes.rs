@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A connection for forwarded calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::gateway) enum Lane {
+pub(crate) enum Lane {
     Wide,
     Normal,
     Narrow,
@@ -22,7 +22,7 @@ impl Lane {
     const ALL: [Self; 3] = [Self::Wide, Self::Normal, Self::Narrow];
 
     /// Returns the widest lane that is useful for the gRPC method at `path`.
-    pub(in crate::gateway) fn preferred_for(path: &str) -> Self {
+    pub(crate) fn preferred_for(path: &str) -> Self {
         match path.rsplit('/').next() {
             Some("ReadSession" | "ConsumeSession") => Self::Wide,
             // The responses are small acks, and the window does not apply to requests.

@@ -9,11 +9,11 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use super::Link;
+use crate::Dial;
 use crate::base::Tasks;
-use crate::gateway::Dial;
-use crate::gateway::error::CallError;
-use crate::gateway::liveness::RemoteFeed;
-use crate::gateway::local::LocalCluster;
+use crate::error::CallError;
+use crate::liveness::RemoteFeed;
+use crate::local::LocalCluster;
 use crate::machine::Epochs;
 use crate::model::{Sequence, StreamId};
 use crate::wire::internal::gateway_client::GatewayClient;
@@ -24,7 +24,7 @@ use crate::wire::{internal as pb, v1};
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// This node's links, one for each remote cluster in the catalog.
-pub(in crate::gateway) struct LinkSet {
+pub(crate) struct LinkSet {
     pub(super) local: Arc<LocalCluster>,
     /// `None` if links use plain TCP.
     pub(super) dial: Option<Arc<dyn Dial>>,
@@ -187,11 +187,7 @@ impl LinkSet {
 
 /// Builds a request to stream a remote shard, starting at the sequence `tail`. `epochs` lists the writer epochs of the
 /// local copy, from which the other cluster detects whether the copies have diverged.
-pub(in crate::gateway) fn follow_request(
-    stream: StreamId,
-    shard: u32,
-    (tail, epochs): (Sequence, &Epochs),
-) -> pb::FollowRequest {
+pub(crate) fn follow_request(stream: StreamId, shard: u32, (tail, epochs): (Sequence, &Epochs)) -> pb::FollowRequest {
     pb::FollowRequest {
         stream_id: stream.to_string(),
         shard,

@@ -1,8 +1,8 @@
 //! Why mirroring a shard was interrupted. The messages appear in the mirror's status.
 
 use crate::broker::error::{ReadError, StreamError};
-use crate::gateway::error::CallError;
-use crate::gateway::liveness::FeedError;
+use crate::error::CallError;
+use crate::liveness::FeedError;
 use crate::machine::MirrorRejection;
 use crate::raft::{BarrierError, ProposeError};
 

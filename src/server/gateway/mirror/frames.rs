@@ -6,7 +6,7 @@
 use futures_util::FutureExt as _;
 
 use super::ENTRY_BYTES;
-use crate::gateway::liveness::{FeedError, RemoteFeed};
+use crate::liveness::{FeedError, RemoteFeed};
 use crate::wire::internal as pb;
 
 pub(super) struct Frames {

@@ -6,7 +6,7 @@ use super::error::MirrorError;
 use super::{ENTRY_BYTES, Origin};
 use crate::broker::publish::instructions::for_accepted_batch;
 use crate::control::view::StreamView;
-use crate::gateway::local::LocalCluster;
+use crate::local::LocalCluster;
 use crate::machine::{MirrorOutcome, MirrorRejection};
 use crate::model::Revision;
 use crate::raft::{Group, ShardHandle};

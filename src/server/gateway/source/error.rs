@@ -1,8 +1,8 @@
 //! Why reading a source was interrupted. The messages appear in the source's status.
 
 use crate::broker::error::{PublishError, ReadError, StreamError};
-use crate::gateway::error::CallError;
-use crate::gateway::liveness::FeedError;
+use crate::error::CallError;
+use crate::liveness::FeedError;
 use crate::machine::PublishRejection;
 use crate::model::BatchError;
 use crate::model::transform::TransformError;

@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use super::Member;
-use crate::node::build_info;
-use crate::node::config::{Effective, ServerArgs};
-use crate::node::ports::console_url;
+use crate::build_info;
+use crate::config::{Effective, ServerArgs};
+use crate::ports::console_url;
 
 /// Returns the URL of a node's web console, or `None` if the console is disabled.
 pub(super) fn console(args: &ServerArgs, member: &Member) -> Option<String> {

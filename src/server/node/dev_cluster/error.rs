@@ -8,7 +8,7 @@ use super::START_TIMEOUT;
 
 /// A development cluster cannot be started in a directory.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::node) enum DevClusterError {
+pub(crate) enum DevClusterError {
     #[error("{} holds a cluster of {count} nodes: start it with --nodes {count}, or use another directory", dir.display())]
     OtherNodeCount { dir: PathBuf, count: usize },
     #[error("{dir} holds the data of a single node: start it with `mainstem dev --data-dir {dir}`, or use another \

@@ -7,9 +7,9 @@ use std::time::Instant;
 use super::banner::{append_examples, console, nats_line};
 use super::error::{DevClusterError, NotReady};
 use super::{Member, POLL_INTERVAL, START_TIMEOUT, Started};
-use crate::node::build_info;
-use crate::node::config::{DevArgs, ServerArgs};
-use crate::node::terminal::print_error;
+use crate::build_info;
+use crate::config::{DevArgs, ServerArgs};
+use crate::terminal::print_error;
 use crate::wire::v1;
 use v1::gateway_service_client::GatewayServiceClient;
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use super::{Member, POLL_INTERVAL, STOP_TIMEOUT};
-use crate::node::terminal::print_error;
+use crate::terminal::print_error;
 
 #[derive(Debug)]
 pub(super) struct RestartedNode {

@@ -9,8 +9,8 @@ use http::{Method, Request, Response, Version, header};
 use tonic::body::Body;
 use tower::{BoxError, Layer, Service, ServiceExt as _};
 
+use crate::accept::Caller;
 use crate::frontend::console::{ConnectionInfo, is_from_browser};
-use crate::node::accept::Caller;
 
 /// Tower middleware that passes gRPC requests to the inner service, and all other requests to a router.
 #[derive(Clone)]

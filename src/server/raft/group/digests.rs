@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 
 use crate::machine::GroupOutcome;
 use crate::model::LogIndex;
-use crate::raft::types::Applied;
+use crate::types::Applied;
 
 /// The log index of the latest consistency check that this replica applied, and the hash of each shard at that index.
 #[derive(Debug, Default)]

@@ -20,8 +20,8 @@ use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use super::Group;
 use super::membership::members_of;
 use crate::model::ReplicaId;
-use crate::raft::transport::VOTE_DELAY;
-use crate::raft::types::Vote;
+use crate::transport::VOTE_DELAY;
+use crate::types::Vote;
 
 /// Delay between detecting the leader's exit and the first election attempt, so that the other followers can detect the
 /// exit too. Detection takes up to 20 ms. A candidate that starts too early is rejected, and must wait until all other

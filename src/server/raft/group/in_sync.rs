@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::log::lag_history::LogLag;
 use crate::model::{LogIndex, ReplicaId};
-use crate::raft::log::lag_history::LogLag;
 
 /// A replica that has not responded for this long is considered offline.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use super::in_sync::{ReplicaReport, in_sync_replicas};
 use super::{Group, GroupStatus, leader_hint};
 use crate::base::RetryClass;
+use crate::log::purge::{FollowerProgress, LeaderHints, PeerProgress};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
-use crate::raft::log::purge::{FollowerProgress, LeaderHints, PeerProgress};
-use crate::raft::types::{Mainstem, RaftInstant};
+use crate::types::{Mainstem, RaftInstant};
 
 /// Number of missed heartbeats after which a replica cannot be the target of a leadership transfer. The time since its
 /// last response must also exceed [`MIN_SILENCE_LIMIT`].
@@ -383,7 +383,7 @@ impl Group {
         others.count() + usize::from(voters.contains(&self.replica))
     }
 
-    /// Adds a learner, which must have been started with [`StartMode::Join`](crate::raft::StartMode::Join).
+    /// Adds a learner, which must have been started with [`StartMode::Join`](crate::StartMode::Join).
     ///
     /// Returns once the change is committed. The learner may still be behind; see
     /// [`wait_caught_up`](Self::wait_caught_up).

@@ -243,7 +243,7 @@ pub struct Group {
     pub(super) leader: watch::Sender<LeaderView>,
 }
 
-/// Builds the openraft configuration. Automatic snapshots and purges are off, because [`Groups`](crate::raft::Groups)
+/// Builds the openraft configuration. Automatic snapshots and purges are off, because [`Groups`](crate::Groups)
 /// triggers them.
 ///
 /// On a node with peers, a leader that restarts must win an election in a new term. The leader may have lost the end of

@@ -7,7 +7,7 @@ use openraft::alias::WriteResponderOf;
 use parking_lot::Mutex;
 
 use super::Group;
-use crate::raft::types::{Mainstem, Proposal};
+use crate::types::{Mainstem, Proposal};
 
 type Staged = (Proposal, WriteResponderOf<Mainstem>);
 

@@ -16,7 +16,7 @@ const FOLLOWER_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl GroupLog {
     /// Records the feature level of a committed entry.
-    pub(in crate::raft) fn record_feature_level(&self, level: u32) {
+    pub(crate) fn record_feature_level(&self, level: u32) {
         if level >= PAYLOAD_FEATURE_LEVEL {
             self.db.enable_payload_files();
         }
@@ -24,7 +24,7 @@ impl GroupLog {
 
     /// Returns the location of a committed entry's body. Returns `None` if the body is not in a payload file or is not
     /// fsynced in time.
-    pub(in crate::raft) async fn synced_body(&self, index: u64, bytes: usize, has_client: bool) -> Option<SyncedBody> {
+    pub(crate) async fn synced_body(&self, index: u64, bytes: usize, has_client: bool) -> Option<SyncedBody> {
         let timeout = if has_client {
             LEADER_SYNC_TIMEOUT
         } else {

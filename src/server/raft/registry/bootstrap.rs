@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Groups;
+use crate::group::Group;
 use crate::model::ReplicaId;
-use crate::raft::group::Group;
 
 /// Time that the initial voters of a new group wait for the chosen voter to bootstrap the group, before they try
 /// themselves.

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::Groups;
+use crate::Groups;
 
 /// Time without a completed write after which the disk counts as stalled. About ten times the duration of a write on a
 /// slow disk.

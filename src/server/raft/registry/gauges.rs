@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::base::metric_names as names;
-use crate::raft::group::Group;
-use crate::raft::group::in_sync::in_sync_replicas;
-use crate::raft::transport::Peers;
+use crate::group::Group;
+use crate::group::in_sync::in_sync_replicas;
+use crate::transport::Peers;
 
 /// A leader counts as having no quorum when a quorum has not responded for this long.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);

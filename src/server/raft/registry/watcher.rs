@@ -8,10 +8,10 @@ use tokio::sync::broadcast;
 
 use super::Groups;
 use crate::base::metric_names as names;
+use crate::group::Group;
+use crate::group::membership::LeaderView;
 use crate::model::{GroupId, ReplicaId, Term};
-use crate::raft::group::Group;
-use crate::raft::group::membership::LeaderView;
-use crate::raft::types::StoredMembership;
+use crate::types::StoredMembership;
 
 /// An event of a replica on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]

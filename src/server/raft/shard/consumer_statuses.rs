@@ -151,7 +151,7 @@ impl ConsumerStatuses {
 
 impl ShardHandle {
     /// Makes the status of the `changed` consumers visible to readers.
-    pub(in crate::raft) fn publish_consumers(&self, machine: &ShardMachine, changed: &[u64]) {
+    pub(crate) fn publish_consumers(&self, machine: &ShardMachine, changed: &[u64]) {
         let (is_loaded, role) = {
             let statuses = self.consumers.read();
             (statuses.is_loaded(), statuses.role)
@@ -170,7 +170,7 @@ impl ShardHandle {
     }
 
     /// Makes the status of every consumer visible to readers.
-    pub(in crate::raft) fn publish_all_consumers(&self, machine: &ShardMachine) {
+    pub(crate) fn publish_all_consumers(&self, machine: &ShardMachine) {
         *self.consumers.write() = ConsumerStatuses::of(machine);
         self.consumer_changes.send_replace(());
         self.standby_changes.send_replace(());

@@ -443,7 +443,7 @@ impl ShardDirectory {
     }
 
     /// Locks the shard. No other replica can change its data or published state until the guard is dropped.
-    pub(crate) fn lock(&self, shard: ShardId) -> MutexGuard<'_, ()> {
+    pub fn lock(&self, shard: ShardId) -> MutexGuard<'_, ()> {
         self.apply_locks[shard.get() as usize % APPLY_LOCKS].lock()
     }
 

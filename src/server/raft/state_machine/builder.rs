@@ -7,9 +7,9 @@ use openraft::RaftSnapshotBuilder;
 use parking_lot::Mutex;
 
 use super::{Snapshot, SnapshotMeta, advance_snapshot, flush};
-use crate::raft::state_machine::snapshot::GroupSnapshot;
-use crate::raft::types::Mainstem;
+use crate::state_machine::snapshot::GroupSnapshot;
 use crate::storage::StateDb;
+use crate::types::Mainstem;
 
 /// Builds a snapshot. No data is copied: a snapshot is the log position up to which the state database has been
 /// flushed.

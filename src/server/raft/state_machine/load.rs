@@ -8,13 +8,13 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use prost::Message;
 
+use crate::log::GroupLog;
 use crate::machine::port::MetaKind;
 use crate::machine::{self, MetaMachine, ShardMachine};
 use crate::model::{GroupId, ShardId};
-use crate::raft::log::GroupLog;
-use crate::raft::shard::ShardDirectory;
-use crate::raft::types::LogId;
+use crate::shard::ShardDirectory;
 use crate::storage::{StateDb, StorageError};
+use crate::types::LogId;
 use crate::wire::internal as pb;
 
 fn io_error(e: StorageError) -> io::Error {

@@ -185,7 +185,7 @@ impl GroupStateMachine {
         &self.membership
     }
 
-    /// Returns the tracker of log entries that other replicas need. [`Group`](crate::raft::Group) keeps it up to date.
+    /// Returns the tracker of log entries that other replicas need. [`Group`](crate::Group) keeps it up to date.
     pub fn hold(&self) -> Arc<PurgeHold> {
         self.hold.clone()
     }

@@ -10,10 +10,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinError;
 
 use crate::base::blocking::{BlockingWorker, await_thread};
+use crate::codec::AppliedMarker;
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, ShardId};
-use crate::raft::codec::AppliedMarker;
-use crate::raft::shard::ShardDirectory;
+use crate::shard::ShardDirectory;
 use crate::storage::{
     ExportRange, Exported, ExportedShards, GroupView, Piece, StageError, StagedGroup, StateDb, StorageError,
 };

@@ -3,7 +3,7 @@
 use pb::group_command::Op;
 
 use super::*;
-use crate::raft::state_machine::load;
+use crate::state_machine::load;
 
 const OTHER: GroupId = GroupId::new(8);
 

@@ -6,8 +6,8 @@ use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, Snapshot};
 
 use super::*;
 use crate::model::LogIndex;
-use crate::raft::state_machine::load;
-use crate::raft::state_machine::snapshot::GroupSnapshot;
+use crate::state_machine::load;
+use crate::state_machine::snapshot::GroupSnapshot;
 
 type Snap = Snapshot<LeaderId, u64, EmptyNode, GroupSnapshot>;
 

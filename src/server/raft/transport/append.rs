@@ -18,7 +18,7 @@ use super::convert;
 use super::error::SessionError;
 use super::session::AppendStream;
 use crate::base::clock::since_boot_us;
-use crate::raft::types::{LogId, Mainstem};
+use crate::types::{LogId, Mainstem};
 use crate::wire::internal as pb;
 
 /// Maximum number of in-flight requests per stream.
@@ -26,7 +26,7 @@ pub(super) const REQUESTS_MAX: usize = 64;
 
 /// Minimum time between a replica's response to its leader and its vote for another candidate. A response that arrives
 /// within this time of its request therefore proves that the leader is still current.
-pub(in crate::raft) const VOTE_DELAY: Duration = Duration::from_millis(50);
+pub(crate) const VOTE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum interval between append responses that are passed on to openraft. Without this limit,
 /// [`InFlight::must_suppress_response`] could hide every response of a replica that is slightly slower than the others.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use crate::base::io::PeerStream;
 use futures_util::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::model::NodeId;
 
@@ -23,11 +23,6 @@ pub struct PeerIdentity {
     /// the disk even if that copy has been started often enough to catch up in `incarnation`.
     pub starts: Vec<u64>,
 }
-
-/// A connection to a peer.
-pub trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for S {}
 
 /// A custom connector for peer connections, used instead of plain TCP.
 pub trait Dial: std::fmt::Debug + Send + Sync {

@@ -5,8 +5,8 @@ use std::io;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse};
 
 use super::error::SessionError;
-use crate::raft::codec::{entry_from_pb, entry_to_pb, log_id_from_pb, log_id_to_pb, vote_from_pb, vote_to_pb};
-use crate::raft::types::{Mainstem, Vote};
+use crate::codec::{entry_from_pb, entry_to_pb, log_id_from_pb, log_id_to_pb, vote_from_pb, vote_to_pb};
+use crate::types::{Mainstem, Vote};
 use crate::wire::internal as pb;
 
 /// The approximate size of an entry without its payload.

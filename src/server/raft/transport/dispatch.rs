@@ -27,11 +27,11 @@ use super::outbox::{Lane, Outbox};
 use super::service::Services;
 use super::session::SERVICE_CALLS_MAX;
 use super::session_metrics::received_bytes;
+use crate::codec::{log_id_from_pb, vote_from_pb, vote_to_pb};
+use crate::log::purge::LeaderHints;
 use crate::model::{GroupId, NodeId, ReplicaId};
-use crate::raft::codec::{log_id_from_pb, vote_from_pb, vote_to_pb};
-use crate::raft::log::purge::LeaderHints;
-use crate::raft::state_machine::GroupStateMachine;
-use crate::raft::types::Mainstem;
+use crate::state_machine::GroupStateMachine;
+use crate::types::Mainstem;
 use crate::wire::internal as pb;
 
 /// Maximum number of append streams per session.
@@ -43,10 +43,10 @@ const HEARTBEAT_SYNC_TIMEOUT: Duration = Duration::from_millis(10);
 /// Maximum size of a response that is sent with priority. Larger responses would delay heartbeats.
 const URGENT_BYTES_MAX: usize = 16 << 10;
 
-pub(in crate::raft) type RaftHandle = Raft<Mainstem, GroupStateMachine>;
+pub(crate) type RaftHandle = Raft<Mainstem, GroupStateMachine>;
 
 /// Gives the transport access to the local replicas.
-pub(in crate::raft) trait Replicas: Send + Sync + 'static {
+pub(crate) trait Replicas: Send + Sync + 'static {
     /// Returns the replica if it runs on this node. Otherwise, the error is sent to the calling peer, which logs it.
     fn find(&self, group: GroupId, replica: ReplicaId) -> Result<RaftHandle, ReplicaError>;
 

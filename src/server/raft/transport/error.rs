@@ -11,7 +11,7 @@ use crate::model::{GroupId, NodeId, ReplicaId};
 
 /// Error returned when a connection to a peer cannot be established.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::raft) enum ConnectError {
+pub(crate) enum ConnectError {
     #[error("invalid address {address:?}: {error}")]
     InvalidAddress {
         address: String,
@@ -31,7 +31,7 @@ pub(in crate::raft) enum ConnectError {
 
 /// Error returned when a request to a peer cannot be sent or gets no valid response.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::raft) enum SessionError {
+pub(crate) enum SessionError {
     #[error("replica {0} is on another node, and this node has no peers")]
     NoPeers(ReplicaId),
     #[error("the node that hosts {0} is unknown")]
@@ -81,7 +81,7 @@ pub(super) enum ProtocolError {
 
 /// Error returned when a local replica cannot serve a peer's request. The message is sent to the peer.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::raft) enum ReplicaError {
+pub(crate) enum ReplicaError {
     #[error("this node hosts no replica of {0}")]
     NotHosted(GroupId),
     #[error("this node hosts replica {hosted} of {group}, not {requested}")]
@@ -110,7 +110,7 @@ impl ReplicaError {
 /// The failure of a gRPC stream, displayed with its root cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", describe(.0))]
-pub(in crate::raft) struct GrpcError(Box<tonic::Status>);
+pub(crate) struct GrpcError(Box<tonic::Status>);
 
 impl From<tonic::Status> for GrpcError {
     fn from(status: tonic::Status) -> Self {

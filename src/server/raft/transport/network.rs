@@ -23,11 +23,11 @@ use super::error::SessionError;
 use super::peers::Peers;
 use super::session::Session;
 use crate::base::Backoff;
+use crate::codec::{log_id_to_pb, vote_from_pb, vote_to_pb};
+use crate::log::purge::PurgeHold;
 use crate::model::{GroupId, ReplicaId};
-use crate::raft::codec::{log_id_to_pb, vote_from_pb, vote_to_pb};
-use crate::raft::log::purge::PurgeHold;
-use crate::raft::state_machine::snapshot::GroupSnapshot;
-use crate::raft::types::{LeaderId, Mainstem, Vote};
+use crate::state_machine::snapshot::GroupSnapshot;
+use crate::types::{LeaderId, Mainstem, Vote};
 use crate::wire::internal as pb;
 
 type RpcError = RPCError<Mainstem>;
@@ -42,7 +42,7 @@ const VOTE_RETRY_DELAY: Duration = Duration::from_millis(2);
 /// Creates a group's connections to its other replicas. On a node without peers all connections fail, which is harmless
 /// because a single-voter group never connects.
 #[derive(Debug, Clone)]
-pub(in crate::raft) struct PeerNetwork {
+pub(crate) struct PeerNetwork {
     peers: Option<Peers>,
     group: GroupId,
     hold: Arc<PurgeHold>,
@@ -80,7 +80,7 @@ impl RaftNetworkFactory<Mainstem> for PeerNetwork {
 
 /// A group's connection to one other replica. The replica's node is looked up on each use.
 #[derive(Debug)]
-pub(in crate::raft) struct PeerConnection {
+pub(crate) struct PeerConnection {
     peers: Option<Peers>,
     pub(super) group: GroupId,
     pub(super) to: ReplicaId,

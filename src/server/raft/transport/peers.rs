@@ -150,7 +150,7 @@ impl Peers {
 
     /// Subscribes to peers whose process appears to have exited: the sessions in both directions have closed, and the
     /// peer refuses connections.
-    pub(in crate::raft) fn subscribe_exits(&self) -> broadcast::Receiver<NodeId> {
+    pub(crate) fn subscribe_exits(&self) -> broadcast::Receiver<NodeId> {
         self.0.exits.subscribe()
     }
 
@@ -160,7 +160,7 @@ impl Peers {
     }
 
     /// Keeps a session open to the replica's node, so that an exit of that node is detected.
-    pub(in crate::raft) fn keep_connected(&self, replica: ReplicaId) {
+    pub(crate) fn keep_connected(&self, replica: ReplicaId) {
         if let Some(node) = self.0.map.node_of(replica).filter(|node| *node != self.node()) {
             // Fails only while this node is shutting down.
             drop(self.link(node));
@@ -209,7 +209,7 @@ impl Peers {
     }
 
     /// Returns whether this node is sending a snapshot to the replica.
-    pub(in crate::raft) fn is_sending_snapshot(&self, group: GroupId, to: ReplicaId) -> bool {
+    pub(crate) fn is_sending_snapshot(&self, group: GroupId, to: ReplicaId) -> bool {
         self.0.transfers.is_sending(group, to)
     }
 

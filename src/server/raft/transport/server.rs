@@ -15,8 +15,8 @@ use super::handshake::{HandshakeError, ServerHandshake, rejection};
 use super::known_peers::KnownPeer;
 use super::outbox::Outbox;
 use super::peers::{FRAME_BYTES_LIMIT, Peers, PeersInner};
+use crate::Groups;
 use crate::model::{GroupId, NodeId};
-use crate::raft::Groups;
 use crate::wire::internal as pb;
 
 /// The server side of the peer transport. Clones share their state.

@@ -18,9 +18,9 @@ use crate::control::Control;
 use crate::control::view::AccessView;
 use crate::model::access::{ANONYMOUS, ApiKey};
 use crate::model::micros;
-use crate::service::{Service, ServiceError};
 use crate::wire::v1::AccessMode;
 use crate::wire::v1::credential::Kind;
+use crate::{Service, ServiceError};
 
 /// Minimum interval between two catalog read barriers that unknown keys cause.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);

@@ -12,11 +12,11 @@ use super::failures::CredentialError;
 use super::permission::Scope;
 use super::rights::{Rights, key_hash, not_ready, satisfies};
 use super::{Gate, Permission, Subjects, explain};
+use crate::ServiceError;
 use crate::base::ForwardedMode;
 use crate::control::Origin;
 use crate::control::view::AccessView;
 use crate::model::access::SYSTEM_NAMESPACE;
-use crate::service::ServiceError;
 use crate::wire::internal as pb;
 use crate::wire::v1::{AccessMode, Action};
 
@@ -70,7 +70,7 @@ struct Inner {
 
 /// The authenticated caller of one request or session. Clones share the held permissions.
 ///
-/// Only [`Service::authenticate`](crate::service::Service::authenticate) creates a context for a client.
+/// Only [`Service::authenticate`](crate::Service::authenticate) creates a context for a client.
 #[derive(Clone)]
 pub struct RequestContext(Arc<Inner>);
 
@@ -233,7 +233,7 @@ impl RequestContext {
     }
 
     /// Makes later calls of [`revoked`](Self::revoked) watch a permission that has already been required.
-    pub(in crate::service) fn keep(&self, permission: Permission<'_>) {
+    pub(crate) fn keep(&self, permission: Permission<'_>) {
         let (scope, subjects) = permission.split();
         let filters: Vec<_> = subjects.filters().map(str::to_owned).collect();
         let is_counted = self.mode() != AccessMode::Open && !self.is_granted(permission);

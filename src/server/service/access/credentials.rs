@@ -17,7 +17,7 @@ pub struct Credentials<'a> {
     pub principal: &'a Principal,
     /// The value of the `authorization` header.
     pub authorization: Option<&'a [u8]>,
-    /// A token from [`Service::issue_session`](crate::service::Service::issue_session).
+    /// A token from [`Service::issue_session`](crate::Service::issue_session).
     pub session: Option<&'a str>,
     pub peer: Option<IpAddr>,
 }

@@ -58,7 +58,7 @@ impl Row {
 }
 
 /// Adds a subject to a short list of filters. A list that becomes too long is replaced by one filter that covers it.
-pub(in crate::service) fn add_subject(subjects: &mut Vec<Filter>, subject: Filter) {
+pub(crate) fn add_subject(subjects: &mut Vec<Filter>, subject: Filter) {
     if subjects.iter().any(|known| known.covers(&subject)) {
         return;
     }

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::credentials::HeaderError;
+use crate::ServiceError;
 use crate::base::metric_names::ACCESS_AUTHENTICATION_FAILURES_TOTAL;
 use crate::base::reason;
-use crate::service::ServiceError;
 
 /// Maximum number of rows with an address. Failures from further addresses are counted without one.
 const ROWS_MAX: usize = 250;

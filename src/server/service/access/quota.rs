@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Gate, RequestContext};
+use crate::ServiceError;
 use crate::base::metric_names::{QUOTA_REJECTIONS_TOTAL, QUOTA_THROTTLE_DELAYS_TOTAL};
 use crate::base::{RetryClass, reason};
-use crate::service::ServiceError;
 use crate::wire::v1;
 
 /// Maximum time that a throttled session waits before it checks the quota again, which may have been raised.
@@ -21,7 +21,7 @@ const DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// A quota in bytes per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::service) enum Rate {
+pub(crate) enum Rate {
     Publish,
     Read,
 }
@@ -65,7 +65,7 @@ struct Usage {
 pub(super) struct UsageTable(Mutex<HashMap<String, Usage>>);
 
 /// Counts towards a user's session quota until it is dropped.
-pub(in crate::service) struct UserSession {
+pub(crate) struct UserSession {
     gate: Arc<Gate>,
     user: String,
 }
@@ -97,7 +97,7 @@ impl RequestContext {
     }
 
     /// Counts a new session of the user. Sessions are counted even without a quota, which may be set later.
-    pub(in crate::service) fn open_session(&self) -> Result<Option<UserSession>, ServiceError> {
+    pub(crate) fn open_session(&self) -> Result<Option<UserSession>, ServiceError> {
         let Some(gate) = self.gate() else {
             return Ok(None);
         };
@@ -141,36 +141,36 @@ impl RequestContext {
     }
 
     /// Charges the bytes of a unary request or response.
-    pub(in crate::service) fn charge(&self, rate: Rate, bytes: u64) {
+    pub(crate) fn charge(&self, rate: Rate, bytes: u64) {
         self.add_usage(rate, bytes);
     }
 
     /// Charges the bytes of a session's batch.
-    pub(in crate::service) fn charge_session(&self, rate: Rate, bytes: u64) {
+    pub(crate) fn charge_session(&self, rate: Rate, bytes: u64) {
         if self.add_usage(rate, bytes).is_some() {
             metrics::counter!(QUOTA_THROTTLE_DELAYS_TOTAL, "quota" => rate.label()).increment(1);
         }
     }
 
     /// If the user has exceeded its rate, returns how long a session must wait before it asks again.
-    pub(in crate::service) fn delay(&self, rate: Rate) -> Option<Duration> {
+    pub(crate) fn delay(&self, rate: Rate) -> Option<Duration> {
         self.add_usage(rate, 0).map(|delay| delay.min(DELAY_MAX))
     }
 
     /// Waits until the user is within its rate. Cancel safe.
-    pub(in crate::service) async fn throttle(&self, rate: Rate) {
+    pub(crate) async fn throttle(&self, rate: Rate) {
         while let Some(delay) = self.delay(rate) {
             tokio::time::sleep(delay).await;
         }
     }
 
     /// Returns the number of bytes that a session should transfer at most before it checks the rate again.
-    pub(in crate::service) fn burst(&self, rate: Rate) -> u64 {
+    pub(crate) fn burst(&self, rate: Rate) -> u64 {
         self.limit(rate).unwrap_or(u64::MAX)
     }
 
     /// Rejects a unary request if the user has exceeded its rate.
-    pub(in crate::service) fn check_rate(&self, rate: Rate) -> Result<(), ServiceError> {
+    pub(crate) fn check_rate(&self, rate: Rate) -> Result<(), ServiceError> {
         let Some(delay) = self.add_usage(rate, 0) else {
             return Ok(());
         };

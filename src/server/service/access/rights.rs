@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::Permission;
+use crate::ServiceError;
 use crate::base::reason;
 use crate::control::view::{AccessView, UserView};
 use crate::model::subject::Filter;
-use crate::service::ServiceError;
 use crate::wire::access::Grant;
 use crate::wire::v1::{self, AccessMode, Action};
 

@@ -2,15 +2,15 @@
 
 use super::rights::{granted_filters, intersection};
 use super::{Permission, RequestContext, Subjects, explain};
+use crate::ServiceError;
 use crate::control::view::StreamView;
 use crate::model::subject::Filter;
-use crate::service::ServiceError;
 use crate::wire::v1::{AccessMode, Action};
 
 impl RequestContext {
     /// Returns the permission to require before a consumer is looked up. The handler must then require `consume` on
     /// the consumer's filters. A watched cluster counts only that second check, so that it reports the narrower grant.
-    pub(in crate::service) fn consumer_lookup<'a>(&self, namespace: &'a str, stream: &'a str) -> Permission<'a> {
+    pub(crate) fn consumer_lookup<'a>(&self, namespace: &'a str, stream: &'a str) -> Permission<'a> {
         if self.mode() == AccessMode::Watched {
             Permission::Connect
         } else {
@@ -20,18 +20,14 @@ impl RequestContext {
 
     /// Like [`require`](Self::require), for a request that has already required the same action on the stream as a
     /// whole. A watched cluster then does not count the request twice.
-    pub(in crate::service) fn require_subjects(&self, permission: Permission<'_>) -> Result<(), ServiceError> {
+    pub(crate) fn require_subjects(&self, permission: Permission<'_>) -> Result<(), ServiceError> {
         let is_counted =
             self.mode() == AccessMode::Watched && !self.is_granted(permission.with_subjects(Subjects::Any));
         if is_counted { Ok(()) } else { self.require(permission) }
     }
 
     /// Requires `manage` on all subjects that a stream accepts, or else on each of `filters`, if there are any.
-    pub(in crate::service) fn require_manage(
-        &self,
-        stream: &StreamView,
-        filters: &[String],
-    ) -> Result<(), ServiceError> {
+    pub(crate) fn require_manage(&self, stream: &StreamView, filters: &[String]) -> Result<(), ServiceError> {
         let spec = &stream.spec;
         let whole = Permission::on(
             Action::Manage,
@@ -47,7 +43,7 @@ impl RequestContext {
     }
 
     /// Requires `consume` or `manage` for a consumer with these filters.
-    pub(in crate::service) fn require_consume_or_manage(
+    pub(crate) fn require_consume_or_manage(
         &self,
         stream: &StreamView,
         filters: &[String],
@@ -77,7 +73,7 @@ impl RequestContext {
     }
 
     /// Requires that the caller [may see](Self::may_see_consumer) a consumer with these filters.
-    pub(in crate::service) fn require_consumer(
+    pub(crate) fn require_consumer(
         &self,
         namespace: &str,
         stream: &str,
@@ -87,14 +83,14 @@ impl RequestContext {
     }
 
     /// Returns `true` if no stream of the namespace is hidden from the caller.
-    pub(in crate::service) fn sees_all_streams(&self, namespace: &str) -> bool {
+    pub(crate) fn sees_all_streams(&self, namespace: &str) -> bool {
         // Only the pattern `*` matches the empty name.
         self.allows(Permission::visible(namespace, ""))
     }
 
     /// Checks a publish that names no stream. `stream` is the stream that accepts `subject`, if there is one. A hidden
     /// stream and a missing stream give the same error.
-    pub(in crate::service) fn require_route(
+    pub(crate) fn require_route(
         &self,
         namespace: &str,
         stream: Option<&str>,
@@ -115,16 +111,13 @@ impl RequestContext {
     }
 
     /// Returns a number that changes whenever the mode, a user or a role changes.
-    pub(in crate::service) fn access_revision(&self) -> u64 {
+    pub(crate) fn access_revision(&self) -> u64 {
         self.gate().map_or(0, |gate| gate.control.view().access().revision())
     }
 
     /// Returns the filters for the subjects that the stream accepts and the caller may publish to. Returns `None` if
     /// the subjects of messages need no check.
-    pub(in crate::service) fn publishable_subjects(
-        &self,
-        stream: &StreamView,
-    ) -> Result<Option<Vec<Filter>>, ServiceError> {
+    pub(crate) fn publishable_subjects(&self, stream: &StreamView) -> Result<Option<Vec<Filter>>, ServiceError> {
         if self.is_system() {
             return Ok(None);
         }

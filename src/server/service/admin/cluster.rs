@@ -7,6 +7,7 @@ use tokio::sync::{broadcast, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::streams::check_request_id;
+use crate::admission::Admission;
 use crate::base::reason;
 use crate::broker::Broker;
 use crate::broker::namespace_or_default;
@@ -15,9 +16,8 @@ use crate::control::operations::{DEFAULT_TIMEOUT, ReportQuery, TIMEOUT_MAX, Targ
 use crate::control::reports::Watcher;
 use crate::model::GroupId;
 use crate::model::limits::PAGE_SIZE_MAX;
-use crate::service::admission::Admission;
-use crate::service::{AuditLog, Permission, RequestContext, ServiceError, SessionKind, SessionStream, drained};
 use crate::wire::{internal as pb, v1};
+use crate::{AuditLog, Permission, RequestContext, ServiceError, SessionKind, SessionStream, drained};
 
 const DEFAULT_PAGE_SIZE: u32 = PAGE_SIZE_MAX;
 /// Largest page size that a client may request. Sizes above `PAGE_SIZE_MAX` are accepted for compatibility, but the
@@ -128,10 +128,10 @@ async fn watch(
 
 /// Handles requests that inspect or manage the cluster.
 pub struct ClusterHandler {
-    pub(in crate::service) broker: Arc<Broker>,
-    pub(in crate::service) operations: Arc<Operations>,
-    pub(in crate::service) admission: Arc<Admission>,
-    pub(in crate::service) audit: Arc<AuditLog>,
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) operations: Arc<Operations>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) audit: Arc<AuditLog>,
 }
 
 impl ClusterHandler {

@@ -9,21 +9,21 @@ use super::replication::SharedStatus;
 use super::stream_access::{is_visible, redact, require_subjects};
 use super::streams::StreamHandler;
 use super::streams::check_request_id;
+use crate::admission::Admission;
 use crate::base::reason;
 use crate::broker::Broker;
 use crate::broker::namespace_or_default;
+use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
 use crate::control::failover;
 use crate::control::mirrors::localize_sources;
 use crate::control::operations::Operations;
 use crate::control::view::StreamView;
-use crate::service::admission::Admission;
-use crate::service::consume::directory::ConsumerDirectory;
-use crate::service::resolver::StreamResolver;
-use crate::service::topology::Topology;
-use crate::service::{Permission, RequestContext, ServiceError};
+use crate::resolver::StreamResolver;
+use crate::topology::Topology;
 use crate::wire::internal::CopyRole;
 use crate::wire::{internal as pb, spec, v1};
+use crate::{Permission, RequestContext, ServiceError};
 
 /// Time to wait for a promotion to take effect. It is below the default timeout of a client's call, so that the client
 /// receives the explanation.
@@ -55,15 +55,15 @@ fn role_of(copy: &pb::StreamCopy) -> v1::MirrorRole {
 
 /// Handles requests that manage mirrors.
 pub struct MirrorHandler {
-    pub(in crate::service) broker: Arc<Broker>,
-    pub(in crate::service) control: Arc<Control>,
-    pub(in crate::service) operations: Arc<Operations>,
-    pub(in crate::service) admission: Arc<Admission>,
-    pub(in crate::service) resolver: Arc<StreamResolver>,
-    pub(in crate::service) topology: Arc<Topology>,
-    pub(in crate::service) streams: Arc<StreamHandler>,
-    pub(in crate::service) directory: Arc<ConsumerDirectory>,
-    pub(in crate::service) replication: SharedStatus,
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) control: Arc<Control>,
+    pub(crate) operations: Arc<Operations>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) resolver: Arc<StreamResolver>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) streams: Arc<StreamHandler>,
+    pub(crate) directory: Arc<ConsumerDirectory>,
+    pub(crate) replication: SharedStatus,
 }
 
 impl MirrorHandler {

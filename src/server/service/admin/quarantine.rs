@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use crate::admission::Admission;
 use crate::control::Control;
-use crate::service::admission::Admission;
-use crate::service::{Permission, RequestContext, ServiceError};
 use crate::wire::{internal as pb, v1};
+use crate::{Permission, RequestContext, ServiceError};
 
 /// Handles requests about quarantined shards. They require an administrator, because grants apply to stream names and a
 /// quarantined shard may have no stream.
 pub struct QuarantineHandler {
-    pub(in crate::service) control: Arc<Control>,
-    pub(in crate::service) admission: Arc<Admission>,
+    pub(crate) control: Arc<Control>,
+    pub(crate) admission: Arc<Admission>,
 }
 
 impl QuarantineHandler {

@@ -2,9 +2,9 @@
 
 use super::remotes::LinkHandler;
 use super::streams::check_request_id;
-use crate::service::{Permission, RequestContext, ServiceError};
 use crate::wire::internal::update_region_policy::Change;
 use crate::wire::v1;
+use crate::{Permission, RequestContext, ServiceError};
 
 impl LinkHandler {
     pub async fn protect_region(

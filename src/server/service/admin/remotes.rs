@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use super::streams::check_request_id;
+use crate::admission::Admission;
 use crate::base::reason;
 use crate::control::operations::Operations;
-use crate::service::admission::Admission;
-use crate::service::{Permission, RequestContext, ServiceError};
 use crate::wire::v1;
+use crate::{Permission, RequestContext, ServiceError};
 
 /// Handles requests that manage links to other clusters.
 pub struct LinkHandler {
-    pub(in crate::service) operations: Arc<Operations>,
-    pub(in crate::service) admission: Arc<Admission>,
+    pub(crate) operations: Arc<Operations>,
+    pub(crate) admission: Arc<Admission>,
 }
 
 impl LinkHandler {

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use crate::control::operations::{Operations, ReplicationStatus};
 
 #[derive(Default)]
-pub(in crate::service) struct SharedStatus {
+pub(crate) struct SharedStatus {
     /// The number of collections that have started.
     started: AtomicU64,
     /// The number and result of the last completed collection. Locked during a collection.

@@ -8,9 +8,9 @@ use crate::broker::namespace_or_default;
 use crate::control::AdminError;
 use crate::control::view::StreamView;
 use crate::machine::MetaRejection;
-use crate::service::{Permission, RequestContext, ServiceError, Subjects};
 use crate::wire::v1::{AccessMode, Action};
 use crate::wire::{spec, v1};
+use crate::{Permission, RequestContext, ServiceError, Subjects};
 
 /// Number of streams that a list reads from the catalog at a time, once it has encountered a hidden stream.
 const SCAN_STREAMS: usize = 1_000;

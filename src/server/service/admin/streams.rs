@@ -7,6 +7,7 @@ use futures_util::future::try_join_all;
 use prost::{Message, length_delimiter_len};
 
 use super::stream_access::{is_visible, redact};
+use crate::admission::Admission;
 use crate::base::metric_names::QUOTA_REJECTIONS_TOTAL;
 use crate::base::{abbreviate_list, reason};
 use crate::broker::Broker;
@@ -23,13 +24,12 @@ use crate::control::view::StreamView;
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX, REQUEST_ID_BYTES_MAX};
 use crate::model::{GroupId, Sequence, StreamId};
-use crate::service::admission::Admission;
-use crate::service::outgoing::RESPONSE_BYTES_MAX;
-use crate::service::resolver::StreamResolver;
-use crate::service::{AuditLog, Permission, RequestContext, ServiceError};
+use crate::outgoing::RESPONSE_BYTES_MAX;
+use crate::resolver::StreamResolver;
 use crate::wire::v1::Action;
 use crate::wire::v1::purge_stream_request::Upto;
 use crate::wire::{spec, v1};
+use crate::{AuditLog, Permission, RequestContext, ServiceError};
 
 const PAGE: u32 = PAGE_SIZE_DEFAULT;
 const PAGE_MAX: u32 = PAGE_SIZE_MAX;
@@ -38,12 +38,12 @@ const PAGE_OVERHEAD: usize = 1 << 10;
 
 /// Handles requests that manage streams.
 pub struct StreamHandler {
-    pub(in crate::service) broker: Arc<Broker>,
-    pub(in crate::service) control: Arc<Control>,
-    pub(in crate::service) operations: Arc<Operations>,
-    pub(in crate::service) admission: Arc<Admission>,
-    pub(in crate::service) resolver: Arc<StreamResolver>,
-    pub(in crate::service) audit: Arc<AuditLog>,
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) control: Arc<Control>,
+    pub(crate) operations: Arc<Operations>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) resolver: Arc<StreamResolver>,
+    pub(crate) audit: Arc<AuditLog>,
 }
 
 impl StreamHandler {

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use crate::admission::Admission;
 use crate::base::reason;
 use crate::control::upgrade::{UpgradeError, Upgrades};
-use crate::service::admission::Admission;
-use crate::service::{Permission, RequestContext, ServiceError};
 use crate::wire::v1;
+use crate::{Permission, RequestContext, ServiceError};
 
 /// Handles requests that show, hold, release or finish an upgrade.
 pub struct UpgradeHandler {
-    pub(in crate::service) upgrades: Arc<Upgrades>,
-    pub(in crate::service) admission: Arc<Admission>,
+    pub(crate) upgrades: Arc<Upgrades>,
+    pub(crate) admission: Arc<Admission>,
 }
 
 impl UpgradeHandler {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::event::{Event, Kind};
 use super::{AuditLog, Retries, store};
-use crate::service::access::{AuthenticationFailure, DenialCounts};
+use crate::access::{AuthenticationFailure, DenialCounts};
 use crate::wire::access::action_name;
 use crate::wire::v1;
 

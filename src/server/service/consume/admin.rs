@@ -6,16 +6,16 @@ use futures_util::future::join_all;
 
 use super::start::check_start;
 use super::{ResolvedConsumer, query_by_name, shard_report, unexpected};
+use crate::admission::Admission;
 use crate::base::{abbreviate_list, reason};
 use crate::broker::Broker;
+use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
 use crate::model::limits::PAGE_SIZE_MAX;
-use crate::service::admission::Admission;
-use crate::service::consume::directory::ConsumerDirectory;
-use crate::service::resolver::StreamResolver;
-use crate::service::{AuditLog, Permission, RequestContext, ServiceError, Subjects};
+use crate::resolver::StreamResolver;
 use crate::wire::v1::{self, Action, ConsumerSharing};
 use crate::wire::{consumer_spec, internal as pb};
+use crate::{AuditLog, Permission, RequestContext, ServiceError, Subjects};
 use pb::SettledKind;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
@@ -30,12 +30,12 @@ const VIEW_ACTIONS: &[Action] = &[Action::Observe, Action::Consume, Action::Mana
 
 /// Handles requests that manage consumers.
 pub struct ConsumerHandler {
-    pub(in crate::service) broker: Arc<Broker>,
-    pub(in crate::service) control: Arc<Control>,
-    pub(in crate::service) admission: Arc<Admission>,
-    pub(in crate::service) resolver: Arc<StreamResolver>,
-    pub(in crate::service) directory: Arc<ConsumerDirectory>,
-    pub(in crate::service) audit: Arc<AuditLog>,
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) control: Arc<Control>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) resolver: Arc<StreamResolver>,
+    pub(crate) directory: Arc<ConsumerDirectory>,
+    pub(crate) audit: Arc<AuditLog>,
 }
 
 impl ConsumerHandler {

@@ -8,14 +8,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::ServiceError;
 use crate::broker::error::ReadError;
 use crate::broker::read::reader::{Delivery, ShardReader, Step};
 use crate::broker::{Broker, ShardAccess};
 use crate::machine::Claimed;
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::model::{Sequence, micros};
-use crate::service::ServiceError;
-use crate::service::read::filters_of;
+use crate::read::filters_of;
 use crate::wire::{internal as pb, v1};
 use pb::SettledKind;
 use pb::relay_consumer::What;

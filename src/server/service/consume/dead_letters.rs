@@ -9,23 +9,23 @@ use std::sync::Arc;
 use prost::Message as _;
 
 use super::{ResolvedConsumer, unexpected};
+use crate::access::Rate;
+use crate::admission::Admission;
 use crate::base::reason;
 use crate::broker::Broker;
 use crate::broker::Consistency;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::broker::read::get::MessageSelector;
+use crate::consume::directory::ConsumerDirectory;
 use crate::machine::Claimed;
 use crate::model::Sequence;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
-use crate::service::access::Rate;
-use crate::service::admission::Admission;
-use crate::service::consume::directory::ConsumerDirectory;
-use crate::service::outgoing::RESPONSE_BYTES_MAX;
-use crate::service::read::message_of;
-use crate::service::{AuditLog, Permission, RequestContext, ServiceError, Subjects};
+use crate::outgoing::RESPONSE_BYTES_MAX;
+use crate::read::message_of;
 use crate::wire::internal as pb;
 use crate::wire::v1::{self, Action};
+use crate::{AuditLog, Permission, RequestContext, ServiceError, Subjects};
 use pb::SettledKind;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
@@ -38,10 +38,10 @@ const LETTER_OVERHEAD: usize = DEAD_REASON_BYTES_MAX + 64;
 
 /// Handles requests for dead letters.
 pub struct DeadLetterHandler {
-    pub(in crate::service) broker: Arc<Broker>,
-    pub(in crate::service) admission: Arc<Admission>,
-    pub(in crate::service) directory: Arc<ConsumerDirectory>,
-    pub(in crate::service) audit: Arc<AuditLog>,
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) directory: Arc<ConsumerDirectory>,
+    pub(crate) audit: Arc<AuditLog>,
 }
 
 impl DeadLetterHandler {

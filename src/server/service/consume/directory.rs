@@ -6,15 +6,15 @@ use futures_util::future::join_all;
 
 use super::start::{check_start_time, check_within_tail};
 use super::{ResolvedConsumer, not_found, query_by_name, shard_report, unexpected};
+use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::consume::key_of;
 use crate::broker::error::ReadError;
 use crate::broker::{Broker, Consistency, ShardAccess};
 use crate::control::view::StreamView;
 use crate::model::limits::PAGE_SIZE_MAX;
-use crate::service::ServiceError;
-use crate::service::read::resolve_start;
-use crate::service::resolver::StreamResolver;
+use crate::read::resolve_start;
+use crate::resolver::StreamResolver;
 use crate::wire::{internal as pb, v1};
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
@@ -37,7 +37,7 @@ fn not_settled(silent: &[u32]) -> ServiceError {
 
 /// Looks up and changes consumers. The stream's first shard is authoritative, so a change is applied there before the
 /// other shards.
-pub(in crate::service) struct ConsumerDirectory {
+pub(crate) struct ConsumerDirectory {
     pub broker: Arc<Broker>,
     pub resolver: Arc<StreamResolver>,
 }

@@ -9,16 +9,16 @@ use std::time::Duration;
 use super::claimer::{ClaimError, Claimer};
 use super::unary::acks_by_shard;
 use super::{DeliveryHandler, ResolvedConsumer, query_by_name};
+use crate::access::Rate;
 use crate::base::reason;
 use crate::model::Sequence;
-use crate::service::access::Rate;
-use crate::service::read::backlog::Backlog;
-use crate::service::read::filters_of;
-use crate::service::read::ordered::{Buffer, require_one_shard};
-use crate::service::{RequestContext, ServiceError};
+use crate::read::backlog::Backlog;
+use crate::read::filters_of;
+use crate::read::ordered::{Buffer, require_one_shard};
 use crate::wire::internal::relay_consumer::What;
 use crate::wire::internal::relay_consumer_answer::Result as ConsumerResponse;
 use crate::wire::{internal as pb, v1};
+use crate::{RequestContext, ServiceError};
 
 const PAGE_MESSAGES: u64 = 4_096;
 const PAGE_BYTES: u64 = 1 << 20;
@@ -84,7 +84,7 @@ impl BoundConsumer {
     /// Identifies the consumer and this cluster's copy of its stream. An ack is valid only for the same value, because
     /// its sequence can denote another message after a region failover.
     pub fn instance(&self) -> u64 {
-        let copy = crate::service::copy_id::copy_id(&self.handler.broker, &self.resolved.stream);
+        let copy = crate::copy_id::copy_id(&self.handler.broker, &self.resolved.stream);
         xxhash_rust::xxh3::xxh3_64_with_seed(copy.as_bytes(), self.resolved.record.id)
     }
 

@@ -8,11 +8,11 @@ use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::query_by_name;
+use crate::ServiceError;
 use crate::broker::{Broker, ShardAccess};
+use crate::consume::directory::ConsumerDirectory;
 use crate::control::view::StreamView;
 use crate::model::ShardId;
-use crate::service::ServiceError;
-use crate::service::consume::directory::ConsumerDirectory;
 use crate::wire::internal as pb;
 
 /// Interval between checks for inactive ephemeral consumers.
@@ -25,8 +25,8 @@ const REVISION_STEPS_MAX: u64 = 64;
 
 /// The background task that deletes inactive consumers and repairs shards that missed a change.
 pub struct ConsumerReconciler {
-    pub(in crate::service) broker: Arc<Broker>,
-    pub(in crate::service) directory: Arc<ConsumerDirectory>,
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) directory: Arc<ConsumerDirectory>,
 }
 
 impl ConsumerReconciler {

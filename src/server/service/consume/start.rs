@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use v1::start_position::At;
 
+use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
 use crate::model::Sequence;
-use crate::service::ServiceError;
 use crate::wire::v1;
 
 /// Maximum amount by which a start time may be in the future. Such a difference is treated as clock skew on the client,

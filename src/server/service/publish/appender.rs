@@ -15,13 +15,13 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use self::producer::Producer;
 use super::rights::PublishRights;
 use super::{PublishHandler, split};
+use crate::access::Rate;
 use crate::broker::publish::transform::slot_of;
 use crate::control::view::StreamView;
 use crate::model::StreamId;
 use crate::model::batch::Codec;
-use crate::service::access::Rate;
-use crate::service::{Permission, RequestContext, ServiceError, drained};
 use crate::wire::v1;
+use crate::{Permission, RequestContext, ServiceError, drained};
 
 /// Maximum size of the unacknowledged messages of one shard, and of all shards.
 const SHARD_BYTES_MAX: usize = 8 << 20;

@@ -18,6 +18,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use self::claims::Claims;
 use self::rights::PublishRights;
 use super::{Input, ServiceError, SessionKind, SessionStream};
+use crate::access::Rate;
+use crate::admission::Admission;
 use crate::base::RetryClass;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
@@ -33,12 +35,10 @@ use crate::machine::{self, ItemOutcome};
 use crate::model::Revision;
 use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordError, RecordFields};
 use crate::model::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
-use crate::service::access::Rate;
-use crate::service::admission::Admission;
-use crate::service::resolver::StreamResolver;
-use crate::service::topology::Topology;
-use crate::service::{NamespaceQuotas, Permission, RequestContext};
+use crate::resolver::StreamResolver;
+use crate::topology::Topology;
 use crate::wire::{internal as pb, v1};
+use crate::{NamespaceQuotas, Permission, RequestContext};
 
 /// Maximum number of frames queued for one client.
 const QUEUED_FRAMES_MAX: usize = 64;

@@ -8,9 +8,9 @@ use crate::broker::publish::restriction::{PrefixFilter, Restriction};
 use crate::broker::publish::validate::{BatchFault, validate_batch};
 use crate::control::view::StreamView;
 use crate::model::Revision;
-use crate::service::{Permission, RequestContext, ServiceError, Subjects};
 use crate::wire::v1::Action;
 use crate::wire::{internal as pb, v1};
+use crate::{Permission, RequestContext, ServiceError, Subjects};
 
 /// The subjects of one stream to which a caller may publish.
 pub(super) struct PublishRights {

@@ -20,6 +20,7 @@ use super::claims::Claim;
 use super::has_new_expectations;
 use super::producer_usage::{ProducerUsage, consumes_sequence};
 use super::rights::PublishRights;
+use crate::access::Rate;
 use crate::base::RetryClass;
 use crate::base::reason;
 use crate::broker::ShardAccess;
@@ -32,13 +33,12 @@ use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
 use crate::model::batch::BatchHeader;
 use crate::model::limits::{BATCH_BYTES_MAX, SESSION_WINDOW_BATCHES_MAX};
-use crate::service::access::Rate;
-use crate::service::resolver::STALE_VIEW_REASONS;
-use crate::service::{Input, Permission, RequestContext, ServiceError};
+use crate::resolver::STALE_VIEW_REASONS;
 use crate::wire::internal as pb;
 use crate::wire::v1;
 use crate::wire::v1::publish_session_request::Frame as In;
 use crate::wire::v1::publish_session_response::Frame as Out;
+use crate::{Input, Permission, RequestContext, ServiceError};
 
 /// Maximum number of unacknowledged batches per session.
 pub const WINDOW_BATCHES: usize = SESSION_WINDOW_BATCHES_MAX;
@@ -95,7 +95,7 @@ pub async fn run(
                     }
                 }
             }
-            () = crate::service::drained(&mut draining), if !asked_to_leave => {
+            () = crate::drained(&mut draining), if !asked_to_leave => {
                 asked_to_leave = true;
                 deadline = Some(tokio::time::Instant::now() + GO_AWAY_GRACE_INTERVAL);
                 let away = v1::PublishGoAway {

@@ -16,7 +16,7 @@ const RECOUNT_FACTOR: u32 = 50;
 
 /// Between two full counts, only new messages are scanned. Deletions and other readers make the estimate too high until
 /// the next full count.
-pub(in crate::service) struct Backlog {
+pub(crate) struct Backlog {
     filters: Option<FilterSet>,
     messages: u64,
     counted_to: Sequence,

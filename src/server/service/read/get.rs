@@ -8,6 +8,7 @@ use prost::Message;
 
 use super::ReadHandler;
 use super::{consistency_of, filters_of, message_of};
+use crate::access::Rate;
 use crate::base::budget::BytePermit;
 use crate::base::{RetryClass, reason};
 use crate::broker::Consistency;
@@ -15,10 +16,9 @@ use crate::broker::ShardAccess;
 use crate::broker::read::get::{FoundMessage, MessageSelector};
 use crate::control::view::StreamView;
 use crate::model::{Sequence, TimeUs};
-use crate::service::access::Rate;
-use crate::service::outgoing::RESPONSE_BYTES_MAX;
-use crate::service::{Permission, RequestContext, ServiceError, Subjects};
+use crate::outgoing::RESPONSE_BYTES_MAX;
 use crate::wire::v1::{self, get_request::By, get_result};
+use crate::{Permission, RequestContext, ServiceError, Subjects};
 
 /// Memory that a read reserves before it knows the size of its result.
 const GET_BYTES: usize = 64 << 10;

@@ -17,6 +17,8 @@ use tokio::time::Instant;
 
 use super::outgoing::{Frames, RESPONSE_BYTES_MAX, outgoing};
 use super::{Input, ServiceError, SessionKind};
+use crate::access::Rate;
+use crate::admission::Admission;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::ReadError;
@@ -27,12 +29,10 @@ use crate::control::view::{ShardPlace, StreamView};
 use crate::model::limits::READ_FILTERS_MAX;
 use crate::model::subject::FilterSet;
 use crate::model::{Cursor, Sequence, TimeUs};
-use crate::service::access::Rate;
-use crate::service::admission::Admission;
-use crate::service::resolver::StreamResolver;
-use crate::service::topology::Topology;
-use crate::service::{Permission, RequestContext, Subjects};
+use crate::resolver::StreamResolver;
+use crate::topology::Topology;
 use crate::wire::v1;
+use crate::{Permission, RequestContext, Subjects};
 use tail_check::CONFIRMATION_AGE_LIMIT;
 
 const FETCH_MESSAGES: u32 = 100;
@@ -497,7 +497,7 @@ impl Page {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::read::reader::tests::TestBroker;
+    use crate::broker::testing::TestBroker;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn page_ends_on_time_if_filter_matches_nothing() {

@@ -8,6 +8,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::backlog::Backlog;
 use super::{ReadHandler, filters_of, message_of, read_permission, resolve_start};
+use crate::access::Rate;
+use crate::admission::Admission;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::ShardAccess;
@@ -17,10 +19,8 @@ use crate::broker::read::reader::{Delivery, FILL_BYTES, ShardReader, Step};
 use crate::control::view::StreamView;
 use crate::model::Sequence;
 use crate::model::limits::PAGE_SIZE_MAX;
-use crate::service::access::Rate;
-use crate::service::admission::Admission;
-use crate::service::{RequestContext, ServiceError};
 use crate::wire::v1;
+use crate::{RequestContext, ServiceError};
 
 const PAGE_MESSAGES: u64 = 1_024;
 const PAGE_BYTES: u64 = 128 << 10;
@@ -33,7 +33,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Decoded messages that are ready to be sent, with their read memory.
 #[derive(Default)]
-pub(in crate::service) struct Buffer {
+pub(crate) struct Buffer {
     pub messages: VecDeque<v1::Delivery>,
     memory: Option<BytePermit>,
 }

@@ -17,6 +17,8 @@ use super::ReadHandler;
 use super::credit::Credit;
 use super::tail_check::TailCheck;
 use super::{consistency_of, filters_of, read_permission, resolve_start, unverified_epoch};
+use crate::RequestContext;
+use crate::access::Rate;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::Consistency;
@@ -25,14 +27,12 @@ use crate::broker::error::ReadError;
 use crate::broker::read::reader::{Delivery, ShardReader, Step};
 use crate::control::view::{ShardPlace, StreamView};
 use crate::model::{Cursor, Sequence};
-use crate::service::RequestContext;
-use crate::service::access::Rate;
-use crate::service::outgoing;
-use crate::service::outgoing::{Disconnected, FramePermit};
-use crate::service::{Input, ServiceError, unless_drained};
+use crate::outgoing;
+use crate::outgoing::{Disconnected, FramePermit};
 use crate::wire::v1;
 use crate::wire::v1::read_session_request::Frame as In;
 use crate::wire::v1::read_session_response::Frame as Out;
+use crate::{Input, ServiceError, unless_drained};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// With each heartbeat, the session checks that it can reach the shard leaders. After this many consecutive heartbeats
@@ -149,7 +149,7 @@ async fn open(
     input: &mut Input<v1::ReadSessionRequest>,
     output: &Output,
 ) -> Result<Session, End> {
-    let first = match tokio::time::timeout(crate::service::OPEN_TIMEOUT, input.message()).await {
+    let first = match tokio::time::timeout(crate::OPEN_TIMEOUT, input.message()).await {
         Ok(Ok(Some(frame))) => frame,
         Ok(Ok(None)) => return Err(End::Done),
         Ok(Err(error)) => return Err(error.into()),
@@ -265,7 +265,7 @@ impl Session {
     async fn try_serve(&mut self, input: &mut Input<v1::ReadSessionRequest>, output: &Output) -> Result<(), End> {
         let mut draining = self.handler.admission.draining.clone();
         let removal = self.stream.removal.clone();
-        let outdated = crate::service::resolver::takeover_token(&self.stream, self.consistency);
+        let outdated = crate::resolver::takeover_token(&self.stream, self.consistency);
         let mut addresses = self.handler.broker.view().watch_addresses();
         let mut reported_caught_up = false;
         let mut tail_check = TailCheck::new(self.consistency);
@@ -350,7 +350,7 @@ impl Session {
                 }
                 // The heartbeat is sent at the start of the next round.
                 () = tokio::time::sleep_until(wake_at) => {}
-                () = crate::service::drained(&mut draining) => {}
+                () = crate::drained(&mut draining) => {}
                 () = removal.cancelled() => {}
                 () = outdated.cancelled() => {}
                 Ok(()) = addresses.changed(), if output.has_capacity() => {
@@ -509,7 +509,7 @@ impl Session {
             tokio::select! {
                 biased;
                 room = &mut reserve => return room.map_err(|_| End::Done),
-                () = crate::service::drained(&mut draining) => return Err(self.go_away(STOPPING)),
+                () = crate::drained(&mut draining) => return Err(self.go_away(STOPPING)),
                 () = tokio::time::sleep(IDLE_TIMEOUT) => {
                     self.drop_read_ahead();
                     end_if_stalled(output)?;

@@ -4,9 +4,9 @@ use futures_util::future::try_join_all;
 
 use super::ReadHandler;
 use super::{consistency_of, filters_of, read_permission};
+use crate::RequestContext;
+use crate::ServiceError;
 use crate::model::limits::PAGE_SIZE_MAX;
-use crate::service::RequestContext;
-use crate::service::ServiceError;
 use crate::wire::v1;
 
 /// Minimum number of subjects requested from each shard, regardless of the number of shards.

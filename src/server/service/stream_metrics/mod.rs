@@ -43,7 +43,7 @@ struct Sampling {
 }
 
 impl StreamMetricsHandler {
-    pub(in crate::service) fn new(broker: Arc<Broker>) -> Self {
+    pub(crate) fn new(broker: Arc<Broker>) -> Self {
         let sampling = Sampling {
             sampler: Sampler::new(),
             latest: None,

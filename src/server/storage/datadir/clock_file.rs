@@ -13,7 +13,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::storage::format::slots;
+use crate::format::slots;
 
 pub const CLOCK_FILE: &str = "clock";
 

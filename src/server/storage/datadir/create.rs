@@ -9,12 +9,12 @@ use rocksdb::Cache;
 use super::identity::{self, FORMAT_FILE, FORMAT_VERSION, IDENTITY_FILE, Identity, TextFault};
 use super::lock::LOCK_FILE;
 use super::rebuild::{QUARANTINE_PREFIX, REBUILD_FILE, Rebuild};
+use crate::engine::{self, OpenMode};
+use crate::error::{Area, OpenError};
+use crate::log::witness::Witness;
 use crate::model::NodeId;
-use crate::storage::engine::{self, OpenMode};
-use crate::storage::error::{Area, OpenError};
-use crate::storage::log::witness::Witness;
-use crate::storage::options::StoreOptions;
-use crate::storage::state::floors::DurableFloors;
+use crate::options::StoreOptions;
+use crate::state::floors::DurableFloors;
 
 /// Marker file that exists while a store is being created. An incomplete store has never acknowledged a write.
 const INIT_FILE: &str = "INIT";
@@ -185,8 +185,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::Store;
     use crate::model::GroupId;
-    use crate::storage::Store;
 
     /// A crash can leave the creation marker behind, because removing it is the last step.
     #[test]

@@ -7,8 +7,8 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 
+use crate::error::OpenError;
 use crate::model::NodeId;
-use crate::storage::error::OpenError;
 
 /// The newest format of the data directory. Format 2 adds payload files.
 pub const FORMAT_VERSION: u32 = 2;

@@ -5,7 +5,7 @@ use std::io::{Read, Seek, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::storage::error::OpenError;
+use crate::error::OpenError;
 
 /// The lock file. It contains the holder's process ID as text.
 pub const LOCK_FILE: &str = "LOCK";

@@ -17,9 +17,9 @@ use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::storage::error::{Area, OpenError};
-use crate::storage::log::wal_check::{BLOCK, FIRST, HEADER, InvalidTail, LAST, MIDDLE, WHOLE, parse, truncate_tail};
-use crate::storage::store::ASIDE_DIR;
+use crate::error::{Area, OpenError};
+use crate::log::wal_check::{BLOCK, FIRST, HEADER, InvalidTail, LAST, MIDDLE, WHOLE, parse, truncate_tail};
+use crate::store::ASIDE_DIR;
 
 /// The record types that RocksDB uses in recycled files.
 const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
@@ -150,7 +150,7 @@ fn recycled_record(bytes: &[u8]) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::log::wal_check::masked_crc;
+    use crate::log::wal_check::masked_crc;
 
     fn record(kind: u8, length: usize) -> Vec<u8> {
         let content = [vec![kind], vec![7; length]].concat();

@@ -212,7 +212,7 @@ fn old_data(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
 mod tests {
     use super::*;
     use crate::model::ReplicaId;
-    use crate::storage::{PeerHint, Store, StoreOptions};
+    use crate::{PeerHint, Store, StoreOptions};
 
     fn options(dir: &Path) -> StoreOptions {
         let mut options = StoreOptions::new(dir);

@@ -12,9 +12,9 @@ use super::pointer::Pointer;
 use super::record::{
     FRAME_BYTES, Layout, corrupt, frame_as, frame_into, put_varint, take_u32, take_u64, take_varint, unframe_any,
 };
+use crate::error::{Area, StorageError};
+use crate::keys::Key;
 use crate::model::{ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
-use crate::storage::error::{Area, StorageError};
-use crate::storage::keys::Key;
 
 const HEAD_BYTES: usize = 32;
 /// Set in the length field of the rejected-records list if the producer's ID, epoch and sequence follow that list.

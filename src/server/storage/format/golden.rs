@@ -8,13 +8,13 @@ use super::envelope::{self, Body};
 use super::offsets;
 use super::pointer::Pointer;
 use super::record::{frame, put_varint, take_varint, unframe};
+use crate::datadir::identity::{FORMAT_VERSION, Identity, TextFault, format_text, parse_format};
+use crate::error::{Area, StorageError};
+use crate::keys::{self, Key};
+use crate::log::committer::{decode_batch_record, encode_batch_record, next_digest};
+use crate::log::witness::{WriteMark, encode_slot};
 use crate::model::{GroupId, LogIndex, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
-use crate::storage::datadir::identity::{FORMAT_VERSION, Identity, TextFault, format_text, parse_format};
-use crate::storage::error::{Area, StorageError};
-use crate::storage::keys::{self, Key};
-use crate::storage::log::committer::{decode_batch_record, encode_batch_record, next_digest};
-use crate::storage::log::witness::{WriteMark, encode_slot};
-use crate::storage::payload::{self, references::Reference};
+use crate::payload::{self, references::Reference};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()

@@ -2,8 +2,8 @@
 //!
 //! The CRC covers the key as well as the version and payload, so a value is never accepted under the wrong key.
 
-use crate::storage::error::{Area, StorageError};
-use crate::storage::keys::Key;
+use crate::error::{Area, StorageError};
+use crate::keys::Key;
 
 /// The version byte of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,13 +10,13 @@ use bytes::Bytes;
 
 use super::LogDb;
 use super::queue::{Op, Request};
+use crate::error::{Area, StorageError};
+use crate::format::pointer::Pointer;
+use crate::format::record::{Layout, corrupt, frame_as, frame_into, unframe_any};
+use crate::keys::Key;
 use crate::model::{GroupId, LogIndex};
-use crate::storage::error::{Area, StorageError};
-use crate::storage::format::pointer::Pointer;
-use crate::storage::format::record::{Layout, corrupt, frame_as, frame_into, unframe_any};
-use crate::storage::keys::Key;
-use crate::storage::payload::{PayloadFiles, PayloadReader, SyncedBody};
-use crate::storage::shared::read_error;
+use crate::payload::{PayloadFiles, PayloadReader, SyncedBody};
+use crate::shared::read_error;
 
 /// The fsync time up to which `StoreOptions::payload_min_bytes` applies unchanged.
 const FAST_SYNC: Duration = Duration::from_micros(200);
@@ -96,7 +96,7 @@ impl<'v> EntryRecord<'v> {
 /// The bodies of a group's entries on disk, in ascending order of both index and file. A body is removed only after the
 /// deletion or replacement of its record has been fsynced.
 #[derive(Debug, Clone, Default)]
-pub(in crate::storage) struct Bodies(VecDeque<(LogIndex, SyncedBody)>);
+pub(crate) struct Bodies(VecDeque<(LogIndex, SyncedBody)>);
 
 impl Bodies {
     pub fn push(&mut self, index: LogIndex, body: SyncedBody) {
@@ -204,7 +204,7 @@ impl LogDb {
     }
 
     /// Returns the number of bytes that the logs refer to in each payload file.
-    pub(in crate::storage) fn payload_bytes(&self) -> BTreeMap<u64, u64> {
+    pub(crate) fn payload_bytes(&self) -> BTreeMap<u64, u64> {
         let mut bytes = BTreeMap::new();
         for (_, body) in self.0.groups.lock().values().flat_map(|log| &log.bodies.0) {
             *bytes.entry(body.file()).or_default() += body.bytes as u64;
@@ -214,7 +214,7 @@ impl LogDb {
 
     /// Rewrites the entries whose body is in a closed file as inline records. Otherwise a few entries that are retained
     /// for an offline replica could keep any amount of other groups' garbage on disk.
-    pub(in crate::storage) fn store_inline(&self, file: u64) -> Result<(), StorageError> {
+    pub(crate) fn store_inline(&self, file: u64) -> Result<(), StorageError> {
         let indexes: Vec<(GroupId, Vec<LogIndex>)> = (self.0.groups.lock().iter())
             .map(|(group, log)| (*group, log.bodies.in_file(file).collect()))
             .collect();

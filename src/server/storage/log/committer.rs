@@ -24,15 +24,15 @@ use super::bodies::{BodyWriter, EntryBytes};
 use super::queue::{CommitBatch, Done, Op, Queue, Request};
 use super::witness::{Witness, WriteMark};
 use super::{LogInner, LogState, LogStates};
+use crate::engine;
+use crate::error::StorageError;
+use crate::format::record::frame;
+use crate::keys::{self, Key};
+use crate::metric_names as names;
 use crate::model::{GroupId, LogIndex, ReplicaId};
-use crate::storage::engine;
-use crate::storage::error::StorageError;
-use crate::storage::format::record::frame;
-use crate::storage::keys::{self, Key};
-use crate::storage::metric_names as names;
-use crate::storage::options::StoreOptions;
-use crate::storage::payload::SyncedBody;
-use crate::storage::shared::Shared;
+use crate::options::StoreOptions;
+use crate::payload::SyncedBody;
+use crate::shared::Shared;
 
 /// Size of a RocksDB write batch header: sequence (8) and count (4). RocksDB fills it in later.
 pub(crate) const BATCH_HEAD_BYTES: usize = 12;
@@ -622,8 +622,8 @@ pub(crate) fn encode_batch_record(key: &[u8], mark: WriteMark) -> Vec<u8> {
 }
 
 pub(crate) fn decode_batch_record(mut payload: &[u8]) -> Option<WriteMark> {
-    let number = crate::storage::format::record::take_u64(&mut payload)?;
-    let digest = crate::storage::format::record::take_u64(&mut payload)?;
+    let number = crate::format::record::take_u64(&mut payload)?;
+    let digest = crate::format::record::take_u64(&mut payload)?;
     payload.is_empty().then_some(WriteMark { number, digest })
 }
 
@@ -631,8 +631,8 @@ pub(crate) fn decode_batch_record(mut payload: &[u8]) -> Option<WriteMark> {
 mod tests {
     use super::super::wal_check::wal_files;
     use super::*;
-    use crate::storage::Store;
-    use crate::storage::background;
+    use crate::Store;
+    use crate::background;
 
     /// RocksDB blocks even a flush with `wait = false` until the previous one is done.
     #[test]

@@ -12,15 +12,15 @@ use super::bodies::EntryRecord;
 use super::committer::decode_batch_record;
 use super::wal_check::{self, Expected, WalFault};
 use super::witness::{WITNESS_FILE, WriteMark};
+use crate::engine;
+use crate::error::{Area, OpenError, StorageError};
+use crate::fault::{self, Fault};
+use crate::format::record::{corrupt, take_u64, unframe};
+use crate::keys::{self, Key, KeyRange};
 use crate::model::{GroupId, LogIndex, ReplicaId};
-use crate::storage::engine;
-use crate::storage::error::{Area, OpenError, StorageError};
-use crate::storage::fault::{self, Fault};
-use crate::storage::format::record::{corrupt, take_u64, unframe};
-use crate::storage::keys::{self, Key, KeyRange};
-use crate::storage::options::StoreOptions;
-use crate::storage::payload::{self, PayloadFiles};
-use crate::storage::shared::read_error;
+use crate::options::StoreOptions;
+use crate::payload::{self, PayloadFiles};
+use crate::shared::read_error;
 
 /// A log that has passed verification.
 pub(crate) struct OpenedLog {
@@ -29,7 +29,7 @@ pub(crate) struct OpenedLog {
     pub mark: WriteMark,
 }
 
-pub(in crate::storage) fn open(
+pub(crate) fn open(
     opts: &StoreOptions,
     cache: &Cache,
     expected: Expected,
@@ -42,9 +42,9 @@ pub(in crate::storage) fn open(
         Fault::System => io(&opts.dir, what, e),
     };
     if !fault::is_nonempty_dir(&dir).map_err(|e| io(&opts.dir, "looking for log/", e))? {
-        return Err(damaged(&dir, crate::storage::error::FOLDER_MISSING));
+        return Err(damaged(&dir, crate::error::FOLDER_MISSING));
     }
-    let aside = opts.dir.join(crate::storage::store::ASIDE_DIR);
+    let aside = opts.dir.join(crate::store::ASIDE_DIR);
     let report = wal_check::check(&dir, &aside, expected).map_err(|fault| match fault {
         WalFault::Damaged { file, what } => OpenError::LogDamaged { what, file },
         WalFault::Io(e) => io(&opts.dir, "reading the write-ahead log", e),

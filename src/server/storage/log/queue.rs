@@ -8,8 +8,8 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
 use super::bodies::EntryBytes;
+use crate::error::StorageError;
 use crate::model::{GroupId, LogIndex, ReplicaId};
-use crate::storage::error::StorageError;
 
 /// Completion callback. Called once, normally on the committer thread, or immediately on the caller's thread if the
 /// store is closed. It must return quickly, because it delays every group.

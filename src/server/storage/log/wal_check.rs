@@ -30,10 +30,10 @@ use std::path::{Path, PathBuf};
 use super::committer::{BATCH_HEAD_BYTES, decode_batch_record, next_digest};
 
 use super::witness::WriteMark;
-use crate::storage::datadir::identity::sync_dir;
-use crate::storage::error::{Area, StorageError};
-use crate::storage::format::record::{FRAME_BYTES, unframe};
-use crate::storage::keys::Key;
+use crate::datadir::identity::sync_dir;
+use crate::error::{Area, StorageError};
+use crate::format::record::{FRAME_BYTES, unframe};
+use crate::keys::Key;
 
 /// The block size of RocksDB's log format, which manifests use as well.
 pub(crate) const BLOCK: usize = 32 << 10;
@@ -423,7 +423,7 @@ impl Scan {
 }
 
 /// Returns the CRC-32C of `bytes`, masked as RocksDB stores it.
-pub(in crate::storage) fn masked_crc(bytes: &[u8]) -> u32 {
+pub(crate) fn masked_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes).rotate_right(15).wrapping_add(0xA282_EAD8)
 }
 

@@ -16,8 +16,8 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::storage::datadir::identity::sync_dir;
-use crate::storage::format::slots;
+use crate::datadir::identity::sync_dir;
+use crate::format::slots;
 
 pub const WITNESS_FILE: &str = "witness";
 

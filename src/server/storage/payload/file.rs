@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::storage::error::{Area, StorageError};
+use crate::error::{Area, StorageError};
 
 pub const HEADER_BYTES: usize = 40;
 /// The `kind` of a corruption error for a payload file.

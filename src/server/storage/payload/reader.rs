@@ -8,16 +8,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{PayloadFiles, file};
+use crate::error::{Area, StorageError};
+use crate::fault::{self, Fault};
+use crate::format::envelope::{self, Body};
+use crate::format::pointer::{Block, Pointer};
 use crate::model::StoredBatch;
 use crate::model::batch::{BatchBuilder, HEADER_BYTES};
-use crate::storage::error::{Area, StorageError};
-use crate::storage::fault::{self, Fault};
-use crate::storage::format::envelope::{self, Body};
-use crate::storage::format::pointer::{Block, Pointer};
 
 /// Reads payload files. Create the reader before the RocksDB iterator, snapshot or lookup that yields the pointers, and
 /// drop it soon, because it delays the deletion of reclaimed files.
-pub(in crate::storage) struct PayloadReader<'a> {
+pub(crate) struct PayloadReader<'a> {
     files: &'a PayloadFiles,
     /// The database that holds the pointers.
     area: Area,

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use super::references::Reference;
 use super::{PayloadFiles, file};
-use crate::storage::background::StopSignal;
-use crate::storage::error::StorageError;
-use crate::storage::log::LogDb;
-use crate::storage::metric_names as names;
-use crate::storage::state::StateDb;
+use crate::background::StopSignal;
+use crate::error::StorageError;
+use crate::log::LogDb;
+use crate::metric_names as names;
+use crate::state::StateDb;
 
 /// Time per pass for rescans that find no new garbage. The next pass continues with the other files.
 const FRUITLESS_SCAN_TIME_LIMIT: Duration = Duration::from_millis(100);
@@ -27,7 +27,7 @@ const SAMPLES_MAX: usize = 4;
 
 /// Limits on the garbage that may remain, and on the work to remove it.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::storage) struct GarbageLimits {
+pub(crate) struct GarbageLimits {
     pub ratio_max: f64,
     pub bytes_min: u64,
     /// Maximum number of live bytes that a pass rewrites.
@@ -55,7 +55,7 @@ struct Candidate {
 
 /// State that is kept between passes. None of it is persisted.
 #[derive(Default)]
-pub(in crate::storage) struct PayloadReclaim {
+pub(crate) struct PayloadReclaim {
     usage: BTreeMap<u64, Usage>,
     /// The number and size of the newest file at the previous pass.
     newest: Option<(u64, u64)>,

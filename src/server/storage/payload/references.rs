@@ -6,17 +6,17 @@
 use rocksdb::{ReadOptions, WriteBatch};
 
 use super::file;
+use crate::engine;
+use crate::error::{Area, StorageError};
+use crate::format::envelope::{self, Body};
+use crate::format::record::{corrupt, put_varint, take_varint, unframe};
+use crate::keys::{self, Key};
 use crate::model::{Sequence, ShardId};
-use crate::storage::engine;
-use crate::storage::error::{Area, StorageError};
-use crate::storage::format::envelope::{self, Body};
-use crate::storage::format::record::{corrupt, put_varint, take_varint, unframe};
-use crate::storage::keys::{self, Key};
-use crate::storage::shared::read_error;
-use crate::storage::state::StateDb;
+use crate::shared::read_error;
+use crate::state::StateDb;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::storage) struct Reference {
+pub(crate) struct Reference {
     pub file: u64,
     pub offset: u64,
     pub shard: ShardId,
@@ -122,7 +122,7 @@ impl StateDb {
     }
 
     /// Verifies at startup that no file with references is missing or truncated. Costs one seek per file.
-    pub(in crate::storage) fn check_payload_files(&self) -> Result<(), StorageError> {
+    pub(crate) fn check_payload_files(&self) -> Result<(), StorageError> {
         let sizes = self.0.payload.sizes();
         let (from, to) = keys::all_references();
         let mut options = ReadOptions::default();

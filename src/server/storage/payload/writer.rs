@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{PayloadFile, PayloadFiles, SyncedBody, file};
-use crate::storage::datadir::create::make_dir;
-use crate::storage::datadir::identity::{self, FORMAT_FILE, FORMAT_VERSION};
+use crate::datadir::create::make_dir;
+use crate::datadir::identity::{self, FORMAT_FILE, FORMAT_VERSION};
 
 /// A file is rewritten as a whole, so it must be much smaller than the budget of a reclamation pass.
 const FILE_BYTES_MAX: u64 = 256 << 20;

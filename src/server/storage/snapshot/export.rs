@@ -12,16 +12,16 @@ use rocksdb::{ColumnFamily, ReadOptions};
 
 use super::pieces::{Chunk, Chunker, Digest, ExportRange, Family, Piece};
 use super::stage::StageError;
+use crate::engine;
+use crate::error::{Area, StorageError};
+use crate::format::envelope;
+use crate::format::record::{Layout, corrupt, take_u64, unframe, unframe_any};
+use crate::keys::{self, Key, KeyRange};
 use crate::model::{GroupId, LogIndex, Sequence, ShardId};
-use crate::storage::engine;
-use crate::storage::error::{Area, StorageError};
-use crate::storage::format::envelope;
-use crate::storage::format::record::{Layout, corrupt, take_u64, unframe, unframe_any};
-use crate::storage::keys::{self, Key, KeyRange};
-use crate::storage::payload::PayloadReader;
-use crate::storage::shared::read_error;
-use crate::storage::state::StateDb;
-use crate::storage::state::floors::{FloorPin, FloorTable, Floors};
+use crate::payload::PayloadReader;
+use crate::shared::read_error;
+use crate::state::StateDb;
+use crate::state::floors::{FloorPin, FloorTable, Floors};
 
 /// The totals of a completed snapshot export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

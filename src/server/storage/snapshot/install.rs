@@ -31,13 +31,13 @@ use super::export::ExportedShards;
 use super::pieces::{ExportPosition, ExportRange, Family};
 use super::stage::{INCOMING_DIR, INSTALL_FILE, StagedGroup, remove_dir};
 use super::staged_file::{hex, unhex};
+use crate::datadir::identity;
+use crate::error::{Area, StorageError};
+use crate::keys::KeyRange;
 use crate::machine::port::ShardSink as _;
 use crate::model::{GroupId, LogIndex, Sequence, ShardId};
-use crate::storage::datadir::identity;
-use crate::storage::error::{Area, StorageError};
-use crate::storage::keys::KeyRange;
-use crate::storage::state::StateDb;
-use crate::storage::state::floors::Floors;
+use crate::state::StateDb;
+use crate::state::floors::Floors;
 
 /// Stored in place of a group's Raft metadata while its old state is deleted and the snapshot is not fully installed.
 const INSTALLING: &[u8] = b"installing";

@@ -9,7 +9,7 @@
 use bytes::{Buf as _, Bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use crate::storage::format::record::{put_varint, take_varint};
+use crate::format::record::{put_varint, take_varint};
 
 /// Target size of a snapshot chunk.
 pub const PIECE_BYTES: usize = 512 << 10;

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use super::export::ExportedShards;
 use super::pieces::{ExportPosition, ExportRange, intersect_ranges, merge_ranges};
 use super::staged_file::{CheckedPiece, StagedFile, TOC_SUFFIX, TableOptions, TableWriter, is_intact};
+use crate::datadir::identity;
 use crate::model::{GroupId, ShardId};
-use crate::storage::datadir::identity;
-use crate::storage::state::StateDb;
+use crate::state::StateDb;
 
 pub(crate) const INCOMING_DIR: &str = "incoming";
 pub(crate) const INSTALL_FILE: &str = "INSTALL";

@@ -13,8 +13,8 @@ use rocksdb::{DBCompressionType, Options, SstFileWriter};
 use super::export::{ExportedShards, check};
 use super::pieces::{Digest, ExportPosition, Family, take_record};
 use super::stage::{StageError, io_error};
+use crate::datadir::identity;
 use crate::model::GroupId;
-use crate::storage::datadir::identity;
 
 pub(crate) const TOC_SUFFIX: &str = ".toc";
 /// Target size of a received snapshot file, for the index and for batches. The size is limited because a crash loses

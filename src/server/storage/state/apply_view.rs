@@ -13,10 +13,10 @@ use rocksdb::{DBRawIterator, ReadOptions};
 use super::StateDb;
 use super::cursor::BatchCursor;
 use super::read::decode_posting;
+use crate::format::envelope;
+use crate::keys::{self, Key};
 use crate::machine::port::{Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
-use crate::storage::format::envelope;
-use crate::storage::keys::{self, Key};
 
 /// Maximum number of deleted keys that a seek with the shared iterator may skip. That iterator is not bounded to one
 /// subject, so it could run into the tombstones of any number of other subjects. At the limit, the lookup is repeated

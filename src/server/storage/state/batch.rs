@@ -5,15 +5,15 @@ use rocksdb::WriteBatch;
 
 use super::StateDb;
 use super::floors::Floors;
+use crate::format::envelope;
+use crate::format::offsets;
+use crate::format::pointer::Pointer;
+use crate::format::record::frame_into;
+use crate::keys::{self, Key, KeyRange};
 use crate::machine::port::{Location, MetaKind, ShardSink, TimerKind};
 use crate::model::{GroupId, LogIndex, Sequence, ShardId, StoredBatch, TimeUs};
-use crate::storage::format::envelope;
-use crate::storage::format::offsets;
-use crate::storage::format::pointer::Pointer;
-use crate::storage::format::record::frame_into;
-use crate::storage::keys::{self, Key, KeyRange};
-use crate::storage::payload::SyncedBody;
-use crate::storage::payload::references::Reference;
+use crate::payload::SyncedBody;
+use crate::payload::references::Reference;
 
 /// A change to the in-memory state, applied in order once the batch has been written.
 pub(crate) enum Effect {

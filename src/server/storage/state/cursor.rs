@@ -3,12 +3,12 @@
 use rocksdb::{DBRawIterator, ReadOptions};
 
 use super::StateDb;
+use crate::error::{Area, StorageError};
+use crate::format::envelope::{self, Body};
+use crate::keys;
 use crate::model::{ShardId, StoredBatch};
-use crate::storage::error::{Area, StorageError};
-use crate::storage::format::envelope::{self, Body};
-use crate::storage::keys;
-use crate::storage::payload::PayloadReader;
-use crate::storage::shared::read_error;
+use crate::payload::PayloadReader;
+use crate::shared::read_error;
 
 /// Bounds for the readahead size. Many disks need large reads to reach full throughput.
 const READ_MIN: usize = 64 << 10;

@@ -7,11 +7,11 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
 use super::StateDb;
-use crate::storage::engine;
-use crate::storage::error::StorageError;
-use crate::storage::format::record::frame;
-use crate::storage::keys::Key;
-use crate::storage::metric_names as names;
+use crate::engine;
+use crate::error::StorageError;
+use crate::format::record::frame;
+use crate::keys::Key;
+use crate::metric_names as names;
 
 /// Factor by which the flush interval grows while fewer than `flush_min_bytes` are unflushed. Each flush creates a
 /// file, and postponing a small flush keeps only a small part of the log from being purged.
@@ -25,7 +25,7 @@ struct Signal {
 }
 
 /// Tracks unflushed writes, decides when a flush is due, and serializes flushes.
-pub(in crate::storage) struct FlushControl {
+pub(crate) struct FlushControl {
     /// Bytes written since the last flush started.
     dirty_bytes: AtomicUsize,
     /// A flush is requested when this many bytes are unflushed.

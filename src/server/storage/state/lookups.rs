@@ -6,14 +6,14 @@ use rocksdb::{DBRawIterator, ReadOptions};
 
 use super::StateDb;
 use super::cursor::BatchCursor;
+use crate::error::{Area, StorageError};
+use crate::format::envelope::{self, Body};
+use crate::format::offsets;
+use crate::format::record::{corrupt, unframe};
+use crate::keys::{self, Key};
 use crate::model::batch::{BatchBuilder, Codec};
 use crate::model::{Sequence, ShardId, TimeUs};
-use crate::storage::error::{Area, StorageError};
-use crate::storage::format::envelope::{self, Body};
-use crate::storage::format::offsets;
-use crate::storage::format::record::{corrupt, unframe};
-use crate::storage::keys::{self, Key};
-use crate::storage::shared::read_error;
+use crate::shared::read_error;
 
 /// A series of message lookups in one shard. Each method opens its iterator on its first call, and keeps seeing the
 /// shard as it was then. Corruption is returned as an error, but is not added to the store's corruption reports.

@@ -6,12 +6,12 @@ use std::time::Instant;
 use rocksdb::{DBRawIterator, ReadOptions};
 
 use super::StateDb;
+use crate::error::{Area, StorageError};
+use crate::format::offsets;
+use crate::format::record::{corrupt, unframe};
+use crate::keys::{self, Key};
 use crate::model::{FilterSet, Sequence, ShardId};
-use crate::storage::error::{Area, StorageError};
-use crate::storage::format::offsets;
-use crate::storage::format::record::{corrupt, unframe};
-use crate::storage::keys::{self, Key};
-use crate::storage::shared::read_error;
+use crate::shared::read_error;
 
 /// The result of [`StateDb::next_match`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

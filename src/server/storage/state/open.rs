@@ -19,23 +19,23 @@ use rocksdb::{Cache, DB};
 use super::floors::{DurableFloors, FloorTracker};
 use super::flush::FlushControl;
 use super::{Garbage, StateDb, StateInner};
+use crate::datadir::lock::DirLock;
+use crate::engine::{self, OpenMode};
+use crate::error::{Area, FOLDER_MISSING, OpenError};
+use crate::fault::{self, Fault};
+use crate::format::record::{take_u64, unframe};
+use crate::keys::Key;
+use crate::log::LogState;
+use crate::metric_names;
 use crate::model::{GroupId, LogIndex};
-use crate::storage::datadir::lock::DirLock;
-use crate::storage::engine::{self, OpenMode};
-use crate::storage::error::{Area, FOLDER_MISSING, OpenError};
-use crate::storage::fault::{self, Fault};
-use crate::storage::format::record::{take_u64, unframe};
-use crate::storage::keys::Key;
-use crate::storage::log::LogState;
-use crate::storage::metric_names;
-use crate::storage::options::StoreOptions;
-use crate::storage::payload::PayloadFiles;
-use crate::storage::shared::Shared;
-use crate::storage::snapshot::stage::{INCOMING_DIR, INSTALL_FILE};
-use crate::storage::space::SpaceMeter;
+use crate::options::StoreOptions;
+use crate::payload::PayloadFiles;
+use crate::shared::Shared;
+use crate::snapshot::stage::{INCOMING_DIR, INSTALL_FILE};
+use crate::space::SpaceMeter;
 
 /// Opens `state/`. `logs` holds the log state of every group on this node.
-pub(in crate::storage) fn open(
+pub(crate) fn open(
     opts: &StoreOptions,
     logs: &BTreeMap<GroupId, LogState>,
     cache: &Cache,

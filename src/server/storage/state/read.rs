@@ -6,14 +6,14 @@ use bytes::Bytes;
 use rocksdb::ReadOptions;
 
 use super::StateDb;
+use crate::error::{Area, StorageError};
+use crate::format::envelope;
+use crate::format::offsets;
+use crate::format::record::{corrupt, take_u64, unframe};
+use crate::keys::{self, Key, KeyRange};
 use crate::machine::port::{MetaKind, Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
-use crate::storage::error::{Area, StorageError};
-use crate::storage::format::envelope;
-use crate::storage::format::offsets;
-use crate::storage::format::record::{corrupt, take_u64, unframe};
-use crate::storage::keys::{self, Key, KeyRange};
-use crate::storage::shared::read_error;
+use crate::shared::read_error;
 
 /// Number of bytes that a `BatchScan` reads at a time.
 const CHUNK_BYTES: usize = 1 << 20;

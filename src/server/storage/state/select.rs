@@ -11,14 +11,14 @@ use rocksdb::{DBRawIterator, ReadOptions};
 use super::StateDb;
 use super::cursor::BatchCursor;
 use super::next_match::next_of;
+use crate::error::{Area, StorageError};
+use crate::format::envelope::{self, Body};
+use crate::format::pointer::{Block, Pointer};
+use crate::format::record::corrupt;
+use crate::keys;
 use crate::model::batch::{BatchBuilder, Codec, select_few};
 use crate::model::{FilterSet, Sequence, ShardId, StoredBatch};
-use crate::storage::error::{Area, StorageError};
-use crate::storage::format::envelope::{self, Body};
-use crate::storage::format::pointer::{Block, Pointer};
-use crate::storage::format::record::corrupt;
-use crate::storage::keys;
-use crate::storage::payload::PayloadReader;
+use crate::payload::PayloadReader;
 
 /// Maximum number of literal filters for which the subject index is used.
 const INDEXED_FILTERS_MAX: usize = 16;

@@ -112,7 +112,7 @@ pub fn is_excessive(spec: &v1::StreamSpec, batch: &Bytes, instructions: Option<&
 
 /// Returns the work of applying one batch of a log entry, including its publish conditions, TTLs, schedules and
 /// rollups.
-pub(in crate::broker) fn of_item(spec: &v1::StreamSpec, item: &pb::PublishItem) -> u32 {
+pub(crate) fn of_item(spec: &v1::StreamSpec, item: &pb::PublishItem) -> u32 {
     let instructions = item.instructions.as_ref();
     let records = match item.work {
         0 => {

@@ -4,10 +4,10 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::{PendingBatch, Worker};
-use crate::broker::error::PublishError;
-use crate::broker::publish::ingest::work;
+use crate::error::PublishError;
 use crate::model::batch::BatchHeader;
 use crate::model::limits::{ENTRY_ITEMS_MAX, ENTRY_WORK_MAX, IN_FLIGHT_WORK_MAX};
+use crate::publish::ingest::work;
 use crate::wire::internal as pb;
 
 /// Batches are added to a log entry until it reaches this size. A single batch may be larger.

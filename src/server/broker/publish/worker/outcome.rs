@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, Worker};
 use crate::base::RetryClass;
-use crate::broker::error::{PublishError, Reachability};
-use crate::broker::publish::ingest::{Outcome, send_outcome};
+use crate::error::{PublishError, Reachability};
 use crate::machine::{ItemOutcome, PublishRejection};
+use crate::publish::ingest::{Outcome, send_outcome};
 use crate::raft::ProposeError;
 
 impl Worker {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::damaged;
-use crate::broker::error::ReadError;
+use crate::error::ReadError;
 use crate::model::batch::{BatchView, RecordView};
 use crate::model::{Sequence, Term, TimeUs};
 

@@ -2,7 +2,7 @@
 
 use super::{FILL_BYTES_MIN, Prefetched, Scan, ShardReader, Source, storage};
 use crate::base::blocking::run_blocking;
-use crate::broker::error::ReadError;
+use crate::error::ReadError;
 use crate::model::Sequence;
 
 impl ShardReader {

@@ -5,7 +5,7 @@
 //! instead.
 
 use super::{ShardReader, Source};
-use crate::broker::error::ReadError;
+use crate::error::ReadError;
 use crate::model::Sequence;
 
 impl ShardReader {

@@ -1,7 +1,7 @@
 //! Slices a batch to the records that a reader requested.
 
 use super::{Delivery, Prefetched, ShardReader, damaged};
-use crate::broker::error::ReadError;
+use crate::error::ReadError;
 use crate::model::Sequence;
 use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES};
 use crate::model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::broker::ShardSource;
-use crate::broker::read::remote::RemoteShard;
+use crate::ShardSource;
 use crate::model::ShardId;
 use crate::raft::{Groups, Positions, ShardHandle};
+use crate::read::remote::RemoteShard;
 
 pub(super) enum Source {
     /// The local replica.

@@ -1,7 +1,7 @@
 //! Reads batches in their stored form, for mirrors.
 
 use super::{ShardReader, Source, replica_unavailable};
-use crate::broker::error::ReadError;
+use crate::error::ReadError;
 use crate::machine::Epochs;
 use crate::model::{Sequence, StoredBatch};
 
@@ -10,7 +10,7 @@ impl ShardReader {
     ///
     /// Returns the batches with the offsets of their deleted records, the shard's writer epochs, and the sequence up to
     /// which those epochs are known (exclusive).
-    pub(in crate::broker) async fn read_stored(
+    pub(crate) async fn read_stored(
         &mut self,
         floor: Sequence,
     ) -> Result<(Vec<(StoredBatch, Vec<u32>)>, Epochs, Sequence), ReadError> {

@@ -8,12 +8,12 @@
 use prost::Message as _;
 
 use super::{ShardReader, Source, Step, damaged, storage};
-use crate::broker::error::ReadError;
-use crate::broker::read::lookup::replica_unavailable;
 use crate::control::view::{ShardPlace, StreamView};
+use crate::error::ReadError;
 use crate::model::batch::RecordView;
 use crate::model::instruction::is_removal;
 use crate::model::{Sequence, ShardId};
+use crate::read::lookup::replica_unavailable;
 use crate::storage::StateDb;
 use crate::wire::internal as pb;
 
@@ -74,7 +74,7 @@ impl Plan {
 
 /// Returns the highest sequence of any expired key-value delete marker in the local replica, or 0. The value is written
 /// atomically with the expiry. It therefore covers every expired marker that a reader found missing before this call.
-pub(in crate::broker) fn expired_marker(state: &StateDb, shard: ShardId) -> Result<u64, ReadError> {
+pub(crate) fn expired_marker(state: &StateDb, shard: ShardId) -> Result<u64, ReadError> {
     let (_, record) = state
         .shard_record(shard)
         .map_err(storage)?
@@ -161,7 +161,7 @@ impl ShardReader {
     }
 
     /// Returns the highest sequence of an expired delete marker as of the last read, or 0 if there is none.
-    pub(in crate::broker) fn last_expired_marker(&self) -> Result<u64, ReadError> {
+    pub(crate) fn last_expired_marker(&self) -> Result<u64, ReadError> {
         match &self.source {
             Source::Local { shared, groups } => expired_marker(groups.state(), shared.shard),
             Source::Remote(remote) => Ok(remote.expired_marker()),

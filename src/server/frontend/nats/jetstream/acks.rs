@@ -18,7 +18,7 @@ use super::api::Account;
 use super::json::to_nanos;
 use crate::base::RetryClass;
 use crate::bus::Message;
-use crate::frontend::nats::client::Rejection;
+use crate::nats::client::Rejection;
 use crate::service::{BoundConsumer, ServiceError};
 use crate::wire::v1::{self, AckKind};
 

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use super::delivery::Pull;
 use super::error::{ApiError, ApiResult};
 use super::json::{Unknown, parse, reject_unknown};
-use crate::frontend::nats::Nats;
-use crate::frontend::nats::access::Access;
-use crate::frontend::nats::headers::HeaderBlock;
+use crate::nats::Nats;
+use crate::nats::access::Access;
+use crate::nats::headers::HeaderBlock;
 use crate::service::{RequestContext, Service, ServiceError, StreamView};
 
 pub(super) struct Request {
@@ -61,7 +61,7 @@ impl ListRequest {
 
 /// One namespace, as a user sees it.
 #[derive(Clone, Copy)]
-pub(in crate::frontend::nats) struct Account<'a> {
+pub(in crate::nats) struct Account<'a> {
     pub nats: &'a Arc<Nats>,
     pub access: &'a Access,
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::api::Account;
 use super::error::{ApiError, ApiResult};
 use super::json::{Unknown, format_time, parse, parse_time, reject_unknown};
-use crate::frontend::nats::headers::HeaderBlock;
+use crate::nats::headers::HeaderBlock;
 use crate::service::require_one_shard;
 use crate::wire::v1::{self, get_request::By};
 

@@ -7,8 +7,8 @@ use super::error::{ApiError, ApiResult};
 use super::json::{parse, parse_time};
 use super::stream_config::StreamConfig;
 use crate::base::reason;
-use crate::frontend::nats::headers;
 use crate::model::instruction::TTL;
+use crate::nats::headers;
 use crate::service::{Imported, ImportedConsumer, Permission, RequestContext, Service, ServiceError};
 use crate::wire::v1::{self, import_nats_request::Content};
 

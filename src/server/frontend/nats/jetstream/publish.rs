@@ -13,10 +13,10 @@ use super::stream_config::StreamConfig;
 use crate::base::metric_names::NATS_REJECTED_PUBLISHES_TOTAL;
 use crate::base::reason;
 use crate::bus::Message;
-use crate::frontend::nats::headers::{self, HeaderBlock};
 use crate::model::StreamId;
 use crate::model::instruction::TTL;
 use crate::model::rollup::ROLLUP;
+use crate::nats::headers::{self, HeaderBlock};
 use crate::service::{Append, Receipt, ServiceError, StreamView};
 use crate::wire::v1;
 
@@ -31,7 +31,7 @@ const REJECTED_HEADERS: [&str; 5] = [
     "Nats-Required-Api-Level",
 ];
 
-pub(in crate::frontend::nats) struct PublishReceipt {
+pub(in crate::nats) struct PublishReceipt {
     caller: Arc<Caller>,
     /// Empty if the client needs no ack.
     reply: Box<str>,

@@ -10,8 +10,8 @@ use tokio::time::timeout;
 use super::delivery::{Handle, Key, Owner};
 use super::json::OVERRIDES_KEY;
 use crate::bus::{Interest, Message, NODE_NAMESPACE, Publisher, Subscriber, Subscription};
-use crate::frontend::nats::Nats;
-use crate::frontend::nats::headers::HeaderBlock;
+use crate::nats::Nats;
+use crate::nats::headers::HeaderBlock;
 
 const SYNC_SUBJECT: &str = "sync";
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ impl Nats {
 /// The running push consumers, with the ID and revision at which each was started.
 type Running = BTreeMap<Key, ((u64, u64), Arc<Handle>)>;
 
-pub(in crate::frontend::nats) async fn supervise(nats: Arc<Nats>) {
+pub(in crate::nats) async fn supervise(nats: Arc<Nats>) {
     let (_subscription, mut requests) = nats.subscribe_node(SYNC_SUBJECT);
     let (mut running, mut replies) = (Running::new(), Vec::new());
     loop {

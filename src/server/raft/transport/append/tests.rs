@@ -9,7 +9,7 @@ use super::super::outbox::{Frames, Outbox};
 use super::super::session::Session;
 use super::*;
 use crate::model::{GroupId, NodeId, ReplicaId};
-use crate::raft::types::{Entry, LeaderId, Vote};
+use crate::types::{Entry, LeaderId, Vote};
 
 const GROUP: GroupId = GroupId::new(7);
 

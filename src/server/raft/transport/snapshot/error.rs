@@ -7,14 +7,14 @@ use tokio::task::JoinError;
 
 use super::send::ROUNDS_MAX;
 use crate::model::{GroupId, NodeId, ShardId};
-use crate::raft::transport::error::{ConnectError, GrpcError, ReplicaError, SessionError};
-use crate::raft::transport::handshake::HandshakeError;
-use crate::raft::types::LogId;
 use crate::storage::StageError;
+use crate::transport::error::{ConnectError, GrpcError, ReplicaError, SessionError};
+use crate::transport::handshake::HandshakeError;
+use crate::types::LogId;
 
 /// Error returned when a snapshot cannot be sent. openraft retries the transfer.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::raft) enum SendError {
+pub(crate) enum SendError {
     #[error("the snapshot has no view of the state")]
     NoView,
     #[error("the snapshot is empty")]
@@ -93,7 +93,7 @@ pub(super) enum ReceiveError {
 
 /// Error returned when an inbound snapshot does not fit on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(in crate::raft) enum NoSpace {
+pub(crate) enum NoSpace {
     #[error("not enough disk space: the snapshot needs {needed} bytes, but only {available} are available")]
     Insufficient { needed: u64, available: u64 },
     /// The group's snapshot was recently rejected because it did not fit on disk, and it is too early to compute the required

@@ -17,19 +17,19 @@ use tonic::{Status, Streaming};
 use super::error::{NoSpace, ReceiveError};
 use super::progress::{SnapshotDirection, SnapshotPhase, Transfer};
 use super::send::{KEEPALIVE_INTERVAL, ROUNDS_MAX};
+use crate::Groups;
 use crate::base::blocking::{BlockingWorker, run_blocking};
 use crate::base::metric_names as names;
+use crate::codec::{log_id_from_pb, stored_membership_from_pb, vote_from_pb, vote_to_pb};
 use crate::model::{GroupId, ReplicaId, Sequence, ShardId};
-use crate::raft::Groups;
-use crate::raft::codec::{log_id_from_pb, stored_membership_from_pb, vote_from_pb, vote_to_pb};
-use crate::raft::state_machine::snapshot::GroupSnapshot;
-use crate::raft::transport::dispatch::{RaftHandle, Replicas as _};
-use crate::raft::transport::error::{GrpcError, ReplicaError};
-use crate::raft::transport::handshake::{HandshakeError, ServerHandshake, rejection};
-use crate::raft::transport::server::{PeerServer, ServerInner};
+use crate::state_machine::snapshot::GroupSnapshot;
 use crate::storage::{
     Comparison, Digest, ExportPosition, ExportRange, Finish, Floors, Piece, StageError, StagedGroup, Staging,
 };
+use crate::transport::dispatch::{RaftHandle, Replicas as _};
+use crate::transport::error::{GrpcError, ReplicaError};
+use crate::transport::handshake::{HandshakeError, ServerHandshake, rejection};
+use crate::transport::server::{PeerServer, ServerInner};
 use crate::wire::internal as pb;
 use pb::snapshot_frame::Kind;
 
@@ -73,7 +73,7 @@ impl Responder {
 
 impl PeerServer {
     /// Spawns a task that receives a snapshot, and returns the stream of responses.
-    pub(in crate::raft) fn receive_snapshot(
+    pub(crate) fn receive_snapshot(
         &self,
         inbound: Frames,
         permit: OwnedSemaphorePermit,
@@ -461,8 +461,8 @@ async fn with_keepalive<T>(
 
 async fn install(
     raft: &RaftHandle,
-    vote: crate::raft::types::Vote,
-    snapshot: Snapshot<crate::raft::types::LeaderId, u64, openraft::impls::EmptyNode, GroupSnapshot>,
+    vote: crate::types::Vote,
+    snapshot: Snapshot<crate::types::LeaderId, u64, openraft::impls::EmptyNode, GroupSnapshot>,
 ) -> Result<pb::SnapshotDone, ReceiveError> {
     let installed = raft
         .install_full_snapshot(vote, snapshot)

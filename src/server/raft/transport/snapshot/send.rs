@@ -14,15 +14,15 @@ use super::error::SendError;
 use super::progress::{RateLimiter, SnapshotDirection, SnapshotPhase, Transfer};
 use crate::base::blocking::await_thread;
 use crate::base::metric_names as names;
+use crate::codec::{log_id_to_pb, stored_membership_to_pb, vote_from_pb, vote_to_pb};
 use crate::model::ReplicaId;
-use crate::raft::codec::{log_id_to_pb, stored_membership_to_pb, vote_from_pb, vote_to_pb};
-use crate::raft::state_machine::snapshot::{Content, ExportItem, GroupSnapshot, PinnedView};
-use crate::raft::transport::error::{GrpcError, SessionError};
-use crate::raft::transport::handshake::{ClientHandshake, rejection};
-use crate::raft::transport::network::PeerConnection;
-use crate::raft::transport::peers::{FRAME_BYTES_LIMIT, Peers};
-use crate::raft::types::{LeaderId, LogId, Vote};
+use crate::state_machine::snapshot::{Content, ExportItem, GroupSnapshot, PinnedView};
 use crate::storage::{ExportPosition, ExportRange};
+use crate::transport::error::{GrpcError, SessionError};
+use crate::transport::handshake::{ClientHandshake, rejection};
+use crate::transport::network::PeerConnection;
+use crate::transport::peers::{FRAME_BYTES_LIMIT, Peers};
+use crate::types::{LeaderId, LogId, Vote};
 use crate::wire::internal as pb;
 use pb::peer_client::PeerClient;
 use pb::snapshot_frame::Kind;
@@ -86,7 +86,7 @@ impl Sender {
 
 impl PeerConnection {
     /// Sends a snapshot, waits until it is installed, and returns the receiver's vote. This method is cancel safe.
-    pub(in crate::raft) async fn send_snapshot(
+    pub(crate) async fn send_snapshot(
         &self,
         vote: Vote,
         snapshot: Snapshot<LeaderId, u64, EmptyNode, GroupSnapshot>,

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use self::page::Page;
 use super::streams::check_request_id;
+use crate::access::Denials;
+use crate::admission::Admission;
 use crate::base::reason;
 use crate::control::Control;
 use crate::control::view::AccessView;
 use crate::model::access::{AUDIT_STREAM, SYSTEM_NAMESPACE, check_user_name};
-use crate::service::access::Denials;
-use crate::service::admission::Admission;
-use crate::service::namespace_quota::NamespaceQuotas;
-use crate::service::{Permission, RequestContext, ServiceError};
+use crate::namespace_quota::NamespaceQuotas;
 use crate::wire::access::redacted;
 use crate::wire::internal::meta_command::Op;
 use crate::wire::{internal as pb, v1};
+use crate::{Permission, RequestContext, ServiceError};
 
 /// Maximum time that a change of the mode waits for the audit stream to be created.
 const AUDIT_STREAM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +38,7 @@ pub struct AccessHandler {
 
 impl AccessHandler {
     /// Creates the handler, and offers this node's denials to the access reports of all nodes.
-    pub(in crate::service) fn new(
+    pub(crate) fn new(
         control: Arc<Control>,
         admission: Arc<Admission>,
         namespace_quota: Arc<NamespaceQuotas>,

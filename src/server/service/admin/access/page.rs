@@ -2,8 +2,8 @@
 
 use prost::Message;
 
+use crate::ServiceError;
 use crate::base::reason;
-use crate::service::ServiceError;
 
 const PAGE_SIZE_DEFAULT: u32 = 100;
 const PAGE_SIZE_MAX: u32 = 1_000;

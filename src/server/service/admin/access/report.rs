@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
+use crate::access::add_subject;
 use crate::control::view::{AccessView, UserView};
 use crate::model::access::{ANONYMOUS, ROLE_ADMIN, check_user_name, split_user_name};
 use crate::model::subject::Filter;
-use crate::service::access::add_subject;
 use crate::wire::access::{Grant, grant_command, role_command};
 use crate::wire::{internal as pb, v1};
 

@@ -13,6 +13,7 @@ use prost::Message;
 
 use super::piece::encode_piece;
 use super::{BackupHandler, bad_request};
+use crate::access::Rate;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::ReadError;
@@ -21,12 +22,11 @@ use crate::broker::read::reader::FILL_BYTES;
 use crate::broker::{Broker, Consistency, ShardAccess};
 use crate::control::view::StreamView;
 use crate::model::Sequence;
-use crate::service::access::Rate;
-use crate::service::resolver::check_not_restoring;
-use crate::service::{Permission, RequestContext, ServiceError, Subjects};
+use crate::resolver::check_not_restoring;
 use crate::wire::internal::ExportPhase;
 use crate::wire::internal::shard_piece::Content;
 use crate::wire::{internal as pb, v1};
+use crate::{Permission, RequestContext, ServiceError, Subjects};
 
 /// Maximum number of batches whose deletions are in one piece.
 const DELETED_BATCHES_MAX: usize = 4_096;

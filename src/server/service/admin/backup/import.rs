@@ -8,9 +8,9 @@ use crate::broker::read::reader::{FILL_BYTES, Step};
 use crate::broker::{Consistency, ShardAccess};
 use crate::model::Sequence;
 use crate::model::batch::{BatchBuilder, Codec, RecordFields, erased_batch};
-use crate::service::{RequestContext, ServiceError, require_one_shard};
 use crate::wire::internal::shard_piece::Content;
 use crate::wire::{internal as pb, v1};
+use crate::{RequestContext, ServiceError, require_one_shard};
 
 const RANGE_SEQUENCES_MAX: u64 = 1_000_000;
 /// A batch has one append time, so only messages within this time share a batch.

@@ -2,7 +2,7 @@
 //! runs. See `docs/internals/backup.md`.
 
 mod export;
-pub(in crate::service) mod import;
+pub(crate) mod import;
 mod piece;
 mod proposed_tails;
 mod restore;
@@ -13,16 +13,16 @@ use prost::Message;
 
 use self::proposed_tails::ProposedTails;
 use super::streams::{StreamHandler, check_request_id};
+use crate::admission::Admission;
 use crate::base::reason;
 use crate::broker::Broker;
+use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
 use crate::control::view::StreamView;
 use crate::machine::meta::is_backup_overdue;
-use crate::service::admission::Admission;
-use crate::service::consume::directory::ConsumerDirectory;
-use crate::service::topology::Topology;
-use crate::service::{NamespaceQuotas, Permission, RequestContext, ServiceError};
+use crate::topology::Topology;
 use crate::wire::v1;
+use crate::{NamespaceQuotas, Permission, RequestContext, ServiceError};
 
 /// The feature level that backups and restores need.
 const FEATURE_LEVEL: u32 = 3;
@@ -31,14 +31,14 @@ const USER_PAGE_BYTES: usize = 2 << 20;
 
 /// Handles requests that back up and restore streams.
 pub struct BackupHandler {
-    pub(in crate::service) broker: Arc<Broker>,
-    pub(in crate::service) control: Arc<Control>,
-    pub(in crate::service) admission: Arc<Admission>,
-    pub(in crate::service) streams: Arc<StreamHandler>,
-    pub(in crate::service) directory: Arc<ConsumerDirectory>,
-    pub(in crate::service) namespace_quota: Arc<NamespaceQuotas>,
-    pub(in crate::service) topology: Arc<Topology>,
-    pub(in crate::service) proposed_tails: ProposedTails,
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) control: Arc<Control>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) streams: Arc<StreamHandler>,
+    pub(crate) directory: Arc<ConsumerDirectory>,
+    pub(crate) namespace_quota: Arc<NamespaceQuotas>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) proposed_tails: ProposedTails,
 }
 
 fn bad_request(message: impl Into<String>) -> ServiceError {

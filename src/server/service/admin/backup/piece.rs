@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use prost::Message;
 
+use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::mirror::stored_count;
 use crate::broker::publish::instructions::for_stored_batch;
@@ -13,7 +14,6 @@ use crate::control::view::StreamView;
 use crate::model::OF_SCHEDULE;
 use crate::model::batch::{BatchError, BatchView};
 use crate::model::limits::ENTRY_BYTES_MAX;
-use crate::service::ServiceError;
 use crate::wire::internal as pb;
 use crate::wire::internal::shard_piece::Content;
 

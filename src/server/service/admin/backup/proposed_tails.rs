@@ -15,7 +15,7 @@ pub(super) type ProposedTail = watch::Sender<u64>;
 
 /// The proposed tails of the shards that have calls in progress on this node.
 #[derive(Default)]
-pub(in crate::service) struct ProposedTails(Mutex<HashMap<ShardId, Weak<ProposedTail>>>);
+pub(crate) struct ProposedTails(Mutex<HashMap<ShardId, Weak<ProposedTail>>>);
 
 impl ProposedTails {
     /// Returns the value that the shard's concurrent calls share. It is dropped when the last of those calls ends.

@@ -9,6 +9,8 @@ use prost::Message;
 use super::piece::{PieceError, Planner, Step};
 use super::proposed_tails::ProposedTail;
 use super::{BackupHandler, bad_request};
+use crate::access::Rate;
+use crate::admin::stream_access::redact;
 use crate::base::blocking::run_blocking;
 use crate::base::reason;
 use crate::broker::error::PublishError;
@@ -19,10 +21,8 @@ use crate::broker::{Consistency, ShardAccess, namespace_or_default};
 use crate::control::view::StreamView;
 use crate::model::{Sequence, StreamId};
 use crate::raft::Positions;
-use crate::service::access::Rate;
-use crate::service::admin::stream_access::redact;
-use crate::service::{Permission, RequestContext, ServiceError, Subjects};
 use crate::wire::{internal as pb, spec, v1};
+use crate::{Permission, RequestContext, ServiceError, Subjects};
 
 const RESTORE_KEY_BYTES_MAX: usize = 1_024;
 /// Maximum size and number of the log entries that are proposed together. A larger entry is proposed alone.

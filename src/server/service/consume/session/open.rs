@@ -3,8 +3,8 @@
 use super::DeliveryHandler;
 use super::{End, In, ResolvedConsumer};
 use crate::base::reason;
-use crate::service::{Input, OPEN_TIMEOUT, RequestContext, ServiceError};
 use crate::wire::v1;
+use crate::{Input, OPEN_TIMEOUT, RequestContext, ServiceError};
 
 /// Maximum length of the name that a client reports for itself.
 const CLIENT_NAME_BYTES_MAX: usize = 128;

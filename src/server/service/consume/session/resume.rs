@@ -11,12 +11,12 @@ use futures_util::future::join_all;
 use prost::Message;
 
 use super::{DeliveryHandler, ResolvedConsumer};
+use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::ShardAccess;
+use crate::copy_id::copy_id;
 use crate::machine::Epochs;
 use crate::model::Sequence;
-use crate::service::ServiceError;
-use crate::service::copy_id::copy_id;
 use crate::wire::internal::EpochStart;
 use crate::wire::v1;
 
@@ -64,7 +64,7 @@ pub(super) async fn resolve(
 }
 
 /// Looks up the consumer of a unary request.
-pub(in crate::service::consume) async fn resolve_call(
+pub(in crate::consume) async fn resolve_call(
     handler: &DeliveryHandler,
     request: &v1::ConsumeRequest,
 ) -> Result<ResolvedConsumer, ServiceError> {
@@ -79,7 +79,7 @@ pub(in crate::service::consume) async fn resolve_call(
 
 /// Drops the acks of a unary request whose messages were lost in a failover. Returns the fields of the response that
 /// concern failovers.
-pub(in crate::service::consume) async fn prepare_call(
+pub(in crate::consume) async fn prepare_call(
     handler: &DeliveryHandler,
     consumer: &ResolvedConsumer,
     request: &mut v1::ConsumeRequest,

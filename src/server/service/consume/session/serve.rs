@@ -9,11 +9,11 @@ use tokio::time::{Instant, timeout};
 use super::isolation::Isolation;
 use super::{CHANGED, ConsumerResponse, End, Out, QUEUED_ACKS_MAX, Session, What, response};
 use crate::broker::error::ReadError;
+use crate::consume::claimer::{ClaimError, Claimer};
 use crate::model::micros;
-use crate::service::consume::claimer::{ClaimError, Claimer};
-use crate::service::{Input, drained};
 use crate::wire::internal::{self as pb, SettledKind};
 use crate::wire::v1::{self, ConsumerSharing};
+use crate::{Input, drained};
 
 /// Time limit for each request to the shard leaders after the client was sent `go_away`. The session must end even if
 /// the leaders are unreachable.

@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicBool;
 
 use tokio::sync::Mutex;
 
-use crate::service::consume::cumulative_acks::SentMessages;
+use crate::consume::cumulative_acks::SentMessages;
 
 #[derive(Default)]
 pub(super) struct ShardState {

@@ -17,11 +17,11 @@ use crate::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo, work}
 use crate::broker::publish::validate::is_larger_than_stream;
 use crate::control::view::StreamView;
 use crate::model::limits::SESSION_WINDOW_BATCHES_MAX;
-use crate::service::publish::producer_usage::consumes_sequence;
-use crate::service::publish::{PublishHandler, lost_outcome, message_acks, split};
-use crate::service::resolver::{STALE_VIEW_REASONS, check_not_restoring};
-use crate::service::{RequestContext, ServiceError};
+use crate::publish::producer_usage::consumes_sequence;
+use crate::publish::{PublishHandler, lost_outcome, message_acks, split};
+use crate::resolver::{STALE_VIEW_REASONS, check_not_restoring};
 use crate::wire::{internal as pb, v1};
+use crate::{RequestContext, ServiceError};
 
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_MESSAGES_MAX: usize = 4_096;

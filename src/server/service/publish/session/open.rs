@@ -8,12 +8,12 @@ use super::PublishHandler;
 use super::{In, Session, WINDOW_BATCHES, WINDOW_BYTES};
 use crate::base::reason;
 use crate::broker::UsedSequences;
+use crate::copy_id::copy_id;
 use crate::model::limits::BATCH_BYTES_MAX;
-use crate::service::copy_id::copy_id;
-use crate::service::publish::producer_usage::ProducerUsage;
-use crate::service::publish::rights::PublishRights;
-use crate::service::{Input, OPEN_TIMEOUT, Permission, RequestContext, ServiceError};
+use crate::publish::producer_usage::ProducerUsage;
+use crate::publish::rights::PublishRights;
 use crate::wire::v1;
+use crate::{Input, OPEN_TIMEOUT, Permission, RequestContext, ServiceError};
 
 /// Time that a new session waits to catch up with the catalog before it uses this node's current view.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);

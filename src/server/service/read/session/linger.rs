@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 
 use super::ReadHandler;
 use super::{Out, Output, end_if_stalled, response};
-use crate::service::{Input, drained};
 use crate::wire::v1;
+use crate::{Input, drained};
 
 /// The call ends after this long without a frame from the client.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

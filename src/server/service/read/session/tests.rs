@@ -1,6 +1,6 @@
 use super::*;
+use crate::SessionPermit;
 use crate::base::budget::ByteBudget;
-use crate::service::SessionPermit;
 
 #[tokio::test(start_paused = true)]
 async fn stalled_client_releases_memory_while_send_is_blocked() {

@@ -7,16 +7,16 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
+use crate::error::OpenError;
+use crate::keys::Key;
 use crate::model::{StoredBatch, Term, TimeUs};
-use crate::storage::error::OpenError;
-use crate::storage::keys::Key;
-use crate::storage::options::StoreOptions;
-use crate::storage::snapshot::stage::{INCOMING_DIR, StageError};
-use crate::storage::store::Store;
+use crate::options::StoreOptions;
+use crate::snapshot::stage::{INCOMING_DIR, StageError};
+use crate::store::Store;
 
-pub(in crate::storage) const GROUP: GroupId = GroupId::new(7);
+pub(crate) const GROUP: GroupId = GroupId::new(7);
 
-pub(in crate::storage) fn open(dir: &Path) -> Arc<Store> {
+pub(crate) fn open(dir: &Path) -> Arc<Store> {
     try_open(dir).unwrap()
 }
 
@@ -29,7 +29,7 @@ fn try_open(dir: &Path) -> Result<Arc<Store>, OpenError> {
 }
 
 /// Writes records of several kinds to each shard. Different seeds produce different contents.
-pub(in crate::storage) fn fill(store: &Store, shards: &[u64], seed: u64) {
+pub(crate) fn fill(store: &Store, shards: &[u64], seed: u64) {
     for shard in shards.iter().map(|s| ShardId::new(*s)) {
         let mut batch = store.state().batch();
         batch.put_shard(shard, GROUP, &seed.to_le_bytes());
@@ -59,7 +59,7 @@ pub(in crate::storage) fn fill(store: &Store, shards: &[u64], seed: u64) {
     store.state().flush().unwrap();
 }
 
-pub(in crate::storage) fn chunks(store: &Store) -> Vec<Bytes> {
+pub(crate) fn chunks(store: &Store) -> Vec<Bytes> {
     let mut out = Vec::new();
     let sink = |chunk: Bytes| {
         out.push(chunk);
@@ -69,7 +69,7 @@ pub(in crate::storage) fn chunks(store: &Store) -> Vec<Bytes> {
     out
 }
 
-pub(in crate::storage) fn shards_of(store: &Store) -> ExportedShards {
+pub(crate) fn shards_of(store: &Store) -> ExportedShards {
     store
         .state()
         .view_group(GROUP, |view| Ok(view.shards().clone()))
@@ -86,7 +86,7 @@ fn stage(store: &Store, from: &Store, chunks: &[Bytes]) -> Result<StagedGroup, S
     store.state().stage_group(GROUP, shards_of(from), || Ok(chunks.next()))
 }
 
-pub(in crate::storage) fn incoming(dir: &Path) -> usize {
+pub(crate) fn incoming(dir: &Path) -> usize {
     fs::read_dir(dir.join(INCOMING_DIR)).map_or(0, Iterator::count)
 }
 
@@ -95,7 +95,7 @@ fn manifest(staged: &StagedGroup) -> Manifest {
 }
 
 /// Performs the first `steps` steps of an installation, then simulates a crash.
-pub(in crate::storage) fn crash_in_install(
+pub(crate) fn crash_in_install(
     store: Arc<Store>,
     staged: StagedGroup,
     sealed: &BTreeSet<ShardId>,
@@ -128,14 +128,14 @@ pub(in crate::storage) fn crash_in_install(
     drop(staged);
     if steps > 0 {
         // The leader offers the snapshot again before the process exits.
-        let again = crate::storage::Staging::open(state, GROUP, shards);
+        let again = crate::Staging::open(state, GROUP, shards);
         assert!(again.is_err() && dir.join(INSTALL_FILE).exists(), "after {steps} steps");
     }
     drop(store);
 }
 
 /// Number of steps in [`crash_in_install`].
-pub(in crate::storage) const INSTALL_STEPS: usize = 5;
+pub(crate) const INSTALL_STEPS: usize = 5;
 
 #[test]
 fn install_matches_source_and_preserves_other_groups() {
@@ -361,7 +361,7 @@ fn install_fails_if_kept_state_was_lost() {
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
     fill(&from, &[1], 40);
     let mut staged = stage_all(&to, &from);
-    let (begin, _) = crate::storage::keys::batches_of(ShardId::new(1));
+    let (begin, _) = crate::keys::batches_of(ShardId::new(1));
     staged.kept = vec![ExportRange {
         from: ExportPosition::new(Family::Batches, begin),
         to: None,

@@ -10,10 +10,10 @@ use rand::{Rng as _, SeedableRng as _};
 use super::*;
 use crate::machine::port::ShardSink as _;
 use crate::model::{LogIndex, Sequence, ShardId, StoredBatch, Term, TimeUs};
-use crate::storage::snapshot::compare::Comparison;
-use crate::storage::snapshot::install::tests::{GROUP, INSTALL_STEPS, chunks, crash_in_install, fill, open, shards_of};
-use crate::storage::snapshot::pieces::{Family, Piece};
-use crate::storage::store::Store;
+use crate::snapshot::compare::Comparison;
+use crate::snapshot::install::tests::{GROUP, INSTALL_STEPS, chunks, crash_in_install, fill, open, shards_of};
+use crate::snapshot::pieces::{Family, Piece};
+use crate::store::Store;
 
 /// The effect of an entry on a group.
 #[derive(Debug, Clone, Copy)]

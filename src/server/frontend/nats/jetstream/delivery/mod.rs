@@ -17,8 +17,8 @@ use self::task::Task;
 use super::api::Account;
 use super::consumer_config::ConsumerConfig;
 use super::error::{ApiError, ApiResult};
-use crate::frontend::nats::Nats;
-use crate::frontend::nats::headers::HeaderBlock;
+use crate::nats::Nats;
+use crate::nats::headers::HeaderBlock;
 use crate::service::{OrderedReader, RequestContext};
 
 /// Maximum number of delivery tasks that clients can start on a node.
@@ -89,7 +89,7 @@ fn running(handles: &Handles, key: &Key) -> Option<Arc<Handle>> {
 }
 
 #[derive(Default)]
-pub(in crate::frontend::nats) struct Deliveries(Mutex<Handles>);
+pub(in crate::nats) struct Deliveries(Mutex<Handles>);
 
 impl Deliveries {
     pub(super) fn get(&self, key: &Key) -> Option<Arc<Handle>> {

@@ -6,10 +6,10 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::bus::Publisher;
-use crate::frontend::nats::headers::HeaderBlock;
-use crate::frontend::nats::jetstream::consumer_config::ConsumerConfig;
-use crate::frontend::nats::jetstream::error::{ApiError, ApiResult};
-use crate::frontend::nats::jetstream::json::{Unknown, parse, reject_unknown};
+use crate::nats::headers::HeaderBlock;
+use crate::nats::jetstream::consumer_config::ConsumerConfig;
+use crate::nats::jetstream::error::{ApiError, ApiResult};
+use crate::nats::jetstream::json::{Unknown, parse, reject_unknown};
 
 /// Bounds the work that a client can cause with a tiny heartbeat interval.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -55,7 +55,7 @@ impl Heartbeat {
     }
 }
 
-pub(in crate::frontend::nats::jetstream) struct Pull {
+pub(in crate::nats::jetstream) struct Pull {
     pub reply: String,
     pub no_wait: bool,
     /// The messages and bytes that may still be sent.

@@ -16,11 +16,11 @@ use super::source::Source;
 use super::{Command, Handle, Key, Ordered, Owner, PULLS_MAX, Progress};
 use crate::base::{RetryClass, reason};
 use crate::bus::{Message, Publisher};
-use crate::frontend::nats::Nats;
-use crate::frontend::nats::headers::HeaderBlock;
-use crate::frontend::nats::jetstream::acks::AckSubject;
-use crate::frontend::nats::jetstream::consumer_config::ConsumerConfig;
-use crate::frontend::nats::jetstream::json::now_us;
+use crate::nats::Nats;
+use crate::nats::headers::HeaderBlock;
+use crate::nats::jetstream::acks::AckSubject;
+use crate::nats::jetstream::consumer_config::ConsumerConfig;
+use crate::nats::jetstream::json::now_us;
 use crate::service::{OrderedReader, RequestContext, ServiceError, drained};
 use crate::wire::v1;
 

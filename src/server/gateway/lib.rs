@@ -4,6 +4,9 @@
 //! serves requests from their nodes within the rights that they have been granted. Only requests that are addressed to
 //! a remote cluster ever wait for it.
 
+// Computing the layout of deeply nested futures exceeds the default limit.
+#![recursion_limit = "256"]
+
 mod access;
 mod body;
 mod caller;
@@ -25,6 +28,14 @@ mod retention;
 mod retry;
 mod source;
 mod version;
+
+use mainstem_broker as broker;
+use mainstem_bus as bus;
+use mainstem_client::model;
+use mainstem_control as control;
+use mainstem_core::{base, machine, wire};
+use mainstem_raft as raft;
+use mainstem_service as service;
 
 use std::io;
 use std::sync::Arc;

@@ -9,6 +9,11 @@ mod outbox;
 mod routes;
 mod table;
 
+use mainstem_client::model;
+use mainstem_control as control;
+use mainstem_core::{base, wire};
+use mainstem_raft as raft;
+
 use std::cell::Cell;
 use std::sync::Arc;
 

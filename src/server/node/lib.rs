@@ -1,6 +1,9 @@
 //! The server process: loads the configuration, starts the node's components, serves, and drains on shutdown. All
 //! components from storage up to the API are behind the [`Engine`] trait.
 
+// Computing the layout of deeply nested futures exceeds the default limit.
+#![recursion_limit = "256"]
+
 mod accept;
 mod access;
 pub mod build_info;
@@ -25,6 +28,16 @@ pub mod start;
 mod temp_dir;
 mod terminal;
 pub mod tls;
+
+use mainstem_broker as broker;
+use mainstem_bus as bus;
+use mainstem_client::model;
+use mainstem_control as control;
+use mainstem_core::{base, machine, wire};
+use mainstem_frontend as frontend;
+use mainstem_raft as raft;
+use mainstem_service as service;
+use mainstem_storage as storage;
 
 pub use command::{dev, server};
 pub use config::{Config, DevArgs, ServerArgs};

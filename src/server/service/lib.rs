@@ -5,6 +5,9 @@
 //! accepts a request and the caller has the [`Permission`] for it, `StreamResolver` looks up its stream, and `Topology`
 //! provides the leader hints for the response.
 
+// Computing the layout of deeply nested futures exceeds the default limit.
+#![recursion_limit = "256"]
+
 mod access;
 mod admin;
 mod admission;
@@ -12,6 +15,7 @@ mod audit;
 mod consume;
 mod copy_id;
 mod error;
+pub mod grpc_errors;
 mod input;
 mod local_view;
 mod namespace_quota;
@@ -24,6 +28,12 @@ mod server_info;
 mod stream_metrics;
 mod topology;
 mod truncate;
+
+use mainstem_broker as broker;
+use mainstem_client::model;
+use mainstem_control as control;
+use mainstem_core::{base, machine, wire};
+use mainstem_raft as raft;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,6 +5,9 @@
 //! leader, and [`StreamAdmin`] uses `Catalog` to implement stream operations. The `executor` and `reconcile` modules
 //! run in the background.
 
+// Computing the layout of deeply nested futures exceeds the default limit.
+#![recursion_limit = "256"]
+
 pub mod access;
 mod audit_stream;
 mod backups;
@@ -36,6 +39,11 @@ mod streams;
 pub mod upgrade;
 mod version;
 pub mod view;
+
+use mainstem_client::model;
+use mainstem_core::{base, machine, wire};
+use mainstem_raft as raft;
+use mainstem_storage as storage;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! This is the only module that depends on openraft. See `docs/internals/replication.md`.
 
+// Computing the layout of deeply nested futures exceeds the default limit.
+#![recursion_limit = "256"]
+
 mod codec;
 mod group;
 mod log;
@@ -14,6 +17,10 @@ mod types;
 
 #[cfg(test)]
 mod tests;
+
+use mainstem_client::model;
+use mainstem_core::{base, machine, wire};
+use mainstem_storage as storage;
 
 pub use group::in_sync::{ReplicaReport, in_sync_replicas};
 pub use group::membership::{ChangeError, Freshness, GroupReport, LeaderView, Members};

@@ -4,10 +4,10 @@
 use http::HeaderMap;
 use tonic::{Code, Status};
 
+use crate::ServiceError;
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
-use crate::service::ServiceError;
 use crate::wire::code_name;
 
 /// Adds error details to the status in headers or trailers, if it has none.

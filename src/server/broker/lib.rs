@@ -1,5 +1,8 @@
 //! The data plane. Routes requests to shards, proposes publishes to the Raft log, and serves reads and consumers.
 
+// Computing the layout of deeply nested futures exceeds the default limit.
+#![recursion_limit = "256"]
+
 mod admin;
 pub mod consume;
 pub mod error;
@@ -10,7 +13,15 @@ pub mod read;
 mod relay;
 pub mod restore;
 mod router;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
 mod wildcard;
+
+use mainstem_client::model;
+use mainstem_control as control;
+use mainstem_core::{base, machine, wire};
+use mainstem_raft as raft;
+use mainstem_storage as storage;
 
 use std::sync::Arc;
 
@@ -44,7 +55,7 @@ pub use self::read::Replicas;
 pub use self::read::get::PointReads;
 pub use self::read::lookup::{Consistency, Lookups};
 pub use self::read::remote::RemoteShard;
-pub(crate) use self::router::READ_TIMEOUT;
+pub use self::router::READ_TIMEOUT;
 
 /// A resolved shard: the Raft group that stores it, and the replica that this node reads it from.
 #[derive(Clone)]

@@ -3,7 +3,16 @@
 //! A frontend decodes a request, calls [`crate::service`], and encodes the response. It makes no decisions about streams,
 //! so every protocol has the same behaviour.
 
+// Computing the layout of deeply nested futures exceeds the default limit.
+#![recursion_limit = "256"]
+
 pub mod console;
 pub mod grpc;
 pub mod http;
 pub mod nats;
+
+use mainstem_bus as bus;
+use mainstem_client::model;
+use mainstem_control as control;
+use mainstem_core::{base, machine, wire};
+use mainstem_service as service;

@@ -25,6 +25,9 @@ mod space;
 mod state;
 mod store;
 
+use mainstem_client::model;
+use mainstem_core::{base, machine};
+
 pub use datadir::clock_file::{ClockFile, last_time_us};
 pub use datadir::clock_past::{load_past, store_past};
 pub use datadir::cluster_file::{ClusterHints, HintsError, PeerHint, SeenStore};

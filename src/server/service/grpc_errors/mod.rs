@@ -1,4 +1,8 @@
 //! Converts errors to gRPC statuses. No other module does this.
+//!
+//! The gRPC frontend and the gateway both use these conversions.
+
+pub mod transport;
 
 use std::collections::HashMap;
 
@@ -6,7 +10,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::base::reason;
-use crate::service::{ServiceError, VALUE_BYTES, truncate_message};
+use crate::{ServiceError, VALUE_BYTES, truncate_message};
 
 /// Domain of every `google.rpc.ErrorInfo`.
 const DOMAIN: &str = "mainstem.dev";
@@ -46,8 +50,8 @@ mod tests {
     use tonic::Code;
     use tonic_types::StatusExt as _;
 
+    use crate::ServiceError;
     use crate::base::reason;
-    use crate::service::ServiceError;
 
     #[test]
     fn every_error_fits_in_client_trailer_limit() {
